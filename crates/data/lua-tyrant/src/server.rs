@@ -117,7 +117,7 @@ fn load(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
         let problem = format!("the chunk has {} bytes, more than {limit}", source.len());
         return Err(Raised::Misuse(problem));
     }
-    let Some(environment) = access.environment.clone() else {
+    let Some(environment) = access.expose_environment() else {
         return Err(Raised::Misuse("there is no environment yet".to_owned()));
     };
 

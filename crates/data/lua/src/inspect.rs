@@ -22,7 +22,7 @@ use crate::vm::modules::Modules;
 const REQUIRED_MAX: usize = 16;
 
 /// Maximum number of functions that a library may export.
-const EXPORTS_MAX: usize = 1024;
+pub(crate) const EXPORTS_MAX: usize = 1024;
 
 /// The results of inspecting a source.
 #[derive(Clone, Debug, PartialEq)]

@@ -37,9 +37,9 @@ pub struct Invocation<'a> {
     /// Whether the call's writes will be discarded. If so, changes to the extension's state are
     /// undone, too.
     pub dry_run: bool,
-    /// Maximum CPU time, if it is less than the call's limit. After that, or after ten times as much
-    /// elapsed time, the call fails with CALL_TIMEOUT. Set this if other tasks are waiting for the
-    /// call's thread.
+    /// Maximum CPU time, if it is less than the call's limit. After that, or after ten times as
+    /// much elapsed time, the call fails with CALL_TIMEOUT. Set this if other tasks are waiting for
+    /// the call's thread.
     pub patience: Option<Duration>,
 }
 
@@ -77,9 +77,13 @@ pub enum CallResult {
 pub struct CallOutcome {
     /// The function's result.
     pub result: CallResult,
-    /// CPU time that the call used, including the time to load its library. It may be up to 0.2 ms
-    /// too large, since reading the CPU clock would cost more than most calls do.
+    /// CPU time that the call used, without that for compiling, loading and analysing its library.
+    /// It may be up to 0.2 ms too large, since reading the CPU clock would cost more than most
+    /// calls do.
     pub cpu: Duration,
-    /// Memory that the call allocated on the heap, including garbage, in bytes.
+    /// Memory that the call and its libraries' top levels allocated on the heap, including garbage,
+    /// in bytes.
     pub memory_bytes: usize,
+    /// Whether those top levels had to run for this call.
+    pub ran_top_level: bool,
 }

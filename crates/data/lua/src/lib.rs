@@ -13,7 +13,7 @@
 //!
 //! ```text
 //! source ─compile─► bytecode ─load─► main function            cached by library name and version
-//!   new environment ─► run main: defines the functions         on each call; required libraries come first
+//!   new environment ─► run main: defines the functions         once, or for each call that could change them (`instance/`)
 //!   the named function (key, args…) ─► kv.*, _get, … ─► Transaction
 //!                                      sql.* ─► SqlDatabases ─► the same Transaction
 //!   result ─► bytes, or a value with its type
@@ -21,8 +21,8 @@
 //!
 //! Invariants:
 //! - Calls share only what they store: keys, databases, and the extension's state in the leader's
-//!   memory. Each call has its own variables, and all objects that calls have in common are
-//!   read-only.
+//!   memory. All objects that calls have in common are read-only, or it is proved that those calls
+//!   cannot change them.
 //! - Every call ends. Luau interrupts the script regularly to check its CPU time. Once the call has
 //!   used up its limit, every interrupt raises an error, so `pcall` cannot keep the call alive. A
 //!   call's memory, result and writes are limited, too.
@@ -54,6 +54,7 @@ mod declarations;
 mod errors;
 mod handlers;
 mod inspect;
+mod instance;
 mod invocation;
 mod library;
 mod parameters;
@@ -102,6 +103,7 @@ pub mod bytecode {
     pub use crate::compiling::chunk::{Chunk, Function, Local, Unreadable};
     pub use crate::compiling::instruction::{
         ALL, CAPTURE_REFERENCE, CAPTURE_UPVALUE, CAPTURE_VALUE, Instruction, Kind, Registers,
+        imported_names,
     };
 }
 

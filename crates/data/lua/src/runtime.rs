@@ -10,7 +10,7 @@ use cirrus_kv::Transaction;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::ProcedureDeclaration;
 use cirrus_proto::{Failure, Reason};
-use mlua::{Function, Value};
+use mlua::Function;
 
 use crate::KeyScope;
 use crate::api::extension::{Extension, ExtensionState};
@@ -21,19 +21,20 @@ use crate::call_log::{CallLog, LogSink};
 use crate::control::CallControl;
 use crate::databases::SqlDatabases;
 use crate::errors::{LuaErrorKind, ScriptError, call_killed, call_memory, call_timeout, classify};
+use crate::instance::{Export, Instance, Loaded, Sharing};
 use crate::invocation::{CallOutcome, CallResult, Invocation};
-use crate::library::{LibrarySource, compile, is_export_name};
+use crate::library::{LibrarySource, compile};
 use crate::parameters::check;
 use crate::platform::Platform;
 use crate::values::from_lua;
 use crate::vm::machine::{Parameters, VirtualMachine};
-use crate::vm::modules::Modules;
 
 /// Maximum number of compiled libraries that a runtime keeps.
 const CACHED_LIBRARIES_MAX: usize = 64;
 
-/// Garbage from past calls is collected once it exceeds this size, in bytes.
-const GARBAGE_BYTES_MAX: usize = 512 * 1024;
+/// Garbage from past calls is collected once it exceeds this size, in bytes, and half the size of
+/// the rest of the heap.
+const GARBAGE_BYTES: usize = 512 * 1024;
 
 /// Maximum total size of the bytecode that a runtime keeps, in bytes.
 const CACHED_BYTECODE_BYTES_MAX: usize = 32 * 1024 * 1024;
@@ -76,6 +77,8 @@ struct Compiled {
     bytecode: Vec<u8>,
     /// The source's top level as a function, if it is loaded into the current virtual machine.
     main: Option<Function>,
+    /// What its calls share in that machine.
+    sharing: Sharing,
 }
 
 impl Compiled {
@@ -155,7 +158,7 @@ impl Runtime {
         self.memory_bytes
     }
 
-    /// Calls the function with the keys and arguments in a new environment, and enforces its
+    /// Calls the function with the keys and arguments as if in a new environment, and enforces its
     /// declaration. The function's writes go to `transaction`, either directly or through
     /// `databases`. A read-only function cannot write.
     ///
@@ -316,8 +319,9 @@ impl Runtime {
             return Err(fault);
         }
         match result {
-            Ok(result) => Ok(CallOutcome {
-                result,
+            Ok(returned) => Ok(CallOutcome {
+                result: returned.result,
+                ran_top_level: returned.ran_top_level,
                 cpu: self.cpu,
                 memory_bytes: self.memory_bytes,
             }),
@@ -325,15 +329,25 @@ impl Runtime {
         }
     }
 
-    /// Whether all these libraries are already compiled and loaded. If not, a call may exceed its
-    /// [`Invocation::patience`], which does not limit compiling and loading.
-    pub fn has_loaded<'a>(&self, libraries: impl IntoIterator<Item = &'a LibrarySource>) -> bool {
-        let is_loaded = |library| {
+    /// Whether the runtime has all that it needs for a call to this function. If not, the call may
+    /// exceed its [`Invocation::patience`], which does not limit compiling, loading and analysing.
+    pub fn is_ready_for(
+        &self,
+        library: &LibrarySource,
+        required: &[LibrarySource],
+        function: &str,
+    ) -> bool {
+        let find_loaded = |library: &LibrarySource| {
             self.libraries
                 .iter()
-                .any(|compiled| compiled.is(library) && compiled.main.is_some())
+                .find(|compiled| compiled.is(library) && compiled.main.is_some())
         };
-        libraries.into_iter().all(is_loaded)
+
+        let has_required = required
+            .iter()
+            .all(|library| find_loaded(library).is_some());
+        has_required
+            && find_loaded(library).is_some_and(|compiled| compiled.sharing.is_classified(function))
     }
 
     /// Compiles the library if necessary, and makes it the most recently used one.
@@ -353,6 +367,7 @@ impl Runtime {
             version: library.version,
             bytecode,
             main: None,
+            sharing: Sharing::default(),
         };
         self.libraries.insert(0, compiled);
         self.evict_libraries();
@@ -385,7 +400,10 @@ impl Runtime {
         };
 
         let call_bytes_max = self.limits.call_memory_bytes;
-        let garbage_bytes_max = GARBAGE_BYTES_MAX.min(call_bytes_max / 4);
+        // A collection visits all loaded libraries. The larger they are, the more calls share it.
+        let garbage_bytes_max = GARBAGE_BYTES
+            .max(self.idle_bytes / 2)
+            .min(call_bytes_max / 4);
         // If the call has started the collector, a full collection stops it again.
         let must_collect =
             machine.is_collecting() || machine.used_bytes() > self.idle_bytes + garbage_bytes_max;
@@ -421,6 +439,7 @@ impl Runtime {
     fn discard_machine(&mut self) {
         for library in &mut self.libraries {
             library.main = None;
+            library.sharing = Sharing::default();
         }
         self.machine = None;
     }
@@ -442,26 +461,30 @@ fn declared_limits(mut limits: Limits, declaration: &ProcedureDeclaration) -> Li
     limits
 }
 
-/// Runs the top level of each library, which defines its functions, and then the called function.
+/// What a script that has succeeded returns.
+struct Returned {
+    result: CallResult,
+    ran_top_level: bool,
+}
+
+/// Runs the called function: in its library's shared instance if it may, and otherwise in a new
+/// one.
 fn run_script(
     machine: &VirtualMachine,
     libraries: &mut [Compiled],
     invocation: &Invocation<'_>,
     limits: &Limits,
     access: &mut Access<'_, '_>,
-) -> Result<CallResult, ScriptError> {
-    let mut modules = Modules::default();
-    for required in invocation.required {
-        let main = load_main(libraries, required, machine)?;
-        let defined = machine.define_pinned(required, main, &modules)?;
-        modules.insert(required, defined.exports);
-    }
-
-    let library = invocation.library;
-    let main = load_main(libraries, library, machine)?;
-    let defined = machine.define_pinned(library, main, &modules)?;
-    let Some(function) = exported(&defined.exports, invocation.function)? else {
-        return Err(function_not_found(&library.name, invocation.function).into());
+) -> Result<Returned, ScriptError> {
+    let called = position(libraries, invocation.library)?;
+    let shared = libraries[called].sharing.export(invocation.function);
+    let ran_top_level = shared.is_none();
+    let export = match shared.cloned() {
+        Some(export) => {
+            machine.charge_memory(export.instance_bytes)?;
+            export
+        }
+        None => instantiate(machine, libraries, invocation, limits)?,
     };
 
     let parameters = Parameters {
@@ -469,40 +492,96 @@ fn run_script(
         more_keys: invocation.more_keys,
         arguments: invocation.arguments,
     };
-    let result = machine.call(&function, &defined.environment, parameters, access)?;
+    let outcome = machine.call(&export.function, &export.environment, parameters, access);
+    // This holds for a call that has failed, too.
+    if access.has_exposed_environment {
+        libraries[called]
+            .sharing
+            .note_unknown_code(invocation.function);
+    }
+    let value = outcome?;
 
     let bytes_max = limits.call_reply_bytes;
-    if invocation.typed_result {
-        let value = from_lua(machine.context(), &result, bytes_max)?;
-        Ok(CallResult::Value(value))
+    let result = if invocation.typed_result {
+        CallResult::Value(from_lua(machine.context(), &value, bytes_max)?)
     } else {
-        let bytes = machine.result_bytes(result, bytes_max)?;
-        Ok(CallResult::Bytes(bytes))
-    }
+        CallResult::Bytes(machine.result_bytes(value, bytes_max)?)
+    };
+    Ok(Returned {
+        result,
+        ran_top_level,
+    })
 }
 
-/// Returns a library's main function. Loads it into the current virtual machine if necessary.
-fn load_main<'a>(
-    libraries: &'a mut [Compiled],
-    library: &LibrarySource,
+/// Runs the top level of each library, and returns the called function. At the function's first
+/// call, also finds out whether its later calls need that.
+fn instantiate(
     machine: &VirtualMachine,
-) -> Result<&'a Function, ScriptError> {
-    // The call has just cached all its libraries, so one of them must have evicted this one.
-    let Some(compiled) = libraries.iter_mut().find(|compiled| compiled.is(library)) else {
-        let problem = format!(
-            "{} and what it requires are too large to be kept compiled",
-            library.name
-        );
-        return Err(Failure::internal(problem).into());
-    };
-
-    match &mut compiled.main {
-        Some(main) => Ok(main),
-        empty @ None => {
-            let main = machine.load(&library.name, &compiled.bytecode)?;
-            Ok(empty.insert(main))
+    libraries: &mut [Compiled],
+    invocation: &Invocation<'_>,
+    limits: &Limits,
+) -> Result<Export, ScriptError> {
+    let name = invocation.function;
+    let sources = || invocation.required.iter().chain([invocation.library]);
+    for library in sources() {
+        let index = position(libraries, library)?;
+        let compiled = &mut libraries[index];
+        if compiled.main.is_none() {
+            // Otherwise, a function with low limits could never be the first in a large library.
+            let loading =
+                machine.without_charge(|| machine.load(&library.name, &compiled.bytecode))?;
+            compiled.main = Some(loading?);
         }
     }
+
+    let instance = Instance::create(machine, &loaded(libraries, sources())?)?;
+    let Some(export) = instance.export(name)? else {
+        return Err(function_not_found(&invocation.library.name, name).into());
+    };
+
+    let called = position(libraries, invocation.library)?;
+    if !libraries[called].sharing.is_classified(name) {
+        // It is taken out, since the analysis borrows all libraries.
+        let mut sharing = std::mem::take(&mut libraries[called].sharing);
+        sharing.classify(
+            machine,
+            &loaded(libraries, sources())?,
+            instance,
+            name,
+            limits,
+        )?;
+        libraries[called].sharing = sharing;
+    }
+    Ok(export)
+}
+
+/// Looks up libraries of the running call, which must have been loaded.
+fn loaded<'a>(
+    libraries: &'a [Compiled],
+    sources: impl Iterator<Item = &'a LibrarySource>,
+) -> Result<Vec<Loaded<'a>>, Failure> {
+    let mut loaded = Vec::new();
+    for library in sources {
+        let compiled = &libraries[position(libraries, library)?];
+        loaded.push(Loaded {
+            library,
+            bytecode: &compiled.bytecode,
+            main: compiled.main.as_ref().expect("the library is loaded"),
+        });
+    }
+    Ok(loaded)
+}
+
+/// Finds a library of the running call in the cache.
+fn position(libraries: &[Compiled], library: &LibrarySource) -> Result<usize, Failure> {
+    let position = libraries.iter().position(|compiled| compiled.is(library));
+    // The call has just cached all its libraries, so one of them must have evicted this one.
+    position.ok_or_else(|| {
+        Failure::internal(format!(
+            "{} and what it requires are too large to be kept compiled",
+            library.name
+        ))
+    })
 }
 
 /// Whether a call that failed for this reason may leave its virtual machine in a state that is
@@ -568,18 +647,6 @@ fn call_failed(
         failure.message = format!("{library}:{line}: {}", failure.message);
     }
     failure.with("line", line)
-}
-
-/// Returns the exported function with this name, if there is one. Fields that the table only
-/// inherits through a metatable are not exports.
-fn exported(exports: &mlua::Table, function: &str) -> mlua::Result<Option<Function>> {
-    if !is_export_name(function) {
-        return Ok(None);
-    }
-    match exports.raw_get::<Value>(function)? {
-        Value::Function(function) => Ok(Some(function)),
-        _ => Ok(None),
-    }
 }
 
 fn function_not_found(library: &str, function: &str) -> Failure {

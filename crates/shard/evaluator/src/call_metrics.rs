@@ -82,6 +82,10 @@ pub(crate) fn describe() {
         "CPU time of one successful call"
     );
     metrics::describe_counter!(
+        "cirrus_call_top_level_runs_total",
+        "Successful calls for which the library's top level had to run"
+    );
+    metrics::describe_counter!(
         "cirrus_calls_refused_total",
         "Calls refused before they ran, by procedure and reason"
     );
@@ -114,6 +118,7 @@ struct Meters {
     seconds: Histogram,
     cpu_seconds: Histogram,
     write_bytes: Counter,
+    top_level_runs: Counter,
 }
 
 impl Meters {
@@ -129,6 +134,7 @@ impl Meters {
             seconds: metrics::histogram!("cirrus_call_seconds", &labels),
             cpu_seconds: metrics::histogram!("cirrus_call_cpu_seconds", &labels),
             write_bytes: metrics::counter!("cirrus_call_write_bytes_total", &labels),
+            top_level_runs: metrics::counter!("cirrus_call_top_level_runs_total", &labels),
         }
     }
 }
@@ -162,6 +168,9 @@ impl CallMetrics {
             Ok(outcome) => {
                 meters.cpu_seconds.record(outcome.cpu);
                 meters.write_bytes.increment(write_bytes as u64);
+                if outcome.ran_top_level {
+                    meters.top_level_runs.increment(1);
+                }
             }
             Err(failure) => {
                 let Meters {

@@ -56,7 +56,9 @@ pub struct Access<'a, 'v> {
     extension: &'a Extension,
     state: &'a mut dyn ExtensionState,
     /// The call's global variables, once its library has been loaded.
-    pub environment: Option<Table>,
+    environment: Option<Table>,
+    /// Whether an operation has taken them.
+    pub(crate) has_exposed_environment: bool,
     /// The node's clock, or a simulated one in a test.
     pub platform: Platform,
     /// The last failure that an operation raised. If the call's final error message ends with its
@@ -101,6 +103,7 @@ impl<'a, 'v> Access<'a, 'v> {
             extension,
             state,
             environment: None,
+            has_exposed_environment: false,
             platform: Platform::default(),
             raised: None,
             fault: None,
@@ -108,6 +111,18 @@ impl<'a, 'v> Access<'a, 'v> {
             logged: String::new(),
             described: None,
         }
+    }
+
+    /// Sets the call's global variables.
+    pub fn set_environment(&mut self, environment: Table) {
+        self.environment = Some(environment);
+    }
+
+    /// Returns the call's global variables, for code that may do anything with them. No later call
+    /// will see them, nor anything that they lead to.
+    pub fn expose_environment(&mut self) -> Option<Table> {
+        self.has_exposed_environment = true;
+        self.environment.clone()
     }
 
     /// Checks that the call may change a key, and notes the change for the scans that are under

@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use super::chunk::Unreadable;
+use super::chunk::{Function, Unreadable};
 
 /// Registers of a function's stack frame.
 pub type Registers = Range<u16>;
@@ -23,8 +23,12 @@ pub enum Kind {
     Move,
     /// `and` and `or`, whose result is one of their operands.
     Select,
-    /// Finds out whether a value is true, whether it equals a constant, or how long it is.
+    /// Negates a value, compares it with a constant, or measures its length.
     Test,
+    /// Jumps unless `a` is false or nil.
+    JumpIfTrue,
+    /// Jumps if `a` is false or nil.
+    JumpIfFalse,
     /// Reads a global variable.
     GetGlobal,
     /// Reads up to three joined names, as in `kv.get`.
@@ -254,9 +258,16 @@ impl Instruction {
                 jump: Some(distance),
                 ..other
             },
-            // JUMPIF, JUMPIFNOT
-            25 | 26 => Instruction {
-                kind: Kind::Test,
+            // JUMPIF
+            25 => Instruction {
+                kind: Kind::JumpIfTrue,
+                jump: Some(distance),
+                reads: [one(a), NONE, NONE],
+                ..other
+            },
+            // JUMPIFNOT
+            26 => Instruction {
+                kind: Kind::JumpIfFalse,
                 jump: Some(distance),
                 reads: [one(a), NONE, NONE],
                 ..other
@@ -422,6 +433,45 @@ impl Instruction {
         }
         Some(place + 1 + distance as usize)
     }
+
+    /// Returns the target if the instruction, which is at `place`, may jump.
+    pub(crate) fn target(&self, place: usize) -> Option<usize> {
+        (place + 1).checked_add_signed(self.jump? as isize)
+    }
+
+    /// Returns the places of the instructions that may run after this one, which is at `place`, if
+    /// the register `truthy` holds neither false nor nil.
+    pub(crate) fn successors(&self, place: usize, truthy: u8) -> [Option<usize>; 2] {
+        let next = Some(place + self.length);
+        let target = self.target(place);
+        match self.kind {
+            Kind::Return => [None, None],
+            Kind::Jump | Kind::ForInPrepare => [None, target],
+            Kind::JumpIfTrue if self.a == truthy => [None, target],
+            Kind::JumpIfFalse if self.a == truthy => [next, None],
+            _ => [next, target],
+        }
+    }
+
+    pub(crate) fn reads_register(&self, register: u8) -> bool {
+        let register = u16::from(register);
+        self.reads.iter().any(|read| read.contains(&register))
+    }
+
+    pub(crate) fn writes_register(&self, register: u8) -> bool {
+        self.writes.contains(&u16::from(register))
+    }
+}
+
+/// Returns the names that a [`Kind::GetImport`] with this operand joins.
+pub fn imported_names<'a>(
+    function: &Function<'a>,
+    operand: u32,
+) -> Result<Vec<&'a [u8]>, Unreadable> {
+    // The two highest bits contain the number of names, followed by ten bits for each name.
+    let name_count = operand >> 30;
+    let name_at = |position: u32| function.text((operand >> (20 - 10 * position)) & 1023);
+    (0..name_count).map(name_at).collect()
 }
 
 fn one(register: u8) -> Registers {

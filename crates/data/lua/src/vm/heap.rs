@@ -45,9 +45,9 @@ impl Heap {
     /// Begins to measure a call. Returns the heap's size, in bytes.
     pub(crate) fn begin(&self, lua: &Lua, call_memory_bytes: usize) -> usize {
         let used = lua.used_memory();
-        let uncollected_bytes_max = GC_SLEEP_BYTES.min(call_memory_bytes / 4);
+        let collect_at = used + uncollected_bytes_max(call_memory_bytes);
 
-        self.collect_at.store(used + uncollected_bytes_max, Relaxed);
+        self.collect_at.store(collect_at, Relaxed);
         self.peak.store(used, Relaxed);
         self.initial_bytes.store(used, Relaxed);
 
@@ -55,6 +55,17 @@ impl Heap {
         self.initial_object_bytes.store(object_bytes, Relaxed);
         self.watched_object_bytes.store(object_bytes, Relaxed);
         used
+    }
+
+    /// Counts bytes that were on the heap already as if the call had just allocated them.
+    pub(crate) fn charge(&self, bytes: usize) {
+        for size in [
+            &self.collect_at,
+            &self.initial_bytes,
+            &self.initial_object_bytes,
+        ] {
+            size.store(size.load(Relaxed).saturating_sub(bytes), Relaxed);
+        }
     }
 
     /// Whether [`Self::watch`] is due, now that all objects have this size, in bytes. No clock has
@@ -93,6 +104,11 @@ impl Heap {
         let heap_growth = self.peak.load(Relaxed).saturating_sub(initial_bytes);
         object_growth.max(heap_growth)
     }
+}
+
+/// Returns how many bytes a call with this limit allocates before the garbage collector starts.
+pub(crate) fn uncollected_bytes_max(call_memory_bytes: usize) -> usize {
+    GC_SLEEP_BYTES.min(call_memory_bytes / 4)
 }
 
 /// Returns the total size of all objects. Unlike the heap's own size, it grows with every object:

@@ -36,6 +36,8 @@ struct State {
     uuids: Generator,
     time: Time,
     has_read_time: bool,
+    /// Whether the code has got a random number, a UUID or any clock's time.
+    is_used: bool,
 }
 
 /// The random numbers and the time of the code that a virtual machine runs.
@@ -55,6 +57,7 @@ impl Inputs {
             uuids: Generator::new(seed, Source::Uuid, 0),
             time: Time::OfPlatform,
             has_read_time: false,
+            is_used: false,
         }));
 
         let shared = Arc::clone(&state);
@@ -89,6 +92,7 @@ impl Inputs {
             uuids: transaction.next_generator(Source::Uuid),
             time,
             has_read_time: false,
+            is_used: false,
         };
         self.cursor.write_bytes(0, &FRESH_CURSOR);
     }
@@ -98,10 +102,18 @@ impl Inputs {
         self.state.lock().has_read_time
     }
 
+    /// Whether the running request has used its random numbers or the time, or has chosen a seed.
+    pub(crate) fn is_used(&self) -> bool {
+        let cursor: [u8; FRESH_CURSOR.len()] = self.cursor.read_bytes(0);
+        cursor != FRESH_CURSOR || self.state.lock().is_used
+    }
+
     /// Returns the random bytes for the next UUID. `math.randomseed` has no effect on them.
     pub(crate) fn next_uuid_bytes(&self) -> [u8; 16] {
         let mut bytes = [0; 16];
-        self.state.lock().uuids.fill_bytes(&mut bytes);
+        let mut state = self.state.lock();
+        state.is_used = true;
+        state.uuids.fill_bytes(&mut bytes);
         bytes
     }
 }
@@ -109,6 +121,8 @@ impl Inputs {
 impl State {
     /// Returns the next numbers for `math.random`, as Luau's buffers store doubles.
     fn next_block(&mut self) -> [u8; BLOCK_BYTES] {
+        self.is_used = true;
+
         let mut block = [0; BLOCK_BYTES];
         for number in block.chunks_exact_mut(size_of::<f64>()) {
             let bits = self.numbers.next_u64();
@@ -120,13 +134,16 @@ impl State {
     /// Returns the time since 1970.
     fn read_time(&mut self, platform: &Platform) -> Duration {
         self.has_read_time = true;
+        self.is_used = true;
         match self.time {
             Time::OfPlatform => platform.now(),
             Time::OfShard(now_ms) | Time::Fixed(now_ms) => Duration::from_millis(now_ms),
         }
     }
 
-    fn fixed_seconds(&self) -> Option<f64> {
+    /// Returns what `os.clock` shows, if it stands still.
+    fn fixed_seconds(&mut self) -> Option<f64> {
+        self.is_used = true;
         match self.time {
             Time::Fixed(now_ms) => Some(Duration::from_millis(now_ms).as_secs_f64()),
             Time::OfPlatform | Time::OfShard(_) => None,

@@ -6,8 +6,8 @@
 //! pass only if
 //! - the call is known to be over, so that no `pcall` can keep it alive;
 //! - the heap's size has changed noticeably; or
-//! - the time is up. That is checked after [`INTERRUPTS_PER_CHECK`] interrupts and, since any number
-//!   of them may take long, also after each tick of the kernel's timer.
+//! - the time is up. That is checked after [`INTERRUPTS_PER_CHECK`] interrupts and, since any
+//!   number of them may take long, also after each tick of the kernel's timer.
 #![allow(unsafe_code)]
 
 use std::ffi::c_int;

@@ -1,9 +1,9 @@
 //! A sandboxed Luau virtual machine, which runs many calls.
 //!
 //! Shared objects are read-only: Luau's own tables, the string metatable, the API's functions. A
-//! library's main function, which is the top level of its source, is loaded once, but runs again
-//! for each call, in a new environment. That creates new functions and variables, so nothing that
-//! one call assigns is visible in the next.
+//! library's main function, which is the top level of its source, is loaded once. Each time it
+//! runs, it gets a new environment, and creates new functions and variables. `instance/` decides
+//! which calls need that.
 //!
 //! The sandbox lacks `getfenv` and `setfenv`, with which a script could escape from its
 //! environment, and `loadstring`, whose compiler has no limits. Luau itself has no `io`, `load`,
@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_kv::Transaction;
+use cirrus_platform::cpu_clock;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason};
 use mlua::chunk::{ChunkMode, Compiler};
@@ -39,7 +40,7 @@ use crate::vm::heap::Heap;
 use crate::vm::inputs::Inputs;
 use crate::vm::interrupt;
 use crate::vm::modules::Modules;
-use crate::vm::unprotected::unprotected;
+use crate::vm::unprotected::{NO_LIMIT, unprotected};
 
 /// Once the garbage collector is on, it starts a cycle whenever the heap has grown to this
 /// percentage of what the last cycle left. With Luau's default of 200, a call that uses half of its
@@ -57,7 +58,7 @@ const REMOVED_GLOBALS: [&str; 5] = ["getfenv", "setfenv", "loadstring", "require
 /// The size to declare to [`unprotected`] for a few small objects, which its margin covers.
 const FEW_BYTES: usize = 0;
 
-/// The functions and variables of a library, created anew for one call.
+/// The functions and variables that one run of a library's top level has created.
 pub struct Defined {
     /// The table that contains its functions.
     pub exports: Table,
@@ -336,6 +337,37 @@ impl VirtualMachine {
         Ok(())
     }
 
+    /// Counts objects that were created before the running call towards its memory.
+    pub(crate) fn charge_memory(&self, bytes: usize) -> mlua::Result<()> {
+        self.heap.charge(bytes);
+
+        // mlua only reports the limit when it is replaced.
+        let limit = self.lua.set_memory_limit(NO_LIMIT)?;
+        assert!(bytes < limit, "the limit includes all that is on the heap");
+        self.lua.set_memory_limit(limit - bytes)?;
+        Ok(())
+    }
+
+    /// Runs `work`, which must limit itself and run no Lua code, outside the running call's limits.
+    pub(crate) fn without_charge<T>(&self, work: impl FnOnce() -> T) -> mlua::Result<T> {
+        let cpu_before = cpu_clock::thread_time();
+        let bytes_before = self.used_bytes();
+        let limit = self.lua.set_memory_limit(NO_LIMIT)?;
+
+        let result = work();
+
+        let growth_bytes = self.used_bytes().saturating_sub(bytes_before);
+        self.lua.set_memory_limit(limit + growth_bytes)?;
+        let cpu = cpu_clock::thread_time().saturating_sub(cpu_before);
+        self.budget.give_back(cpu);
+        Ok(result)
+    }
+
+    /// Whether the running request has used its random numbers or the time.
+    pub(crate) fn has_used_inputs(&self) -> bool {
+        self.bounds.inputs.is_used()
+    }
+
     /// Makes the code that runs from now on take its random numbers and its time from a request.
     /// Call this for each request, since it also drops what the last one has left.
     pub fn take_inputs_from(&self, transaction: &Transaction<'_>) {
@@ -452,10 +484,17 @@ impl VirtualMachine {
             Arguments::Values(_) => self.lua_arguments(parameters)?,
         };
 
-        access.environment = Some(environment.clone());
+        access.set_environment(environment.clone());
         self.gate.lend(access, || {
             self.call_between_hooks(function, environment, arguments)
         })
+    }
+
+    /// Returns the values of the variables whose functions [`Self::call`] calls as hooks.
+    pub(crate) fn hooks(&self, environment: &Table) -> mlua::Result<[Value; 2]> {
+        let begin = environment.raw_get(&self.names.begin)?;
+        let end = environment.raw_get(&self.names.end)?;
+        Ok([begin, end])
     }
 
     fn call_between_hooks(
@@ -568,6 +607,12 @@ impl VirtualMachine {
     /// Returns the globals that all environments share.
     pub fn shared_globals(&self) -> mlua::Result<Table> {
         self.environment_metatable.raw_get("__index")
+    }
+
+    /// Whether this is the metatable of environments, or that of JSON's arrays. They are read-only,
+    /// and have no function.
+    pub(crate) fn is_own_metatable(&self, metatable: &Table) -> bool {
+        *metatable == self.environment_metatable || *metatable == self.context.array
     }
 
     /// Creates the table of a call's global variables. It contains the call's own assignments, and

@@ -2,7 +2,7 @@
 
 pub(crate) mod budget;
 mod gate;
-mod heap;
+pub(crate) mod heap;
 pub(crate) mod inputs;
 mod interrupt;
 pub(crate) mod machine;

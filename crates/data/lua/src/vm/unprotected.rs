@@ -7,7 +7,7 @@ use mlua::Lua;
 const MARGIN_BYTES: usize = 4 * 1024 * 1024;
 
 /// The memory limit that mlua takes for none.
-const NO_LIMIT: usize = 0;
+pub(super) const NO_LIMIT: usize = 0;
 
 /// Runs `build`, which creates objects with a total size of about `bytes`. Under a memory limit,
 /// mlua creates each object in a protected call, which takes longer than creating most objects.

@@ -6,6 +6,7 @@ mod crypto;
 mod declared;
 mod generated;
 mod hostile;
+mod instances;
 mod isolation;
 mod json;
 mod key_value;

@@ -26,6 +26,8 @@ pub(crate) struct Shard {
     pub(crate) effects: usize,
     /// CPU time of the last successful call.
     pub(crate) cpu: Duration,
+    /// Whether the top level of its library has run for the last successful call.
+    pub(crate) ran_top_level: bool,
     /// Number of stored pairs that the last call's scans read.
     pub(crate) pairs_scanned: usize,
     /// Whether the next calls are dry runs, whose writes are dropped.
@@ -73,6 +75,7 @@ impl Shard {
             versions: Vec::new(),
             effects: 0,
             cpu: Duration::ZERO,
+            ran_top_level: false,
             pairs_scanned: 0,
             dry_run: false,
             is_upgrading: false,
@@ -247,6 +250,7 @@ impl Shard {
         let (effects, head) = transaction.finish();
         self.effects = effects.len();
         self.cpu = outcome.cpu;
+        self.ran_top_level = outcome.ran_top_level;
         drop(confined);
         if !self.dry_run {
             self.memory.apply(effects, head);

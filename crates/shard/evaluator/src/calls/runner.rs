@@ -375,7 +375,7 @@ impl CallRunner {
         }
         // If this version is not loaded yet, the call may be slow, even if calls to earlier
         // versions were quick.
-        if thread == ThreadKind::Shared && !self.has_loaded(callee) {
+        if thread == ThreadKind::Shared && !self.is_ready_for(callee) {
             return Err(self.move_to_own_thread(request));
         }
 
@@ -449,11 +449,12 @@ impl CallRunner {
         Ok(outcome?)
     }
 
-    /// Whether the runtime has loaded the procedure's library, and all that it requires.
-    fn has_loaded(&self, callee: &Callee<'_>) -> bool {
+    /// Whether the runtime has loaded and analysed the procedure, and all that it requires.
+    fn is_ready_for(&self, callee: &Callee<'_>) -> bool {
         let runnable = &callee.found.runnable;
-        let libraries = runnable.required.iter().chain([&runnable.source]);
-        self.runtime.has_loaded(libraries)
+        let function = callee.procedure.function;
+        self.runtime
+            .is_ready_for(&runnable.source, &runnable.required, function)
     }
 
     /// Defers a call to the shard's own thread. Its procedure no longer counts as quick.

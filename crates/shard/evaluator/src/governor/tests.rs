@@ -47,6 +47,7 @@ fn called<'a>(library: &'a str, version: u64, function: &'a str) -> Called<'a> {
 
 fn outcome() -> CallOutcome {
     CallOutcome {
+        ran_top_level: false,
         result: CallResult::Bytes(Default::default()),
         cpu: Duration::ZERO,
         memory_bytes: 0,

@@ -12,7 +12,7 @@ use std::collections::HashSet;
 
 use cirrus_lua::bytecode::{
     ALL, CAPTURE_REFERENCE, CAPTURE_UPVALUE, CAPTURE_VALUE, Chunk, Function, Instruction, Kind,
-    Unreadable,
+    Unreadable, imported_names,
 };
 
 use super::locals::{self, LocalUse};
@@ -208,13 +208,12 @@ impl<'a> Scan<'a, '_> {
         operand: u32,
         line: u32,
     ) -> Result<Option<Path<'a>>, Unreadable> {
-        // The two highest bits contain the number of names, followed by ten bits for each name.
-        let name_count = operand >> 30;
-        let name_at = |position: u32| function.text((operand >> (20 - 10 * position)) & 1023);
+        let names = imported_names(function, operand)?;
+        let (&global, fields) = names.split_first().ok_or(Unreadable)?;
 
-        let mut path = Some(self.global(name_at(0)?, line));
-        for position in 1..name_count {
-            path = self.field(path, name_at(position)?, line);
+        let mut path = Some(self.global(global, line));
+        for &name in fields {
+            path = self.field(path, name, line);
         }
         Ok(path)
     }

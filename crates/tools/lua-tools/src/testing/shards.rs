@@ -176,7 +176,7 @@ impl<'a> Shards<'a> {
             &mut *self.extension_state,
         );
         access.platform = self.platform.clone();
-        access.environment = Some(environment.clone());
+        access.set_environment(environment.clone());
         if let Some(databases) = self.databases.as_deref_mut() {
             access.sql = Some(Sql {
                 databases,
