@@ -11,7 +11,7 @@ use cirrus_proto::v1::{
     ReadConsistency,
 };
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
-use cirrus_tests::node_client::{NodeClient, reason};
+use cirrus_tests::node_client::{NodeClient, call_request, reason};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::shards::shard_status;
 use cirrus_tests::wait::eventually;
@@ -277,5 +277,61 @@ async fn and_only_once_if_it_is_stopped_after_it_found_an_expired_value() -> Tes
         runs += cluster.metric(node_id, "cirrus_calls_total").await?;
     }
     assert_eq!(runs, 1.0);
+    Ok(())
+}
+
+/// Quick calls stay on the thread that has received them. One that turns out to need more must
+/// begin again elsewhere, without anybody noticing.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn and_answers_alike_when_a_quick_one_turns_slow() -> TestResult {
+    const QUICK_CALLS: usize = 20;
+    let library = "
+        function fill(key)
+            for number = 1, 600 do kv.put(key .. number, 'x') end
+            return sql.exec('d', 'CREATE TABLE t (x)') and 'filled'
+        end
+
+        local WORK = {
+            quick = function(key) return kv.get(key .. 1) end,
+            loop = function() local n = 0 for _ = 1, 3000000 do n += 1 end return n end,
+            scan = function(key) return #_fwmkeys(key) end,
+            sql = function() return #sql.query('d', 'SELECT 1') end,
+            sleep = function() return _sleep(0.03) end,
+        }
+
+---@procedure read
+---@read_only
+        function read(key, kind) return select(2, pcall(WORK[kind], key)) end";
+    let options = ClusterOptions {
+        shards: 1,
+        config: "[limits]\ncall_cpu_ms = 60000\n".to_owned(),
+        ..ClusterOptions::default()
+    };
+    let cluster = TestCluster::start(options).await?;
+    let node = cluster.node(1)?;
+    node.upload("work", library).await?;
+    call(&node, call_request("work.fill", "{a}", &[])).await?;
+
+    let mut calls = 1;
+    for (kind, expected) in [
+        ("loop", "3000000"),
+        ("scan", "600"),
+        ("sleep", "true"),
+        ("sql", "1"),
+    ] {
+        for _ in 0..QUICK_CALLS {
+            let answer = call(&node, call_request("work.read", "{a}", &["quick"])).await?;
+            assert_eq!(answer.result, "x");
+        }
+        let answer = call(&node, call_request("work.read", "{a}", &[kind])).await?;
+        assert_eq!(answer.result, expected, "{kind}");
+        calls += QUICK_CALLS + 1;
+    }
+
+    let mut counted = 0.0;
+    for node_id in cluster.node_ids() {
+        counted += cluster.metric(node_id, "cirrus_calls_total").await?;
+    }
+    assert_eq!(counted, calls as f64, "a dropped run is no call");
     Ok(())
 }

@@ -22,8 +22,9 @@ pub(crate) struct ReadPool<T> {
     name: &'static str,
     permits: FairSemaphore,
     /// The objects that no read is using. There are never more than the maximum number of
-    /// concurrent reads. The outer lock lets [`Self::discard_all`] replace the whole list.
-    idle: Mutex<Arc<Mutex<Vec<T>>>>,
+    /// concurrent reads, and one for each thread of the async runtime. The outer lock lets
+    /// [`Self::discard_all`] replace the whole list. A runtime has kilobytes, so each is boxed.
+    idle: Mutex<Arc<Mutex<Vec<Box<T>>>>>,
 }
 
 impl<T: Send + 'static> ReadPool<T> {
@@ -46,6 +47,25 @@ impl<T: Send + 'static> ReadPool<T> {
         let old = std::mem::take(&mut *self.idle.lock());
         // Closing thousands of databases takes a while.
         drop(threads::spawn_blocking(move || drop(old)));
+    }
+
+    /// Runs a brief read on this thread, with an idle `T` that is ready for it. Returns `None` if
+    /// there is none. It takes no turn, since nothing else can run on this thread meanwhile.
+    pub(crate) fn run_here<R>(
+        &self,
+        is_ready: impl Fn(&T) -> bool,
+        read: impl FnOnce(&mut T) -> R,
+    ) -> Option<R> {
+        let idle = self.idle.lock().clone();
+        let mut object = {
+            let mut objects = idle.lock();
+            let position = objects.iter().rposition(|object| is_ready(object))?;
+            objects.remove(position)
+        };
+
+        let outcome = read(&mut object);
+        idle.lock().push(object);
+        Some(outcome)
     }
 
     /// Reads a snapshot of this node's newest state. Uses an idle `T`, or else creates one with
@@ -91,7 +111,7 @@ impl<T: Send + 'static> ReadPool<T> {
         let reused = idle.lock().pop();
         let mut object = match reused {
             Some(object) => object,
-            None => make()?,
+            None => Box::new(make()?),
         };
 
         let state = shard.state().clone();

@@ -3,8 +3,12 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-/// A call that takes longer is not quick.
+/// An executor's call that takes longer is not quick.
 const QUICK: Duration = Duration::from_micros(500);
+
+/// The same for a read-only call. It is less, since no batch limits how many of them run before the
+/// thread's other tasks.
+const QUICK_READ: Duration = Duration::from_micros(200);
 
 /// A procedure counts as quick after this many quick calls in a row, until its next slow call.
 const CALLS_IN_A_ROW: i16 = 16;
@@ -17,14 +21,32 @@ const CALLS_AFTER_SQL: i16 = 4096;
 /// names.
 const PROCEDURES_MAX: usize = 1024;
 
-/// For each procedure, the number of quick calls in a row. It is negative after a call that used
-/// SQL. The key is the procedure's name as the client wrote it.
-#[derive(Default)]
-pub(crate) struct QuickProcedures(HashMap<String, i16>);
+/// What one runtime has learned about its procedures.
+pub(crate) struct QuickProcedures {
+    /// A call that takes longer is not quick.
+    duration_max: Duration,
+    /// For each procedure, the number of quick calls in a row. It is negative after a call that
+    /// used SQL. The key is the procedure's name as the client wrote it.
+    counts: HashMap<String, i16>,
+}
 
 impl QuickProcedures {
+    pub(crate) fn of_executor() -> Self {
+        QuickProcedures {
+            duration_max: QUICK,
+            counts: HashMap::new(),
+        }
+    }
+
+    pub(crate) fn of_reader() -> Self {
+        QuickProcedures {
+            duration_max: QUICK_READ,
+            counts: HashMap::new(),
+        }
+    }
+
     pub(crate) fn contains(&self, procedure: &str) -> bool {
-        self.0
+        self.counts
             .get(procedure)
             .is_some_and(|&in_a_row| in_a_row >= CALLS_IN_A_ROW)
     }
@@ -32,8 +54,8 @@ impl QuickProcedures {
     /// Records a call's duration. `None` means that the call had to move to another thread, because
     /// it was slow or had to wait.
     pub(crate) fn record(&mut self, procedure: &str, took: Option<Duration>) {
-        let is_quick = took.is_some_and(|took| took <= QUICK);
-        match self.0.get_mut(procedure) {
+        let is_quick = took.is_some_and(|took| took <= self.duration_max);
+        match self.counts.get_mut(procedure) {
             Some(in_a_row) if is_quick => *in_a_row = in_a_row.saturating_add(1),
             // The count begins anew. A negative one stays, since it stands for an earlier use of
             // SQL.
@@ -45,7 +67,7 @@ impl QuickProcedures {
 
     /// Records a call that used SQL.
     pub(crate) fn record_sql(&mut self, procedure: &str) {
-        match self.0.get_mut(procedure) {
+        match self.counts.get_mut(procedure) {
             Some(in_a_row) => *in_a_row = -CALLS_AFTER_SQL,
             None => self.insert(procedure, -CALLS_AFTER_SQL),
         }
@@ -53,10 +75,10 @@ impl QuickProcedures {
 
     /// Begins to track a procedure. If there is no room, all others must be learned anew.
     fn insert(&mut self, procedure: &str, in_a_row: i16) {
-        if self.0.len() >= PROCEDURES_MAX {
-            self.0.clear();
+        if self.counts.len() >= PROCEDURES_MAX {
+            self.counts.clear();
         }
-        self.0.insert(procedure.to_owned(), in_a_row);
+        self.counts.insert(procedure.to_owned(), in_a_row);
     }
 }
 
@@ -66,7 +88,7 @@ mod tests {
 
     #[test]
     fn a_procedure_is_quick_after_many_quick_calls_until_one_that_is_not() {
-        let mut quick = QuickProcedures::default();
+        let mut quick = QuickProcedures::of_executor();
         for slow in [Some(QUICK * 2), None] {
             for _ in 0..CALLS_IN_A_ROW {
                 assert!(!quick.contains("l.f"));
@@ -80,7 +102,7 @@ mod tests {
 
     #[test]
     fn one_that_uses_sql_is_not() {
-        let mut quick = QuickProcedures::default();
+        let mut quick = QuickProcedures::of_executor();
         (0..CALLS_IN_A_ROW).for_each(|_| quick.record("l.f", Some(QUICK)));
         quick.record_sql("l.f");
         for _ in 0..CALLS_AFTER_SQL + CALLS_IN_A_ROW {
@@ -96,10 +118,10 @@ mod tests {
 
     #[test]
     fn names_are_bounded() {
-        let mut quick = QuickProcedures::default();
+        let mut quick = QuickProcedures::of_executor();
         for number in 0..PROCEDURES_MAX * 2 + 1 {
             quick.record(&format!("l.f{number}"), Some(Duration::ZERO));
         }
-        assert!(quick.0.len() <= PROCEDURES_MAX);
+        assert!(quick.counts.len() <= PROCEDURES_MAX);
     }
 }

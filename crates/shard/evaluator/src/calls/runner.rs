@@ -95,8 +95,16 @@ impl CallRunner {
             rights: context.rights.clone(),
             metrics: CallMetrics::new(context.procedures.clone()),
             versions: context.versions.clone(),
-            quick: QuickProcedures::default(),
+            quick: QuickProcedures::of_executor(),
             handler_seeds: HandlerSeeds::default(),
+        }
+    }
+
+    /// Creates a runner for read-only calls. Each of them must set its shard with [`Self::serve`].
+    pub(crate) fn for_reads(context: &CallContext) -> Self {
+        CallRunner {
+            quick: QuickProcedures::of_reader(),
+            ..CallRunner::new(0, context)
         }
     }
 
@@ -133,7 +141,8 @@ impl CallRunner {
     }
 
     /// Like [`call`](Self::call), but the procedure must be declared read-only. If `reports_reads`
-    /// is set, also returns the keys and databases that it has read.
+    /// is set, also returns the keys and databases that it has read. It is only deferred if the
+    /// transaction's thread is shared.
     pub(crate) fn read(
         &mut self,
         principal: Principal<'_>,
@@ -142,8 +151,13 @@ impl CallRunner {
         transaction: &mut Transaction<'_>,
         sql: &mut SqlCommands,
     ) -> Result<(CallResponse, Option<ReadSet>), Stopped> {
+        let thread = if transaction.scheduling().is_thread_shared() {
+            ThreadKind::Shared
+        } else {
+            ThreadKind::Own
+        };
         let reads = reports_reads.then(RefCell::default);
-        let mut callee = self.resolve(principal, request, transaction, ThreadKind::Own)?;
+        let mut callee = self.resolve(principal, request, transaction, thread)?;
         callee.reads = reads;
 
         if !callee.is_read_only() {
@@ -155,7 +169,7 @@ impl CallRunner {
             return Err(failure.into());
         }
 
-        let response = self.answer(request, &callee, transaction, ThreadKind::Own, sql)?;
+        let response = self.answer(request, &callee, transaction, thread, sql)?;
         let read_set = callee.reads.map(|reads| reads.into_inner().into_message());
         Ok((response, read_set))
     }
@@ -438,7 +452,7 @@ impl CallRunner {
         if databases.was_used() {
             self.quick.record_sql(&request.procedure);
         } else {
-            // On a shared thread, a call waits for nothing but the processor, which is not its fault.
+            // On a shared thread, a call only waits for the processor, which is not its fault.
             let duration = match thread {
                 ThreadKind::Shared => took.min(cpu),
                 ThreadKind::Own => took,

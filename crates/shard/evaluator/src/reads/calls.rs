@@ -1,12 +1,17 @@
 //! Runs calls to read-only procedures, which any replica can serve, on a limited number of Luau
 //! runtimes.
+//!
+//! Moving to another thread costs more than most calls do. So a call whose procedure has been quick
+//! lately first tries to stay on its thread, and to read only what is in memory. If it cannot, that
+//! run is dropped, and the call begins again on a snapshot and another thread, with the same seed.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use cirrus_catalog::CatalogHandle;
 use cirrus_kv::transactions::{Interruption, Isolation};
-use cirrus_kv::{Scope, ShardHead, Transaction};
+use cirrus_kv::{Scheduling, Scope, ShardHead, Transaction, View};
 use cirrus_platform::chance::Seed;
 use cirrus_proto::internal::v1::{CallWithReads, Query, ReadSet, command, query_result, reply};
 use cirrus_proto::limits::{Limits, SqlLimits};
@@ -14,7 +19,7 @@ use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{CallRequest, CallResponse, ReadConsistency};
 use cirrus_proto::{Failure, OwnedPrincipal, Reason};
 use cirrus_quarantine::{Code, Leak, Quarantine};
-use cirrus_replication::{Shard, ShardClock, SnapshotView, Stopped, is_final};
+use cirrus_replication::{BriefView, Shard, ShardClock, SnapshotView, Stopped, is_final};
 use cirrus_storage::ShardState;
 use tokio::time::Instant;
 
@@ -136,8 +141,15 @@ impl ReadCalls {
             shares: self.context.shares.clone(),
             quarantine: self.context.quarantine.clone(),
         };
+
+        let is_quick = |reader: &Reader| reader.runner.is_quick(&call.request);
+        let run_briefly = |reader: &mut Reader| call.run_briefly(reader, shard);
+        if let Some(outcome) = self.pool.run_here(is_quick, run_briefly).flatten() {
+            return outcome;
+        }
+
         let make = || Ok(self.new_reader());
-        let read = move |reader: &mut Reader, view: &SnapshotView<'_>| call.run(reader, view);
+        let read = move |reader: &mut Reader, view: &SnapshotView<'_>| call.run(reader, view, None);
         self.pool
             .run(shard, routing_key(&key), deadline, make, read)
             .await
@@ -162,8 +174,7 @@ impl ReadCalls {
     }
 
     fn new_reader(&self) -> Reader {
-        // The shard id 0 is a placeholder: each call sets the runner's shard.
-        let runner = CallRunner::new(0, &self.context);
+        let runner = CallRunner::for_reads(&self.context);
         self.controls.register(
             RuntimeId::Reader(self.made.fetch_add(1, Relaxed)),
             runner.control(),
@@ -194,13 +205,58 @@ struct ReadCall {
     quarantine: Arc<Quarantine>,
 }
 
+/// The scheduling of a call on a thread of the async runtime.
+struct BriefRun<'a> {
+    view: BriefView<'a>,
+    has_requested_thread: Cell<bool>,
+}
+
+impl Scheduling for BriefRun<'_> {
+    fn is_thread_shared(&self) -> bool {
+        true
+    }
+
+    fn request_own_thread(&self) {
+        self.has_requested_thread.set(true);
+    }
+
+    fn needs_own_thread(&self) -> bool {
+        self.has_requested_thread.get() || self.view.has_given_up()
+    }
+
+    fn is_locked(&self, _key: &[u8]) -> bool {
+        false
+    }
+}
+
 impl ReadCall {
-    /// Runs the call on a snapshot. The inner `Result` is the call's own outcome. The outer error
-    /// means that the call could not start, or was aborted by the quarantine.
+    /// Like [`Self::run`], on this thread. Returns `None` if the call needs another one.
+    fn run_briefly(
+        &self,
+        reader: &mut Reader,
+        shard: &Shard,
+    ) -> Option<Result<Timed<Result<ReadOutcome, Failure>>, Failure>> {
+        let brief = BriefRun {
+            view: BriefView::new(shard.state()),
+            has_requested_thread: Cell::new(false),
+        };
+        let outcome = self.run(reader, &brief.view, Some(&brief));
+
+        // Whatever the outcome is, it may rest on a read that was given up.
+        if brief.needs_own_thread() {
+            return None;
+        }
+        Some(outcome)
+    }
+
+    /// Runs the call on a view that does not change. `brief` is set if the thread is shared. The
+    /// inner `Result` is the call's own outcome. The outer error means that the call could not
+    /// start, or was aborted by the quarantine.
     fn run(
         &self,
         reader: &mut Reader,
-        view: &SnapshotView<'_>,
+        view: &dyn View,
+        brief: Option<&BriefRun<'_>>,
     ) -> Result<Timed<Result<ReadOutcome, Failure>>, Failure> {
         let request = &self.request;
         reader.runner.serve(self.shard_id);
@@ -221,6 +277,9 @@ impl ReadCall {
         let isolation = Isolation::new(view, &head_for_locks, boundary, scope);
         let mut transaction = Transaction::isolated(&isolation, head, &self.limits);
         transaction.set_seed(Some(self.seed));
+        if let Some(brief) = brief {
+            transaction.set_scheduling(brief);
+        }
 
         let principal = self.principal.as_principal();
         let claim = Claim::new(principal, routing_key(&request.key));
@@ -236,6 +295,12 @@ impl ReadCall {
         let suspect = claim.suspect(Code::Call(request));
         let supervised = || self.quarantine.run_with(&suspect, reader, call);
         let outcome = self.shares.measure(claim, supervised)?;
+
+        if let Some(brief) = brief
+            && matches!(outcome, Err(Stopped::Deferred(_)))
+        {
+            brief.request_own_thread();
+        }
 
         let answer = query_answer(outcome);
         Ok(conclude(
