@@ -2,11 +2,13 @@
 //! all read the same catalog.
 //!
 //! The cache is emptied when this node's catalog applies another log entry, since that may have
-//! changed the libraries. Such entries are rare compared with calls.
+//! changed the libraries. Such entries are rare compared with calls. So a call that finds its
+//! library takes no lock, and one that adds a library replaces the cache with a copy.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use arc_swap::ArcSwap;
 use cirrus_lua::LibrarySource;
 use cirrus_proto::Failure;
 use cirrus_proto::name::ProcedureName;
@@ -83,26 +85,29 @@ impl Runnable {
 
 #[derive(Default)]
 pub(crate) struct LibraryCache {
-    cached: Mutex<CachedLibraries>,
+    cached: ArcSwap<CachedLibraries>,
+    /// Held while `cached` is replaced, so that a library is decoded only once.
+    updating: Mutex<()>,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct CachedLibraries {
     /// `libraries` is valid as long as this is the index of the next log entry that the catalog
     /// will apply.
     applied_next: u64,
-    libraries: HashMap<String, Library>,
+    libraries: HashMap<Arc<str>, Arc<Library>>,
     versions: usize,
     source_bytes: usize,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Library {
     settings: Option<LibrarySettings>,
     versions: HashMap<u64, Arc<Runnable>>,
 }
 
 /// What applies to all versions of a library.
+#[derive(Clone)]
 struct LibrarySettings {
     /// Determines the version for calls that do not name one.
     activation: LibraryActivation,
@@ -123,38 +128,15 @@ impl LibraryCache {
         procedure: &ProcedureName<'_>,
         key: &[u8],
     ) -> Result<(Arc<Runnable>, Terms), Failure> {
-        let mut cached = self.cached.lock();
-        if cached.applied_next < applied_next || cached.is_full() {
-            *cached = CachedLibraries {
-                applied_next,
-                ..CachedLibraries::default()
-            };
+        if let Some(found) = self.cached.load().find(applied_next, procedure, key) {
+            return Ok(found);
         }
 
-        let name = procedure.library;
-        if let Some(library) = cached.libraries.get(name)
-            && let Some(settings) = &library.settings
-        {
-            let version = version_to_run(procedure, &settings.activation, key);
-            let terms = settings.terms;
-            return Ok((cached.get_or_load(reads, name, version)?, terms));
-        }
-
-        let active = libraries::active(reads, name)?;
-        let terms = Terms::of(&active.activation, active.limits());
-        let version = version_to_run(procedure, &active.activation, key);
-        cached.library(name).settings = Some(LibrarySettings {
-            activation: active.activation,
-            terms,
-        });
-
-        // The library's entry includes the active version, which thus need not be read again.
-        let runnable = if version == active.versioned.header.version {
-            cached.insert(Runnable::new(reads, active.versioned)?)
-        } else {
-            cached.get_or_load(reads, name, version)?
-        };
-        Ok((runnable, terms))
+        let _updating = self.updating.lock();
+        let mut cached = CachedLibraries::clone(&self.cached.load());
+        let found = cached.find_or_load(reads, applied_next, procedure, key)?;
+        self.cached.store(Arc::new(cached));
+        Ok(found)
     }
 }
 
@@ -172,12 +154,72 @@ fn version_to_run(
 }
 
 impl CachedLibraries {
+    /// Like [`LibraryCache::runnable`], if all that it needs is here.
+    #[inline]
+    fn find(
+        &self,
+        applied_next: u64,
+        procedure: &ProcedureName<'_>,
+        key: &[u8],
+    ) -> Option<(Arc<Runnable>, Terms)> {
+        if self.applied_next < applied_next {
+            return None;
+        }
+
+        let library = self.libraries.get(procedure.library)?;
+        let settings = library.settings.as_ref()?;
+        let version = version_to_run(procedure, &settings.activation, key);
+        let runnable = library.versions.get(&version)?;
+        Some((runnable.clone(), settings.terms))
+    }
+
+    /// Like [`LibraryCache::runnable`], with the same errors. Adds what is missing.
+    fn find_or_load(
+        &mut self,
+        reads: &dyn Reads,
+        applied_next: u64,
+        procedure: &ProcedureName<'_>,
+        key: &[u8],
+    ) -> Result<(Arc<Runnable>, Terms), Failure> {
+        if self.applied_next < applied_next || self.is_full() {
+            *self = CachedLibraries {
+                applied_next,
+                ..CachedLibraries::default()
+            };
+        }
+
+        let name = procedure.library;
+        if let Some(library) = self.libraries.get(name)
+            && let Some(settings) = &library.settings
+        {
+            let version = version_to_run(procedure, &settings.activation, key);
+            let terms = settings.terms;
+            return Ok((self.get_or_load(reads, name, version)?, terms));
+        }
+
+        let active = libraries::active(reads, name)?;
+        let terms = Terms::of(&active.activation, active.limits());
+        let version = version_to_run(procedure, &active.activation, key);
+        self.library(name).settings = Some(LibrarySettings {
+            activation: active.activation,
+            terms,
+        });
+
+        // The library's entry includes the active version, which thus need not be read again.
+        let runnable = if version == active.versioned.header.version {
+            self.insert(Runnable::new(reads, active.versioned)?)
+        } else {
+            self.get_or_load(reads, name, version)?
+        };
+        Ok((runnable, terms))
+    }
+
     fn is_full(&self) -> bool {
         self.source_bytes > SOURCE_BYTES_MAX || self.versions > VERSIONS_MAX
     }
 
     fn library(&mut self, name: &str) -> &mut Library {
-        self.libraries.entry(name.to_owned()).or_default()
+        Arc::make_mut(self.libraries.entry(name.into()).or_default())
     }
 
     /// Returns a version from the cache, or else reads and caches it.
