@@ -34,7 +34,7 @@ use super::library_scope::LibraryScope;
 use super::log_book::{LogBook, RunnerLines};
 use super::quick_procedures::QuickProcedures;
 use super::read_recorder::{ReadRecorder, Reads};
-use super::version_counts::VersionCounts;
+use super::version_counts::{RunnerCounts, VersionCounts};
 use crate::call_metrics::{CallMetrics, KnownProcedures};
 use crate::databases::{CallDatabases, SqlCommands, database_message};
 use crate::governor::{Governor, is_refusal};
@@ -74,7 +74,7 @@ pub(crate) struct CallRunner {
     governor: Arc<Governor>,
     rights: Arc<Rights>,
     metrics: CallMetrics,
-    versions: Arc<VersionCounts>,
+    versions: Arc<RunnerCounts>,
     quick: QuickProcedures,
     handler_seeds: HandlerSeeds,
 }
@@ -94,7 +94,7 @@ impl CallRunner {
             governor: context.governor.clone(),
             rights: context.rights.clone(),
             metrics: CallMetrics::new(context.procedures.clone()),
-            versions: context.versions.clone(),
+            versions: context.versions.register(),
             quick: QuickProcedures::of_executor(),
             handler_seeds: HandlerSeeds::default(),
         }
