@@ -12,7 +12,7 @@ use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
 use crate::DatabaseId;
-use crate::cache::{Open, OpenDatabases};
+use crate::cache::{Lineage, Open, OpenDatabases};
 use crate::execution::{Access, run_statements};
 use crate::limits::budget::{Budget, Stop};
 use crate::limits::memory::Allowance;
@@ -21,7 +21,6 @@ use crate::prepared::{Basis, Outcome, Output, Preparation, Prepared};
 use crate::request::{Request, Staging};
 use crate::schema::{Schema, failure};
 use crate::sqlite::authorizer::Authorizer;
-use crate::sqlite::connection::OwnedConnection;
 use crate::sqlite::errors;
 use crate::sqlite::file::{File, Written};
 use crate::sqlite::running::{Committed, Reads, Running, run};
@@ -177,6 +176,12 @@ impl Databases {
         self.open.close(id);
     }
 
+    /// Keeps a database's connection usable beyond a change that was made on a private copy.
+    /// `before` is the entry that an earlier command has left.
+    pub(crate) fn keep_open_across_change(&mut self, id: &DatabaseId, before: &StoredDatabase) {
+        self.open.note_stored(id, before);
+    }
+
     /// Closes all databases, to free their memory.
     pub fn close_all(&mut self) {
         self.open.clear();
@@ -258,8 +263,13 @@ impl Databases {
             evaluated.generation,
         )?;
         self.count(stored, evaluated.upgraded);
-        if let Some(open) = evaluated.open {
-            self.open.put(id, Open { generation, ..open });
+        if let Some(mut open) = evaluated.open {
+            // The command may still fail, and these pages be abandoned.
+            if generation != open.generation {
+                open.generation = generation;
+                open.lineage = None;
+            }
+            self.open.put(id, open);
         }
 
         Ok(Executed {
@@ -506,7 +516,11 @@ impl Databases {
             results,
             written,
             may_store_strings,
+            changes_schema,
         } = result?;
+        if changes_schema {
+            entry.schema_generation = 0;
+        }
         if may_store_strings {
             entry.strict_quotes = false;
         }
@@ -569,7 +583,8 @@ impl Databases {
             generator: generator.into(),
             spent: Cell::default(),
         };
-        let (cached, held_before) = self.take_connection(id, entry.generation);
+        let cached = self.take_connection(id, entry);
+        let held_before = cached.as_ref().map_or(0, |open| open.held_bytes);
         let allowance = Allowance::begin(limits.memory_bytes);
 
         // A lot of code processes input from clients and imported files, which may be hostile. A
@@ -586,9 +601,15 @@ impl Databases {
 
         self.charge(running.spent.get());
         let held_bytes = held_before + allowance.held();
+        let lineage = if reads.has_own_writes() {
+            None
+        } else {
+            Lineage::of(entry)
+        };
         let open = connection.map(|connection| Open {
             connection,
             generation: entry.generation,
+            lineage,
             held_bytes,
         });
 
@@ -608,16 +629,17 @@ impl Databases {
             }
         };
 
-        let has_allowed_strings = running.authorizer.facts().double_quoted_strings;
+        let facts = running.authorizer.facts();
         let File::Pages(pages) = running.file.into_inner() else {
             return Err(Failure::internal("a request's file became an image"));
         };
         let written = pages.into_written();
-        let may_store_strings = has_allowed_strings && !written.pages.is_empty();
+        let may_store_strings = facts.double_quoted_strings && !written.pages.is_empty();
         let output = Output {
             results,
             written,
             may_store_strings,
+            changes_schema: facts.changes_schema,
         };
         Ok((output, open))
     }
@@ -647,19 +669,14 @@ impl Databases {
         Budget::new(limit, request.killed).with_slice(slice)
     }
 
-    /// Takes a database's connection out of the cache, if it has this generation. Also returns the
-    /// memory that it holds, in bytes.
-    fn take_connection(
-        &mut self,
-        id: &DatabaseId,
-        generation: u64,
-    ) -> (Option<OwnedConnection>, i64) {
-        let Some(open) = self.open.take(id, generation) else {
-            self.counted.opened += 1;
-            return (None, 0);
-        };
-        self.counted.found_open += 1;
-        (Some(open.connection), open.held_bytes)
+    /// Takes a database's connection out of the cache, if it suits this entry.
+    fn take_connection(&mut self, id: &DatabaseId, entry: &StoredDatabase) -> Option<Open> {
+        let cached = self.open.take(id, entry);
+        match cached {
+            Some(_) => self.counted.found_open += 1,
+            None => self.counted.opened += 1,
+        }
+        cached
     }
 
     /// Notes what a request has used, and takes its time from the command's slice.

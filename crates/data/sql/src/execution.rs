@@ -7,11 +7,12 @@ use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::{Failure, Reason};
 
 use crate::DatabaseId;
+use crate::cache::{self, Open};
 use crate::limits::spent::Spent;
 use crate::request::Request;
 use crate::schema::Schema;
 use crate::sqlite::authorizer::Mode;
-use crate::sqlite::connection::{self, OwnedConnection, Purpose};
+use crate::sqlite::connection::{self, OwnedConnection};
 use crate::sqlite::errors;
 use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::running::Running;
@@ -32,7 +33,7 @@ pub(crate) enum Access<'a, 'p> {
 /// connection unless there is a `cached` one. Also returns the connection, if the next request may
 /// use it.
 pub(crate) fn run_statements(
-    cached: Option<OwnedConnection>,
+    cached: Option<Open>,
     running: &Running<'_>,
     request: Request<'_>,
     access: Access<'_, '_>,
@@ -40,11 +41,7 @@ pub(crate) fn run_statements(
     entry: &StoredDatabase,
     limits: &SqlLimits,
 ) -> (Result<Vec<ResultSet>, Failure>, Option<OwnedConnection>) {
-    let opened = match cached {
-        Some(connection) => Ok(connection),
-        None => connection::open(entry.page_bytes as usize, Purpose::Requests, limits),
-    };
-    let connection = match opened {
+    let connection = match cache::connect(cached, entry, limits) {
         Ok(connection) => connection,
         Err(error) => return (Err(errors::failure(&error, running, limits)), None),
     };

@@ -23,11 +23,12 @@
 //! - A request's statements run as one SQLite transaction. The request's effects are the pages that
 //!   differ from the stored ones, and the database's entry, which records its size and versions. A
 //!   failed request writes nothing.
-//! - A connection is only used if the stored database has the same generation as the connection's
-//!   pages. Every change to a page creates a new random generation. After an abandoned transaction,
-//!   a lost proposal, another leader's writes or an import, the stored database therefore has a
-//!   generation that no connection has. After a failed request, the connection is only kept if
-//!   SQLite has undone everything in memory, including a schema upgrade before the request.
+//! - A connection's pages are only used if the stored database has their generation, and its schema
+//!   only if nothing but rows has changed (`cache.rs`).
+//!   Every change to a page creates a new random generation. After an abandoned transaction, a lost
+//!   proposal, another leader's writes or an import, the stored database therefore has a generation
+//!   that no connection has. After a failed request, the connection is only kept if SQLite has
+//!   undone everything in memory, including a schema upgrade before the request.
 //! - SQLite sees only one file, that of the running request. Journals, sorters and temporary tables
 //!   stay in memory, and no file on the machine is opened.
 //! - Every request ends: CPU time, memory, results, values and the size of the database are

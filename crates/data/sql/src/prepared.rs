@@ -67,6 +67,8 @@ pub(crate) struct Output {
     pub(crate) written: Written,
     /// Whether the written pages may have SQL with double-quoted strings.
     pub(crate) may_store_strings: bool,
+    /// Whether more than rows may have changed.
+    pub(crate) changes_schema: bool,
 }
 
 pub(crate) struct Outcome {

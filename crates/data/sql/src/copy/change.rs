@@ -144,6 +144,7 @@ impl PendingChange {
             after.page_set = page_set;
             after.stored_bytes = self.staged_bytes;
             after.generation = new_generation();
+            after.schema_generation = after.generation;
         }
 
         let pages = self

@@ -55,7 +55,7 @@ pub struct PrivateCopy {
     /// The database's entry in the snapshot. `None` if the database is missing.
     stored_entry: Option<StoredDatabase>,
     /// That entry or a new one, as an upgrade has left it. Statements only change its
-    /// `strict_quotes`.
+    /// `strict_quotes` and its `schema_generation`.
     entry: StoredDatabase,
     file: File,
     /// Opened by the first statement.
@@ -426,8 +426,12 @@ impl PrivateCopy {
         let caught = catch_unwind(AssertUnwindSafe(|| run(&running, connect_and_work)));
         let outcome = caught.unwrap_or_else(|_| Err(errors::panicked()));
 
-        if running.authorizer.facts().double_quoted_strings {
+        let facts = running.authorizer.facts();
+        if facts.double_quoted_strings {
             self.entry.strict_quotes = false;
+        }
+        if facts.changes_schema {
+            self.entry.schema_generation = 0;
         }
         self.held_bytes += allowance.held();
         self.file = running.file.into_inner();

@@ -162,6 +162,9 @@ pub(crate) struct StatementFacts {
     pub(crate) temporary: bool,
     /// Whether statements were allowed double-quoted strings, which they may have stored.
     pub(crate) double_quoted_strings: bool,
+    /// Whether any statement may have changed what a connection loads when it is opened: the
+    /// schema, or the statistics of the query planner.
+    pub(crate) changes_schema: bool,
 }
 
 impl Authorizer {
@@ -198,6 +201,7 @@ impl Authorizer {
         self.facts.set(StatementFacts {
             temporary: self.facts.get().temporary,
             double_quoted_strings: self.facts.get().double_quoted_strings,
+            changes_schema: self.facts.get().changes_schema,
             ..StatementFacts::default()
         });
     }
@@ -250,6 +254,15 @@ impl Authorizer {
         if context.database_name == Some("temp") && matches!(action, AuthAction::Insert { .. }) {
             self.facts.set(StatementFacts {
                 temporary: true,
+                ..self.facts.get()
+            });
+        }
+
+        // A cached statement cannot get past this: once it has changed the schema or the
+        // statistics, SQLite compiles it again before its next run.
+        if !leaves_schema_alone(action) {
+            self.facts.set(StatementFacts {
+                changes_schema: true,
                 ..self.facts.get()
             });
         }
@@ -420,6 +433,24 @@ fn find_name(names: &[&'static str], name: &str) -> Option<&'static str> {
         .iter()
         .copied()
         .find(|known| known.eq_ignore_ascii_case(name))
+}
+
+/// Whether an action is known to change neither the schema nor the statistics. A pragma that does,
+/// such as `optimize`, runs statements with other actions.
+fn leaves_schema_alone(action: &AuthAction<'_>) -> bool {
+    matches!(
+        action,
+        AuthAction::Read { .. }
+            | AuthAction::Select
+            | AuthAction::Insert { .. }
+            | AuthAction::Update { .. }
+            | AuthAction::Delete { .. }
+            | AuthAction::Function { .. }
+            | AuthAction::Recursive
+            | AuthAction::Transaction { .. }
+            | AuthAction::Savepoint { .. }
+            | AuthAction::Pragma { .. }
+    )
 }
 
 fn creates_temporary(action: &AuthAction<'_>) -> bool {

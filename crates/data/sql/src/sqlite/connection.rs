@@ -2,6 +2,7 @@
 
 use std::ffi::c_int;
 use std::ops::{Deref, DerefMut};
+use std::ptr;
 
 use cirrus_proto::limits::SqlLimits;
 use rusqlite::config::DbConfig;
@@ -94,6 +95,39 @@ pub(crate) fn open(
     let connection = Connection::open_with_flags_and_vfs("database", flags, vfs::NAME)?;
     configure_storage(&connection, page_bytes, limits.file_bytes())?;
     configure(connection, purpose, limits).map(OwnedConnection::from)
+}
+
+/// Makes a connection forget the pages and the size of its file, so that it reads those of the
+/// running request. It keeps its schema and its compiled statements. After an error, it must be
+/// closed.
+#[allow(unsafe_code)]
+pub(crate) fn drop_pages(connection: &Connection) -> Result<()> {
+    // SQLite only looks at the file's size when it takes its lock. In the normal mode, it gives the
+    // lock up after the next read, for which the cached first page is enough.
+    connection.execute_batch(
+        "PRAGMA locking_mode = NORMAL;
+         PRAGMA schema_version;
+         PRAGMA locking_mode = EXCLUSIVE;",
+    )?;
+
+    let main = c"main".as_ptr();
+    // SAFETY: the handle belongs to an open connection, which nobody else uses, and the name is a C
+    // string.
+    let state = unsafe { ffi::sqlite3_txn_state(connection.handle(), main) };
+    // Within a transaction, SQLite would keep the pages without saying so.
+    if state != ffi::SQLITE_TXN_NONE {
+        let busy = ffi::Error::new(ffi::SQLITE_BUSY);
+        return Err(Error::SqliteFailure(busy, None));
+    }
+
+    let operation = ffi::SQLITE_FCNTL_RESET_CACHE;
+    // SAFETY: the same. This operation ignores its argument.
+    let code =
+        unsafe { ffi::sqlite3_file_control(connection.handle(), main, operation, ptr::null_mut()) };
+    match code {
+        ffi::SQLITE_OK => Ok(()),
+        code => Err(Error::SqliteFailure(ffi::Error::new(code), None)),
+    }
 }
 
 /// Opens an empty database in memory, with the same limits.

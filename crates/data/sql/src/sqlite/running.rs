@@ -33,6 +33,11 @@ pub(crate) trait Reads {
 
     /// Notes that a statement has read the time. That only matters to a request across shards.
     fn note_time_read(&self) {}
+
+    /// Whether reads see writes of the running command, which may yet be abandoned.
+    fn has_own_writes(&self) -> bool {
+        false
+    }
 }
 
 impl Reads for Transaction<'_> {
@@ -50,6 +55,10 @@ impl Reads for Transaction<'_> {
 
     fn note_time_read(&self) {
         Transaction::note_time_read(self);
+    }
+
+    fn has_own_writes(&self) -> bool {
+        self.write_set_bytes() > 0
     }
 }
 

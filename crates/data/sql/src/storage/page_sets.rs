@@ -129,6 +129,9 @@ impl Databases {
         // A small change carries its pages. A large one has staged the whole database as another
         // set.
         let stored = if after.page_set == present_set {
+            if let Some(present) = &present {
+                self.keep_open_across_change(id, present);
+            }
             let written = carried_pages(change, after.page_count);
             let (_generation, stored) =
                 store(transaction, id, present.as_ref(), after, &written, None)?;

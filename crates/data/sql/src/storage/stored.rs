@@ -100,7 +100,8 @@ pub(crate) fn new_generation() -> u64 {
 
 /// Stores a request's result: the pages that differ from the stored ones, and `entry` with updated
 /// sizes and times. Writes nothing if neither has changed. Returns the database's generation, and
-/// what was stored. A new generation is random, unless one is given.
+/// what was stored. A new generation is random, unless one is given. If more than rows may have
+/// changed, `entry.schema_generation` must be 0, and is then renewed together with the generation.
 ///
 /// Fails with `WRITE_SET_TOO_LARGE`, in which case it writes nothing.
 pub(crate) fn store(
@@ -117,6 +118,10 @@ pub(crate) fn store(
     let pages = changes.writes.len();
 
     entry.page_count = written.page_count;
+    // A statement such as CREATE TABLE IF NOT EXISTS may have changed nothing after all.
+    if pages == 0 {
+        entry.schema_generation = before.map_or(0, |before| before.schema_generation);
+    }
     if pages == 0 && is_unchanged(&entry, before) {
         return Ok((entry.generation, Stored::default()));
     }
@@ -124,6 +129,9 @@ pub(crate) fn store(
     let created = before.is_none();
     if pages > 0 || created {
         entry.generation = generation.unwrap_or_else(new_generation);
+    }
+    if pages > 0 && entry.schema_generation == 0 {
+        entry.schema_generation = entry.generation;
     }
     if created {
         entry.created_at_ms = transaction.now_ms();

@@ -10,6 +10,7 @@ mod functions;
 mod generated;
 mod hostile;
 mod json_rpc;
+mod kept_connections;
 mod limits;
 mod migration_folders;
 mod migrations;

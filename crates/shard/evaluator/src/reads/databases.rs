@@ -2,9 +2,9 @@
 //! consistent snapshot of the state.
 //!
 //! A pool keeps a limited number of databases open. Each has a generation: a random number that
-//! changes whenever one of the database's pages changes. A query uses an open database only if the
-//! stored one has the same generation, so it never sees outdated data, or the data of another
-//! shard.
+//! changes whenever one of the database's pages changes. A query uses the pages of an open database
+//! only if the stored one has the same generation, so it never sees outdated data, or the data of
+//! another shard. If only rows have changed, it drops these pages and keeps the connection.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
