@@ -582,6 +582,7 @@ impl Databases {
             now_ms,
             generator: generator.into(),
             spent: Cell::default(),
+            change_counts: Cell::default(),
         };
         let cached = self.take_connection(id, entry);
         let held_before = cached.as_ref().map_or(0, |open| open.held_bytes);

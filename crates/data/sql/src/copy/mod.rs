@@ -26,13 +26,11 @@ use cirrus_proto::{Failure, Reason};
 use rusqlite::Connection;
 
 pub use self::change::PendingChange;
-use self::plan::{Plan, StatementOutcome};
-use self::state::ConnectionState;
 pub use self::state::TemporaryTables;
+use self::state::{ConnectionState, is_non_constraint_failure};
 use crate::DatabaseId;
 use crate::limits::budget::Budget;
 use crate::limits::memory::Allowance;
-use crate::limits::size::{Intent, SizeLimit};
 use crate::request::{NEVER_KILLED, Request};
 use crate::schema::{Schema, failure};
 use crate::sqlite::authorizer::{Authorizer, Mode};
@@ -44,7 +42,6 @@ use crate::sqlite::running::{Committed, Running, run};
 use crate::sqlite::session::Session;
 use crate::statement::{Column, ResultSet, Statement};
 use crate::storage::stored::{live_entry, new_entry, size_bytes};
-use crate::text::{StatementKind, modifies_rows};
 
 /// A private copy of a database. Its methods block, and its limits grow with its size
 /// ([`SqlLimits::scaled_to`]).
@@ -63,10 +60,6 @@ pub struct PrivateCopy {
     /// Memory that SQLite holds, in bytes.
     held_bytes: i64,
     state: ConnectionState,
-    /// The limit for the transaction that is open, if it may write.
-    size_limit: Option<SizeLimit>,
-    /// What the statements of that transaction have asked for so far.
-    intent: Intent,
     is_broken: bool,
     /// The time that `datetime('now')` returns, in Unix milliseconds.
     pub now_ms: u64,
@@ -110,8 +103,6 @@ impl PrivateCopy {
             connection: None,
             held_bytes: 0,
             state: ConnectionState::default(),
-            size_limit: None,
-            intent: Intent::default(),
             is_broken: false,
             now_ms,
             generator: Generator::default(),
@@ -241,7 +232,6 @@ impl PrivateCopy {
         killed: &AtomicBool,
     ) -> Result<ResultSet, Failure> {
         Request::new(&self.id, std::slice::from_ref(statement)).check(&self.limits)?;
-        let kind = StatementKind::of(&statement.sql);
         let was_in_transaction = self.in_transaction();
 
         // For a read, only the time grows with the database.
@@ -255,50 +245,13 @@ impl PrivateCopy {
             scaled
         };
 
-        let mut size_limit = self.size_limit.take();
-        let intent = std::mem::take(&mut self.intent).after(&statement.sql);
-        let mut is_oversized = false;
         let outcome = self.with_connection(&limits, killed, |connection, running, state| {
             let session = Session::new(connection, running, &limits);
-            if !read_only && size_limit.is_none() {
-                size_limit = Some(SizeLimit::for_transaction(&session)?);
-            }
-
-            let plan = if read_only {
-                Plan::for_reader(&statement.sql, kind)
-            } else {
-                Plan::for_writer(&statement.sql, kind, &state.remembered)
-            };
-            let rebuilds_table = matches!(plan, Plan::Alter(_));
-            let outcome = plan.run(&session, statement);
-
-            // A statement that has failed may have changed the connection's state, too.
-            if rebuilds_table {
-                state.disregard_changes(&session);
-            } else if modifies_rows(&statement.sql) && !is_non_constraint_failure(&outcome) {
-                state.forget_earlier_changes();
-            }
-            let updated = state.update(&session, running.authorizer.facts());
-
-            let result = outcome?;
-            updated?;
-
-            if session.connection().is_autocommit()
-                && let Some(size_limit) = size_limit
-            {
-                let checked = size_limit.check(&session, || intent);
-                is_oversized = checked.is_err();
-                checked?;
-            }
-            Ok(result)
+            state.run(&session, statement, read_only)
         });
 
-        if self.in_transaction() {
-            self.size_limit = size_limit;
-            self.intent = intent;
-        }
         // SQLite has committed pages that must not be stored.
-        self.is_broken |= is_oversized;
+        self.is_broken |= self.state.is_oversized;
 
         // Only a statement's own OR ROLLBACK may end a transaction quietly.
         if was_in_transaction && !self.in_transaction() && is_non_constraint_failure(&outcome) {
@@ -406,6 +359,7 @@ impl PrivateCopy {
             now_ms: self.now_ms,
             generator: std::mem::take(&mut self.generator).into(),
             spent: Cell::default(),
+            change_counts: Cell::default(),
         };
         // What SQLite still holds from earlier statements counts towards the limit.
         let allowance = Allowance::begin(limits.memory_bytes.saturating_sub(self.sqlite_bytes()));
@@ -441,9 +395,4 @@ impl PrivateCopy {
         }
         outcome
     }
-}
-
-/// Whether a statement has failed for another reason than a constraint.
-fn is_non_constraint_failure(outcome: &StatementOutcome) -> bool {
-    matches!(outcome, Err(failure) if failure.reason != Reason::SqlConstraint)
 }

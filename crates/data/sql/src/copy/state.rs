@@ -1,18 +1,27 @@
-//! What a client's connection remembers. Each of its transactions has a connection to SQLite of its
-//! own, to which this is carried over.
+//! What a client's connection remembers, and how its statements change that. Each of its
+//! transactions may get another connection to SQLite, to which this is carried over.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 
-use cirrus_proto::Failure;
 use cirrus_proto::v1::SqlConnection;
+use cirrus_proto::{Failure, Reason};
 use rusqlite::backup::Backup;
-use rusqlite::functions::{Context, FunctionFlags};
 use rusqlite::{Connection, TEMP_DB};
 
-use crate::sqlite::authorizer::{CONNECTION_PRAGMAS, StatementFacts};
+use super::plan::{Plan, StatementOutcome};
+use crate::limits::size::{Intent, SizeLimit};
+use crate::sqlite::authorizer::CONNECTION_PRAGMAS;
+use crate::sqlite::change_counts::ChangeCounts;
 use crate::sqlite::connection::{OwnedConnection, set_last_insert_rowid};
 use crate::sqlite::session::Session;
+use crate::statement::Statement;
+use crate::text::{StatementKind, modifies_rows};
+
+const FOREIGN_KEYS: &str = "foreign_keys";
+const BUSY_TIMEOUT: &str = "busy_timeout";
+
+/// The value that `rusqlite` gives a new connection. It has no effect, since SQLite never waits.
+const DEFAULT_BUSY_TIMEOUT_MS: i64 = 5000;
 
 /// Makes one step of a backup copy everything.
 const ALL_PAGES: i32 = -1;
@@ -34,110 +43,122 @@ impl TemporaryTables {
 
 /// The state of a client's connection, while one of its transactions runs.
 #[derive(Default)]
-pub(super) struct ConnectionState {
+pub(crate) struct ConnectionState {
     /// What the client carries to its next transaction.
-    pub(super) remembered: SqlConnection,
+    pub(crate) remembered: SqlConnection,
     /// Whether there are temporary objects, apart from what an open transaction has done.
     pub(super) has_temporary: bool,
     /// Whether a temporary object was carried over or created. Otherwise nobody looks for any.
     may_have_temporary: bool,
     /// Whether foreign keys are on unless the client has set the pragma.
     default_foreign_keys: bool,
-    counts: Arc<ChangeCounts>,
+    counts: ChangeCounts,
+    /// The limit for the transaction, if it may write.
+    size_limit: Option<SizeLimit>,
+    /// What the statements of the transaction have asked for so far.
+    intent: Intent,
+    /// Whether SQLite has committed more pages than the database may have.
+    pub(super) is_oversized: bool,
 }
 
-/// Continues a client's counts of changed rows, since SQLite has no way to set its own.
-#[derive(Default)]
-struct ChangeCounts {
-    /// What `changes()` returned when the counts were set.
-    changes: AtomicI64,
-    /// What `total_changes()` returned then.
-    total_changes: AtomicI64,
-    /// SQLite's own total then.
-    sqlite_total: AtomicU64,
-}
-
-impl ChangeCounts {
-    /// Sets the counts to those that a client has seen last.
-    fn set(&self, connection: &Connection, remembered: &SqlConnection) {
-        self.changes.store(remembered.changes, Relaxed);
-        self.total_changes.store(remembered.total_changes, Relaxed);
-        self.sqlite_total.store(connection.total_changes(), Relaxed);
-    }
-
-    /// Implements `changes()`. Until SQLite has counted another change, the earlier count holds.
-    fn changes(&self, connection: &Connection) -> i64 {
-        if self.counted_since(connection) == 0 {
-            self.changes.load(Relaxed)
-        } else {
-            connection.changes() as i64
-        }
-    }
-
-    /// Implements `total_changes()`.
-    fn total_changes(&self, connection: &Connection) -> i64 {
-        let earlier = self.total_changes.load(Relaxed);
-        earlier.saturating_add_unsigned(self.counted_since(connection))
-    }
-
-    /// Returns the number of rows that have changed since the counts were set.
-    fn counted_since(&self, connection: &Connection) -> u64 {
-        connection.total_changes() - self.sqlite_total.load(Relaxed)
-    }
+/// Whether a client has left all pragmas alone that would stay behind on a connection to SQLite.
+/// The other two do not, since each transaction sets them.
+pub(crate) fn has_default_pragmas(remembered: &SqlConnection) -> bool {
+    let is_harmless = |(name, value): (&String, &i64)| match name.as_str() {
+        FOREIGN_KEYS | BUSY_TIMEOUT => true,
+        name => *value == 0 && CONNECTION_PRAGMAS.contains(&name),
+    };
+    remembered.pragmas.iter().all(is_harmless)
 }
 
 impl ConnectionState {
-    /// Carries what a client's connection remembers over to a new connection to SQLite.
-    pub(super) fn restore(
+    /// Carries what a client's connection remembers over to a connection to SQLite. That may have
+    /// served other clients, if they had [default pragmas](has_default_pragmas).
+    pub(crate) fn restore(
         session: &Session<'_>,
         remembered: &SqlConnection,
         default_foreign_keys: bool,
         has_temporary: bool,
     ) -> Result<Self, Failure> {
-        // The default comes first, so that a remembered pragma overrides it.
-        session.enforce_foreign_keys(default_foreign_keys)?;
-        restore_pragmas(session, remembered)?;
+        restore_pragmas(session, remembered, default_foreign_keys)?;
         set_last_insert_rowid(session.connection(), remembered.last_insert_rowid);
-
-        let counts = Arc::new(ChangeCounts::default());
-        counts.set(session.connection(), remembered);
-
-        let shared_counts = counts.clone();
-        redefine(session, "changes", move |connection| {
-            shared_counts.changes(connection)
-        })?;
-        let shared_counts = counts.clone();
-        redefine(session, "total_changes", move |connection| {
-            shared_counts.total_changes(connection)
-        })?;
 
         Ok(ConnectionState {
             remembered: remembered.clone(),
             has_temporary,
             may_have_temporary: has_temporary,
             default_foreign_keys,
-            counts,
+            counts: ChangeCounts::new(session.connection(), remembered),
+            ..ConnectionState::default()
         })
     }
 
-    /// Call this after an INSERT, UPDATE or DELETE. If that has changed no row, SQLite has still
-    /// counted nothing, but `changes()` must now return 0.
-    pub(super) fn forget_earlier_changes(&self) {
-        self.counts.changes.store(0, Relaxed);
+    /// Runs one of the client's statements, and notes what it leaves.
+    pub(crate) fn run(
+        &mut self,
+        session: &Session<'_>,
+        statement: &Statement,
+        read_only: bool,
+    ) -> StatementOutcome {
+        let sql = &statement.sql;
+        if session.connection().is_autocommit() {
+            self.size_limit = None;
+            self.intent = Intent::default();
+        }
+
+        let kind = StatementKind::of(sql);
+        let plan = if read_only {
+            Plan::for_reader(sql, kind)
+        } else {
+            self.prepare_to_write(session, sql)?;
+            Plan::for_writer(sql, kind, &self.remembered)
+        };
+        let rebuilds_table = matches!(plan, Plan::Alter(_));
+        session.continue_counts(self.counts);
+        let outcome = plan.run(session, statement);
+
+        // A statement that has failed may have changed the connection's state, too.
+        if rebuilds_table {
+            // It has only copied rows for its own purposes.
+            self.counts = ChangeCounts::new(session.connection(), &self.remembered);
+        } else if modifies_rows(sql) && !is_non_constraint_failure(&outcome) {
+            self.counts.forget_earlier_changes();
+        }
+        let updated = self.update(session);
+
+        let result = outcome?;
+        updated?;
+        self.check_size(session)?;
+        Ok(result)
     }
 
-    /// Call this after a statement that has only copied rows for its own purposes.
-    pub(super) fn disregard_changes(&self, session: &Session<'_>) {
-        self.counts.set(session.connection(), &self.remembered);
+    /// Notes what the size of the database will be checked against.
+    fn prepare_to_write(&mut self, session: &Session<'_>, sql: &str) -> Result<(), Failure> {
+        self.intent = self.intent.after(sql);
+        if self.size_limit.is_none() {
+            self.size_limit = Some(SizeLimit::for_transaction(session)?);
+        }
+        Ok(())
+    }
+
+    /// Checks the size of the database, if a transaction that may write has just ended.
+    fn check_size(&mut self, session: &Session<'_>) -> Result<(), Failure> {
+        let Some(size_limit) = self.size_limit else {
+            return Ok(());
+        };
+        if !session.connection().is_autocommit() {
+            return Ok(());
+        }
+
+        let checked = size_limit.check(session, || self.intent);
+        self.is_oversized |= checked.is_err();
+        checked
     }
 
     /// Notes what a statement has left.
-    pub(super) fn update(
-        &mut self,
-        session: &Session<'_>,
-        facts: StatementFacts,
-    ) -> Result<(), Failure> {
+    fn update(&mut self, session: &Session<'_>) -> Result<(), Failure> {
         let connection = session.connection();
+        let facts = session.facts();
         self.remembered.last_insert_rowid = connection.last_insert_rowid();
         self.remembered.changes = self.counts.changes(connection);
         self.remembered.total_changes = self.counts.total_changes(connection);
@@ -166,7 +187,8 @@ impl ConnectionState {
             let mut rows = session.rows(&format!("PRAGMA {name}"), [], |row| row.get(0))?;
             let value: i64 = rows.pop().unwrap_or(0);
             let default = match name {
-                "foreign_keys" => i64::from(self.default_foreign_keys),
+                FOREIGN_KEYS => i64::from(self.default_foreign_keys),
+                BUSY_TIMEOUT => DEFAULT_BUSY_TIMEOUT_MS,
                 _ => 0,
             };
 
@@ -178,39 +200,44 @@ impl ConnectionState {
     }
 }
 
-fn restore_pragmas(session: &Session<'_>, remembered: &SqlConnection) -> Result<(), Failure> {
-    for (name, value) in &remembered.pragmas {
-        // The name comes from the client, and becomes part of a statement.
+/// Whether a statement has failed for another reason than a constraint.
+pub(super) fn is_non_constraint_failure(outcome: &StatementOutcome) -> bool {
+    matches!(outcome, Err(failure) if failure.reason != Reason::SqlConstraint)
+}
+
+/// Sets a client's pragmas. A PRAGMA statement makes SQLite compile all others again, so the usual
+/// settings need none.
+fn restore_pragmas(
+    session: &Session<'_>,
+    remembered: &SqlConnection,
+    default_foreign_keys: bool,
+) -> Result<(), Failure> {
+    let mut has_foreign_keys = default_foreign_keys;
+    let mut busy_timeout_ms = DEFAULT_BUSY_TIMEOUT_MS;
+    for (name, &value) in &remembered.pragmas {
+        // The name comes from the client, and may become part of a statement.
         if !CONNECTION_PRAGMAS.contains(&name.as_str()) {
             let problem = format!("may only have {}", CONNECTION_PRAGMAS.join(", "));
             return Err(Failure::invalid_field("connection.pragmas", problem));
         }
-        session.internal(&format!("PRAGMA {name} = {value}"))?;
+
+        match name.as_str() {
+            FOREIGN_KEYS => has_foreign_keys = value != 0,
+            BUSY_TIMEOUT => busy_timeout_ms = value.clamp(0, i32::MAX.into()),
+            _ if value == 0 => {}
+            _ => session.internal(&format!("PRAGMA {name} = {value}"))?,
+        }
     }
-    Ok(())
+
+    session.enforce_foreign_keys(has_foreign_keys)?;
+    session
+        .connection()
+        .busy_timeout(Duration::from_millis(busy_timeout_ms.unsigned_abs()))
+        .map_err(|error| session.failure(&error))
 }
 
 fn has_temporary_objects(session: &Session<'_>) -> Result<bool, Failure> {
     let query = "SELECT 1 FROM temp.sqlite_schema WHERE name NOT GLOB 'sqlite_*' LIMIT 1";
     let rows = session.rows(query, [], |_| Ok(()))?;
     Ok(!rows.is_empty())
-}
-
-/// Replaces one of SQLite's functions that count changes, since it has no way to set the counts.
-#[allow(unsafe_code)]
-fn redefine(
-    session: &Session<'_>,
-    name: &str,
-    count: impl Fn(&Connection) -> i64 + Send + 'static,
-) -> Result<(), Failure> {
-    let function = move |context: &mut Context<'_>| {
-        // SAFETY: the reference stays on this thread, and ends with the call.
-        let connection = unsafe { context.get_connection() }?;
-        Ok(count(&connection))
-    };
-    let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS;
-    session
-        .connection()
-        .create_scalar_function(name, 0, flags, function)
-        .map_err(|error| session.failure(&error))
 }

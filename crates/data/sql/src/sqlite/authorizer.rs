@@ -47,7 +47,7 @@ const WRITING_PRAGMAS: &[&str] = &[
     "user_version",
 ];
 
-/// Pragmas that a connection remembers. Each has a number as its value, which is 0 by default.
+/// Pragmas that a connection remembers. Each has a number as its value.
 pub(crate) const CONNECTION_PRAGMAS: &[&str] = &[
     "busy_timeout",
     "defer_foreign_keys",

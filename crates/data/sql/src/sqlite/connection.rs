@@ -14,7 +14,7 @@ use crate::functions;
 use crate::limits::budget::OPERATIONS_BETWEEN_CHECKS;
 use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::running::{ask, must_stop};
-use crate::sqlite::vfs;
+use crate::sqlite::{change_counts, vfs};
 
 /// Size of a connection's page cache, in KiB. Pages that do not fit are read from the shard's state
 /// again.
@@ -170,6 +170,7 @@ fn configure(
     double_quotes.apply_to_statements(&connection)?;
 
     functions::define(&connection, limits.computed_value_bytes())?;
+    change_counts::define_functions(&connection)?;
     connection.set_prepared_statement_cache_capacity(STATEMENTS_KEPT);
     connection.progress_handler(OPERATIONS_BETWEEN_CHECKS, Some(must_stop))?;
     connection.authorizer(Some(decide))?;

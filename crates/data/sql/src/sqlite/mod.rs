@@ -2,6 +2,7 @@
 //! through which it reads pages and asks for permission.
 
 pub(crate) mod authorizer;
+pub(crate) mod change_counts;
 pub(crate) mod connection;
 pub(crate) mod errors;
 pub(crate) mod file;

@@ -17,6 +17,7 @@ use cirrus_proto::internal::v1::Table;
 use crate::limits::budget::Budget;
 use crate::limits::spent::Spent;
 use crate::sqlite::authorizer::Authorizer;
+use crate::sqlite::change_counts::ChangeCounts;
 use crate::sqlite::file::File;
 
 /// A source of stored databases.
@@ -87,6 +88,7 @@ pub(crate) struct Running<'a> {
     pub(crate) generator: RefCell<Generator>,
     /// Resources used so far. They count even if the request fails.
     pub(crate) spent: Cell<Spent>,
+    pub(crate) change_counts: Cell<ChangeCounts>,
 }
 
 impl<'a> Running<'a> {
@@ -100,6 +102,7 @@ impl<'a> Running<'a> {
             now_ms: 0,
             generator: RefCell::default(),
             spent: Cell::default(),
+            change_counts: Cell::default(),
         }
     }
 

@@ -15,7 +15,8 @@ use rusqlite::{Batch, CachedStatement, Connection, Error, Params, Row};
 
 use crate::limits::size::{Intent, SizeLimit};
 use crate::request::Request;
-use crate::sqlite::authorizer::{Mode, WriteCounts};
+use crate::sqlite::authorizer::{Mode, StatementFacts, WriteCounts};
+use crate::sqlite::change_counts::ChangeCounts;
 use crate::sqlite::errors;
 use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::running::Running;
@@ -122,6 +123,16 @@ impl<'s> Session<'s> {
     /// to it yet.
     pub(crate) fn file_bytes(&self) -> usize {
         self.running.file.borrow().bytes()
+    }
+
+    /// Returns what is known about the statements so far.
+    pub(crate) fn facts(&self) -> StatementFacts {
+        self.running.authorizer.facts()
+    }
+
+    /// Makes `changes()` and `total_changes()` go on from these counts.
+    pub(crate) fn continue_counts(&self, counts: ChangeCounts) {
+        self.running.change_counts.set(counts);
     }
 
     /// Runs `work` with the random numbers of this seed. The request's own ones go on afterwards.
