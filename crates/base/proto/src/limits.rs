@@ -217,11 +217,12 @@ pub struct SqlLimits {
     pub reply_bytes: usize,
     /// Maximum number of databases in one page of a list.
     pub list_databases: usize,
-    /// Maximum number of databases that stay open. This limit applies to each shard, and to each
-    /// slot for running queries. There are two such slots per processor.
+    /// Maximum number of databases that stay open. This limit applies to each shard, to each slot
+    /// for running queries, and to all clients' connections together. There are two such slots per
+    /// processor.
     pub open_databases: usize,
-    /// Maximum memory for the open databases of each shard, and of each slot for running queries,
-    /// in bytes.
+    /// Maximum memory for the open databases of each shard, of each slot for running queries, and
+    /// of all clients' connections together, in bytes.
     pub open_bytes: usize,
     /// How long a transaction that spans requests may go without one while another writer waits for
     /// it, in milliseconds.

@@ -77,7 +77,10 @@ pub use cirrus_kv::tables::DatabaseId;
 pub use cirrus_kv::tables::database_keys::{
     database_of_entry, database_of_page, entry_key, page_key, page_prefix, prefixes_of, slot_of_key,
 };
-pub use copy::{Described, PendingChange, PrivateCopy, TemporaryTables};
+pub use copy::{
+    ConnectionPool, Described, IdleConnection, PendingChange, PoolUsage, PrivateCopy,
+    TemporaryTables,
+};
 pub use databases::{Databases, Executed};
 pub use limits::spent::Spent;
 pub use listing::{

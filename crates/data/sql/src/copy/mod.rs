@@ -5,9 +5,13 @@
 //! open ─► upgrade ─► resume ─► run, run, … ─► finish ─► PendingChange ─┬─► one entry
 //!                                                                      └─► staged parts, one entry
 //! ```
+//!
+//! Before `resume`, a copy may borrow its connection from a [`ConnectionPool`], and before `finish`
+//! give it back.
 
 mod change;
 mod plan;
+mod pool;
 mod state;
 mod table_drop;
 
@@ -26,22 +30,25 @@ use cirrus_proto::{Failure, Reason};
 use rusqlite::Connection;
 
 pub use self::change::PendingChange;
+pub use self::pool::{ConnectionPool, IdleConnection, PoolUsage};
 pub use self::state::TemporaryTables;
-use self::state::{ConnectionState, is_non_constraint_failure};
+use self::state::{ConnectionState, has_default_pragmas, is_non_constraint_failure};
 use crate::DatabaseId;
+use crate::cache::{self, Lineage, Open};
 use crate::limits::budget::Budget;
 use crate::limits::memory::Allowance;
 use crate::request::{NEVER_KILLED, Request};
 use crate::schema::{Schema, failure};
 use crate::sqlite::authorizer::{Authorizer, Mode};
-use crate::sqlite::connection::{self, OwnedConnection, Purpose};
+use crate::sqlite::connection::OwnedConnection;
 use crate::sqlite::errors;
 use crate::sqlite::file::File;
 use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::running::{Committed, Running, run};
 use crate::sqlite::session::Session;
 use crate::statement::{Column, ResultSet, Statement};
-use crate::storage::stored::{live_entry, new_entry, size_bytes};
+use crate::storage::stored::{live_entry, new_entry, new_generation, size_bytes};
+use crate::text::{StatementKind, only_uses_rows};
 
 /// A private copy of a database. Its methods block, and its limits grow with its size
 /// ([`SqlLimits::scaled_to`]).
@@ -57,6 +64,12 @@ pub struct PrivateCopy {
     file: File,
     /// Opened by the first statement.
     connection: Option<OwnedConnection>,
+    /// A connection from a pool, until it becomes `connection`.
+    borrowed: Option<Open>,
+    /// Set as long as the connection is fit for the pool: its epoch when the copy began.
+    pool_epoch: Option<u64>,
+    /// Whether a statement has run that was allowed to write.
+    may_have_written: bool,
     /// Memory that SQLite holds, in bytes.
     held_bytes: i64,
     state: ConnectionState,
@@ -101,6 +114,9 @@ impl PrivateCopy {
             entry,
             file,
             connection: None,
+            borrowed: None,
+            pool_epoch: None,
+            may_have_written: false,
             held_bytes: 0,
             state: ConnectionState::default(),
             is_broken: false,
@@ -188,6 +204,80 @@ impl PrivateCopy {
         Ok(())
     }
 
+    /// Takes a connection from the pool, and lets [`Self::take_idle_connection`] return one for it.
+    /// Call this between `upgrade` and `resume`, and not for a client with temporary tables.
+    /// Returns whether the pool had one.
+    pub fn borrow_connection(&mut self, pool: &ConnectionPool) -> bool {
+        debug_assert!(
+            self.connection.is_none(),
+            "a connection is borrowed before any statement"
+        );
+
+        // No other copy has the pages of an upgrade, and a missing database has no generation.
+        if self.stored_entry.as_ref() != Some(&self.entry) {
+            return false;
+        }
+
+        let loan = pool.lend(&self.id, &self.entry);
+        self.pool_epoch = Some(loan.epoch);
+        self.held_bytes += loan.open.as_ref().map_or(0, |open| open.held_bytes);
+        self.borrowed = loan.open;
+        self.borrowed.is_some()
+    }
+
+    /// Takes the connection out of a copy that will run nothing more, if another copy can use it.
+    /// If the copy [has written](Self::has_written), pass it to the pool only once that is stored.
+    pub fn take_idle_connection(&mut self) -> Option<IdleConnection> {
+        let epoch = self.pool_epoch.take()?;
+        let is_clean = !self.is_broken
+            && !self.in_transaction()
+            && !self.state.has_temporary
+            && has_default_pragmas(&self.state.remembered);
+        if !is_clean {
+            return None;
+        }
+
+        // The generation of a change is only chosen when it is stored. With one that no database
+        // has, the next copy drops the pages.
+        let generation = if self.may_have_written {
+            new_generation()
+        } else {
+            self.entry.generation
+        };
+        let open = Open {
+            connection: self.connection.take()?,
+            generation,
+            lineage: Lineage::of(&self.entry),
+            held_bytes: std::mem::take(&mut self.held_bytes),
+        };
+        Some(IdleConnection {
+            database: self.id.clone(),
+            open,
+            epoch,
+        })
+    }
+
+    /// Whether SQLite has written pages to the copy.
+    pub fn has_written(&self) -> bool {
+        self.file.written_bytes() > 0
+    }
+
+    /// Keeps the connection out of the pool unless a statement is known to leave nothing on it. A
+    /// pragma may take effect even if it is only compiled.
+    fn note_statement(&mut self, sql: &str) {
+        let controls_transaction = matches!(
+            StatementKind::of(sql),
+            StatementKind::Begin
+                | StatementKind::BeginReadOnly
+                | StatementKind::Commit
+                | StatementKind::Release
+                | StatementKind::Rollback
+        );
+        if !controls_transaction && !only_uses_rows(sql) {
+            self.pool_epoch = None;
+        }
+    }
+
     /// Continues a client's connection on this copy. Fails with `INVALID_FIELD` if it has a pragma
     /// that connections do not remember.
     pub fn resume(
@@ -233,6 +323,8 @@ impl PrivateCopy {
     ) -> Result<ResultSet, Failure> {
         Request::new(&self.id, std::slice::from_ref(statement)).check(&self.limits)?;
         let was_in_transaction = self.in_transaction();
+        self.note_statement(&statement.sql);
+        self.may_have_written |= !read_only;
 
         // For a read, only the time grows with the database.
         let scaled = self.limits.scaled_to(self.size_bytes());
@@ -265,6 +357,7 @@ impl PrivateCopy {
         if let Some(described) = plan::describe_without_sqlite(sql) {
             return Ok(described);
         }
+        self.note_statement(sql);
 
         let limits = self.limits;
         self.with_connection(&limits, killed, |connection, running, _| {
@@ -293,6 +386,7 @@ impl PrivateCopy {
 
     /// Runs a whole request, like [`Databases::execute`](crate::Databases::execute).
     pub fn execute(&mut self, request: Request<'_>) -> Result<Vec<ResultSet>, Failure> {
+        self.pool_epoch = None;
         let foreign_keys = self.has_foreign_keys(request.schema);
         let limits = self.limits.scaled_to(self.size_bytes());
 
@@ -365,10 +459,9 @@ impl PrivateCopy {
         let allowance = Allowance::begin(limits.memory_bytes.saturating_sub(self.sqlite_bytes()));
 
         let connect_and_work = || {
-            let page_bytes = self.entry.page_bytes as usize;
             let connection = match self.connection.take() {
                 Some(connection) => connection,
-                None => connection::open(page_bytes, Purpose::Requests, limits)
+                None => cache::connect(self.borrowed.take(), &self.entry, limits)
                     .map_err(|error| errors::failure(&error, &running, limits))?,
             };
             let connection = self.connection.insert(connection);
@@ -386,6 +479,10 @@ impl PrivateCopy {
         }
         if facts.changes_schema {
             self.entry.schema_generation = 0;
+        }
+        // A text such as `SELECT 1; PRAGMA query_only = 1` fails, but its pragma is compiled.
+        if facts.changes_schema || (facts.pragma && outcome.is_err()) {
+            self.pool_epoch = None;
         }
         self.held_bytes += allowance.held();
         self.file = running.file.into_inner();

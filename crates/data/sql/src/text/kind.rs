@@ -5,6 +5,9 @@ use super::tokens::{Token, behind_empty_statements, leading_tokens, tokens};
 /// The words with which a statement that modifies rows begins, apart from a WITH clause.
 const MODIFYING_WORDS: &[&str] = &["insert", "update", "delete", "replace"];
 
+/// The same for a query.
+const QUERYING_WORDS: &[&str] = &["select", "values"];
+
 /// What a statement does, if it is valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StatementKind {
@@ -74,6 +77,15 @@ impl StatementKind {
             StatementKind::Other
         }
     }
+}
+
+/// Whether a statement only reads or changes rows, if it is valid. Such a statement means the same
+/// on every connection with the same pragmas, and leaves nothing there but counts. Only the first
+/// word is read.
+pub fn only_uses_rows(sql: &str) -> bool {
+    leading_tokens(sql).next().is_some_and(|word| {
+        word.is_any(QUERYING_WORDS) || word.is_any(MODIFYING_WORDS) || word.is("with")
+    })
 }
 
 /// Whether a valid statement is an INSERT, UPDATE, DELETE or REPLACE. Unlike [`StatementKind::of`],

@@ -127,8 +127,11 @@ impl SqlConnections {
         outcome
     }
 
-    /// Ends the connections that began before their user was erased.
+    /// Ends the connections that began before their user was erased, and closes all idle
+    /// connections to SQLite.
     pub(crate) async fn forget_erased(&self, erasures: &Erasures) {
+        self.large_changes.context.idle_connections.discard_all();
+
         for (key, shared) in self.list() {
             let erasure_count = erasures.of_user(&key.database.user);
             // This must not wait for the statements of other users.

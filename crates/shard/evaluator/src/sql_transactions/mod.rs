@@ -46,6 +46,7 @@
 
 mod connections;
 mod gate;
+mod idle_connections;
 mod large;
 mod last_exchange;
 mod request;

@@ -257,7 +257,7 @@ impl ConnectionRequest<'_> {
         connection: &mut ServerConnection,
         action: &Action,
     ) -> Result<SqlRunResponse, Failure> {
-        let mut needs_lock = match self.kind {
+        let needs_lock = match self.kind {
             StatementKind::Modification | StatementKind::Vacuum => true,
             // Even a deferred BEGIN takes the lock. SQLite would take it at the first write, and
             // fail if somebody has written since.
@@ -270,43 +270,69 @@ impl ConnectionRequest<'_> {
             is_repair: self.message.repair,
         };
 
-        loop {
-            let commit_id = if needs_lock {
-                self.check_may_write()?;
-                Some(self.commit_id())
-            } else {
-                None
-            };
-            let begin = SqlTransaction::begin(
-                self.large_changes,
-                &self.target,
-                commit_id.as_ref(),
-                &options,
-            );
-            let transaction = match begin.await? {
-                BeginOutcome::Begun(transaction) => transaction,
-                BeginOutcome::AlreadyAnswered(earlier_reply) => {
-                    return Ok(self.replay(connection, Some(*earlier_reply)));
-                }
-            };
-
-            self.check_may_read().await?;
-            let mut after = transaction.run(&self.target, action.clone()).await?;
-
-            // For some statements, only SQLite knows whether they write. They are tried without
-            // the lock first.
-            if !needs_lock && after.is_refused_write() {
-                needs_lock = true;
-                continue;
+        // For some statements, only SQLite knows whether they write. They are tried without the
+        // lock first.
+        if !needs_lock {
+            let mut after = self.begin_reading(&options, action).await?;
+            if !after.is_refused_write() {
+                return self.conclude_first(connection, after).await;
             }
-
-            // A statement that commits by itself needs no permit. If its leader changes, it simply
-            // runs again on the next one.
-            if after.transaction.copy.in_transaction() {
-                after.transaction.permit = Some(self.admit_transaction()?);
-            }
-            return self.conclude(connection, after).await;
+            let idle_connections = &self.target.context.idle_connections;
+            idle_connections.keep_if_unchanged(&mut after.transaction.copy);
         }
+
+        self.check_may_write()?;
+
+        let commit_id = self.commit_id();
+        let begin =
+            SqlTransaction::begin(self.large_changes, &self.target, Some(&commit_id), &options);
+        let transaction = match begin.await? {
+            BeginOutcome::Begun(transaction) => transaction,
+            BeginOutcome::AlreadyAnswered(earlier_reply) => {
+                return Ok(self.replay(connection, Some(*earlier_reply)));
+            }
+        };
+
+        self.check_may_read().await?;
+        let after = transaction.run(&self.target, action.clone()).await?;
+        self.conclude_first(connection, after).await
+    }
+
+    /// Runs the action in a new transaction that only reads.
+    async fn begin_reading(
+        &self,
+        options: &BeginOptions,
+        action: &Action,
+    ) -> Result<AfterStatement, Failure> {
+        let target = &self.target;
+        target.await_readable().await?;
+        self.check_may_read().await?;
+        if let Some(after) = SqlTransaction::begin_and_read(target, options, action.clone()).await?
+        {
+            return Ok(after);
+        }
+
+        // This has the database's upgrade stored first.
+        let begin = SqlTransaction::begin(self.large_changes, target, None, options);
+        let BeginOutcome::Begun(transaction) = begin.await? else {
+            return Err(Failure::internal("a reader has found an earlier commit"));
+        };
+        self.check_may_read().await?;
+        transaction.run(target, action.clone()).await
+    }
+
+    /// Like [`Self::conclude`], after a transaction's first statement.
+    async fn conclude_first(
+        &self,
+        connection: &mut ServerConnection,
+        mut after: AfterStatement,
+    ) -> Result<SqlRunResponse, Failure> {
+        // A statement that commits by itself needs no permit. If its leader changes, it simply runs
+        // again on the next one.
+        if after.transaction.copy.in_transaction() {
+            after.transaction.permit = Some(self.admit_transaction()?);
+        }
+        self.conclude(connection, after).await
     }
 
     /// Admits a new transaction that spans requests. While its shard is being handed over or split,
@@ -417,8 +443,9 @@ impl ConnectionRequest<'_> {
         state: SqlConnection,
         mut response: SqlRunResponse,
     ) -> Result<SqlRunResponse, Failure> {
+        let idle_connections = &self.target.context.idle_connections;
         let SqlTransaction {
-            copy,
+            mut copy,
             lock,
             permit: _permit,
             ..
@@ -429,15 +456,18 @@ impl ConnectionRequest<'_> {
         let is_committed =
             lock.is_some() && response.failure.is_none() && self.kind != StatementKind::Rollback;
         if !is_committed {
+            idle_connections.keep_if_unchanged(&mut copy);
             let old_tables = connection.temporary_tables.as_ref();
             response.connection = Some(between_transactions(&state, old_tables));
             return Ok(response);
         }
 
+        let idle_connection = copy.take_idle_connection();
         let (change, new_tables) = copy.finish();
         let new_tables = new_tables.map(|tables| Arc::new(Mutex::new(tables)));
         response.connection = Some(between_transactions(&state, new_tables.as_ref()));
         let Some(change) = change else {
+            idle_connections.keep(idle_connection);
             connection.temporary_tables = new_tables;
             return Ok(response);
         };
@@ -446,6 +476,7 @@ impl ConnectionRequest<'_> {
         let reply = reply::Kind::SqlRun(Box::new(response.clone()));
         match self.target.commit(change, &commit_id, Some(reply)).await {
             Ok(Some(reply::Kind::SqlRun(stored))) if stored.connection == response.connection => {
+                idle_connections.keep(idle_connection);
                 connection.temporary_tables = new_tables;
                 Ok(*stored)
             }

@@ -21,6 +21,7 @@ use cirrus_sql::{DatabaseId, PendingChange, PrivateCopy, Schema};
 use prost::Message as _;
 use tokio::time::Instant;
 
+use super::idle_connections::IdleConnections;
 use crate::databases::messages::database_message;
 use crate::pool::ReadPool;
 use crate::quotas::{Claim, Shares, StoredBytes};
@@ -42,6 +43,7 @@ pub(crate) struct CopyContext {
     pub(super) catalog: Arc<CatalogHandle>,
     pub(super) rights: Arc<Rights>,
     pub(super) shares: Arc<Shares>,
+    pub(super) idle_connections: IdleConnections,
     stored: Arc<StoredBytes>,
     quarantine: Arc<Quarantine>,
     copies: Limiter,
@@ -65,6 +67,7 @@ impl CopyContext {
             catalog: catalog.clone(),
             rights: rights.clone(),
             shares: shares.clone(),
+            idle_connections: IdleConnections::new(&limits),
             stored: stored.clone(),
             quarantine: quarantine.clone(),
             copies: Limiter::new("SQL transactions", limits.transactions),

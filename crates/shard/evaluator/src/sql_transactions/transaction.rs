@@ -121,6 +121,33 @@ impl SqlTransaction {
         }
     }
 
+    /// Begins a transaction that only reads, and runs its first action, in one visit to another
+    /// thread. Call [`Target::await_readable`] first. Returns `None` if the database needs an
+    /// upgrade that must be stored first, as [`Self::begin`] does.
+    pub(super) async fn begin_and_read(
+        target: &Target,
+        options: &BeginOptions,
+        action: Action,
+    ) -> Result<Option<AfterStatement>, Failure> {
+        // If this future is dropped, the statement stops.
+        let guard = KillOnDrop::default();
+        let killed = guard.flag();
+
+        let options = options.clone();
+        let open_and_run = move |target: &Target| {
+            let Some(mut transaction) = Self::open(target, &options, UpgradeMode::StoreFirst)?
+            else {
+                return Ok(None);
+            };
+            let outcome = transaction.perform(&action, SqlTransactionMode::Read, &killed);
+            Ok(Some(AfterStatement {
+                transaction,
+                outcome,
+            }))
+        };
+        target.blocking(open_and_run).await
+    }
+
     /// Creates a transaction on a new private copy; the caller adds the lock. Returns `None` if the
     /// database needs an upgrade that must be stored first. Any other upgrade runs on the copy, as
     /// part of the transaction. Blocks.
@@ -146,6 +173,11 @@ impl SqlTransaction {
                 }
                 Err(failure) => return Err(failure),
             }
+        }
+
+        // Temporary tables would stay on the connection.
+        if options.temporary_tables.is_none() {
+            target.context.idle_connections.lend_to(&mut copy);
         }
 
         let tables = options
