@@ -81,6 +81,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "Command.kind.change_item",
         "StoredValue.collection",
         "Command.kind.sql_commit",
+        "Command.kind.sql_one_shot_statement",
         "Command.kind.control_timers",
         "Reply.kind.timers_controlled",
         "Reply.kind.sql_run",

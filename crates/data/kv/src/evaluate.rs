@@ -91,6 +91,7 @@ fn run(command: &Command, transaction: &mut Transaction<'_>) -> Result<reply::Ki
             | Kind::SqlUpgrade(_)
             | Kind::SqlRun(_)
             | Kind::SqlCommit(_)
+            | Kind::SqlOneShotStatement(_)
             | Kind::SqlChangeRollout(_)
             | Kind::SqlAdvanceRollout(_)
             | Kind::RegisterNode(_)

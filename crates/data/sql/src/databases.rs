@@ -8,6 +8,7 @@ use cirrus_kv::{Transaction, View};
 use cirrus_platform::chance::Generator;
 use cirrus_proto::internal::v1::{StoredDatabase, Table};
 use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::v1::SqlConnection;
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
@@ -17,6 +18,7 @@ use crate::execution::{Access, run_statements};
 use crate::limits::budget::{Budget, Stop};
 use crate::limits::memory::Allowance;
 use crate::limits::spent::Spent;
+use crate::one_shot::{OneShotOutcome, allows_one_shot, is_one_shot};
 use crate::prepared::{Basis, Outcome, Output, Preparation, Prepared};
 use crate::request::{Request, Staging};
 use crate::schema::{Schema, failure};
@@ -210,12 +212,75 @@ impl Databases {
         }
 
         let before = live_entry(transaction, request.database)?;
-        match self.write(transaction, before.as_ref(), request) {
+        match self.write(transaction, before.as_ref(), request, Access::Execute) {
             Err(failure) if may_stage && self.may_succeed_on_copy(&failure, before.as_ref()) => {
                 Err(self.defer(Staging::Request))
             }
             outcome => outcome,
         }
+    }
+
+    /// Runs a whole transaction of a client's connection, as a [`PrivateCopy`](crate::PrivateCopy)
+    /// would, and writes its pages to `transaction`. The statements are a single one, or begin with
+    /// BEGIN and end with COMMIT.
+    ///
+    /// Declines if a statement does more than use rows, if the database is missing or outdated, if
+    /// the work exceeds its slice or one write set, and after any failure but the violation of a
+    /// constraint by a single statement. Only fails if the database's entry cannot be read, or with
+    /// `DATABASE_BUSY`.
+    pub fn run_one_shot(
+        &mut self,
+        transaction: &mut Transaction<'_>,
+        request: Request<'_>,
+        connection: &SqlConnection,
+    ) -> Result<OneShotOutcome, Failure> {
+        self.spent = Spent::default();
+        let is_eligible = allows_one_shot(connection)
+            && is_one_shot(request.statements)
+            && request.check(&self.limits).is_ok();
+        if !is_eligible {
+            return Ok(OneShotOutcome::Declined);
+        }
+
+        let entry = live_entry(transaction, request.database)?;
+        let Some(entry) = entry.filter(|entry| request.newer_schema(entry).is_none()) else {
+            return Ok(OneShotOutcome::Declined);
+        };
+
+        let statement_count = request.statements.len();
+        let mut connection = SqlConnection {
+            sequence: connection.sequence.wrapping_add(statement_count as u64),
+            used_at_ms: transaction.now_ms(),
+            ..connection.clone()
+        };
+        let request = Request {
+            staging: Staging::Request,
+            ..request
+        };
+        let start = transaction.savepoint();
+        let access = Access::OneShot(&mut connection);
+        let outcome = self.write(transaction, Some(&entry), request, access);
+
+        // Work that is too slow or too large is simply declined.
+        self.has_yielded = false;
+        self.needed_staging = Staging::Nothing;
+
+        Ok(match outcome {
+            Ok(executed) => OneShotOutcome::Committed {
+                results: executed.results,
+                connection,
+            },
+            Err(failure) if failure.reason == Reason::SqlConstraint && statement_count == 1 => {
+                OneShotOutcome::Violated {
+                    failure,
+                    connection,
+                }
+            }
+            Err(_) => {
+                transaction.rollback_to(start);
+                OneShotOutcome::Declined
+            }
+        })
     }
 
     /// Whether a request has run out of time or memory, of which a private copy would have more.
@@ -235,10 +300,11 @@ impl Databases {
         transaction: &mut Transaction<'_>,
         before: Option<&StoredDatabase>,
         request: Request<'_>,
+        access: Access<'_, '_>,
     ) -> Result<Executed, Failure> {
         let id = request.database;
         let now_ms = transaction.request_time_ms();
-        let evaluated = self.evaluate(transaction, before, request, Access::Execute, now_ms)?;
+        let evaluated = self.evaluate(transaction, before, request, access, now_ms)?;
 
         // Pages that may not fit into one write set are left to the caller, if it can stage them.
         let staging = if evaluated.upgraded {
@@ -419,7 +485,12 @@ impl Databases {
             staging,
             ..Request::new(id, &[])
         };
-        self.write(transaction, Some(&before), without_statements)?;
+        self.write(
+            transaction,
+            Some(&before),
+            without_statements,
+            Access::Execute,
+        )?;
         Ok(true)
     }
 
@@ -654,7 +725,7 @@ impl Databases {
     ) -> Budget<'a> {
         let cpu_ms = match access {
             Access::Query { cpu_ms, .. } => *cpu_ms,
-            Access::Execute => self.limits.cpu_ms,
+            Access::Execute | Access::OneShot(_) => self.limits.cpu_ms,
         };
         let mut limit = Duration::from_millis(cpu_ms).saturating_sub(request.spent.cpu);
         if let Some(requested) = request.cpu {

@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use cirrus_proto::internal::v1::StoredDatabase;
 use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::v1::SqlConnection;
 use cirrus_proto::{Failure, Reason};
 
 use crate::DatabaseId;
 use crate::cache::{self, Open};
 use crate::limits::spent::Spent;
+use crate::one_shot;
 use crate::request::Request;
 use crate::schema::Schema;
 use crate::sqlite::authorizer::Mode;
@@ -22,6 +24,8 @@ use crate::statement::{ResultSet, TakeParts};
 /// What a request may do.
 pub(crate) enum Access<'a, 'p> {
     Execute,
+    /// Run a one-shot transaction of a client's connection, and update that connection's state.
+    OneShot(&'a mut SqlConnection),
     /// Only read. If there is a callback, it receives the results as a stream.
     Query {
         parts: Option<&'a mut TakeParts<'p>>,
@@ -50,30 +54,36 @@ pub(crate) fn run_statements(
         return (Err(errors::failure(&error, running, limits)), None);
     }
 
-    let (read_only, parts) = match access {
-        Access::Execute => (false, None),
-        Access::Query { parts, .. } => (true, parts),
-    };
-    let session = Session::new(&connection, running, limits).with_options_of(&request);
-    // The cast shortens the callback's lifetime to that of the session.
-    let session = session.with_parts(parts.map(|parts| parts as &mut TakeParts<'_>));
-
+    let mut session = Session::new(&connection, running, limits).with_options_of(&request);
     let has_foreign_keys = request
         .schema
         .is_some_and(|schema| schema.has_foreign_keys(entry));
-    if let Err(failure) = session.enforce_foreign_keys(has_foreign_keys) {
-        return (Err(failure), None);
-    }
-
-    let results = session.run(request.statements, read_only, |session| {
-        let Some(schema) = schema else { return Ok(()) };
-        let limit = Duration::from_millis(limits.upgrade_cpu_ms);
-        let time_left = limit.saturating_sub(request.spent.upgrade);
-        // The connection's last request may have allowed double-quoted strings.
-        session.with_double_quotes(DoubleQuotes::Names, || {
-            upgrade_within(time_left, schema, session, running, request.database, entry)
+    let upgrade_and_run = |session: &Session<'_>, read_only: bool| {
+        session.enforce_foreign_keys(has_foreign_keys)?;
+        session.run(request.statements, read_only, |session| {
+            let Some(schema) = schema else { return Ok(()) };
+            let limit = Duration::from_millis(limits.upgrade_cpu_ms);
+            let time_left = limit.saturating_sub(request.spent.upgrade);
+            // The connection's last request may have allowed double-quoted strings.
+            session.with_double_quotes(DoubleQuotes::Names, || {
+                upgrade_within(time_left, schema, session, running, request.database, entry)
+            })
         })
-    });
+    };
+
+    let is_one_shot = matches!(access, Access::OneShot(_));
+    let results = match access {
+        Access::Execute => upgrade_and_run(&session, false),
+        Access::OneShot(state) => {
+            debug_assert!(schema.is_none(), "an outdated database declines");
+            one_shot::run(&session, request.statements, state, has_foreign_keys)
+        }
+        Access::Query { parts, .. } => {
+            // The cast shortens the callback's lifetime to that of the session.
+            session = session.with_parts(parts.map(|parts| parts as &mut TakeParts<'_>));
+            upgrade_and_run(&session, true)
+        }
+    };
 
     let reply = session.reply();
     running.spent.set(Spent {
@@ -93,10 +103,18 @@ pub(crate) fn run_statements(
     let is_spoiled = match &results {
         Ok(_) => false,
         Err(failure) if failure.reason == Reason::DatabaseTooLarge => true,
+        Err(_) if is_one_shot && has_failed_untidily(running) => true,
         Err(failure) => schema.is_some() || errors::spoils_connection(failure),
     };
     let is_reusable = is_clean && !is_spoiled;
     (results, is_reusable.then_some(connection))
+}
+
+/// Whether a failed one-shot transaction may have left something on its connection. With OR FAIL,
+/// SQLite commits the first rows of a statement. A text such as `SELECT 1; PRAGMA query_only = 1`
+/// is refused, but its pragma takes effect when it is compiled.
+fn has_failed_untidily(running: &Running<'_>) -> bool {
+    running.file.borrow().written_bytes() > 0 || running.authorizer.facts().pragma
 }
 
 /// Upgrades the database with a budget of its own. The statements' budget then starts afresh.

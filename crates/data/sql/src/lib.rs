@@ -17,7 +17,8 @@
 //! ```
 //!
 //! A transaction that spans requests, and a change that is too large for one log entry, run on a
-//! [`PrivateCopy`] instead.
+//! [`PrivateCopy`] instead. A connection's transaction that arrives whole needs none
+//! (`one_shot.rs`).
 //!
 //! Invariants:
 //! - A request's statements run as one SQLite transaction. The request's effects are the pages that
@@ -60,6 +61,7 @@ pub mod json_rpc;
 mod limits;
 mod listing;
 mod migration_folder;
+mod one_shot;
 mod prepared;
 mod removal;
 mod request;
@@ -87,6 +89,7 @@ pub use listing::{
     DatabaseInfo, Description, ListFilter, ListPage, SchemaObject, UpgradeFailure, list,
 };
 pub use migration_folder::{FolderFiles, FolderRole, MigrationFolder, plain_migration};
+pub use one_shot::{OneShotOutcome, allows_one_shot};
 pub use prepared::Prepared;
 pub use removal::Removal;
 pub use request::{Request, Staging};

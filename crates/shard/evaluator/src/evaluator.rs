@@ -52,7 +52,7 @@ use self::participant::Participant;
 use self::yielding::Yielding;
 use crate::calls::{CallContext, CallRunner};
 use crate::databases::messages::failure_reply;
-use crate::databases::{Owner, Schemas, SqlCommands};
+use crate::databases::{Owner, Schemas, SqlCommands, one_shot};
 use crate::quotas::{Shares, StoredBytes};
 use crate::rights::Rights;
 use crate::sql_transactions::{Gate, erasures_of};
@@ -293,6 +293,9 @@ impl ShardEvaluator {
             Kind::SqlCommit(commit) => {
                 let erasure_count = erasures_of(&self.rights, describe(command).scope().user())?;
                 self.sql.commit(commit, erasure_count, transaction)?
+            }
+            Kind::SqlOneShotStatement(statement) => {
+                self.sql.one_shot_statement(statement, transaction)?
             }
             Kind::SqlRun(_) => {
                 let problem = "a connection's statement has reached the executor";
@@ -648,6 +651,7 @@ fn uses_request_id(command: &Command, reply: &Reply, transaction: &Transaction<'
         Some(Kind::SqlCommit(commit)) => {
             !matches!(commit.step, Some(pb::sql_commit::Step::Begin(_)))
         }
+        Some(Kind::SqlOneShotStatement(_)) => one_shot::has_committed(reply),
         // A first attempt that writes nothing needs no record. Its client either gets this reply,
         // or ignores it and sends an attempt whose reply is stored. Idle workers thus write
         // nothing.

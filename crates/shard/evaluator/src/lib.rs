@@ -17,6 +17,9 @@
 //! On a request's path, the executor of `cirrus-replication` calls this crate. The next stops are
 //! `cirrus-kv`, `cirrus-lua` and `cirrus-sql`.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+// The future of a connection's request contains those of all its steps. Such deeply nested types
+// come close to the default limit.
+#![recursion_limit = "256"]
 
 mod call_metrics;
 mod calls;

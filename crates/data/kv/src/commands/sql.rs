@@ -3,7 +3,7 @@
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
-    Command, SqlCommit, SqlExecute, SqlImport, SqlRemove, sql_commit,
+    Command, SqlCommit, SqlExecute, SqlImport, SqlOneShotStatement, SqlRemove, sql_commit,
 };
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::sql_run_request::Action;
@@ -167,6 +167,36 @@ impl Description for SqlRunRequest {
             Some(Action::Describe(_)) => require(Right::QueryDatabase(database)),
             Some(Action::Close(_)) | None => require(Right::ReadDatabase(database)),
         }
+    }
+}
+
+impl Description for SqlOneShotStatement {
+    fn request_id(&self) -> Option<&RequestId> {
+        self.request.as_ref()?.request_id.as_ref()
+    }
+
+    /// The id belongs to the `Sql.Run`, whose attempts may also end on a private copy.
+    fn without_request_id(&self) -> Option<Kind> {
+        self.request.as_ref()?.without_request_id()
+    }
+
+    fn properties(&self) -> Properties {
+        Properties::new(Cause::Sql, Shards::Data, Cost::Sql, Space::Needed).leaders_own()
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        let request = self.request.as_ref();
+        Scope::Database(request.and_then(|request| request.database.as_ref()))
+    }
+
+    fn validate(&self, limits: &Limits) -> Result<(), Failure> {
+        required(self.request.as_ref())?.validate(limits)
+    }
+
+    fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
+        let request = required(self.request.as_ref())?;
+        require(Right::WriteDatabase(request.database.as_ref()))?;
+        request.rights(require)
     }
 }
 

@@ -9,7 +9,7 @@ use crate::sqlite::session::Session;
 use crate::statement::{ResultSet, Statement};
 use crate::text::{StatementKind, has_no_statement};
 
-pub(super) type StatementOutcome = Result<ResultSet, Failure>;
+pub(crate) type StatementOutcome = Result<ResultSet, Failure>;
 
 pub(super) enum Plan<'s> {
     /// The text has no statement.

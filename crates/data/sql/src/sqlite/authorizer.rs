@@ -150,6 +150,8 @@ pub(crate) struct Authorizer {
 pub(crate) struct StatementFacts {
     /// Whether the last statement is a pragma.
     pub(crate) pragma: bool,
+    /// Whether the last statement is a connection's BEGIN, COMMIT or ROLLBACK.
+    pub(crate) controls_transaction: bool,
     /// Whether the last statement switches foreign keys on or off.
     pub(crate) switches_foreign_keys: bool,
     /// The name of the last statement's pragma, if it only tunes a file.
@@ -309,6 +311,10 @@ impl Authorizer {
     /// the connection's and tuning pragmas. Returns `None` for all other actions.
     fn decide_for_connection(&self, action: &AuthAction<'_>) -> Option<Authorization> {
         if matches!(action, AuthAction::Transaction { .. }) {
+            self.facts.set(StatementFacts {
+                controls_transaction: true,
+                ..self.facts.get()
+            });
             return Some(Authorization::Allow);
         }
         let AuthAction::Pragma {

@@ -176,7 +176,7 @@ impl<'s> Session<'s> {
 
     /// Sets what double quotes mean in the next statements. Strings that these store, in a view for
     /// example, must go on working for all later statements.
-    fn set_double_quotes(&self, double_quotes: DoubleQuotes) -> Result<(), Failure> {
+    pub(crate) fn set_double_quotes(&self, double_quotes: DoubleQuotes) -> Result<(), Failure> {
         let failed = |error: Error| self.failure(&error);
 
         if double_quotes == DoubleQuotes::NamesOrStrings {
@@ -337,7 +337,7 @@ impl<'s> Session<'s> {
     }
 
     /// Rolls the transaction back, unless SQLite has done so by itself.
-    fn roll_back(&self) -> Result<(), Failure> {
+    pub(crate) fn roll_back(&self) -> Result<(), Failure> {
         if self.connection.is_autocommit() {
             return Ok(());
         }
@@ -446,7 +446,9 @@ impl<'s> Session<'s> {
             .and_then(|()| self.run_compiled(&mut compiled, read_only));
 
         // Do not cache a pragma, since it may take effect when it is compiled, not when it runs.
-        if self.running.authorizer.facts().pragma || outcome.is_err() {
+        // Nor what only a connection may send: a later `Execute` would not ask the authorizer.
+        let facts = self.facts();
+        if facts.pragma || facts.controls_transaction || outcome.is_err() {
             compiled.discard();
         }
         outcome

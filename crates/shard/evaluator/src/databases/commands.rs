@@ -10,13 +10,15 @@ use cirrus_kv::{Transaction, evaluate_batch, named_database};
 use cirrus_proto::internal::v1::sql_commit::Step;
 use cirrus_proto::internal::v1::{self as pb, reply};
 use cirrus_proto::limits::SqlLimits;
-use cirrus_proto::v1::{BatchRequest, SqlDatabase, SqlExecuteResponse, SqlResult, SqlStatement};
+use cirrus_proto::v1::{
+    BatchRequest, SqlConnection, SqlDatabase, SqlExecuteResponse, SqlResult, SqlStatement,
+};
 use cirrus_proto::{Failure, Reason};
 use cirrus_quarantine::Leak;
 use cirrus_replication::WaitLimit;
 use cirrus_sql::{
-    DatabaseId, Databases, DoubleQuotes, Prepared, Removal, Request, ResultSet, Schema, Spent,
-    Staging, blame_upgrade,
+    DatabaseId, Databases, DoubleQuotes, OneShotOutcome, Prepared, Removal, Request, ResultSet,
+    Schema, Spent, Staging, blame_upgrade,
 };
 use prost::Message as _;
 use tokio::time::Instant;
@@ -418,6 +420,32 @@ impl SqlCommands {
                 Err(self.handle_failure(failure, id, is_rollout, transaction))
             }
         }
+    }
+
+    /// Runs a whole transaction of a client's connection, unless that needs a private copy.
+    pub(super) fn run_one_shot(
+        &mut self,
+        database: Option<&SqlDatabase>,
+        connection: &SqlConnection,
+        statements: &[SqlStatement],
+        transaction: &mut Transaction<'_>,
+    ) -> Result<OneShotOutcome, Failure> {
+        let id = database_id(named_database(database)?);
+        let evaluate = |this: &mut Self, transaction: &mut Transaction<'_>| {
+            this.check_write(&id, WaitLimit::Deadline, transaction)?;
+
+            let statements = messages::statements(statements, false)?;
+            let schema = this.schema(&id.dbname, transaction)?;
+            let request = Request {
+                schema: schema.as_deref(),
+                ..Request::new(&id, &statements)
+            };
+            this.databases()?
+                .run_one_shot(transaction, request, connection)
+        };
+
+        let sizes = Sizes::of(database, statements);
+        self.measured(RequestKind::OneShot, sizes, transaction, evaluate)
     }
 
     /// Returns the resources that the last [`run`](Self::run) used.

@@ -33,10 +33,12 @@ pub(crate) enum RequestKind {
     Commit,
     /// A page of a query over all users.
     Fleet,
+    /// A connection's transaction that has arrived whole.
+    OneShot,
 }
 
 impl RequestKind {
-    const ALL: [RequestKind; 12] = [
+    const ALL: [RequestKind; 13] = [
         RequestKind::Execute,
         RequestKind::Batch,
         RequestKind::Call,
@@ -49,6 +51,7 @@ impl RequestKind {
         RequestKind::List,
         RequestKind::Commit,
         RequestKind::Fleet,
+        RequestKind::OneShot,
     ];
 
     fn name(self) -> &'static str {
@@ -65,6 +68,7 @@ impl RequestKind {
             RequestKind::List => "list",
             RequestKind::Commit => "commit",
             RequestKind::Fleet => "fleet",
+            RequestKind::OneShot => "one_shot",
         }
     }
 }

@@ -5,6 +5,7 @@ mod calls;
 mod commands;
 pub(crate) mod messages;
 pub(crate) mod metrics;
+pub(crate) mod one_shot;
 
 pub(crate) use self::calls::CallDatabases;
 pub use self::calls::databases_in_memory;

@@ -5,6 +5,7 @@ use cirrus_proto::internal::v1::Command;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_quarantine::{Code, Suspect};
 
+use crate::databases::one_shot;
 use crate::quotas::Claim;
 
 /// Describes the users' code that a command runs, for the quarantine. Returns `None` if it runs
@@ -15,6 +16,7 @@ pub(super) fn of_command(command: &Command) -> Option<Suspect<'_>> {
         Kind::Call(request) => Code::Call(request),
         Kind::ReadCall(read) => Code::Call(read.request.as_ref()?),
         Kind::SqlExecute(execute) => Code::Sql(&execute.request.as_ref()?.statements),
+        Kind::SqlOneShotStatement(statement) => Code::Sql(one_shot::statements_of(statement)),
         Kind::Batch(batch) if has_sql(batch) => Code::Sql(&[]),
         Kind::SqlUpgrade(upgrade) => Code::Upgrade(&upgrade.database.as_ref()?.dbname),
         Kind::UploadLibrary(request) => return Some(Suspect::definition(&request.source)),

@@ -65,6 +65,8 @@ pub(super) fn may_yield(command: &Command) -> bool {
     match &command.kind {
         Some(Kind::Batch(batch)) => has_sql(batch),
         Some(Kind::SqlExecute(_) | Kind::SqlUpgrade(_)) => true,
+        // A one-shot transaction has a slice, too. At its end, it is declined instead of prepared.
+        Some(Kind::SqlOneShotStatement(_)) => true,
         _ => false,
     }
 }

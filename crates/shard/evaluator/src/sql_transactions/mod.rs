@@ -6,6 +6,7 @@
 //! connections ─► request ─► transaction ─┐                 ┌─ small ─────────────────┐
 //! large: Execute, upgrades ──────────────┴─► target: lock, ┤                         ├─► SqlCommit
 //!                                            copy, run     └─ large ─► staged parts ─┘
+//! one-shot transactions ─► the executor, unless that declines
 //! the executor's own writes ─► gate ─► the shard's scheduler, which has the locks
 //! ```
 //!

@@ -5,6 +5,7 @@
 //!        ├─ no longer intact ────► answer_lost
 //!        ├─ in a transaction ────► continue_transaction ─┬─► conclude ─┬─► keep_transaction
 //!        └─ outside one ─────────► begin_transaction ────┘             └─► end_transaction
+//!                                   └─► try_one_shot: the executor runs a single write
 //! ```
 
 use std::sync::Arc;
@@ -12,15 +13,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cirrus_auth::{Action as Access, Resource, needs};
 use cirrus_kv::named_database;
+use cirrus_platform::chance::{Generator, Seed, Source};
+use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::sql_commit::Step;
-use cirrus_proto::internal::v1::{Caller, Command, Done, reply};
+use cirrus_proto::internal::v1::{Caller, Command, Done, SqlOneShotStatement, reply};
 use cirrus_proto::v1::sql_run_request::Action;
 use cirrus_proto::v1::{
     ReadConsistency, RequestId, SqlConnection, SqlRunRequest, SqlRunResponse, SqlTransactionMode,
 };
 use cirrus_proto::{Advice, Failure, Principal, Reason};
 use cirrus_replication::{ArrivalMark, Shard, TransactionPermit};
-use cirrus_sql::text::StatementKind;
+use cirrus_sql::allows_one_shot;
+use cirrus_sql::text::{StatementKind, only_uses_rows};
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::time::Instant;
@@ -282,20 +286,53 @@ impl ConnectionRequest<'_> {
         }
 
         self.check_may_write()?;
+        let seed = Seed::draw();
+        if let Some(reply) = self.try_one_shot(action, seed).await? {
+            return Ok(self.replay(connection, Some(reply)));
+        }
 
         let commit_id = self.commit_id();
         let begin =
             SqlTransaction::begin(self.large_changes, &self.target, Some(&commit_id), &options);
-        let transaction = match begin.await? {
+        let mut transaction = match begin.await? {
             BeginOutcome::Begun(transaction) => transaction,
             BeginOutcome::AlreadyAnswered(earlier_reply) => {
                 return Ok(self.replay(connection, Some(*earlier_reply)));
             }
         };
 
+        // A statement that the executor has declined draws the same numbers again. Otherwise its
+        // slow branches would be less likely than its quick ones.
+        transaction.copy.generator = Generator::new(Some(seed), Source::Sql, 0);
+
         self.check_may_read().await?;
         let after = transaction.run(&self.target, action.clone()).await?;
         self.conclude_first(connection, after).await
+    }
+
+    /// Offers a statement that commits by itself to the shard's executor, which needs neither a
+    /// lock nor a copy for it. Returns `None` if it must run on a private copy after all. Both ways
+    /// use the request's id, so at most one attempt takes effect, whichever ways they take.
+    async fn try_one_shot(
+        &self,
+        action: &Action,
+        seed: Seed,
+    ) -> Result<Option<reply::Kind>, Failure> {
+        let Action::Statement(statement) = action else {
+            return Ok(None);
+        };
+        if !only_uses_rows(&statement.sql) || !allows_one_shot(&self.client_state) {
+            return Ok(None);
+        }
+
+        let one_shot = SqlOneShotStatement {
+            request: Some(self.message.clone()),
+        };
+        let kind = Kind::SqlOneShotStatement(Box::new(one_shot));
+        match self.target.run_one_shot(kind, seed).await {
+            Err(failure) if only_refuses_one_shot(&failure) => Ok(None),
+            outcome => outcome,
+        }
     }
 
     /// Runs the action in a new transaction that only reads.
@@ -592,6 +629,16 @@ impl ConnectionRequest<'_> {
         };
         Failure::new(Reason::TransactionAborted, text)
     }
+}
+
+/// Whether a failure of a one-shot transaction is none on a private copy, or not in the same way.
+/// There, a statement that has been admitted is not refused for a debt, and only one that changes
+/// pages needs space. ORMs do not retry, so the statement goes on there.
+fn only_refuses_one_shot(failure: &Failure) -> bool {
+    matches!(
+        failure.reason,
+        Reason::ShareExceeded | Reason::DiskFull | Reason::StorageQuotaExceeded
+    )
 }
 
 fn new_handle() -> Bytes {

@@ -7,6 +7,7 @@ use cirrus_auth::{Action, Resource};
 use cirrus_catalog::{CATALOG_WAIT, CatalogHandle};
 use cirrus_kv::transactions::Footprint;
 use cirrus_limiter::{Limiter, Permit, Tenant};
+use cirrus_platform::chance::Seed;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::sql_commit::Step;
@@ -270,6 +271,25 @@ impl Target {
                 ..failure
             }),
             Err(failure) => Err(failure),
+        }
+    }
+
+    /// Has the shard's executor run a one-shot transaction, once the database is not locked.
+    /// Returns `None` if the executor declines.
+    pub(super) async fn run_one_shot(
+        &self,
+        kind: Kind,
+        seed: Seed,
+    ) -> Result<Option<reply::Kind>, Failure> {
+        let command = Command::new(self.principal(), kind);
+        let deadline = self.deadline - REFUSAL_MARGIN;
+        match self
+            .shard
+            .execute_unless_busy(command, seed, deadline)
+            .await?
+        {
+            Some(executed) => Ok(stored_reply(executed)),
+            None => Err(busy()),
         }
     }
 

@@ -119,6 +119,28 @@ impl Shard {
         }
     }
 
+    /// Like [`Shard::execute`], with the same errors. Returns `None` if the command has waited for
+    /// a lock until its deadline, and so has had no effect. Its random numbers come from `seed`.
+    pub async fn execute_unless_busy(
+        &self,
+        command: Command,
+        seed: Seed,
+        deadline: Instant,
+    ) -> Result<Option<Executed>, Failure> {
+        let (mut envelope, submitted) = Envelope::new(self.id, Arc::new(command), deadline);
+        envelope.runs.seed = Some(seed);
+        self.enqueue(envelope)?;
+
+        let ticket = submitted.ticket.clone();
+        match submitted.outcome().await {
+            Ok(executed) => Ok(Some(executed)),
+            Err(failure) if failure.reason == Reason::DeadlineExceeded && ticket.is_blocked() => {
+                Ok(None)
+            }
+            Err(failure) => Err(self.name_leader(failure)),
+        }
+    }
+
     /// Replaces the executor's NOT_LEADER, which names no leader, with an error that redirects the
     /// caller to the current one. The same is needed if the command has met a damaged block.
     fn name_leader(&self, failure: Failure) -> Failure {

@@ -1,0 +1,72 @@
+//! Answers the commands that carry a whole transaction of a client's connection
+//! (docs/decisions/0119).
+
+use cirrus_kv::Transaction;
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::{Done, Reply, SqlOneShotStatement, reply};
+use cirrus_proto::v1::sql_run_request::Action;
+use cirrus_proto::v1::{SqlConnection, SqlRunResponse, SqlStatement};
+use cirrus_sql::OneShotOutcome;
+
+use super::SqlCommands;
+use super::messages::results;
+
+/// The reply with which the executor declines.
+const DECLINED: reply::Kind = reply::Kind::Done(Done {});
+
+/// Returns a command's statement, as a list. It is empty if the command has none.
+pub(crate) fn statements_of(command: &SqlOneShotStatement) -> &[SqlStatement] {
+    let action = command
+        .request
+        .as_ref()
+        .and_then(|request| request.action.as_ref());
+    match action {
+        Some(Action::Statement(statement)) => std::slice::from_ref(statement),
+        _ => &[],
+    }
+}
+
+/// Whether this reply to a single statement is stored under its request id. After any other, the
+/// statement has had no effect, and may run again.
+pub(crate) fn has_committed(reply: &Reply) -> bool {
+    matches!(&reply.kind, Some(reply::Kind::SqlRun(response)) if response.failure.is_none())
+}
+
+impl SqlCommands {
+    /// Runs a connection's statement that commits by itself, or declines.
+    pub(crate) fn one_shot_statement(
+        &mut self,
+        command: &SqlOneShotStatement,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<reply::Kind, Failure> {
+        let Some(request) = &command.request else {
+            return Err(Failure::invalid_field("request", "must be set"));
+        };
+        let new_connection = SqlConnection::default();
+        let connection = request.connection.as_ref().unwrap_or(&new_connection);
+        let database = request.database.as_ref();
+
+        let outcome =
+            self.run_one_shot(database, connection, statements_of(command), transaction)?;
+        let response = match outcome {
+            OneShotOutcome::Committed {
+                results: result_sets,
+                connection,
+            } => SqlRunResponse {
+                connection: Some(connection),
+                result: results(result_sets).pop(),
+                ..Default::default()
+            },
+            OneShotOutcome::Violated {
+                failure,
+                connection,
+            } => SqlRunResponse {
+                connection: Some(connection),
+                failure: Some(failure.into()),
+                ..Default::default()
+            },
+            OneShotOutcome::Declined => return Ok(DECLINED),
+        };
+        Ok(reply::Kind::SqlRun(Box::new(response)))
+    }
+}
