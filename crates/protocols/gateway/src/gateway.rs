@@ -30,6 +30,7 @@ use crate::operations::{self, Operation};
 use crate::parsing::{self, LARGE_REQUEST_BYTES, ParserPool};
 use crate::pipeline::{self, Pipelines};
 use crate::recent_metrics::RecentMetrics;
+use crate::request_ids::RequestIds;
 use crate::scan::Scans;
 use crate::shards::Shards;
 use crate::streams::Stopping;
@@ -57,6 +58,7 @@ pub struct Gateway {
     pub(crate) live_queries: LiveQueries,
     pub(crate) database_streams: DatabaseStreams,
     pub(crate) recent_metrics: RecentMetrics,
+    pub(crate) request_ids: RequestIds,
     pub(crate) stopping: Stopping,
     drain: Drain,
     sql_transactions: SqlTransactions,
@@ -152,6 +154,7 @@ impl Gateway {
             live_queries,
             database_streams,
             recent_metrics,
+            request_ids: RequestIds::default(),
             stopping,
             drain,
             sql_transactions: SqlTransactions::default(),

@@ -54,6 +54,7 @@ mod operations;
 mod parsing;
 mod pipeline;
 mod recent_metrics;
+mod request_ids;
 mod scan;
 mod session;
 mod shards;

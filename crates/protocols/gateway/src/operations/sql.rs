@@ -9,6 +9,7 @@ use cirrus_proto::internal::v1::{SqlExecute, command, query, query_result, reply
 use cirrus_proto::{Failure, Principal, Reason, feature_level, v1};
 use cirrus_routing::Routed;
 use cirrus_sql::json_rpc::{Answer, Call, check_offered};
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::{Method, Operation};
@@ -181,8 +182,7 @@ async fn execute(
     )
 }
 
-/// Runs the statement of `Sql.Run`, and repeats it while its outcome is unknown. An ORM does not
-/// retry, so this node finds out what has become of a statement whose leader has failed.
+/// Runs the statement of `Sql.Run`.
 async fn run_on_connection(
     gateway: &Gateway,
     context: &RequestContext,
@@ -192,46 +192,56 @@ async fn run_on_connection(
     cluster.check_feature_level(feature_level::TRANSACTIONS)?;
 
     // With an id, the statement takes effect at most once, however often it is sent.
-    request.request_id.get_or_insert_with(|| {
-        let client_id = rand::random::<[u8; 16]>().to_vec().into();
-        v1::RequestId {
-            client_id,
-            sequence: 1,
-            acknowledged_below: 0,
-            sent_at_ms: cluster.now_ms(),
-        }
-    });
+    let mut own_id = None;
+    if request.request_id.is_none() {
+        own_id = Some(gateway.request_ids.next(cluster.now_ms()));
+        request.request_id.clone_from(&own_id);
+    }
+
+    let before = request.connection.clone();
+    let kind = command::Kind::SqlRun(Box::new(request));
+    let routed = send_until_known(gateway, context, kind).await?;
+    if let Some(id) = own_id {
+        gateway.request_ids.note_answered(id);
+    }
+
+    let routed = answer_of!(reply::Kind::SqlRun, routed)?.map(|response| *response);
+    let after = routed.value.connection.as_ref();
+    gateway
+        .sql_transactions()
+        .record(before.as_ref(), after, Instant::now());
+    Ok(routed)
+}
+
+/// Sends a connection's command, which must have a request id, and repeats it while its outcome is
+/// unknown. An ORM does not retry, so this node finds out what has become of a command whose leader
+/// has failed. After any other error than OUTCOME_UNKNOWN, no attempt has had an effect.
+fn send_until_known<'a>(
+    gateway: &'a Gateway,
+    context: &RequestContext,
+    kind: command::Kind,
+) -> BoxFuture<'a, Result<Routed<reply::Kind>, Failure>> {
     let context = RequestContext {
         deadline: context.long_deadline(&gateway.shards.deadlines()),
         ..context.clone()
     };
 
-    let mut retries = RETRY.start_until(context.deadline);
-    let mut unknown_outcome = None;
-    loop {
-        match gateway
-            .shards
-            .command(&context, command::Kind::SqlRun(Box::new(request.clone())))
-            .await
-        {
-            Ok(routed) => {
-                let routed = answer_of!(reply::Kind::SqlRun, routed)?.map(|response| *response);
-                gateway.sql_transactions().record(
-                    request.connection.as_ref(),
-                    routed.value.connection.as_ref(),
-                    Instant::now(),
-                );
-                return Ok(routed);
+    Box::pin(async move {
+        let mut retries = RETRY.start_until(context.deadline);
+        let mut unknown_outcome = None;
+        loop {
+            match gateway.shards.command(&context, kind.clone()).await {
+                Ok(routed) => return Ok(routed),
+                Err(failure) if failure.reason == Reason::OutcomeUnknown && retries.can_retry() => {
+                    unknown_outcome = Some(failure)
+                }
+                // This failure only proves that the last attempt had no effect. If an earlier
+                // outcome is unknown, that is reported instead.
+                Err(failure) => return Err(unknown_outcome.unwrap_or(failure)),
             }
-            Err(failure) if failure.reason == Reason::OutcomeUnknown && retries.can_retry() => {
-                unknown_outcome = Some(failure)
-            }
-            // This failure only proves that the last attempt had no effect. If an earlier outcome
-            // is unknown, that is reported instead.
-            Err(failure) => return Err(unknown_outcome.unwrap_or(failure)),
+            retries.pause().await;
         }
-        retries.pause().await;
-    }
+    })
 }
 
 async fn remove(
