@@ -382,9 +382,13 @@ impl Gateway {
         resource: &[u8],
     ) -> Result<BatonKeys, Failure> {
         let security = self.node.security();
-        let deadline = Instant::now() + self.deadlines.default;
-        let key = security.access().signing_key(deadline).await?;
-        let previous_key = security.records().secrets()?.previous_token_key;
+        let secrets = security.records().secrets()?;
+        let previous_key = secrets.previous_token_key;
+        let mut key = secrets.token_key;
+        if key.is_empty() {
+            let deadline = Instant::now() + self.deadlines.default;
+            key = security.access().signing_key(deadline).await?;
+        }
 
         let resource_hash = cirrus_auth::sha256(resource);
         let scope = [&resource_hash, client.caller.label().as_bytes()].concat();

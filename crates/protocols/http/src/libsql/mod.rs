@@ -17,8 +17,8 @@ use cirrus_proto::{Failure, Reason};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use self::messages::{CursorRequest, Error, Head, Outcome, PipelineRequest};
-use self::stream::{Stream, Version};
+use self::messages::{CursorRequest, Error, Head, Outcome, PipelineRequest, Request};
+use self::stream::{Ending, Stream, Version};
 use super::ingress::Ingress;
 use super::problem::Problem;
 use super::request::ApiRequest;
@@ -116,7 +116,11 @@ async fn pipeline(
     version: Version,
 ) -> Result<Response, Failure> {
     let PipelineRequest { baton, requests } = request.parse_body(parse_json).await?;
-    let mut stream = Stream::open(request, database.clone(), version, baton).await?;
+    let closes = requests
+        .iter()
+        .any(|request| matches!(request, Request::Close));
+    let ending = if closes { Ending::Closed } else { Ending::Open };
+    let mut stream = Stream::open(request, database.clone(), version, baton, ending).await?;
 
     let mut results = Vec::new();
     for stream_request in requests {
@@ -146,7 +150,8 @@ async fn pipeline(
 /// streamed, since the first line has the baton, which contains the state after the batch.
 async fn cursor(request: &ApiRequest, database: SqlDatabase) -> Result<Response, Failure> {
     let CursorRequest { baton, batch } = request.parse_body(parse_json).await?;
-    let mut stream = Stream::open(request, database.clone(), Version::V3, baton).await?;
+    let mut stream =
+        Stream::open(request, database.clone(), Version::V3, baton, Ending::Open).await?;
     let entries = stream.batch(batch).await?.into_entries();
 
     let head = Head {

@@ -40,6 +40,14 @@ pub(super) enum Version {
     V3,
 }
 
+/// How an HTTP request leaves its stream.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Ending {
+    Open,
+    /// One of its requests closes the stream, so its answer has no baton.
+    Closed,
+}
+
 /// What a baton carries from one HTTP request to the next.
 #[derive(Message)]
 struct State {
@@ -81,7 +89,8 @@ pub(super) struct Stream<'r> {
     http: &'r ApiRequest,
     database: SqlDatabase,
     version: Version,
-    keys: BatonKeys,
+    /// `None` if the HTTP request neither brings a baton nor gets one.
+    keys: Option<BatonKeys>,
     state: State,
     is_closed: bool,
     /// The size of the stored texts that have been used so far, counted for each use.
@@ -97,13 +106,22 @@ impl<'r> Stream<'r> {
         database: SqlDatabase,
         version: Version,
         baton: Option<String>,
+        ending: Ending,
     ) -> Result<Self, Failure> {
-        let keys = http
-            .gateway
-            .baton_keys(&http.head.client, &database.encode_to_vec())
-            .await?;
-        let state = match baton {
-            Some(baton) => State::from_baton(&baton, &keys)?,
+        // Most streams of ORMs last for one HTTP request, and so need no keys. The others get them
+        // now, since an error after a commit would hide it.
+        let mut keys = None;
+        if baton.is_some() || ending == Ending::Open {
+            let resource = database.encode_to_vec();
+            keys = Some(
+                http.gateway
+                    .baton_keys(&http.head.client, &resource)
+                    .await?,
+            );
+        }
+
+        let state = match baton.zip(keys.as_ref()) {
+            Some((baton, keys)) => State::from_baton(&baton, keys)?,
             None => State::of_new_stream(),
         };
         let transactions = http.gateway.sql_transactions();
@@ -127,7 +145,9 @@ impl<'r> Stream<'r> {
         if self.is_closed {
             return None;
         }
-        Some(self.keys.sign(self.state.encode_to_vec()))
+        debug_assert!(self.keys.is_some(), "a stream that stays open has keys");
+        let keys = self.keys.as_ref()?;
+        Some(keys.sign(self.state.encode_to_vec()))
     }
 
     /// Returns the size of the results so far.
