@@ -82,6 +82,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "StoredValue.collection",
         "Command.kind.sql_commit",
         "Command.kind.sql_one_shot_statement",
+        "Command.kind.sql_one_shot_batch",
+        "Reply.kind.sql_one_shot_batch",
         "Command.kind.control_timers",
         "Reply.kind.timers_controlled",
         "Reply.kind.sql_run",

@@ -92,6 +92,7 @@ fn run(command: &Command, transaction: &mut Transaction<'_>) -> Result<reply::Ki
             | Kind::SqlRun(_)
             | Kind::SqlCommit(_)
             | Kind::SqlOneShotStatement(_)
+            | Kind::SqlOneShotBatch(_)
             | Kind::SqlChangeRollout(_)
             | Kind::SqlAdvanceRollout(_)
             | Kind::RegisterNode(_)

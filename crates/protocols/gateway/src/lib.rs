@@ -73,7 +73,7 @@ pub use memory::bodies::{ArrivingBody, Bodies, SMALL_BODY_BYTES};
 pub use observation::{MethodMetrics, Observation};
 pub use operations::Operation;
 pub use operations::key_value::Pipeline;
-pub use operations::sql::{Import, LibsqlStatement, SphivedbCall};
+pub use operations::sql::{Import, LibsqlBatch, LibsqlStatement, SphivedbCall};
 pub use parsing::LARGE_REQUEST_BYTES;
 pub use session::{Session, Sessions, Transport};
 pub use streams::Messages;

@@ -297,6 +297,7 @@ impl ShardEvaluator {
             Kind::SqlOneShotStatement(statement) => {
                 self.sql.one_shot_statement(statement, transaction)?
             }
+            Kind::SqlOneShotBatch(batch) => self.sql.one_shot_batch(batch, transaction)?,
             Kind::SqlRun(_) => {
                 let problem = "a connection's statement has reached the executor";
                 return Err(Failure::internal(problem).into());
@@ -652,6 +653,7 @@ fn uses_request_id(command: &Command, reply: &Reply, transaction: &Transaction<'
             !matches!(commit.step, Some(pb::sql_commit::Step::Begin(_)))
         }
         Some(Kind::SqlOneShotStatement(_)) => one_shot::has_committed(reply),
+        Some(Kind::SqlOneShotBatch(batch)) => one_shot::may_write(batch),
         // A first attempt that writes nothing needs no record. Its client either gets this reply,
         // or ignores it and sends an attempt whose reply is stored. Idle workers thus write
         // nothing.

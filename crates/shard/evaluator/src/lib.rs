@@ -48,4 +48,4 @@ pub use quotas::{Claim, Running, Shares, StoredBytes, Turn};
 pub use reads::{KillOnDrop, ReadOutcome, ReadRun, SnapshotRead};
 pub use reads::{await_consistency, check_user, export_database};
 pub use rights::{Rights, RightsSettings};
-pub use sql_transactions::SqlConnections;
+pub use sql_transactions::{SqlConnections, only_refuses_one_shot};

@@ -34,7 +34,7 @@ use cirrus_proto::internal::v1::{
     Caller, Command, ExecuteRequest, ExecuteResponse, Query, QueryResult, ReadCall, RemoteRead,
     Reply, command, execute_request, execute_response, query, query_result, reply,
 };
-use cirrus_proto::v1::{ReadConsistency, SqlRunRequest};
+use cirrus_proto::v1::ReadConsistency;
 use cirrus_proto::{
     CALLER_METADATA, CATALOG_SHARD, FORWARDED_METADATA, Failure, Principal, Reason, ShardMap,
     feature_level,
@@ -302,10 +302,11 @@ impl Router {
         let shares = self.evaluators.shares();
         let policy = self.evaluators.rights().policy();
         let running = match &command.kind {
-            Some(command::Kind::SqlRun(request)) => {
-                return self
-                    .run_on_connection(shard, &command, request, deadline)
-                    .await;
+            Some(command::Kind::SqlRun(_) | command::Kind::SqlOneShotBatch(_)) => {
+                // A client's SQL connection sends commands of its own.
+                let connections = self.evaluators.sql_connections();
+                let reply = connections.run(shard, &command, deadline).await?;
+                return Ok(without_log_entry(reply));
             }
             // `None` means that the command does not wait for its caller's share. The later parts
             // of an import skip that wait, since the import must finish before its deadline. The
@@ -351,25 +352,6 @@ impl Router {
             .execute_holding(command, seed, deadline, running)
             .await
             .map(Routed::anywhere)
-    }
-
-    /// On the leader: runs a statement of a client's SQL connection, which sends commands of its
-    /// own.
-    fn run_on_connection<'a>(
-        &'a self,
-        shard: &'a Arc<Shard>,
-        command: &'a Command,
-        request: &'a SqlRunRequest,
-        deadline: Instant,
-    ) -> BoxFuture<'a, Result<Routed<Executed>, Failure>> {
-        Box::pin(async move {
-            let response = self
-                .evaluators
-                .sql_connections()
-                .run(shard, command, request, deadline)
-                .await?;
-            Ok(without_log_entry(reply::Kind::SqlRun(Box::new(response))))
-        })
     }
 
     /// Runs a command on another node, which is believed to lead the shard.

@@ -75,6 +75,7 @@ pub fn describe(command: &Command) -> &dyn Description {
         Some(Kind::SqlRun(command)) => &**command,
         Some(Kind::SqlCommit(command)) => &**command,
         Some(Kind::SqlOneShotStatement(command)) => &**command,
+        Some(Kind::SqlOneShotBatch(command)) => &**command,
         Some(Kind::SqlChangeRollout(command)) => command,
         Some(Kind::SqlAdvanceRollout(command)) => command,
         Some(Kind::ChangeLayout(command)) => command,

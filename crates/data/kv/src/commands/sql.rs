@@ -3,7 +3,8 @@
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
-    Command, SqlCommit, SqlExecute, SqlImport, SqlOneShotStatement, SqlRemove, sql_commit,
+    Command, SqlCommit, SqlExecute, SqlImport, SqlOneShotBatch, SqlOneShotStatement, SqlRemove,
+    sql_commit,
 };
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::sql_run_request::Action;
@@ -197,6 +198,42 @@ impl Description for SqlOneShotStatement {
         let request = required(self.request.as_ref())?;
         require(Right::WriteDatabase(request.database.as_ref()))?;
         request.rights(require)
+    }
+}
+
+impl Description for SqlOneShotBatch {
+    fn request_id(&self) -> Option<&RequestId> {
+        self.request_id.as_ref()
+    }
+
+    fn without_request_id(&self) -> Option<Kind> {
+        Some(Kind::SqlOneShotBatch(Box::new(Self {
+            request_id: None,
+            ..self.clone()
+        })))
+    }
+
+    fn properties(&self) -> Properties {
+        Properties::new(Cause::Sql, Shards::Data, Cost::Sql, Space::Needed)
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Database(self.database.as_ref())
+    }
+
+    fn validate(&self, limits: &Limits) -> Result<(), Failure> {
+        named_database(self.database.as_ref())?;
+        statements(&self.statements, limits)
+    }
+
+    fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
+        let database = self.database.as_ref();
+        require_write_and_read(database, require)?;
+        require(Right::SendSql {
+            database,
+            statements: &self.statements,
+            are_scripts: false,
+        })
     }
 }
 

@@ -88,6 +88,13 @@ pub fn only_uses_rows(sql: &str) -> bool {
     })
 }
 
+/// Whether a statement's first word shows that it changes nothing. That of a WITH clause does not.
+pub fn is_query(sql: &str) -> bool {
+    leading_tokens(sql)
+        .next()
+        .is_some_and(|word| word.is_any(QUERYING_WORDS))
+}
+
 /// Whether a valid statement is an INSERT, UPDATE, DELETE or REPLACE. Unlike [`StatementKind::of`],
 /// this reads through a WITH clause, however long that is.
 pub(crate) fn modifies_rows(sql: &str) -> bool {

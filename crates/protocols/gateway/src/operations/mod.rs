@@ -23,8 +23,9 @@ use crate::observation::MethodMetrics;
 /// A request that [`Gateway::serve`] can serve: those of `cirrus.v1`,
 /// [`RedisExecute`](cirrus_proto::internal::v1::RedisExecute),
 /// [`Pipeline`](crate::Pipeline), [`Import`](crate::Import),
-/// [`LibsqlStatement`](crate::LibsqlStatement) and [`SphivedbCall`](crate::SphivedbCall). No other
-/// crate can implement or run one, since it cannot name the types that this takes.
+/// [`LibsqlStatement`](crate::LibsqlStatement), [`LibsqlBatch`](crate::LibsqlBatch) and
+/// [`SphivedbCall`](crate::SphivedbCall). No other crate can implement or run one, since it cannot
+/// name the types that this takes.
 pub trait Operation: Send + Sized {
     /// The answer: a message, or [`Messages`](crate::Messages).
     type Response: Send;

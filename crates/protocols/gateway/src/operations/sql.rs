@@ -4,8 +4,11 @@ use std::time::Duration;
 
 use cirrus_auth::{Action, Resource, needs};
 use cirrus_evaluator::databases::result_sets;
+use cirrus_evaluator::only_refuses_one_shot;
 use cirrus_platform::retry::RetryPolicy;
-use cirrus_proto::internal::v1::{SqlExecute, command, query, query_result, reply};
+use cirrus_proto::internal::v1::{
+    SqlExecute, SqlOneShotBatch, SqlOneShotResults, command, query, query_result, reply,
+};
 use cirrus_proto::{Failure, Principal, Reason, feature_level, v1};
 use cirrus_routing::Routed;
 use cirrus_sql::json_rpc::{Answer, Call, check_offered};
@@ -18,7 +21,7 @@ use crate::context::RequestContext;
 use crate::gateway::Gateway;
 use crate::metering::Meter;
 use crate::observation::MethodMetrics;
-use crate::shards::{Shards, check_consistency};
+use crate::shards::{Shards, check_consistency, mismatched_reply};
 use crate::streams::{Messages, fleet, import, migration};
 
 const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(50));
@@ -293,6 +296,80 @@ impl Operation for LibsqlStatement {
     ) -> Result<Routed<v1::SqlRunResponse>, Failure> {
         let LibsqlStatement(request) = self;
         run_on_connection(gateway, context, request).await
+    }
+}
+
+/// The statements from BEGIN to COMMIT in a request of libSQL, as one command. The response is
+/// `None` if they have had no effect, and must be sent one by one.
+pub struct LibsqlBatch {
+    /// Where they run.
+    pub database: v1::SqlDatabase,
+    /// The state before the BEGIN.
+    pub connection: v1::SqlConnection,
+    /// With the BEGIN and the COMMIT.
+    pub statements: Vec<v1::SqlStatement>,
+}
+
+impl LibsqlBatch {
+    /// Whether the executor could take the batch. One by one, statements may be larger, and a
+    /// caller who may only read has transactions, too.
+    fn is_eligible(&self, gateway: &Gateway, context: &RequestContext) -> bool {
+        let resource = Resource::Database(&self.database.user, &self.database.dbname);
+        let policy = gateway.shards.rights().policy();
+        let may_write = policy
+            .decide(&context.caller, Action::Write, &resource)
+            .allowed;
+        may_write && cirrus_kv::statements(&self.statements, &gateway.shards.limits()).is_ok()
+    }
+}
+
+impl Operation for LibsqlBatch {
+    type Response = Option<SqlOneShotResults>;
+    const NAME: &'static str = <v1::SqlRunRequest as Operation>::NAME;
+
+    fn method() -> &'static Method {
+        <v1::SqlRunRequest as Operation>::method()
+    }
+
+    fn answer_bytes(response: &Option<SqlOneShotResults>) -> usize {
+        response.as_ref().map_or(0, prost::Message::encoded_len)
+    }
+
+    async fn run(
+        self,
+        gateway: &Gateway,
+        context: &RequestContext,
+    ) -> Result<Routed<Option<SqlOneShotResults>>, Failure> {
+        let cluster = gateway.node.cluster();
+        cluster.check_feature_level(feature_level::TRANSACTIONS)?;
+        if !self.is_eligible(gateway, context) {
+            return Ok(Routed::anywhere(None));
+        }
+
+        let id = gateway.request_ids.next(cluster.now_ms());
+        let batch = SqlOneShotBatch {
+            database: Some(self.database),
+            connection: Some(self.connection),
+            statements: self.statements,
+            request_id: Some(id.clone()),
+        };
+        let kind = command::Kind::SqlOneShotBatch(Box::new(batch));
+        let routed = match send_until_known(gateway, context, kind).await {
+            Ok(routed) => routed,
+            Err(failure) if only_refuses_one_shot(&failure) => return Ok(Routed::anywhere(None)),
+            Err(failure) => return Err(failure),
+        };
+        gateway.request_ids.note_answered(id);
+
+        let results = match routed.value {
+            reply::Kind::SqlOneShotBatch(results) => Some(*results),
+            reply::Kind::Done(_) => None,
+            _ => return Err(mismatched_reply()),
+        };
+        Ok(Routed {
+            value: results,
+            leader_address: routed.leader_address,
+        })
     }
 }
 

@@ -35,13 +35,13 @@ pub(super) enum Request {
 }
 
 /// SQL, or the id of a text that the stream has stored. Exactly one must be set.
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 pub(super) struct Text {
     pub(super) sql: Option<String>,
     pub(super) sql_id: Option<i32>,
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 pub(super) struct Statement {
     #[serde(flatten)]
     pub(super) text: Text,
@@ -56,7 +56,7 @@ impl Statement {
     }
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 pub(super) struct NamedArgument {
     name: String,
     value: Cell,
@@ -292,6 +292,10 @@ impl BatchResult {
     pub(super) fn push_skipped(&mut self) {
         self.step_results.push(None);
         self.step_errors.push(None);
+    }
+
+    pub(super) fn step_count(&self) -> usize {
+        self.step_results.len()
     }
 
     pub(super) fn has_succeeded(&self, step: usize) -> bool {

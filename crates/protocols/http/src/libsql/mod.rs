@@ -1,5 +1,5 @@
 //! libSQL's protocol, Hrana over HTTP in JSON, below `/v1/libsql/{user}/{dbname}/`. Each statement
-//! becomes one `Sql.Run`.
+//! becomes one `Sql.Run`, except that a batch's whole transaction is first tried as one command.
 
 mod messages;
 mod stream;

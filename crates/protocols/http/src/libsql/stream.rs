@@ -6,17 +6,20 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use cirrus_gateway::drain::SqlAdmission;
-use cirrus_gateway::{BatonKeys, LARGE_REQUEST_BYTES, LibsqlStatement};
+use cirrus_gateway::{BatonKeys, LARGE_REQUEST_BYTES, LibsqlBatch, LibsqlStatement};
 use cirrus_proto::v1::sql_run_request::Action;
-use cirrus_proto::v1::{SqlConnection, SqlDatabase, SqlRunRequest, SqlRunResponse, SqlStatement};
+use cirrus_proto::v1::{
+    SqlConnection, SqlDatabase, SqlResult, SqlRunRequest, SqlRunResponse, SqlStatement,
+};
 use cirrus_proto::{Failure, Reason};
-use cirrus_sql::text::{StatementKind, statements, tokens};
+use cirrus_sql::allows_one_shot;
+use cirrus_sql::text::{StatementKind, only_uses_rows, statements, tokens};
 use prost::Message;
 use serde_json::json;
 
 use super::messages::{
     Batch, BatchResult, Cell, Condition, Error, NamedArgument, Request, Response, Statement,
-    StatementResult, Text,
+    StatementResult, Step, Text,
 };
 use crate::request::ApiRequest;
 
@@ -269,8 +272,9 @@ impl<'r> Stream<'r> {
     pub(super) async fn batch(&mut self, batch: Batch) -> Result<BatchResult, Failure> {
         check_conditions(&batch)?;
 
-        let mut results = BatchResult::default();
-        for step in batch.steps {
+        let mut results = self.try_one_shot(&batch.steps).await;
+        let answered_steps = results.step_count();
+        for step in batch.steps.into_iter().skip(answered_steps) {
             if let Some(condition) = step.condition
                 && !self.holds(&condition, &results)
             {
@@ -282,6 +286,87 @@ impl<'r> Stream<'r> {
             results.push(outcome);
         }
         Ok(results)
+    }
+
+    /// Runs the first steps of a batch as one command, if they are a whole transaction, and returns
+    /// their results. If any of them fails, the command has no effect, and there are no results:
+    /// the steps then run one by one, and their conditions decide what follows the failure.
+    async fn try_one_shot(&mut self, steps: &[Step]) -> BatchResult {
+        let mut results = BatchResult::default();
+        let text_bytes_before = self.used_text_bytes;
+        let Some(statements) = self.leading_transaction(steps) else {
+            self.used_text_bytes = text_bytes_before;
+            return results;
+        };
+
+        let statement_count = statements.len();
+        let batch = LibsqlBatch {
+            database: self.database.clone(),
+            connection: self.state.connection.clone(),
+            statements,
+        };
+        match self.http.serve(batch).await {
+            Ok(Some(committed)) => {
+                self.state.connection = committed.connection.unwrap_or_default();
+                for (step, result) in steps.iter().zip(committed.results) {
+                    self.answer_bytes += STATEMENT_BYTES;
+                    let result = self.count_result(result, step.stmt.wants_rows());
+                    results.push(Ok(result));
+                }
+            }
+            Ok(None) => self.used_text_bytes = text_bytes_before,
+            Err(failure) => {
+                // No step may seem to have been skipped if the transaction may have committed, nor
+                // run without it. Otherwise it is as if the BEGIN had failed.
+                let failed_steps = match failure.reason {
+                    Reason::OutcomeUnknown => statement_count,
+                    _ => 1,
+                };
+                for _ in 0..failed_steps {
+                    self.answer_bytes += STATEMENT_BYTES + failure.message.len();
+                    results.push(Err(failure.clone().into()));
+                }
+            }
+        }
+        results
+    }
+
+    /// Returns the statements of a batch's first steps, if these begin with BEGIN, end with COMMIT,
+    /// only use rows in between, and all run as long as none fails.
+    fn leading_transaction(&mut self, steps: &[Step]) -> Option<Vec<SqlStatement>> {
+        let limits = self.http.gateway.sql_limits();
+        // One command's results take up to `reply_bytes`, which is half of what an answer may have.
+        let has_room = self.answer_bytes <= limits.reply_bytes;
+        if !has_room || self.state.is_guarded || !allows_one_shot(&self.state.connection) {
+            return None;
+        }
+
+        let mut statements = Vec::new();
+        for step in steps.iter().take(limits.statements) {
+            let is_first = statements.is_empty();
+            let runs = |condition| holds_without_failures(condition, is_first);
+            if !step.condition.as_ref().is_none_or(runs) {
+                return None;
+            }
+
+            // A text that cannot be resolved fails when its step runs by itself.
+            let statement = self.statement_message(step.stmt.clone()).ok()?;
+            let kind = StatementKind::of(&statement.sql);
+            let fits = if is_first {
+                kind == StatementKind::Begin
+            } else {
+                kind == StatementKind::Commit || only_uses_rows(&statement.sql)
+            };
+            if !fits {
+                return None;
+            }
+
+            statements.push(statement);
+            if kind == StatementKind::Commit {
+                return Some(statements);
+            }
+        }
+        None
     }
 
     /// Runs a batch's statement, unless it belongs to a transaction that SQLite has rolled back. In
@@ -331,12 +416,17 @@ impl<'r> Stream<'r> {
             self.state.is_guarded = false;
         }
 
-        let mut result = outcome?.result.unwrap_or_default();
+        let result = outcome?.result.unwrap_or_default();
+        Ok(self.count_result(result, wants_rows))
+    }
+
+    /// Counts a statement's result towards the size of the answer, and converts it.
+    fn count_result(&mut self, mut result: SqlResult, wants_rows: bool) -> StatementResult {
         if !wants_rows {
             result.rows = Vec::new();
         }
         self.answer_bytes += result.encoded_len();
-        Ok(result.into())
+        result.into()
     }
 
     fn statement_message(&mut self, statement: Statement) -> Result<SqlStatement, Failure> {
@@ -474,6 +564,19 @@ fn statement_ranges(script: &str) -> Vec<Range<usize>> {
         start..start + statement.len()
     };
     statements(script).into_iter().map(range_of).collect()
+}
+
+/// Whether a condition holds if all earlier steps have succeeded.
+fn holds_without_failures(condition: &Condition, is_autocommit: bool) -> bool {
+    let holds = |operand: &Condition| holds_without_failures(operand, is_autocommit);
+    match condition {
+        Condition::Ok { .. } => true,
+        Condition::Error { .. } => false,
+        Condition::Not { cond } => !holds(cond),
+        Condition::And { conds } => conds.iter().all(holds),
+        Condition::Or { conds } => conds.iter().any(holds),
+        Condition::IsAutocommit => is_autocommit,
+    }
 }
 
 /// Checks that the conditions of a batch only name earlier steps.

@@ -3,10 +3,13 @@
 
 use cirrus_kv::Transaction;
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{Done, Reply, SqlOneShotStatement, reply};
+use cirrus_proto::internal::v1::{
+    Done, Reply, SqlOneShotBatch, SqlOneShotResults, SqlOneShotStatement, reply,
+};
 use cirrus_proto::v1::sql_run_request::Action;
 use cirrus_proto::v1::{SqlConnection, SqlRunResponse, SqlStatement};
 use cirrus_sql::OneShotOutcome;
+use cirrus_sql::text::is_query;
 
 use super::SqlCommands;
 use super::messages::results;
@@ -32,7 +35,42 @@ pub(crate) fn has_committed(reply: &Reply) -> bool {
     matches!(&reply.kind, Some(reply::Kind::SqlRun(response)) if response.failure.is_none())
 }
 
+/// Whether the reply to a batch is stored under its request id. That holds even if it is declined:
+/// its statements then run under other ids, so a late attempt must not run them, too. Only a batch
+/// of queries can safely run again, and keeps its rows out of the log.
+pub(crate) fn may_write(batch: &SqlOneShotBatch) -> bool {
+    match &batch.statements[..] {
+        [_begin, between @ .., _commit] => {
+            !between.iter().all(|statement| is_query(&statement.sql))
+        }
+        _ => true,
+    }
+}
+
 impl SqlCommands {
+    /// Runs a connection's statements from BEGIN to COMMIT, or declines.
+    pub(crate) fn one_shot_batch(
+        &mut self,
+        batch: &SqlOneShotBatch,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<reply::Kind, Failure> {
+        let Some(connection) = &batch.connection else {
+            return Err(Failure::invalid_field("connection", "must be set"));
+        };
+        let database = batch.database.as_ref();
+
+        match self.run_one_shot(database, connection, &batch.statements, transaction)? {
+            OneShotOutcome::Committed {
+                results: result_sets,
+                connection,
+            } => Ok(reply::Kind::SqlOneShotBatch(Box::new(SqlOneShotResults {
+                connection: Some(connection),
+                results: results(result_sets),
+            }))),
+            OneShotOutcome::Violated { .. } | OneShotOutcome::Declined => Ok(DECLINED),
+        }
+    }
+
     /// Runs a connection's statement that commits by itself, or declines.
     pub(crate) fn one_shot_statement(
         &mut self,

@@ -17,6 +17,7 @@ pub(super) fn of_command(command: &Command) -> Option<Suspect<'_>> {
         Kind::ReadCall(read) => Code::Call(read.request.as_ref()?),
         Kind::SqlExecute(execute) => Code::Sql(&execute.request.as_ref()?.statements),
         Kind::SqlOneShotStatement(statement) => Code::Sql(one_shot::statements_of(statement)),
+        Kind::SqlOneShotBatch(batch) => Code::Sql(&batch.statements),
         Kind::Batch(batch) if has_sql(batch) => Code::Sql(&[]),
         Kind::SqlUpgrade(upgrade) => Code::Upgrade(&upgrade.database.as_ref()?.dbname),
         Kind::UploadLibrary(request) => return Some(Suspect::definition(&request.source)),

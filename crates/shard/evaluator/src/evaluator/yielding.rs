@@ -66,7 +66,7 @@ pub(super) fn may_yield(command: &Command) -> bool {
         Some(Kind::Batch(batch)) => has_sql(batch),
         Some(Kind::SqlExecute(_) | Kind::SqlUpgrade(_)) => true,
         // A one-shot transaction has a slice, too. At its end, it is declined instead of prepared.
-        Some(Kind::SqlOneShotStatement(_)) => true,
+        Some(Kind::SqlOneShotStatement(_) | Kind::SqlOneShotBatch(_)) => true,
         _ => false,
     }
 }

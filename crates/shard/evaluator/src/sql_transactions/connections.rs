@@ -5,11 +5,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cirrus_kv::named_database;
+use cirrus_platform::chance::Seed;
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::Command;
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{Command, Done, SqlOneShotBatch, reply};
 use cirrus_proto::v1::{SqlRunRequest, SqlRunResponse};
 use cirrus_replication::{LeaderView, Shard};
 use cirrus_sql::DatabaseId;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
@@ -18,6 +22,8 @@ use tokio::time::Instant;
 use super::large::LargeChanges;
 use super::request::ConnectionRequest;
 use super::server_connection::ServerConnection;
+use super::target::Target;
+use crate::databases::messages::database_id;
 use crate::erasures::Erasures;
 
 /// The connections for which this node keeps something.
@@ -65,12 +71,56 @@ impl SqlConnections {
         })
     }
 
-    /// Runs the request of a command. This node must lead the shard.
+    /// Runs a connection's command, which is `SqlRun` or `SqlOneShotBatch`. This node must lead the
+    /// shard.
     ///
     /// # Errors
     /// Those after which the connection is as it was, such as DATABASE_BUSY or NOT_LEADER, and
     /// OUTCOME_UNKNOWN. All others are in the response.
-    pub async fn run(
+    pub fn run<'a>(
+        self: &'a Arc<Self>,
+        shard: &'a Arc<Shard>,
+        command: &'a Command,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<reply::Kind, Failure>> {
+        Box::pin(async move {
+            match &command.kind {
+                Some(Kind::SqlRun(request)) => {
+                    let response = self.run_request(shard, command, request, deadline).await?;
+                    Ok(reply::Kind::SqlRun(Box::new(response)))
+                }
+                Some(Kind::SqlOneShotBatch(batch)) => {
+                    self.run_batch(shard, command, batch, deadline).await
+                }
+                _ => Err(Failure::internal("the command is not a connection's")),
+            }
+        })
+    }
+
+    /// Passes a batch to the shard's executor. Like a BEGIN, it first waits for its caller's turn,
+    /// and fails with DATABASE_BUSY if its database stays locked.
+    async fn run_batch(
+        &self,
+        shard: &Arc<Shard>,
+        command: &Command,
+        batch: &SqlOneShotBatch,
+        deadline: Instant,
+    ) -> Result<reply::Kind, Failure> {
+        let context = &self.large_changes.context;
+        let id = database_id(named_database(batch.database.as_ref())?);
+        let target = Target::new(context, shard, id, command.principal(), deadline)?;
+        context
+            .shares
+            .enter(target.claim(), &context.rights.policy(), deadline)
+            .await?;
+        let _permit = target.permit()?;
+
+        let kind = Kind::SqlOneShotBatch(Box::new(batch.clone()));
+        let reply = target.run_one_shot(kind, Seed::draw()).await?;
+        Ok(reply.unwrap_or(reply::Kind::Done(Done {})))
+    }
+
+    async fn run_request(
         self: &Arc<Self>,
         shard: &Arc<Shard>,
         command: &Command,

@@ -58,4 +58,5 @@ mod transaction;
 pub use self::connections::SqlConnections;
 pub(crate) use self::gate::Gate;
 pub(crate) use self::large::LargeChanges;
+pub use self::request::only_refuses_one_shot;
 pub(crate) use self::target::{CopyContext, erasures_of};

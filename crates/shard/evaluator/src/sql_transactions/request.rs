@@ -634,7 +634,7 @@ impl ConnectionRequest<'_> {
 /// Whether a failure of a one-shot transaction is none on a private copy, or not in the same way.
 /// There, a statement that has been admitted is not refused for a debt, and only one that changes
 /// pages needs space. ORMs do not retry, so the statement goes on there.
-fn only_refuses_one_shot(failure: &Failure) -> bool {
+pub fn only_refuses_one_shot(failure: &Failure) -> bool {
     matches!(
         failure.reason,
         Reason::ShareExceeded | Reason::DiskFull | Reason::StorageQuotaExceeded
