@@ -15,6 +15,7 @@ mod limits;
 mod migration_folders;
 mod migrations;
 mod model;
+mod one_shots;
 mod parts;
 mod prepared;
 mod quotes;
