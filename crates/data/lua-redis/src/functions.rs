@@ -10,7 +10,7 @@ use bytes::Bytes;
 use cirrus_redis_commands::arguments::{Words, flush_mode, is, shown};
 use cirrus_redis_commands::{Context, Error, Reply, Result, fail, names, pattern, table};
 
-use crate::machine::{Access, Callable, Machine, Registered};
+use crate::machine::{Callable, Machine, Registered};
 use crate::shebang::Shebang;
 
 const LIBRARY_PREFIX: &[u8] = b"library:";
@@ -70,7 +70,7 @@ fn read_entries(context: &mut Context<'_, '_>) -> Result<Vec<Entry>> {
     Ok(entries)
 }
 
-/// Finds the function with this name for FCALL. Its library's source is run to define it.
+/// Finds the function with this name for FCALL.
 pub(crate) fn find(
     machine: &mut Machine,
     context: &mut Context<'_, '_>,
@@ -80,21 +80,9 @@ pub(crate) fn find(
     let library = read_field(context, function_field(name))?.ok_or_else(missing)?;
     let source = read_field(context, library)?.ok_or_else(missing)?;
 
-    let functions = machine.register(context, &source)?;
-    let function = functions
-        .into_iter()
-        .find(|function| is(name, &function.name))
-        .ok_or_else(missing)?;
-
-    let access = if function.flags.iter().any(|flag| flag == "no-writes") {
-        Access::ReadOnly
-    } else {
-        Access::ReadWrite
-    };
-    Ok(Callable {
-        function: function.callback,
-        access,
-    })
+    machine
+        .function(context, &source, name)?
+        .ok_or_else(missing)
 }
 
 /// Checks a library's shebang, such as `#!lua name=mylib`, and returns the name.

@@ -9,7 +9,8 @@
 //! | `*.luau` | what a script sees. The libraries are written in Luau, so that a script's limits apply to them |
 //!
 //! Invariants:
-//! - Scripts share nothing: all globals are read-only, and a library runs again for each call.
+//! - Scripts share nothing: all globals are read-only, and a library runs again for each call that
+//!   could change what it has made (docs/decisions/0118).
 //! - Callers with different rights never use the same heap.
 //! - As in Redis, a script's writes before its error stay. Those of a script that exceeds a limit
 //!   do not.

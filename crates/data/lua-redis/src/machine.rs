@@ -1,11 +1,14 @@
 //! A virtual machine with Redis's globals, and the code that it has compiled.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use cirrus_lua::Extension;
 use cirrus_lua::extension::{ExtensionState, Levels, Safepoints, bytecode, run_prelude};
-use cirrus_lua::sandbox::{Platform, VirtualMachine, redis_command, redis_reply};
+use cirrus_lua::sandbox::{
+    Platform, Source, VirtualMachine, may_reuse, redis_command, redis_reply,
+};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason};
 use cirrus_redis_commands::arguments::{is, shown};
@@ -32,6 +35,8 @@ pub(crate) const FLAGS: [&str; 5] = [
 const NANOSECONDS_PER_WORK: u128 = 16;
 const COMPILED_MAX: usize = 256;
 const COMPILED_BYTES_MAX: usize = 4 << 20;
+/// A library could register other names in each run, so at most this many are remembered.
+const CLASSIFIED_MAX: usize = 1024;
 
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum CodeKind {
@@ -79,6 +84,17 @@ pub(crate) struct Machine {
 struct Compiled {
     kind: CodeKind,
     function: Function,
+    /// Empty for a script, which is not analysed.
+    bytecode: Vec<u8>,
+    /// The functions of a library that have been called, by their names in lower case.
+    classified: HashMap<Vec<u8>, Reuse>,
+}
+
+/// Whether the calls to a library's function must run the library first.
+enum Reuse {
+    /// They cannot change what it has made, so they all use this function.
+    Shared(Callable),
+    Unshared,
 }
 
 /// A function of a library.
@@ -99,6 +115,18 @@ impl Registered {
             description: table.raw_get(4)?,
         })
     }
+
+    fn into_callable(self) -> Callable {
+        let access = if self.flags.iter().any(|flag| flag == "no-writes") {
+            Access::ReadOnly
+        } else {
+            Access::ReadWrite
+        };
+        Callable {
+            function: self.callback,
+            access,
+        }
+    }
 }
 
 /// What a script or a function declares about its writes.
@@ -112,6 +140,7 @@ pub(crate) enum Access {
 }
 
 /// A script or a function that is ready to run.
+#[derive(Clone)]
 pub(crate) struct Callable {
     pub(crate) function: Function,
     pub(crate) access: Access,
@@ -134,15 +163,24 @@ impl ExtensionState for Stateless {
     fn end_call(&mut self) {}
 }
 
-/// Compiles a source to a function whose globals are `environment`. That table must not be marked
-/// as safe: Luau would then use the values that it has looked up among the procedures' globals
-/// instead.
-fn load(lua: &Lua, environment: Table, chunk_name: &str, source: &[u8]) -> mlua::Result<Function> {
+fn compile(source: &[u8]) -> mlua::Result<Vec<u8>> {
     let levels = Levels {
         optimization: 1,
         safepoints: Safepoints::Dense,
     };
-    lua.load(bytecode(source, levels)?)
+    bytecode(source, levels)
+}
+
+/// Loads bytecode as a function whose globals are `environment`. That table must not be marked as
+/// safe: Luau would then use the values that it has looked up among the procedures' globals
+/// instead.
+fn load(
+    lua: &Lua,
+    environment: Table,
+    chunk_name: &str,
+    bytecode: &[u8],
+) -> mlua::Result<Function> {
+    lua.load(bytecode)
         .set_mode(ChunkMode::Binary)
         .set_name(format!("={chunk_name}"))
         .set_environment(environment)
@@ -154,7 +192,7 @@ fn load_string(lua: &Lua, environment: Table, source: &[u8]) -> mlua::Result<Fun
     Limits::DEFAULT
         .check_source("source", source)
         .map_err(mlua::Error::runtime)?;
-    load(lua, environment, "string", source)
+    load(lua, environment, "string", &compile(source)?)
 }
 
 /// Returns a table with the libraries that Redis adds to Lua's own.
@@ -185,13 +223,13 @@ fn install(vm: &VirtualMachine) -> mlua::Result<Table> {
         tracing::debug!(text = shown(&text.as_bytes()), "redis.log");
         Ok(())
     })?;
-    let compile = lua.create_function(|lua, (environment, source): (Table, LuaString)| {
+    let loadstring = lua.create_function(|lua, (environment, source): (Table, LuaString)| {
         // The inner error is not raised: the script gets nil and its text.
         let loaded = load_string(lua, environment, &source.as_bytes());
         Ok(loaded.map_err(|error| error.to_string()))
     })?;
 
-    let imports = (globals, libraries, FLAGS, sha1, log, compile);
+    let imports = (globals, libraries, FLAGS, sha1, log, loadstring);
     let exports: Table = run_prelude(lua, include_str!("environment.luau"), imports)?;
     lua.gc_restart();
     Ok(exports)
@@ -216,9 +254,14 @@ impl Machine {
         })
     }
 
-    /// Returns the size of the heap, and of the sources beside it.
+    /// Returns the size of the heap, and of the sources and bytecode beside it.
     pub(crate) fn held_bytes(&self) -> usize {
-        self.vm.lua().used_memory() + self.source_bytes()
+        let bytecode_bytes: usize = self
+            .compiled
+            .values()
+            .map(|compiled| compiled.bytecode.len())
+            .sum();
+        self.vm.lua().used_memory() + self.source_bytes() + bytecode_bytes
     }
 
     fn source_bytes(&self) -> usize {
@@ -274,14 +317,16 @@ impl Machine {
         let limits = context.transaction().limits();
         limits.check_source("script", source)?;
         let text = [kind.prologue(), shebang::strip(source)].concat();
-        let environment = self.exports.raw_get("environment").map_err(failure)?;
-        let function = match load(self.vm.lua(), environment, kind.chunk_name(), &text) {
-            Ok(function) => function,
+        let bytecode = match compile(&text) {
+            Ok(bytecode) => bytecode,
             Err(mlua::Error::SyntaxError { message, .. }) => {
                 return Err(kind.syntax_error(&message));
             }
             Err(error) => return Err(failure(error)),
         };
+        let environment = self.environment()?;
+        let function =
+            load(self.vm.lua(), environment, kind.chunk_name(), &bytecode).map_err(failure)?;
 
         while self.compiled.len() >= COMPILED_MAX || self.source_bytes() > COMPILED_BYTES_MAX {
             self.compiled.pop_front();
@@ -289,9 +334,82 @@ impl Machine {
         let compiled = Compiled {
             kind,
             function: function.clone(),
+            bytecode: match kind {
+                CodeKind::Script => Vec::new(),
+                CodeKind::Library => bytecode,
+            },
+            classified: HashMap::new(),
         };
         self.compiled.insert(source.to_vec(), compiled);
         Ok(function)
+    }
+
+    fn environment(&self) -> Result<Table> {
+        self.exports.raw_get("environment").map_err(failure)
+    }
+
+    /// Returns a library's function, which behaves as if the library had just run. Returns `None`
+    /// if it registers no function with this name.
+    pub(crate) fn function(
+        &mut self,
+        context: &Context<'_, '_>,
+        source: &[u8],
+        name: &[u8],
+    ) -> Result<Option<Callable>> {
+        let key = name.to_ascii_lowercase();
+        self.compile(context, CodeKind::Library, source)?;
+        if let Some(Reuse::Shared(callable)) = self.last_compiled().classified.get(&key) {
+            return Ok(Some(callable.clone()));
+        }
+
+        let bytes_before = self.vm.taken_bytes();
+        let functions = self.register(context, source)?;
+        let allocated_bytes = self.vm.taken_bytes().saturating_sub(bytes_before);
+
+        let registered = functions
+            .into_iter()
+            .find(|function| is(name, &function.name));
+        let Some(callable) = registered.map(Registered::into_callable) else {
+            return Ok(None);
+        };
+        self.classify(key, &callable, allocated_bytes)?;
+        Ok(Some(callable))
+    }
+
+    /// Returns the code that [`Self::compile`] has just returned.
+    fn last_compiled(&mut self) -> &mut Compiled {
+        let last = self.compiled.values_mut().next_back();
+        last.expect("code has just been compiled")
+    }
+
+    /// Decides whether later calls may use a function of the library that has just run, unless that
+    /// is settled.
+    fn classify(
+        &mut self,
+        key: Vec<u8>,
+        callable: &Callable,
+        allocated_bytes: usize,
+    ) -> Result<()> {
+        let environment = self.environment()?;
+        let (_, library) = self.compiled.back().expect("a library has just run");
+        if library.classified.contains_key(&key) || library.classified.len() >= CLASSIFIED_MAX {
+            return Ok(());
+        }
+
+        let source = Source {
+            bytecode: &library.bytecode,
+            main: &library.function,
+            environment: &environment,
+        };
+        let is_shared =
+            may_reuse(&self.vm, source, allocated_bytes, &callable.function).map_err(failure)?;
+        let reuse = if is_shared {
+            Reuse::Shared(callable.clone())
+        } else {
+            Reuse::Unshared
+        };
+        self.last_compiled().classified.insert(key, reuse);
+        Ok(())
     }
 
     /// Runs a library, and returns its functions.

@@ -116,6 +116,7 @@ pub mod sandbox {
     pub use crate::api::sql::Sql;
     pub use crate::call_log::CallLog;
     pub use crate::errors::{LuaErrorKind, PRELUDE, ScriptError, classify, library_invalid};
+    pub use crate::instance::{Source, may_reuse};
     pub use crate::library::{compile, parse_requirement};
     pub use crate::platform::Platform;
     pub use crate::values::{from_lua, to_lua};

@@ -10,8 +10,10 @@ use crate::compiling::instruction::{CAPTURE_REFERENCE, CAPTURE_UPVALUE, Instruct
 /// One library of an instance.
 pub(super) struct Library<'a> {
     pub(super) chunk: Chunk<'a>,
-    /// Its global variables. All its functions have this environment, and no others do.
+    /// Its global variables.
     pub(super) environment: &'a Table,
+    /// The chunk's name. A function belongs to the library if it has this name and environment.
+    pub(super) name: Option<String>,
 }
 
 /// A variable that a function has captured.

@@ -33,7 +33,6 @@ use std::rc::Rc;
 use mlua::{Function, Table, Value};
 
 use super::body::{Body, Closure, Library, Placed, Upvalue, instructions};
-use super::{Export, Instance, Loaded};
 use crate::compiling::chunk::{Chunk, Unreadable};
 use crate::compiling::instruction::{Instruction, Kind, imported_names};
 use crate::vm::machine::VirtualMachine;
@@ -78,36 +77,44 @@ impl From<mlua::Error> for NoProof {
     }
 }
 
-/// Whether it is certain that no call to `export` changes `instance`, which was created from
-/// `loaded`. Code that the call compiles itself is not covered.
+/// A source whose top level has run.
+pub struct Source<'a> {
+    /// What it was compiled to.
+    pub bytecode: &'a [u8],
+    /// The top level, as it was loaded from that.
+    pub main: &'a Function,
+    /// The environment in which it has run.
+    pub environment: &'a Table,
+}
+
+/// Whether it is certain that no call to one of `entries` changes what `sources` have created.
+/// `sandbox` has the read-only globals. Code that the call compiles itself is not covered.
 pub(super) fn leaves_unchanged(
     machine: &VirtualMachine,
-    loaded: &[Loaded<'_>],
-    instance: &Instance,
-    export: &Export,
+    sandbox: &Table,
+    sources: &[Source<'_>],
+    entries: &[Value],
 ) -> bool {
-    prove(machine, loaded, instance, export).is_ok()
+    prove(machine, sandbox, sources, entries).is_ok()
 }
 
 fn prove(
     machine: &VirtualMachine,
-    loaded: &[Loaded<'_>],
-    instance: &Instance,
-    export: &Export,
+    sandbox: &Table,
+    sources: &[Source<'_>],
+    entries: &[Value],
 ) -> Result<(), NoProof> {
-    let mut libraries = Vec::with_capacity(loaded.len());
-    for (loaded, defined) in loaded.iter().zip(&instance.libraries) {
+    let mut libraries = Vec::with_capacity(sources.len());
+    for source in sources {
         libraries.push(Library {
-            chunk: Chunk::read(loaded.bytecode)?,
-            environment: &defined.environment,
+            chunk: Chunk::read(source.bytecode)?,
+            environment: source.environment,
+            name: source.main.info().source,
         });
     }
 
-    let mut analysis = Analysis::new(machine, &libraries)?;
-    analysis.load(&Value::Function(export.function.clone()), None)?;
-    for hook in machine.hooks(&export.environment)? {
-        analysis.load(&hook, None)?;
-    }
+    let mut analysis = Analysis::new(machine, sandbox, &libraries)?;
+    analysis.load_all(entries, None)?;
     analysis.finish()
 }
 
@@ -154,11 +161,15 @@ struct Analysis<'a> {
 }
 
 impl<'a> Analysis<'a> {
-    fn new(machine: &'a VirtualMachine, libraries: &'a [Library<'a>]) -> mlua::Result<Self> {
+    fn new(
+        machine: &'a VirtualMachine,
+        sandbox: &Table,
+        libraries: &'a [Library<'a>],
+    ) -> mlua::Result<Self> {
         Ok(Analysis {
             machine,
             libraries,
-            builtins: builtins(&machine.shared_globals()?)?,
+            builtins: builtins(sandbox)?,
             bodies: Vec::new(),
             tasks: Vec::new(),
             visited: HashSet::new(),
@@ -217,10 +228,11 @@ impl<'a> Analysis<'a> {
 
         // Any other function may have a state of its own, or lead to that of the instance.
         let environment = function.environment().ok_or(NoProof)?;
+        let name = function.info().source;
         let library = self
             .libraries
             .iter()
-            .find(|library| *library.environment == environment)
+            .find(|library| *library.environment == environment && library.name == name)
             .ok_or(NoProof)?;
 
         let closure = Closure::of(self.machine.lua(), function)?;
@@ -439,7 +451,9 @@ impl<'a> Analysis<'a> {
 
         let names = imported_names(body.function, operand)?;
         let global = names.first().ok_or(NoProof)?;
-        let is_shadowed = !self.field(body.library.environment, global)?.is_nil();
+        let environment = body.library.environment;
+        let is_sandbox = self.builtins.contains(&environment.to_pointer());
+        let is_shadowed = !is_sandbox && !self.field(environment, global)?.is_nil();
         Ok((!is_shadowed).then(|| names.join(&b'.')))
     }
 
@@ -498,10 +512,10 @@ fn is_object(value: &Value) -> bool {
     )
 }
 
-/// Returns the addresses of the shared globals' tables and functions, and of the functions in those
-/// tables. All calls share them anyway.
+/// Returns the addresses of the sandbox's globals, of their tables and functions, and of the
+/// functions in those tables. All calls share them anyway.
 fn builtins(globals: &Table) -> mlua::Result<HashSet<Address>> {
-    let mut builtins = HashSet::new();
+    let mut builtins = HashSet::from([globals.to_pointer()]);
     globals.for_each(|_: Value, global: Value| {
         if is_object(&global) {
             builtins.insert(global.to_pointer());

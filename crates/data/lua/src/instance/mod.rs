@@ -19,6 +19,8 @@ use std::collections::{HashMap, HashSet};
 use cirrus_proto::limits::Limits;
 use mlua::{Function, Table, Value};
 
+pub use self::escape_analysis::Source;
+use self::escape_analysis::leaves_unchanged;
 use crate::errors::ScriptError;
 use crate::inspect::EXPORTS_MAX;
 use crate::library::{LibrarySource, is_export_name};
@@ -119,11 +121,43 @@ impl Instance {
             return Ok(None);
         };
 
+        let mut sources = Vec::with_capacity(loaded.len());
+        for (loaded, defined) in loaded.iter().zip(&self.libraries) {
+            sources.push(Source {
+                bytecode: loaded.bytecode,
+                main: loaded.main,
+                environment: &defined.environment,
+            });
+        }
+        let mut entries = Vec::from(machine.hooks(&export.environment)?);
+        entries.push(Value::Function(export.function.clone()));
+
         // Like compiling, the analysis is not part of the call that happens to come first.
-        let analyse = || escape_analysis::leaves_unchanged(machine, loaded, self, &export);
-        let leaves_unchanged = machine.without_charge(analyse)?;
-        Ok(leaves_unchanged.then_some(export))
+        let sandbox = machine.shared_globals()?;
+        let is_proved =
+            machine.without_charge(|| leaves_unchanged(machine, &sandbox, &sources, &entries))?;
+        Ok(is_proved.then_some(export))
     }
+}
+
+/// Whether later requests may call `function` without running the top level of `source` again. The
+/// running request must have just run that, which has allocated `allocated_bytes`.
+///
+/// This is for code whose environment is the sandbox itself, as that of Redis's libraries is.
+pub fn may_reuse(
+    machine: &VirtualMachine,
+    source: Source<'_>,
+    allocated_bytes: usize,
+    function: &Function,
+) -> mlua::Result<bool> {
+    let sandbox = source.environment;
+    assert!(sandbox.is_readonly(), "no code can assign a global");
+    if machine.has_used_inputs() || allocated_bytes > SHARED_BYTES_MAX {
+        return Ok(false);
+    }
+
+    let entries = [Value::Function(function.clone())];
+    machine.without_charge(|| leaves_unchanged(machine, sandbox, &[source], &entries))
 }
 
 /// The instance that the calls to one library share in one virtual machine, and the functions that

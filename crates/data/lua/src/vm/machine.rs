@@ -307,7 +307,7 @@ impl VirtualMachine {
 
     /// Returns how much memory the latest call has allocated on the heap, including garbage, in
     /// bytes.
-    pub(crate) fn taken_bytes(&self) -> usize {
+    pub fn taken_bytes(&self) -> usize {
         self.heap.taken(&self.lua)
     }
 

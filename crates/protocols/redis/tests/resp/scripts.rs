@@ -105,3 +105,28 @@ async fn a_library_is_replaced_as_a_whole_and_outlives_a_flush() -> Result<()> {
         .expect("FUNCTION DELETE a\nFUNCTION LIST", "[]")
         .await
 }
+
+#[tokio::test]
+async fn a_function_never_sees_what_another_call_did_to_its_library() -> Result<()> {
+    let library = "#!lua name=state
+        local count, seen, LIMITS = 0, {}, {small = 1}
+        local add = loadstring('local sum = 0 return function() sum += 1 return sum end')()
+        local function read() return count + #seen + LIMITS.small end
+        redis.register_function('read', read)
+        redis.register_function('count', function() count += 1 return count end)
+        redis.register_function('insert', function() table.insert(seen, 1) return #seen end)
+        redis.register_function('raise', function() LIMITS.small += 1 return read() - 1 end)
+        redis.register_function('loaded', function() return add() end)";
+    let mut client = connect(&Node::new());
+    client
+        .write(&request::to_bytes(&["FUNCTION", "LOAD", library]))
+        .await?;
+    client.read().await?;
+
+    for _ in 0..3 {
+        for function in ["read", "count", "insert", "raise", "loaded"] {
+            client.expect(&format!("FCALL {function} 0"), "1").await?;
+        }
+    }
+    Ok(())
+}
