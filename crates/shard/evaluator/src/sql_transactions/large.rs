@@ -152,7 +152,9 @@ impl LargeChanges {
         match attempt.outcome {
             Ok(None) => Ok(()),
             Ok(Some(change)) => {
-                target.commit(change, &CommitId::default(), None).await?;
+                target
+                    .commit(change, None, &CommitId::default(), None)
+                    .await?;
                 Ok(())
             }
             Err(failure)
@@ -225,7 +227,10 @@ async fn create_for_reader(target: &Target) -> Result<bool, Failure> {
         Err(_) => return Ok(false),
     };
 
-    match target.commit(change, &CommitId::default(), None).await {
+    match target
+        .commit(change, None, &CommitId::default(), None)
+        .await
+    {
         Ok(_) => Ok(true),
         Err(failure) if failure.is_rejection() => Ok(false),
         Err(failure) => Err(failure),
@@ -317,7 +322,7 @@ async fn execute_and_commit(
 
     let reply = Some(reply::Kind::SqlExecute(pending.response));
     match pending.change {
-        Some(change) => target.commit(change, commit_id, reply).await,
+        Some(change) => target.commit(change, None, commit_id, reply).await,
         // This step stores only the reply.
         None => target.send(Step::Abort(Done {}), commit_id, reply).await,
     }

@@ -472,7 +472,7 @@ impl ConnectionRequest<'_> {
     }
 
     /// Stores the change of a transaction that SQLite has committed, and drops any other. The lock
-    /// and the permit are held until this returns.
+    /// is held until the change has its place in the log, and the permit until this returns.
     async fn end_transaction(
         &self,
         connection: &mut ServerConnection,
@@ -511,7 +511,10 @@ impl ConnectionRequest<'_> {
 
         let commit_id = self.commit_id();
         let reply = reply::Kind::SqlRun(Box::new(response.clone()));
-        match self.target.commit(change, &commit_id, Some(reply)).await {
+        let commit = self
+            .target
+            .commit(change, lock.as_ref(), &commit_id, Some(reply));
+        match commit.await {
             Ok(Some(reply::Kind::SqlRun(stored))) if stored.connection == response.connection => {
                 idle_connections.keep(idle_connection);
                 connection.temporary_tables = new_tables;

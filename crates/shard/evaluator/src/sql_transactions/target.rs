@@ -325,10 +325,12 @@ impl Target {
 
     /// Stores a private copy's change in the shard. If it is too large for one command, its pages
     /// are staged in several commands first. Returns `reply`, or the earlier reply if `commit_id`
-    /// has been used before.
+    /// has been used before. With `unlocks`, the next writer gets that lock as soon as the change
+    /// has its place in the log.
     pub(super) async fn commit(
         &self,
         change: PendingChange,
+        unlocks: Option<&LocalLock>,
         commit_id: &CommitId,
         reply: Option<reply::Kind>,
     ) -> Result<Option<reply::Kind>, Failure> {
@@ -340,7 +342,7 @@ impl Target {
         let needs_staging = !change.fits(write_set_bytes) || is_staged_for_test;
         if !needs_staging {
             let step = Step::Change(Box::new(change.into_message(page_set)));
-            return self.send(step, commit_id, reply).await;
+            return self.send_last(step, unlocks, commit_id, reply).await;
         }
 
         let change = self.check_quota(change).await?;
@@ -353,7 +355,26 @@ impl Target {
         let change = staged_set.stage(change, write_set_bytes).await?;
 
         let step = Step::Change(Box::new(change.into_message(page_set)));
-        self.send(step, commit_id, reply).await
+        self.send_last(step, unlocks, commit_id, reply).await
+    }
+
+    /// Like [`Self::send`], for the step that ends a commit.
+    async fn send_last(
+        &self,
+        step: Step,
+        unlocks: Option<&LocalLock>,
+        commit_id: &CommitId,
+        reply: Option<reply::Kind>,
+    ) -> Result<Option<reply::Kind>, Failure> {
+        let Some(lock) = unlocks else {
+            return self.send(step, commit_id, reply).await;
+        };
+        let command = self.command(step, commit_id, reply);
+        let executed = self
+            .shard
+            .execute_unlocking(command, lock, self.deadline)
+            .await?;
+        Ok(stored_reply(executed))
     }
 
     /// Checks a large change against the user's storage quota, so that no pages are replicated for

@@ -68,6 +68,8 @@ pub(crate) struct Envelope {
     pub(crate) place: Option<Place>,
     /// The local lock that the command takes when it is done.
     pub(crate) acquires: Option<Arc<LockRequest>>,
+    /// The local lock that is released then.
+    pub(crate) releases: Option<Arc<LockRequest>>,
     pub(crate) runs: Runs,
     /// How often the command has yielded.
     pub(crate) yields: u8,
@@ -102,6 +104,7 @@ impl Envelope {
             pipeline: None,
             place: None,
             acquires: None,
+            releases: None,
             runs: Runs::default(),
             yields: 0,
             preparation: None,

@@ -119,6 +119,24 @@ impl Shard {
         }
     }
 
+    /// Like [`Shard::execute`], with the same errors. Releases the lock as soon as the command is
+    /// evaluated, so that its next holder need not wait for a round of replication. That one's own
+    /// command follows in the log, and is therefore only answered once this one is applied. If the
+    /// evaluation fails, the lock stays held.
+    pub async fn execute_unlocking(
+        &self,
+        command: Command,
+        lock: &LocalLock,
+        deadline: Instant,
+    ) -> CommandResult {
+        let (mut envelope, submitted) = Envelope::new(self.id, Arc::new(command), deadline);
+        envelope.releases = Some(lock.request.clone());
+        self.enqueue(envelope)?;
+
+        let result = submitted.outcome().await;
+        result.map_err(|failure| self.name_leader(failure))
+    }
+
     /// Like [`Shard::execute`], with the same errors. Returns `None` if the command has waited for
     /// a lock until its deadline, and so has had no effect. Its random numbers come from `seed`.
     pub async fn execute_unless_busy(

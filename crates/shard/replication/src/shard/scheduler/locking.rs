@@ -176,7 +176,7 @@ impl Scheduler {
         let holder = self
             .local_locks
             .holder(&key)
-            .expect("no lock is released during a batch")
+            .expect("no lock is released between a command's evaluation and its deferral")
             .clone();
 
         // The grace period counts from the lock's grant, so a holder that stays for long does not

@@ -189,12 +189,15 @@ impl Scheduler {
             Event::Prepared(place, prepared) => self.end_preparation(place, prepared),
             Event::TaskEnded(place, result) => self.end_task(place, result),
             Event::Answered(place) => self.vacate(place),
-            Event::Unlocked(request) => {
-                self.local_locks.release(&request);
-                self.waiters
-                    .wake_all(|waiter| waiter.wait == Wait::LocalLock { holder: request.id });
-            }
+            Event::Unlocked(request) => self.unlock(&request),
         }
+    }
+
+    /// Releases a local lock, if this request holds it, and wakes its waiters.
+    fn unlock(&mut self, request: &LockRequest) {
+        self.local_locks.release(request);
+        self.waiters
+            .wake_all(|waiter| waiter.wait == Wait::LocalLock { holder: request.id });
     }
 
     /// Wakes the waiters whose time has come, and queues a new time slice for all who have used up
@@ -492,6 +495,9 @@ impl Scheduler {
     pub(crate) fn complete(&mut self, envelope: &Envelope, reply: &mut Reply) {
         if let Some(request) = &envelope.acquires {
             self.local_locks.grant(request);
+        }
+        if let Some(request) = &envelope.releases {
+            self.unlock(request);
         }
         if let Some(Kind::Release(release)) = &envelope.command.kind {
             self.waiters.release_user_locks(release.transaction_id);

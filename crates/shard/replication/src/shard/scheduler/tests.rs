@@ -593,3 +593,21 @@ async fn nobody_waits_for_a_release_that_rides() {
     let _read = contention.begin_read_wait();
     assert_eq!(shard.run(), ["release 2"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_commit_passes_its_lock_on_without_waiting_for_its_answer() {
+    let mut harness = Harness::new();
+    let first = harness.begin("first", "a");
+    let _second = harness.begin("second", "a");
+    let _third = harness.begin("third", "a");
+    assert_eq!(harness.run(), ["first"]);
+
+    harness.submit(put("commit", ""), |envelope| {
+        envelope.releases = Some(first.request.clone())
+    });
+    assert_eq!(harness.run(), ["commit", "second"]);
+
+    // The first holder has nothing left to release.
+    drop(first);
+    assert_eq!(harness.run(), NOTHING);
+}
