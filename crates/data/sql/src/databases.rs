@@ -222,12 +222,12 @@ impl Databases {
 
     /// Runs a whole transaction of a client's connection, as a [`PrivateCopy`](crate::PrivateCopy)
     /// would, and writes its pages to `transaction`. The statements are a single one, or begin with
-    /// BEGIN and end with COMMIT.
+    /// BEGIN and end with COMMIT. The database is first created or upgraded, as by
+    /// [`Databases::execute`].
     ///
-    /// Declines if a statement does more than use rows, if the database is missing or outdated, if
-    /// the work exceeds its slice or one write set, and after any failure but the violation of a
-    /// constraint by a single statement. Only fails if the database's entry cannot be read, or with
-    /// `DATABASE_BUSY`.
+    /// Declines if a statement does more than use rows, if the work exceeds its slice or one write
+    /// set, and after any failure but the violation of a constraint by a single statement. Only
+    /// fails if the database's entry cannot be read, or with `DATABASE_BUSY`.
     pub fn run_one_shot(
         &mut self,
         transaction: &mut Transaction<'_>,
@@ -242,11 +242,7 @@ impl Databases {
             return Ok(OneShotOutcome::Declined);
         }
 
-        let entry = live_entry(transaction, request.database)?;
-        let Some(entry) = entry.filter(|entry| request.newer_schema(entry).is_none()) else {
-            return Ok(OneShotOutcome::Declined);
-        };
-
+        let before = live_entry(transaction, request.database)?;
         let statement_count = request.statements.len();
         let mut connection = SqlConnection {
             sequence: connection.sequence.wrapping_add(statement_count as u64),
@@ -259,7 +255,7 @@ impl Databases {
         };
         let start = transaction.savepoint();
         let access = Access::OneShot(&mut connection);
-        let outcome = self.write(transaction, Some(&entry), request, access);
+        let outcome = self.write(transaction, before.as_ref(), request, access);
 
         // Work that is too slow or too large is simply declined.
         self.has_yielded = false;

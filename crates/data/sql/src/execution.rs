@@ -58,30 +58,29 @@ pub(crate) fn run_statements(
     let has_foreign_keys = request
         .schema
         .is_some_and(|schema| schema.has_foreign_keys(entry));
-    let upgrade_and_run = |session: &Session<'_>, read_only: bool| {
-        session.enforce_foreign_keys(has_foreign_keys)?;
-        session.run(request.statements, read_only, |session| {
-            let Some(schema) = schema else { return Ok(()) };
-            let limit = Duration::from_millis(limits.upgrade_cpu_ms);
-            let time_left = limit.saturating_sub(request.spent.upgrade);
-            // The connection's last request may have allowed double-quoted strings.
-            session.with_double_quotes(DoubleQuotes::Names, || {
-                upgrade_within(time_left, schema, session, running, request.database, entry)
-            })
+    let upgrade = |session: &Session<'_>| {
+        let Some(schema) = schema else { return Ok(()) };
+        let limit = Duration::from_millis(limits.upgrade_cpu_ms);
+        let time_left = limit.saturating_sub(request.spent.upgrade);
+        // The connection's last request may have allowed double-quoted strings.
+        session.with_double_quotes(DoubleQuotes::Names, || {
+            upgrade_within(time_left, schema, session, running, request.database, entry)
         })
+    };
+    let run_request = |session: &Session<'_>, read_only: bool| {
+        session.enforce_foreign_keys(has_foreign_keys)?;
+        session.run(request.statements, read_only, upgrade)
     };
 
     let is_one_shot = matches!(access, Access::OneShot(_));
     let results = match access {
-        Access::Execute => upgrade_and_run(&session, false),
-        Access::OneShot(state) => {
-            debug_assert!(schema.is_none(), "an outdated database declines");
-            one_shot::run(&session, request.statements, state, has_foreign_keys)
-        }
+        Access::Execute => run_request(&session, false),
+        Access::OneShot(state) => upgrade(&session)
+            .and_then(|()| one_shot::run(&session, request.statements, state, has_foreign_keys)),
         Access::Query { parts, .. } => {
             // The cast shortens the callback's lifetime to that of the session.
             session = session.with_parts(parts.map(|parts| parts as &mut TakeParts<'_>));
-            upgrade_and_run(&session, true)
+            run_request(&session, true)
         }
     };
 

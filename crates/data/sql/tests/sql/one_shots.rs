@@ -6,11 +6,11 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use cirrus_proto::limits::SqlLimits;
-use cirrus_proto::v1::SqlConnection;
+use cirrus_proto::v1::{SqlConnection, SqlMigration};
 use cirrus_proto::{Failure, Reason};
 use cirrus_sql::{
     Cell, ConnectionPool, DatabaseId, OneShotOutcome, PoolUsage, PrivateCopy, Request, ResultSet,
-    Statement,
+    Schema, Statement,
 };
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -314,6 +314,46 @@ fn the_usual_writes_of_an_orm_are_not_declined_and_open_no_connection() {
 
     server.shard.sql(&book(), "DELETE FROM child").unwrap();
     assert_eq!(server.shard.databases.statistics().opened, 1);
+}
+
+#[test]
+fn a_first_write_creates_its_database_and_sees_nothing_of_the_migrations_connection() {
+    let migration = SqlMigration {
+        number: 1,
+        sql: "PRAGMA recursive_triggers = ON; CREATE TABLE t (v); INSERT INTO t VALUES (1), (2)"
+            .to_owned(),
+        ..Default::default()
+    };
+    let schema = Schema::declare(1, "", vec![migration], &AMPLE).unwrap();
+    let insert = statements(&["INSERT INTO t
+        SELECT changes() || total_changes() || last_insert_rowid() || recursive_triggers || foreign_keys
+        FROM pragma_recursive_triggers, pragma_foreign_keys RETURNING rowid, v"]);
+    let mut shard = Shard::new();
+    let id = book();
+
+    let mut copy =
+        PrivateCopy::open(Arc::new(shard.memory.view.clone()), book(), AMPLE, 0).unwrap();
+    copy.upgrade(&schema).unwrap();
+    copy.resume(&libsql_stream(), Some(&schema), None).unwrap();
+    let expected = run_statement(&mut copy, &insert[0]).unwrap();
+
+    let request = Request {
+        schema: Some(&schema),
+        ..Request::new(&id, &insert)
+    };
+    let outcome = shard.commit(|databases, transaction| {
+        databases.run_one_shot(transaction, request, &libsql_stream())
+    });
+    let Ok(OneShotOutcome::Committed {
+        results,
+        connection,
+    }) = outcome
+    else {
+        panic!("{outcome:?}");
+    };
+    assert_eq!(results, [expected]);
+    assert_eq!(without_sequence(&connection), copy.state());
+    assert_eq!(shard.query(&id, "SELECT * FROM t").unwrap().rows.len(), 3);
 }
 
 #[test]
