@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use openraft::ServerState;
-use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::async_runtime::watch::{RecvError, WatchReceiver as _};
 use openraft::metrics::RaftServerMetrics;
+use openraft::type_config::alias::WatchReceiverOf;
 use tokio::sync::watch;
 
 use super::LeaderView;
@@ -32,12 +33,10 @@ pub(super) async fn follow_leadership(
     let mut executor_leads = false;
 
     loop {
-        let mut view = {
-            let metrics = server.borrow_watched();
-            open_links(&metrics, &links);
-            elections.set_voters(voter_nodes(&metrics));
-            view_of(&metrics, replica_id, links.peers().own().node_id)
-        };
+        let metrics = server.borrow_watched().clone();
+        open_links(&metrics, &links);
+        elections.set_voters(voter_nodes(&metrics));
+        let mut view = view_of(&metrics, replica_id, links.peers().own().node_id);
 
         let new_leading_term = view.is_here.then_some(view.term);
         if new_leading_term != leading_term {
@@ -73,10 +72,29 @@ pub(super) async fn follow_leadership(
                 changed = data.changed() => changed.is_err(),
             }
         } else {
-            server.changed().await.is_err()
+            until_roles_change(&mut server, &metrics).await.is_err()
         };
         if has_stopped {
             return;
+        }
+    }
+}
+
+/// Waits until the leader or the members differ from those in `known`. A follower's metrics also
+/// change with each message from its leader. Fails if the group has stopped.
+async fn until_roles_change(
+    server: &mut WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
+    known: &RaftServerMetrics<TypeConfig>,
+) -> Result<(), RecvError> {
+    loop {
+        server.changed().await?;
+        let metrics = server.borrow_watched();
+        let is_unchanged = metrics.vote == known.vote
+            && metrics.state == known.state
+            && metrics.current_leader == known.current_leader
+            && Arc::ptr_eq(&metrics.membership_config, &known.membership_config);
+        if !is_unchanged {
+            return Ok(());
         }
     }
 }

@@ -2,12 +2,13 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::Fatal;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::raft::group::Group;
+use crate::shard::LeaderView;
 use crate::shard::mailbox::{Mailbox, Message};
 
 /// The running tasks of a replica.
@@ -40,10 +41,10 @@ impl Lifecycle {
 
     /// Waits until the group or its executor ends. Returns the reason, or `None` if it was stopped
     /// on purpose.
-    pub(super) async fn failed(&self) -> Option<String> {
-        let mut server = self.group.server_metrics();
-        // The channel closes when openraft's core ends, even if the core panics.
-        let core_ended = async { while server.changed().await.is_ok() {} };
+    pub(super) async fn failed(&self, mut leader: watch::Receiver<LeaderView>) -> Option<String> {
+        // The channel closes when openraft's core ends, even if the core panics. So do openraft's
+        // own channels, but they would wake this task for each entry.
+        let core_ended = async { while leader.changed().await.is_ok() {} };
         let executor_ended = self.mailbox.closed();
         let only_executor_ended = tokio::select! {
             () = core_ended => false,

@@ -583,7 +583,7 @@ impl Shard {
     /// Waits until the group or its executor ends. Returns the reason, or `None` if it was stopped
     /// on purpose.
     pub(crate) async fn failed(&self) -> Option<String> {
-        self.lifecycle.failed().await
+        self.lifecycle.failed(self.leader()).await
     }
 
     /// Stops the group, or what is left of a failed one. The simulator uses this to let one replica
