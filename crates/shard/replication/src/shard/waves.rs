@@ -24,9 +24,12 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// A wave with fewer commands holds nobody. So a lone client never waits, not even behind the last
-/// steps of its previous transaction.
+/// A wave with fewer commands holds nobody. So a lone client does not wait behind the last steps of
+/// its previous transaction.
 const HOLDS_FROM_COMMANDS: usize = 4;
+/// Nor does a younger wave, whose messages have hardly left. So the commands that one request has
+/// for many shards leave together.
+const HOLDS_FROM_AGE: Duration = Duration::from_micros(100);
 
 /// The waves of one node.
 #[derive(Default)]
@@ -141,7 +144,9 @@ impl Wave {
     /// window.
     fn holds(&self, shard_id: u32) -> bool {
         let has_other_shard = self.has_several_shards || self.first_shard_id != shard_id;
-        has_other_shard && self.commands >= HOLDS_FROM_COMMANDS
+        has_other_shard
+            && self.commands >= HOLDS_FROM_COMMANDS
+            && self.is_older_than(HOLDS_FROM_AGE)
     }
 
     fn is_older_than(&self, age: Duration) -> bool {
@@ -160,6 +165,7 @@ mod tests {
     use std::pin::pin;
 
     use futures::FutureExt as _;
+    use tokio::time::advance;
 
     use super::*;
 
@@ -173,10 +179,13 @@ mod tests {
     async fn neither_a_lone_client_nor_a_lone_shard_is_held() {
         let waves = Arc::new(Waves::default());
         let steps = [1, 2, 3].map(|shard_id| waves.join(shard_id, 1, PATIENCE));
+        advance(HOLDS_FROM_AGE).await;
         assert!(!is_held(&waves, 1) && !is_held(&waves, 4));
         drop(steps);
 
         let _batches = [10, 10].map(|commands| waves.join(1, commands, PATIENCE));
+        assert!(!is_held(&waves, 2), "it comes at the same moment");
+        advance(HOLDS_FROM_AGE).await;
         assert!(!is_held(&waves, 1));
         assert!(is_held(&waves, 2));
     }
@@ -185,6 +194,7 @@ mod tests {
     async fn all_who_have_waited_leave_together_although_a_proposal_is_stuck() {
         let waves = Arc::new(Waves::default());
         let [first, second, stuck] = [1, 2, 3].map(|shard_id| waves.join(shard_id, 5, PATIENCE));
+        advance(HOLDS_FROM_AGE).await;
         let mut one = pin!(waves.wait(1, PATIENCE));
         let mut other = pin!(waves.wait(4, PATIENCE));
 
@@ -196,6 +206,7 @@ mod tests {
 
         // The next wave does not hold those who have waited for the last one.
         let _next = waves.join(1, 5, PATIENCE);
+        advance(HOLDS_FROM_AGE).await;
         assert!(other.now_or_never().is_some());
 
         // Nor does it end with a proposal of the last one.
@@ -208,6 +219,7 @@ mod tests {
         let waves = Arc::new(Waves::default());
         let began = Instant::now();
         let _stuck = waves.join(1, 10, PATIENCE);
+        advance(HOLDS_FROM_AGE).await;
 
         for _ in 0..3 {
             waves.wait(2, PATIENCE).await;
