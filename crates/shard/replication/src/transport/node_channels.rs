@@ -20,6 +20,7 @@ use cirrus_proto::{
 use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::transport::Channel;
@@ -131,11 +132,9 @@ impl NodeChannels {
     /// Returns how often the link to a node has been opened; `None` while that link is known to be
     /// broken. Whenever this number changes, calls to the node get a new connection.
     pub fn direct_link_openings(&self, node_id: u64) -> Option<u64> {
-        let peers = &self.0.peers;
-        match peers.reachability_of(node_id) {
-            Reachability::Direct | Reachability::Unknown => {
-                Some(peers.contacts().openings(node_id))
-            }
+        let contacts = self.0.peers.contacts();
+        match contacts.reachability_of(node_id, Instant::now()) {
+            Reachability::Direct | Reachability::Unknown => Some(contacts.openings(node_id)),
             Reachability::Through(_) | Reachability::Blocked => None,
         }
     }
