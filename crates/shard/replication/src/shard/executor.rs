@@ -132,15 +132,12 @@ impl Executor {
     pub(crate) async fn run(mut self, mut scheduler: Box<Scheduler>) {
         let mut leadership: Option<Leadership> = None;
         while let Some(message) = self.next_message().await {
-            // Yield once, so that other ready tasks run and sockets are polled: this way, commands
-            // that arrive together are also evaluated together.
-            tokio::task::yield_now().await;
             self.steps.fetch_add(1, Ordering::Relaxed);
             let flow = self.handle_messages(message, &mut leadership, &mut scheduler);
             if flow.is_break() {
                 return;
             }
-            let flow = self.wait_for_wave(&mut leadership, &mut scheduler).await;
+            let flow = self.gather(&mut leadership, &mut scheduler).await;
             if flow.is_break() {
                 return;
             }
@@ -173,9 +170,9 @@ impl Executor {
         }
     }
 
-    /// Waits for the node's next wave, and handles the messages that have come by then. They do not
+    /// Lets further commands arrive, and handles the messages that have come by then. They do not
     /// wake the executor meanwhile. Breaks if it must stop.
-    async fn wait_for_wave(
+    async fn gather(
         &mut self,
         leadership: &mut Option<Leadership>,
         scheduler: &mut Scheduler,
@@ -183,6 +180,10 @@ impl Executor {
         if leadership.is_some() {
             self.window.wait_for_wave(scheduler.runnable_count()).await;
         }
+        // Yield once, so that other ready tasks run and sockets are polled: this way, commands that
+        // arrive together are also evaluated together.
+        tokio::task::yield_now().await;
+
         match self.inbox.poll() {
             Some(message) => self.handle_messages(message, leadership, scheduler),
             None => ControlFlow::Continue(()),

@@ -1,28 +1,31 @@
-//! Lets the proposals of all shards that a busy node leads leave together (docs/decisions/0114).
+//! Lets the proposals of all shards that a busy node leads leave together, and so makes their
+//! batches larger (docs/decisions/0114).
 //!
-//! Entries that leave together share one message to each follower, one fsync on each node, and one
-//! answer. So while a wave of proposals is in flight, the node's other executors gather commands,
-//! and propose them when it ends:
+//! While a wave of proposals is in flight, the node's executors gather commands. They go on doing
+//! so after it has landed, until the next command arrives: the clients that were just answered tend
+//! to come back together, and would otherwise miss the next wave by a moment.
 //!
 //! ```text
-//!              each by itself                       in waves
-//!   shard 1    ├─────┤├─────┤├─────┤                ├─────┤├─────┤├─────┤
-//!   shard 2      ├─────┤├─────┤├─────┤              ├─────┤├─────┤├─────┤
-//!   shard 3        ├─────┤├─────┤├─────┤            ├─────┤├─────┤├─────┤
-//!   fsyncs     ▲ ▲ ▲  ▲ ▲ ▲  ▲ ▲ ▲                  ▲      ▲      ▲
+//!                 in flight       landed      in flight
+//!   shard 1    ├─────────────┤            ├─────────────┤
+//!   shard 2    ├─────────────┤            ├─────────────┤
+//!   shard 3    ├─────────────┤            ├─────────────┤
+//!                            ▲ replies    ▲ the next command: the wave ends, and another leaves
 //! ```
 //!
 //! Waves only decide when an executor evaluates its next batch. No commit depends on them.
 //!
-//! A slow or stuck shard cannot hold the others for long: a wave ends with half of its proposals,
+//! A slow or stuck shard cannot hold the others for long: a wave lands with half of its proposals,
 //! and each shard waits only as long as its own commits make reasonable.
 
+use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 /// A wave with fewer commands holds nobody. So a lone client does not wait behind the last steps of
 /// its previous transaction.
@@ -30,25 +33,33 @@ const HOLDS_FROM_COMMANDS: usize = 4;
 /// Nor does a younger wave, whose messages have hardly left. So the commands that one request has
 /// for many shards leave together.
 const HOLDS_FROM_AGE: Duration = Duration::from_micros(100);
+/// If no command has come after a wave, this many of the next ones end as soon as they land. The
+/// clients may be waiting for the very commands that are held.
+const HASTY_WAVES: u32 = 32;
 
 /// The waves of one node.
 #[derive(Default)]
 pub(crate) struct Waves {
     state: Mutex<State>,
+    /// Whether the current wave has landed, so that an arriving command need not take the lock.
+    awaits_command: AtomicBool,
     ended: Notify,
 }
 
 #[derive(Default)]
 struct State {
-    /// The number of the wave in flight, or else of the next one.
+    /// The number of the current wave, or else of the next one.
     number: u64,
-    in_flight: Option<Wave>,
+    current: Option<Wave>,
+    hasty_waves_left: u32,
 }
 
 struct Wave {
     left_at: Instant,
+    landed_at: Option<Instant>,
     first_shard_id: u32,
     has_several_shards: bool,
+    has_waiters: bool,
     commands: usize,
     proposals: usize,
     ended_proposals: usize,
@@ -61,23 +72,64 @@ pub(crate) struct WaveMember {
 }
 
 impl Waves {
-    /// Waits until the wave in flight has ended, or has been in flight for `patience`.
+    /// Waits until the current wave has ended. Gives up once it has been in flight for `patience`,
+    /// or if no command has come for half as long after it has landed.
     pub(crate) async fn wait(&self, shard_id: u32, patience: Duration) {
-        let ended;
-        let gives_up_at;
-        {
-            let state = self.state.lock();
-            let Some(wave) = &state.in_flight else {
-                return;
-            };
-            if !wave.holds(shard_id) || wave.is_older_than(patience) {
+        // This begins to listen first, so that it cannot miss the end.
+        let mut ended = pin!(self.ended.notified());
+        let Some(wave_number) = self.enlist(shard_id) else {
+            return;
+        };
+
+        while let Some(gives_up_at) = self.end_if_overdue(wave_number, patience) {
+            if timeout_at(gives_up_at, ended.as_mut()).await.is_ok() {
                 return;
             }
-            // This begins to listen while the lock is held, so that it cannot miss the end.
-            ended = self.ended.notified();
-            gives_up_at = wave.left_at + patience;
         }
-        let _ = tokio::time::timeout_at(gives_up_at, ended).await;
+    }
+
+    /// Makes a shard a waiter of the current wave, and returns that wave's number; `None` if the
+    /// shard need not wait.
+    fn enlist(&self, shard_id: u32) -> Option<u64> {
+        let mut state = self.state.lock();
+        let wave = state.current.as_mut().filter(|wave| wave.holds(shard_id))?;
+        wave.has_waiters = true;
+        Some(state.number)
+    }
+
+    /// Ends a wave for which a shard has waited long enough. Returns when that will be so; `None`
+    /// if the wave has ended.
+    fn end_if_overdue(&self, wave_number: u64, patience: Duration) -> Option<Instant> {
+        let mut state = self.state.lock();
+        let wave = state.wave(wave_number)?;
+        let overdue_at = match wave.landed_at {
+            Some(landed_at) => landed_at + patience / 2,
+            None => wave.left_at + patience,
+        };
+        if Instant::now() < overdue_at {
+            return Some(overdue_at);
+        }
+
+        if wave.landed_at.is_some() {
+            state.hasty_waves_left = HASTY_WAVES;
+        }
+        self.end_wave(&mut state);
+        None
+    }
+
+    /// Ends a wave that has landed, since a command has reached one of the node's mailboxes.
+    #[inline]
+    pub(crate) fn note_command(&self) {
+        if self.awaits_command.load(Ordering::Relaxed) {
+            self.end_if_landed();
+        }
+    }
+
+    fn end_if_landed(&self) {
+        let mut state = self.state.lock();
+        if state.current.as_ref().is_some_and(Wave::has_landed) {
+            self.end_wave(&mut state);
+        }
     }
 
     /// Adds a proposal to the wave in flight. Begins a new wave if there is none, or if it has been
@@ -89,13 +141,13 @@ impl Waves {
         patience: Duration,
     ) -> WaveMember {
         let mut state = self.state.lock();
-        if let Some(wave) = &state.in_flight
-            && wave.is_older_than(patience)
+        if let Some(wave) = &state.current
+            && (wave.has_landed() || wave.is_older_than(patience))
         {
             self.end_wave(&mut state);
         }
 
-        let wave = state.in_flight.get_or_insert_with(|| Wave::new(shard_id));
+        let wave = state.current.get_or_insert_with(|| Wave::new(shard_id));
         wave.has_several_shards |= shard_id != wave.first_shard_id;
         wave.commands += commands;
         wave.proposals += 1;
@@ -107,24 +159,43 @@ impl Waves {
 
     fn note_proposal_ended(&self, wave_number: u64) {
         let mut state = self.state.lock();
+        let is_hasty = state.hasty_waves_left > 0;
         // A slow proposal ends after its wave.
-        if state.number != wave_number {
-            return;
-        }
-        let Some(wave) = &mut state.in_flight else {
+        let Some(wave) = state.wave(wave_number) else {
             return;
         };
 
         wave.ended_proposals += 1;
-        if 2 * wave.ended_proposals >= wave.proposals {
-            self.end_wave(&mut state);
+        if wave.has_landed() || 2 * wave.ended_proposals < wave.proposals {
+            return;
         }
+
+        if wave.has_waiters && !is_hasty {
+            wave.landed_at = Some(Instant::now());
+            self.awaits_command.store(true, Ordering::Relaxed);
+            return;
+        }
+        if wave.has_waiters {
+            state.hasty_waves_left -= 1;
+        }
+        self.end_wave(&mut state);
     }
 
     fn end_wave(&self, state: &mut State) {
-        state.in_flight = None;
+        state.current = None;
         state.number += 1;
+        self.awaits_command.store(false, Ordering::Relaxed);
         self.ended.notify_waiters();
+    }
+}
+
+impl State {
+    /// Returns the wave with this number, unless it has ended.
+    fn wave(&mut self, number: u64) -> Option<&mut Wave> {
+        if self.number != number {
+            return None;
+        }
+        self.current.as_mut()
     }
 }
 
@@ -132,8 +203,10 @@ impl Wave {
     fn new(shard_id: u32) -> Wave {
         Wave {
             left_at: Instant::now(),
+            landed_at: None,
             first_shard_id: shard_id,
             has_several_shards: false,
+            has_waiters: false,
             commands: 0,
             proposals: 0,
             ended_proposals: 0,
@@ -141,12 +214,17 @@ impl Wave {
     }
 
     /// Whether a shard should wait for this wave. One that is alone in it only follows its own
-    /// window.
+    /// window, unless it has held others up, with which it can now leave.
     fn holds(&self, shard_id: u32) -> bool {
-        let has_other_shard = self.has_several_shards || self.first_shard_id != shard_id;
+        let has_other_shard =
+            self.has_several_shards || self.has_waiters || self.first_shard_id != shard_id;
         has_other_shard
             && self.commands >= HOLDS_FROM_COMMANDS
             && self.is_older_than(HOLDS_FROM_AGE)
+    }
+
+    fn has_landed(&self) -> bool {
+        self.landed_at.is_some()
     }
 
     fn is_older_than(&self, age: Duration) -> bool {
@@ -162,8 +240,6 @@ impl Drop for WaveMember {
 
 #[cfg(test)]
 mod tests {
-    use std::pin::pin;
-
     use futures::FutureExt as _;
     use tokio::time::advance;
 
@@ -199,9 +275,12 @@ mod tests {
         let mut other = pin!(waves.wait(4, PATIENCE));
 
         drop(first);
+        waves.note_command();
         assert!(one.as_mut().now_or_never().is_none());
         assert!(other.as_mut().now_or_never().is_none());
         drop(second);
+        assert!(one.as_mut().now_or_never().is_none(), "no client is back");
+        waves.note_command();
         assert!(one.now_or_never().is_some());
 
         // The next wave does not hold those who have waited for the last one.
@@ -212,6 +291,27 @@ mod tests {
         // Nor does it end with a proposal of the last one.
         drop(stuck);
         assert!(is_held(&waves, 2));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn clients_that_do_not_come_back_are_seldom_waited_for() {
+        let waves = Arc::new(Waves::default());
+        let mut waits_after_landing = 0;
+        for _ in 0..2 * (1 + HASTY_WAVES) {
+            let proposal = waves.join(1, 10, PATIENCE);
+            advance(HOLDS_FROM_AGE).await;
+            let mut held = pin!(waves.wait(2, PATIENCE));
+            assert!(held.as_mut().now_or_never().is_none());
+
+            drop(proposal);
+            if held.as_mut().now_or_never().is_none() {
+                let landed_at = Instant::now();
+                held.await;
+                assert!(landed_at.elapsed() < 2 * PATIENCE);
+                waits_after_landing += 1;
+            }
+        }
+        assert_eq!(waits_after_landing, 2);
     }
 
     #[tokio::test(start_paused = true)]

@@ -39,12 +39,12 @@ const INTERVAL_MIN: Duration = Duration::from_millis(2);
 const DISTANT_FROM: Duration = Duration::from_millis(5);
 /// How long a round trip is used before it is looked up again.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(500);
-/// A batch of this many commands is worth an fsync and messages of its own. It takes no part in
+/// A batch of this many commands is worth an entry and an fsync of its own. It takes no part in
 /// waves, so busy shards on many processors do not wait for each other.
-const LARGE_BATCH_COMMANDS: usize = 32;
+const LARGE_BATCH_COMMANDS: usize = 16;
 /// A shard waits for a wave until that has taken this many times as long as its own last commit.
 const WAVE_PATIENCE_COMMITS: u32 = 2;
-/// It never waits longer than this, however slow that commit was.
+/// The limit of that time, however slow the commit was.
 const WAVE_PATIENCE_MAX: Duration = Duration::from_millis(20);
 
 /// When the next proposal may leave.

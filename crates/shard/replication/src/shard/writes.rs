@@ -187,6 +187,8 @@ impl Shard {
         } else {
             self.mailbox.submit(envelope)
         };
+        self.waves.note_command();
+
         queued.map_err(|failure| {
             // If only the group restarts, and the node stays, the caller should look for the
             // leader.
