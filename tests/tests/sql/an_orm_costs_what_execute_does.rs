@@ -1,5 +1,10 @@
 //! What ORMs send through libSQL's protocol takes no private copy if it arrives whole, and opens no
 //! connection to SQLite. The answers are those of statements that run one by one.
+#![allow(clippy::unwrap_used)]
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use cirrus_client::Reason;
@@ -7,7 +12,8 @@ use cirrus_proto::v1::sql_run_request::Action;
 use cirrus_proto::v1::{RequestId, SqlRunRequest};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
-use cirrus_tests::sql;
+use cirrus_tests::writers::Writers;
+use cirrus_tests::{http, sql, tier};
 use serde_json::{Value, json};
 
 const TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, n UNIQUE)";
@@ -188,7 +194,7 @@ async fn a_single_write_waits_for_an_open_transaction_and_is_busy_at_its_deadlin
         action: Some(Action::Statement(sql::statement(INSERT, []))),
         ..Default::default()
     });
-    request.set_timeout(std::time::Duration::from_secs(1));
+    request.set_timeout(Duration::from_secs(1));
     let refusal = cluster.node(1)?.sql.clone().run(request).await.err();
     assert!(refusal.is_some(), "the write has not waited");
     let reason = refusal.as_ref().and_then(cirrus_tests::node_client::reason);
@@ -202,5 +208,80 @@ async fn a_single_write_waits_for_an_open_transaction_and_is_busy_at_its_deadlin
     let (inserted, committed) = tokio::join!(waiting.execute(INSERT, ()), open.commit());
     committed?;
     assert_eq!(inserted?.rows[0].get_at::<i64>(0)?, 1);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn killed_leaders_lose_no_batch_and_run_none_twice_or_in_part() -> TestResult {
+    let mut cluster = TestCluster::start(ClusterOptions {
+        shards: 1,
+        ..ClusterOptions::default()
+    })
+    .await?;
+    let database = cluster.client(true).await?.database("ada", "d");
+    database.execute("CREATE TABLE halves (number)", ()).await?;
+
+    let addresses = [
+        cluster.http_address(1)?,
+        cluster.http_address(2)?,
+        cluster.http_address(3)?,
+    ];
+    let committed = Arc::new(Mutex::new(BTreeSet::new()));
+    let shared = committed.clone();
+    let writers = Writers::start(12, move |client, number| {
+        let committed = shared.clone();
+        async move {
+            // The executor declines every fourth batch, since its second statement fails. It then
+            // runs step by step, and its third statement is the second half.
+            let half = json!({ "sql": format!("INSERT INTO halves VALUES ({number})") });
+            let second = if number % 4 == 0 {
+                "SELECT missing"
+            } else {
+                "SELECT 1"
+            };
+            let after = |step: usize| json!({ "type": "ok", "step": step });
+            let steps = json!([
+                { "stmt": { "sql": "BEGIN" } },
+                { "condition": after(0), "stmt": half },
+                { "condition": after(1), "stmt": { "sql": second } },
+                { "condition": after(1), "stmt": half },
+                { "condition": after(3), "stmt": { "sql": "COMMIT" } },
+            ]);
+            let requests =
+                json!([{ "type": "batch", "batch": { "steps": steps } }, { "type": "close" }]);
+            let body = json!({ "requests": requests }).to_string();
+
+            // A client whose node is dead does not know what has become of its batch.
+            let address = addresses[client % addresses.len()];
+            let Ok((200, answer)) =
+                http::http_post(address, "/v1/libsql/ada/d/v2/pipeline", &body).await
+            else {
+                tokio::time::sleep(Duration::from_millis(200)).await;
+                return Ok(());
+            };
+            let answer: Value = serde_json::from_str(&answer).unwrap_or_default();
+            if answer["results"][0]["response"]["result"]["step_results"][4].is_object() {
+                committed.lock().unwrap().insert(number as i64);
+            }
+            Ok(())
+        }
+    });
+    writers
+        .kill_leaders(&mut cluster, &vec![1; tier::size(2, 20)], 100)
+        .await?;
+    writers.end().await?;
+
+    let mut stored = BTreeSet::new();
+    for row in database
+        .query("SELECT number, count(*) FROM halves GROUP BY 1", ())
+        .await?
+    {
+        let number: i64 = row.get_at(0)?;
+        assert_eq!(row.get_at::<i64>(1)?, 2, "batch {number}");
+        stored.insert(number);
+    }
+    let committed = committed.lock().unwrap().clone();
+    assert!(!committed.is_empty());
+    assert_eq!(committed.difference(&stored).next(), None);
     Ok(())
 }
