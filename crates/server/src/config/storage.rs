@@ -14,7 +14,8 @@ pub struct StorageSection {
     pub block_cache_mib: usize,
     /// Total size of the write buffers of all RocksDB instances, in MiB.
     pub write_buffer_mib: usize,
-    /// Size of each replica's write buffer, in MiB.
+    /// Size of each replica's write buffer, in MiB. On a node with few replicas, it may be four
+    /// times as large.
     pub state_buffer_mib: usize,
     /// Total size of the newest log entries that stay in memory, in MiB.
     pub log_cache_mib: usize,

@@ -13,6 +13,7 @@ use rocksdb::{
 use crate::StorageError;
 use crate::log::LogConfig;
 use crate::open_files::StateFiles;
+use crate::state::BufferBudget;
 
 /// The sizes of a node's caches and buffers. Unless stated otherwise, these are totals for all
 /// shards.
@@ -26,6 +27,9 @@ pub struct StorageConfig {
     /// Size of the buffer for the latest changes to one shard's state, in bytes. A full buffer is
     /// written to RocksDB in the background.
     pub state_buffer_bytes: usize,
+    /// How many times as large that buffer may be while the node has few states. All buffers then
+    /// take no more than eight plain ones.
+    pub state_buffer_growth_max: usize,
     /// Size of the memtable of one shard's state, in bytes. When it is full, the state flushes in
     /// the background.
     pub state_memtable_bytes: usize,
@@ -67,6 +71,7 @@ impl Default for StorageConfig {
             block_cache_bytes: 256 << 20,
             write_buffer_bytes: 256 << 20,
             state_buffer_bytes: 2 << 20,
+            state_buffer_growth_max: 4,
             state_memtable_bytes: 16 << 20,
             background_bytes_per_second: 256 << 20,
             background_threads: 2,
@@ -92,6 +97,7 @@ pub struct SharedResources {
     /// `None` on a simulated disk, which RocksDB cannot use.
     rocksdb: Option<RocksDbResources>,
     pub(crate) cipher: Option<Arc<dyn Cipher>>,
+    pub(crate) buffer_budget: BufferBudget,
 }
 
 /// The resources that all RocksDB instances share.
@@ -125,6 +131,7 @@ impl SharedResources {
             Some(RocksDbResources::new(&config)?)
         };
         Ok(Self {
+            buffer_budget: BufferBudget::new(&config),
             config,
             disk,
             rocksdb,

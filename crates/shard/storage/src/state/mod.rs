@@ -16,6 +16,7 @@
 //! | file | holds |
 //! | --- | --- |
 //! | `recent` | the buffer with the latest effects |
+//! | `buffer_budget` | when that buffer is full |
 //! | `tables` | the names of the tables |
 //! | `store` | where the tables are: in RocksDB (`rocksdb_store`) or in memory (`memory_store`) |
 //! | `read` | lookups, scans and snapshots |
@@ -31,6 +32,7 @@
 
 mod backend;
 mod brief_scan;
+mod buffer_budget;
 mod checkpoint;
 mod damage;
 mod empty_ranges;
@@ -67,6 +69,8 @@ pub use store::{Coverage, InMemory};
 
 use crate::durable_files::{sync_files_in, sync_parent};
 use crate::{SharedResources, StorageError};
+pub(crate) use buffer_budget::BufferBudget;
+use buffer_budget::BufferShare;
 use damage::Damage;
 use generation::{Directory, Generations, NextGeneration};
 use recent::Recent;
@@ -109,6 +113,7 @@ pub struct StateStatistics {
 
 /// The state of a shard's replica.
 pub struct ShardState {
+    buffer_share: BufferShare,
     resources: SharedResources,
     generations: Generations,
     live: RwLock<Arc<Live>>,
@@ -207,6 +212,7 @@ impl ShardState {
 
     fn with(resources: SharedResources, generations: Generations, live: Live) -> Self {
         Self {
+            buffer_share: resources.buffer_budget.share(),
             resources,
             generations,
             live: RwLock::new(Arc::new(live)),
@@ -294,10 +300,6 @@ impl ShardState {
         Ok(())
     }
 
-    fn buffer_bytes(&self) -> usize {
-        self.resources.config().state_buffer_bytes
-    }
-
     /// Returns the memory used by the buffer with the latest effects, in bytes.
     pub fn buffered_bytes(&self) -> u64 {
         self.live().recent.bytes() as u64
@@ -306,12 +308,13 @@ impl ShardState {
     /// Whether the buffer with the latest effects is full, and not being written back yet.
     pub fn is_write_back_due(&self) -> bool {
         let filling = self.live().recent.filling();
-        !filling.is_another_leaving && filling.bytes >= self.buffer_bytes()
+        !filling.is_another_leaving && self.buffer_share.is_reached(&filling, 1)
     }
 
     /// Whether [`Self::apply`] would have to write back the buffer itself.
     pub fn is_write_back_overdue(&self) -> bool {
-        self.live().recent.filling().bytes >= self.buffer_bytes().saturating_mul(2)
+        let filling = self.live().recent.filling();
+        self.buffer_share.is_reached(&filling, 2)
     }
 
     /// Writes the buffer with the latest effects to RocksDB's memtables. This takes milliseconds,

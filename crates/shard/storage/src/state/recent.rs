@@ -32,7 +32,7 @@ use crate::StorageError;
 
 /// Memory that each key takes in addition to the bytes of the key and its value: a slot of the map
 /// and two allocations.
-const ENTRY_BYTES: usize = 96;
+pub(super) const ENTRY_BYTES: usize = 96;
 /// Number of maps in a buffer: one for each variant of [`Table`], including the unspecified one.
 const PLACES: usize = TABLES.len() + 1;
 
@@ -209,6 +209,8 @@ pub(super) struct BufferedApplied {
 /// The progress of the buffer that is being filled.
 pub(super) struct Filling {
     pub(super) bytes: usize,
+    /// The number of keys that it changes, in all tables.
+    pub(super) keys: usize,
     /// Whether the buffer before it is still being written to RocksDB.
     pub(super) is_another_leaving: bool,
 }
@@ -327,8 +329,10 @@ impl Recent {
     /// Describes the buffer that is being filled.
     pub(super) fn filling(&self) -> Filling {
         let buffers = self.buffers.read();
+        let tables = buffers.filling.changes.iter();
         Filling {
             bytes: buffers.filling.bytes,
+            keys: tables.map(|changes| changes.by_key.len()).sum(),
             is_another_leaving: buffers.leaving.is_some(),
         }
     }
