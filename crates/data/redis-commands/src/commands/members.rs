@@ -278,7 +278,8 @@ impl Members {
         context.check_size("element", name.len().max(value.len()))?;
 
         let key = name_key(name);
-        let old = self.tree.get(context, &key)?.as_ref().map(Record::decode);
+        let path = self.tree.find(context, &key)?;
+        let old = path.lookup.value.as_ref().map(Record::decode);
 
         // As in Redis, an equal value counts as a change only in a hash.
         let is_equal = old.as_ref().is_some_and(|old| old.value == value);
@@ -292,7 +293,7 @@ impl Members {
             None => self.tree.next_insertion(),
         };
         self.tree
-            .put(context, &key, &Record::encode(insertion, value))?;
+            .put_at(context, path, &key, &Record::encode(insertion, value))?;
 
         if self.has_score_index() {
             if let Some(old) = &old {

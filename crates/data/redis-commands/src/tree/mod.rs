@@ -119,6 +119,25 @@ enum Position<'k> {
     Rank(u64),
 }
 
+/// The way from a tree's root to an element, or to the place where it would be. A change that
+/// follows it need not search again. It is only valid until the tree changes.
+pub(crate) struct Path {
+    /// The inner pages, the root first.
+    steps: Vec<Step>,
+    leaf: Bytes,
+    /// The element's bytes in the leaf; empty if it is missing.
+    place: Range<usize>,
+    /// The element's rank and its value.
+    pub(crate) lookup: Lookup,
+}
+
+/// An inner page on a [`Path`].
+struct Step {
+    page: Bytes,
+    /// Where the entry of the next page begins.
+    offset: usize,
+}
+
 /// How a removal changes a page.
 struct Edit {
     /// The place of the entries that go.
@@ -282,26 +301,56 @@ impl Tree {
 
     /// Returns a key's rank and its value.
     pub(crate) fn seek(&self, context: &Context<'_, '_>, key: &[u8]) -> Result<Lookup> {
-        debug_assert!(!self.is_list(), "a list has no keys to look up");
-        context.spend(KEY_WORK + key.len() + self.collection.root.len() / 2)?;
+        // Unlike `find`, this allocates nothing for the way.
+        let path = self.descend(context, Position::Key(key), |_| {})?;
+        Ok(path.lookup)
+    }
+
+    /// Like [`Self::seek`], for a caller who may then [change the element](Self::put_at).
+    pub(crate) fn find(&self, context: &Context<'_, '_>, key: &[u8]) -> Result<Path> {
+        self.path_to(context, Position::Key(key))
+    }
+
+    fn path_to(&self, context: &Context<'_, '_>, position: Position<'_>) -> Result<Path> {
+        let mut steps = Vec::with_capacity(page::level(&self.collection.root).into());
+        let path = self.descend(context, position, |step| steps.push(step))?;
+        Ok(Path { steps, ..path })
+    }
+
+    /// Returns the end of the path to a position. `passed` gets its steps instead.
+    fn descend(
+        &self,
+        context: &Context<'_, '_>,
+        mut position: Position<'_>,
+        mut passed: impl FnMut(Step),
+    ) -> Result<Path> {
+        if let Position::Key(key) = position {
+            debug_assert!(!self.is_list(), "a list has no keys to look up");
+            context.spend(KEY_WORK + key.len() + self.collection.root.len() / 2)?;
+        }
 
         let mut page = self.collection.root.clone();
         let mut elements_before_page = 0;
-        while let Some(entry) = child_for(&page, Position::Key(key)) {
+        while let Some(entry) = child_for(&page, position) {
             elements_before_page += entry.ranks.start;
-            page = self.read_page(context, entry.child)?;
+            if let Position::Rank(rank) = &mut position {
+                *rank -= entry.ranks.start;
+            }
+
+            let offset = entry.bytes.start;
+            let child = self.read_page(context, entry.child)?;
+            passed(Step { page, offset });
+            page = child;
         }
 
-        let Some(entry) = page::entries(&page).find(|entry| entry.key >= key) else {
-            return Ok(Lookup {
-                rank: elements_before_page + page::count(&page),
-                value: None,
-            });
-        };
-        context.spend(entry.value.len())?;
-        Ok(Lookup {
-            rank: elements_before_page + entry.ranks.start,
-            value: (entry.key == key).then(|| page.slice_ref(entry.value)),
+        let (place, mut lookup) = place_in_leaf(&page, position);
+        lookup.rank += elements_before_page;
+        context.spend(lookup.value.as_ref().map_or(0, Bytes::len))?;
+        Ok(Path {
+            steps: Vec::new(),
+            leaf: page,
+            place,
+            lookup,
         })
     }
 
@@ -398,17 +447,25 @@ impl Tree {
         key: &[u8],
         value: &[u8],
     ) -> Result<()> {
-        debug_assert!(!self.is_list(), "a list's elements have no keys");
+        let path = self.find(context, key)?;
+        self.put_at(context, path, key, value)
+    }
 
-        let old_root = self.collection.root.clone();
-        let root = self.add_below(context, &old_root, Position::Key(key), value)?;
-        debug_assert!(
-            page::count(&root)
-                .checked_sub(self.len())
-                .is_some_and(|added| added <= 1),
-            "a put must add one element to the count, or none"
-        );
-        self.set_root(context, root)
+    /// Like [`Self::put`], with what [`Self::find`] has just returned for the key.
+    pub(crate) fn put_at(
+        &mut self,
+        context: &mut Context<'_, '_>,
+        path: Path,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<()> {
+        let mut entry = Vec::new();
+        page::push_entry(&mut entry, key, value);
+
+        let is_new = path.place.is_empty();
+        let count = page::count(&path.leaf) + u64::from(is_new);
+        let leaf = page::splice(&path.leaf, path.place.clone(), &entry, count);
+        self.replace_leaf(context, path, leaf)
     }
 
     /// Adds an element to a list, so that it has this rank.
@@ -424,41 +481,35 @@ impl Tree {
         );
         debug_assert!(rank <= self.len(), "a list has no gaps");
 
-        let old_root = self.collection.root.clone();
-        let root = self.add_below(context, &old_root, Position::Rank(rank), value)?;
-        debug_assert_eq!(
-            page::count(&root),
-            self.len() + 1,
-            "an insertion must add one element to the count"
-        );
-        self.set_root(context, root)
+        let path = self.path_to(context, Position::Rank(rank))?;
+        self.put_at(context, path, b"", value)
     }
 
-    /// Adds an element to a page or its descendants, and writes the latter. Returns the page's new
-    /// contents, which may be too large, for the caller to store.
-    fn add_below(
+    /// Gives the leaf at the end of a path new contents, which may be too large but not empty, and
+    /// rewrites the pages above it.
+    fn replace_leaf(
         &mut self,
         context: &mut Context<'_, '_>,
-        page: &[u8],
-        position: Position<'_>,
-        value: &[u8],
-    ) -> Result<Vec<u8>> {
-        let Some(entry) = child_for(page, position) else {
-            return Ok(add_to_leaf(page, position, value));
-        };
+        path: Path,
+        leaf: Vec<u8>,
+    ) -> Result<()> {
+        let top = path.steps.first().map_or(&path.leaf, |step| &step.page);
+        debug_assert_eq!(*top, self.collection.root, "the path is outdated");
 
-        let position_in_child = match position {
-            Position::Key(key) => Position::Key(key),
-            Position::Rank(rank) => Position::Rank(rank - entry.ranks.start),
-        };
-        let old_child = self.read_page(context, entry.child)?;
-        let child = self.add_below(context, &old_child, position_in_child, value)?;
-        let count = page::count(page) + page::count(&child) - page::count(&old_child);
-
-        // If the child is split, several entries replace its old one.
+        let old_count = page::count(&path.leaf);
+        let new_count = page::count(&leaf);
+        let mut changed = leaf;
         let mut entries = Vec::new();
-        self.store_child(context, entry.link(), child, &mut entries)?;
-        Ok(page::splice(page, entry.bytes, &entries, count))
+        for step in path.steps.iter().rev() {
+            let entry = page::entry_at(&step.page, step.offset);
+
+            // If the child is split, several entries replace its old one.
+            entries.clear();
+            self.store_child(context, entry.link(), changed, &mut entries)?;
+            let count = page::count(&step.page) + new_count - old_count;
+            changed = page::splice(&step.page, entry.bytes, &entries, count);
+        }
+        self.set_root(context, changed)
     }
 }
 
@@ -470,11 +521,22 @@ impl Tree {
         context: &mut Context<'_, '_>,
         key: &[u8],
     ) -> Result<Option<Bytes>> {
-        let Lookup { rank, value } = self.seek(context, key)?;
-        if value.is_some() {
+        let path = self.find(context, key)?;
+        let Some(value) = path.lookup.value.clone() else {
+            return Ok(None);
+        };
+
+        // Usually, the leaf neither disappears nor is merged, and the tree keeps its shape.
+        let remaining_bytes = path.leaf.len() - path.place.len();
+        if remaining_bytes >= SMALL_LEAF_BYTES {
+            let count = page::count(&path.leaf) - 1;
+            let leaf = page::splice(&path.leaf, path.place.clone(), &[], count);
+            self.replace_leaf(context, path, leaf)?;
+        } else {
+            let rank = path.lookup.rank;
             self.remove_ranks(context, rank..rank + 1)?;
         }
-        Ok(value)
+        Ok(Some(value))
     }
 
     /// Removes elements, which must exist.
@@ -750,26 +812,18 @@ fn only_child(page: &[u8]) -> Option<u64> {
     is_also_last.then_some(first.child)
 }
 
-/// Returns a leaf with one more element, or with another value for an existing key.
-fn add_to_leaf(leaf: &[u8], position: Position<'_>, value: &[u8]) -> Vec<u8> {
-    let replaced = place_in_leaf(leaf, position);
-    let is_new = replaced.is_empty();
-    let count = page::count(leaf) + u64::from(is_new);
-
-    let key = match position {
-        Position::Key(key) => key,
-        Position::Rank(_) => b"",
-    };
-    let mut entry = Vec::new();
-    page::push_entry(&mut entry, key, value);
-    page::splice(leaf, replaced, &entry, count)
-}
-
-/// Returns the bytes of a leaf that an element replaces. For a new element, the range is empty.
-fn place_in_leaf(leaf: &[u8], position: Position<'_>) -> Range<usize> {
+/// Returns the bytes of a leaf that an element replaces, and what is there. For a new element, the
+/// range is empty.
+fn place_in_leaf(leaf: &Bytes, position: Position<'_>) -> (Range<usize>, Lookup) {
     let successor = match position {
         Position::Key(key) => match page::entries(leaf).find(|entry| entry.key >= key) {
-            Some(entry) if entry.key == key => return entry.bytes,
+            Some(entry) if entry.key == key => {
+                let lookup = Lookup {
+                    rank: entry.ranks.start,
+                    value: Some(leaf.slice_ref(entry.value)),
+                };
+                return (entry.bytes, lookup);
+            }
             successor => successor,
         },
         // Appending to a list need not decode the leaf.
@@ -777,6 +831,9 @@ fn place_in_leaf(leaf: &[u8], position: Position<'_>) -> Range<usize> {
         Position::Rank(rank) => page::entries(leaf).nth(rank as usize),
     };
 
-    let offset = successor.map_or(leaf.len(), |entry| entry.bytes.start);
-    offset..offset
+    let (offset, rank) = match successor {
+        Some(entry) => (entry.bytes.start, entry.ranks.start),
+        None => (leaf.len(), page::count(leaf)),
+    };
+    (offset..offset, Lookup { rank, value: None })
 }

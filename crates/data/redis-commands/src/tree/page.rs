@@ -12,7 +12,7 @@
 
 use std::ops::Range;
 
-use prost::encoding::encode_varint;
+use prost::encoding::{encode_varint, encoded_len_varint};
 
 const HEADER_BYTES: usize = 9;
 /// A leaf without elements.
@@ -63,7 +63,8 @@ pub(super) struct Link<'k> {
 }
 
 /// Reads the varint at an offset, and moves the offset past it.
-#[inline]
+// A search reads up to four for each entry, and a call would cost more than each of them.
+#[inline(always)]
 pub(crate) fn read_varint(bytes: &[u8], offset: &mut usize) -> u64 {
     let mut number = 0;
     let mut shift = 0;
@@ -102,6 +103,16 @@ pub(super) fn entries(page: &[u8]) -> Entries<'_> {
     }
 }
 
+/// Returns the entry that begins at an offset. Its ranks are counted from its own first element.
+pub(super) fn entry_at(page: &[u8], offset: usize) -> Entry<'_> {
+    let mut rest = Entries {
+        page,
+        offset,
+        rank: 0,
+    };
+    rest.next().expect("the offset is that of an entry")
+}
+
 /// Decodes a page's entries, one at a time.
 pub(super) struct Entries<'p> {
     page: &'p [u8],
@@ -114,7 +125,7 @@ pub(super) struct Entries<'p> {
 impl<'p> Iterator for Entries<'p> {
     type Item = Entry<'p>;
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Option<Entry<'p>> {
         let start = self.offset;
         if start >= self.page.len() {
@@ -166,10 +177,13 @@ pub(super) fn push_entry(entries: &mut Vec<u8>, key: &[u8], value: &[u8]) {
 
 /// Appends the entry for a child with `count` elements.
 pub(super) fn push_child(entries: &mut Vec<u8>, link: Link<'_>, count: u64) {
-    let mut value = Vec::with_capacity(2 * VARINT_BYTES_MAX);
-    encode_varint(link.number, &mut value);
-    encode_varint(count, &mut value);
-    push_entry(entries, link.lower_bound, &value);
+    let value_bytes = encoded_len_varint(link.number) + encoded_len_varint(count);
+    entries.reserve(LENGTHS_BYTES + link.lower_bound.len() + value_bytes);
+    encode_varint(link.lower_bound.len() as u64, entries);
+    encode_varint(value_bytes as u64, entries);
+    entries.extend_from_slice(link.lower_bound);
+    encode_varint(link.number, entries);
+    encode_varint(count, entries);
 }
 
 /// Returns a page with these encoded entries.

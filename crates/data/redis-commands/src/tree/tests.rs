@@ -110,7 +110,15 @@ fn a_tree_equals_a_sorted_map_and_leaks_no_page() {
             let found = tree.seek(context, &key)?;
             assert_eq!(found.value.as_ref(), model.get(&key));
 
-            if is_removal {
+            if is_removal && step % 2 == 1 {
+                let next_key = model
+                    .range(key.clone()..)
+                    .next()
+                    .map(|(key, _)| key.clone());
+                let removed_key = next_key.unwrap_or(key);
+                let removed = tree.remove(context, &removed_key)?;
+                assert_eq!(removed, model.remove(&removed_key));
+            } else if is_removal {
                 let count_max = if step % 200 == 0 { 300 } else { 1 };
                 let count = (tree.len() - found.rank).min(count_max);
                 tree.remove_ranks(context, found.rank..found.rank + count)?;
