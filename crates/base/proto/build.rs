@@ -74,7 +74,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let builder = builder
         .message_attribute(".cirrus.internal.v1.Command", "#[non_exhaustive]")
         .message_attribute(".cirrus.internal.v1.Query", "#[non_exhaustive]");
-    // Every request moves these enums, so their large and rare variants are boxed.
+    // Every request moves these enums, so their large variants are boxed.
     let boxed = [
         "Command.kind.sql_run",
         "Command.kind.restore_user",
@@ -87,8 +87,20 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "Command.kind.control_timers",
         "Reply.kind.timers_controlled",
         "Reply.kind.sql_run",
+        "Reply.kind.call",
+        "Reply.kind.call_with_reads",
+        "Reply.kind.resolution",
+        "Reply.kind.schedule_turn",
+        "Reply.kind.schedule_procedure",
+        "Reply.kind.delete_schedule",
+        "Reply.kind.upload_library",
         "Query.kind.sql_query_all",
         "Query.kind.timers",
+        "QueryResult.kind.call",
+        "QueryResult.kind.call_with_reads",
+        "QueryResult.kind.get_library",
+        "QueryResult.kind.list_library_versions",
+        "QueryResult.kind.sql_describe",
         "QueryResult.kind.fetched",
         "QueryResult.kind.sql_get_schema",
         "QueryResult.kind.sql_try_upgrade",

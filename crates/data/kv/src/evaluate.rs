@@ -59,7 +59,7 @@ fn run(command: &Command, transaction: &mut Transaction<'_>) -> Result<reply::Ki
             reply::Kind::Done(archiving::note(request, transaction)?)
         }
         Some(Kind::Resolve(request)) => {
-            reply::Kind::Resolution(commits::resolve(request, transaction)?)
+            reply::Kind::Resolution(Box::new(commits::resolve(request, transaction)?))
         }
         Some(Kind::ForgetCommit(request)) => {
             reply::Kind::Done(commits::forget(request, transaction)?)

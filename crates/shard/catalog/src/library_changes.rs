@@ -56,7 +56,7 @@ pub fn upload(
         activation: Some(activation),
         warnings: Vec::new(),
     };
-    Ok(reply::Kind::UploadLibrary(response))
+    Ok(reply::Kind::UploadLibrary(Box::new(response)))
 }
 
 /// Loads an uploaded source to find what it exports, declares and requires. Refuses handlers if the

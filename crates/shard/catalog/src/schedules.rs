@@ -92,10 +92,12 @@ pub fn create(
         if !has_same_settings(schedule, &existing) {
             return Err(name_is_taken(&existing));
         }
-        return Ok(reply::Kind::ScheduleProcedure(ScheduleProcedureResponse {
-            schedule: Some(existing),
-            created: false,
-        }));
+        return Ok(reply::Kind::ScheduleProcedure(Box::new(
+            ScheduleProcedureResponse {
+                schedule: Some(existing),
+                created: false,
+            },
+        )));
     }
 
     check_schedule_count(transaction)?;
@@ -105,10 +107,12 @@ pub fn create(
         schedule_key(&schedule.name),
         schedule.encode_to_vec().into(),
     )?;
-    Ok(reply::Kind::ScheduleProcedure(ScheduleProcedureResponse {
-        schedule: Some(schedule),
-        created: true,
-    }))
+    Ok(reply::Kind::ScheduleProcedure(Box::new(
+        ScheduleProcedureResponse {
+            schedule: Some(schedule),
+            created: true,
+        },
+    )))
 }
 
 /// Returns the schedule that a request describes, still without an id.
@@ -185,7 +189,7 @@ pub fn delete(
         schedule,
         progress: None,
     };
-    Ok(reply::Kind::DeleteSchedule(response))
+    Ok(reply::Kind::DeleteSchedule(Box::new(response)))
 }
 
 /// Returns a schedule that calls the library, if there is one. If `version` is set, returns only a

@@ -383,7 +383,7 @@ impl ShardEvaluator {
         let principal = command.principal();
         if request.dry_run {
             let response = calls.dry_run(principal, request, transaction, thread, sql)?;
-            return Ok(evaluated(reply::Kind::Call(response)));
+            return Ok(evaluated(reply::Kind::Call(Box::new(response))));
         }
 
         let response = calls.call(principal, request, transaction, thread, sql)?;
@@ -394,7 +394,7 @@ impl ShardEvaluator {
         };
         Ok(Evaluated {
             procedure,
-            ..evaluated(reply::Kind::Call(response))
+            ..evaluated(reply::Kind::Call(Box::new(response)))
         })
     }
 
@@ -417,12 +417,12 @@ impl ShardEvaluator {
             &mut self.sql,
         )?;
         if reads.is_none() {
-            return Ok(reply::Kind::Call(response));
+            return Ok(reply::Kind::Call(Box::new(response)));
         }
-        Ok(reply::Kind::CallWithReads(pb::CallWithReads {
+        Ok(reply::Kind::CallWithReads(Box::new(pb::CallWithReads {
             response: Some(response),
             reads,
-        }))
+        })))
     }
 
     fn run_redis(

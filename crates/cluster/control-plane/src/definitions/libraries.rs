@@ -50,7 +50,7 @@ impl Definitions {
             .change_and_fence(Kind::UploadLibrary(request), deadline)
             .await?;
         let response = match answer {
-            Some(reply::Kind::UploadLibrary(response)) => response,
+            Some(reply::Kind::UploadLibrary(response)) => *response,
             other => return Err(unexpected(other)),
         };
 
@@ -202,7 +202,7 @@ impl Definitions {
             .ask_catalog(query::Kind::GetLibrary(request), deadline)
             .await?
         {
-            Some(query_result::Kind::GetLibrary(response)) => Ok(response),
+            Some(query_result::Kind::GetLibrary(response)) => Ok(*response),
             other => Err(unexpected(other)),
         }
     }
@@ -221,7 +221,7 @@ impl Definitions {
             .ask_catalog(query::Kind::ListLibraryVersions(request), deadline)
             .await?
         {
-            Some(query_result::Kind::ListLibraryVersions(response)) => Ok(response),
+            Some(query_result::Kind::ListLibraryVersions(response)) => Ok(*response),
             other => Err(unexpected(other)),
         }
     }

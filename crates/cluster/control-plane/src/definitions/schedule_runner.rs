@@ -392,7 +392,7 @@ async fn propose(shard: &Shard, user: &[u8], turn: RunSchedule) -> Result<Schedu
         .execute_on_behalf_of(user, Command::own(kind), Instant::now() + COMMAND_TIMEOUT)
         .await?;
     match executed.reply.kind {
-        Some(reply::Kind::ScheduleTurn(turn)) => Ok(turn),
+        Some(reply::Kind::ScheduleTurn(turn)) => Ok(*turn),
         _ => Err(Failure::internal(
             "a turn of a schedule answered with something else",
         )),

@@ -57,7 +57,7 @@ impl Definitions {
             .change_catalog(Kind::ScheduleProcedure(request), deadline)
             .await?;
         match executed.reply.kind {
-            Some(reply::Kind::ScheduleProcedure(response)) => Ok(response),
+            Some(reply::Kind::ScheduleProcedure(response)) => Ok(*response),
             other => Err(unexpected(other)),
         }
     }
@@ -103,7 +103,7 @@ impl Definitions {
         let progress = deleted.and_then(|schedule| schedules::of_schedule(last_record, schedule));
         Ok(DeleteScheduleResponse {
             progress,
-            ..response
+            ..*response
         })
     }
 

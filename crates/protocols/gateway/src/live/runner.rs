@@ -371,10 +371,14 @@ impl Runner {
         let mut next = Next::AfterChange;
         let outcome = match self.read(&read_context).await {
             Ok(query_result::Kind::SqlQuery(response)) => Outcome::Sql(response),
-            Ok(query_result::Kind::CallWithReads(CallWithReads {
-                response: Some(response),
-                reads,
-            })) => {
+            Ok(query_result::Kind::CallWithReads(answer)) => {
+                let CallWithReads {
+                    response: Some(response),
+                    reads,
+                } = *answer
+                else {
+                    return Err(Interrupted::Final(mismatched_reply()));
+                };
                 let is_settled = self.depend_on(reads.unwrap_or_default());
                 if !is_settled {
                     next = Next::Unsettled;

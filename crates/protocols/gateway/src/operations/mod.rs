@@ -118,8 +118,11 @@ macro_rules! operations {
     };
 }
 
-/// Takes one variant out of a shard's answer.
+/// Takes one variant out of a shard's answer, and out of its box if it is `boxed`.
 macro_rules! answer_of {
+    (boxed $variant:path, $routed:expr) => {
+        answer_of!($variant, $routed).map(|routed| routed.map(|value| *value))
+    };
     ($variant:path, $routed:expr) => {
         crate::shards::fitting($routed, |answer| {
             if let $variant(value) = answer {

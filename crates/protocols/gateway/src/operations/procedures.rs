@@ -151,12 +151,12 @@ async fn call(
             // This node's catalog is outdated: in the current version, the procedure is not
             // declared read-only.
             Err(failure) if failure.reason == Reason::NotReadOnly && !has_consistency => {}
-            read => return answer_of!(query_result::Kind::Call, read?),
+            read => return answer_of!(boxed query_result::Kind::Call, read?),
         }
     }
 
     answer_of!(
-        reply::Kind::Call,
+        boxed reply::Kind::Call,
         shards
             .command(context, command::Kind::Call(request))
             .await?

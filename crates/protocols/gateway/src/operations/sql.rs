@@ -72,7 +72,7 @@ operations! {
                 .shards
                 .query(context, shard_id, query::Kind::SqlDescribe(request), consistency)
                 .await?;
-            answer_of!(query_result::Kind::SqlDescribe, routed)
+            answer_of!(boxed query_result::Kind::SqlDescribe, routed)
         };
     "Sql/List": v1::SqlListRequest => one v1::SqlListResponse, Need::Data,
         |gateway, context, request| {

@@ -53,11 +53,14 @@ impl Catalog {
             .memory
             .try_run(|transaction| upload(&request, transaction))?
         {
-            reply::Kind::UploadLibrary(v1::UploadLibraryResponse {
-                library,
-                activation,
-                ..
-            }) => Ok((library.unwrap().version, activation.unwrap().active_version)),
+            reply::Kind::UploadLibrary(response) => {
+                let v1::UploadLibraryResponse {
+                    library,
+                    activation,
+                    ..
+                } = *response;
+                Ok((library.unwrap().version, activation.unwrap().active_version))
+            }
             other => panic!("{other:?}"),
         }
     }

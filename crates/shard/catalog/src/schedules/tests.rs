@@ -70,9 +70,10 @@ impl Catalog {
             .try_run(|transaction| delete(&request, transaction))
             .unwrap()
         {
-            reply::Kind::DeleteSchedule(DeleteScheduleResponse {
-                deleted, schedule, ..
-            }) => {
+            reply::Kind::DeleteSchedule(response) => {
+                let DeleteScheduleResponse {
+                    deleted, schedule, ..
+                } = *response;
                 assert_eq!(deleted, schedule.is_some());
                 schedule.map(|schedule| schedule.id)
             }

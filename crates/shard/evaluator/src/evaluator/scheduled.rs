@@ -136,6 +136,6 @@ impl ShardEvaluator {
 fn turn(turn: ScheduleTurn, procedure: Option<(String, u64)>) -> Evaluated {
     Evaluated {
         procedure,
-        ..evaluated(reply::Kind::ScheduleTurn(turn))
+        ..evaluated(reply::Kind::ScheduleTurn(Box::new(turn)))
     }
 }

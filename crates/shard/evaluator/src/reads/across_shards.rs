@@ -45,10 +45,6 @@ pub struct SnapshotRead {
 }
 
 /// How a read's run outside the executor has ended, unless the request has failed.
-#[expect(
-    clippy::large_enum_variant,
-    reason = "nearly all runs are done, and a box would cost each an allocation"
-)]
 pub enum ReadRun {
     /// It has its answer.
     Done(reply::Kind),

@@ -318,11 +318,11 @@ fn query_answer(
     outcome: Result<(CallResponse, Option<ReadSet>), Stopped>,
 ) -> Result<query_result::Kind, Failure> {
     match outcome {
-        Ok((response, None)) => Ok(query_result::Kind::Call(response)),
-        Ok((response, reads)) => Ok(query_result::Kind::CallWithReads(CallWithReads {
+        Ok((response, None)) => Ok(query_result::Kind::Call(Box::new(response))),
+        Ok((response, reads)) => Ok(query_result::Kind::CallWithReads(Box::new(CallWithReads {
             response: Some(response),
             reads,
-        })),
+        }))),
         Err(Stopped::Failed(failure)) => Err(failure),
         Err(Stopped::Deferred(_)) => {
             Err(Failure::internal("a read-only call gave up its own thread"))

@@ -332,8 +332,8 @@ fn answer(
         }
         query::Kind::SqlDescribe(request) => {
             let id = database_id(named_database(request.database.as_ref())?);
-            Ok(query_result::Kind::SqlDescribe(description_message(
-                databases.describe(view, &id)?,
+            Ok(query_result::Kind::SqlDescribe(Box::new(
+                description_message(databases.describe(view, &id)?),
             )))
         }
         query::Kind::SqlList(request) => Ok(query_result::Kind::SqlList(list(

@@ -6,10 +6,6 @@ use cirrus_proto::internal::v1::{QueryResult, RemoteRead, query_result};
 use cirrus_sql::{Databases, Staging};
 
 /// How a query ends on a replica.
-#[expect(
-    clippy::large_enum_variant,
-    reason = "nearly all reads are done, and a box would cost each an allocation"
-)]
 pub enum ReadOutcome {
     /// It has its result.
     Done(QueryResult),

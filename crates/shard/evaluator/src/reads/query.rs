@@ -311,16 +311,16 @@ fn query_state(
                 0 => libraries::active(&reads, name)?.versioned,
                 version => libraries::version(&reads, name, version)?,
             };
-            query_result::Kind::GetLibrary(GetLibraryResponse {
+            query_result::Kind::GetLibrary(Box::new(GetLibraryResponse {
                 library: Some(found.header),
                 source: found.source,
-            })
+            }))
         }
         Some(Kind::ListLibraryVersions(request)) if shard_id == CATALOG_SHARD => {
-            query_result::Kind::ListLibraryVersions(libraries::versions(
+            query_result::Kind::ListLibraryVersions(Box::new(libraries::versions(
                 &Committed(view),
                 &request.name,
-            )?)
+            )?))
         }
         Some(Kind::ListSchedules(_)) if shard_id == CATALOG_SHARD => {
             query_result::Kind::ListSchedules(ScheduleList {
