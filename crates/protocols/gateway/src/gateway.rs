@@ -1,5 +1,6 @@
 //! The steps that all requests have in common.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -288,7 +289,8 @@ impl Gateway {
             holds_permit: true,
         };
 
-        let outcome = async {
+        // Pinned, since `instrument` would otherwise copy the whole future.
+        let running = pin!(async {
             let _permit = self.capacity.requests.try_acquire(context.tenant)?;
             if self.drain.has_reached(Phase::Stopped) {
                 return Err(drain::refusal());
@@ -310,9 +312,8 @@ impl Gateway {
                 return Err(failure);
             }
             Ok(routed)
-        }
-        .instrument(span.clone())
-        .await;
+        });
+        let outcome = running.instrument(span.clone()).await;
 
         // A client that ignores the retry delay must not keep the node busy with refusing it.
         if matches!(&outcome, Err(failure) if failure.reason == Reason::ShareExceeded) {

@@ -1,6 +1,7 @@
 //! The way of a client's command or query to its shard: it is validated, authorized and audited,
 //! and routed. The replica that runs it decides again, and charges it.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use cirrus_auth::needs;
@@ -92,21 +93,32 @@ impl Shards {
     }
 
     /// Runs a command on the shard of its keys.
-    pub(crate) async fn command(
+    pub(crate) fn command(
         &self,
         context: &RequestContext,
         kind: command::Kind,
+    ) -> impl Future<Output = Result<Routed<reply::Kind>, Failure>> + Send {
+        // A future keeps room for its arguments until it ends, and so does each one that it awaits.
+        // So they get the command behind a pointer.
+        self.run_command(context, Arc::new(Command::of(&context.caller, kind)))
+    }
+
+    async fn run_command(
+        &self,
+        context: &RequestContext,
+        command: Arc<Command>,
     ) -> Result<Routed<reply::Kind>, Failure> {
-        let command = Command::of(&context.caller, kind);
         let shard_id = self.check_command(&context.caller, &command)?;
 
         let span = request_span(context.method, shard_id, &command);
         let may_forward = !context.is_forwarded;
-        let routed = self
-            .router
-            .command_inline(shard_id, command, context.deadline, may_forward)
-            .instrument(span)
-            .await?;
+        // Pinned, since `instrument` would otherwise copy the whole future.
+        let routing =
+            pin!(
+                self.router
+                    .command_inline(shard_id, command, context.deadline, may_forward)
+            );
+        let routed = routing.instrument(span).await?;
 
         Ok(Routed {
             value: reply_kind(routed.value.reply)?,
@@ -126,8 +138,9 @@ impl Shards {
         self.rights()
             .check(&context.caller, |check| needs::of_query(&query, check))?;
 
-        let routed = self
-            .read(context, shard_id, &query)
+        // Pinned, since `instrument` would otherwise copy the whole future.
+        let reading = pin!(self.read(context, shard_id, &query));
+        let routed = reading
             .instrument(read_span(context.method, shard_id))
             .await?;
 

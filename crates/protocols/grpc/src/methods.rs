@@ -2,6 +2,7 @@
 //! say what it needs and what it does.
 
 use std::future::ready;
+use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::{Buf as _, Bytes};
@@ -158,7 +159,7 @@ where
     O: Operation<Response = R> + Message + Default + Shaped + 'static,
     R: Message,
 {
-    Box::pin(async move {
+    pin_in_place(move || async move {
         let message = read_single_message(&mut call.body, call.message_bytes_max).await?;
         drop(call.body);
 
@@ -173,6 +174,14 @@ where
         let response = call.gateway.serve(call.head, operation).await?;
         answer::message(response)
     })
+}
+
+/// Like `Box::pin(make())`, but allocates first. The compiler then builds the future in its box,
+/// instead of copying several kilobytes there that are mostly not initialized yet.
+#[inline]
+fn pin_in_place<F: Future>(make: impl FnOnce() -> F) -> Pin<Box<F>> {
+    let memory = Box::new_uninit();
+    Box::into_pin(Box::write(memory, make()))
 }
 
 /// Serves a method with one request and a stream of responses.

@@ -106,7 +106,7 @@ impl NodeService {
                     .await?;
                 let executed = node
                     .router()
-                    .command_inline(shard_id, command, deadline, MAY_FORWARD)
+                    .command_inline(shard_id, Arc::new(command), deadline, MAY_FORWARD)
                     .await?
                     .value;
                 return Ok(ExecuteResponse {

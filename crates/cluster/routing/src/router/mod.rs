@@ -217,7 +217,7 @@ impl Router {
         deadline: Instant,
         may_forward: bool,
     ) -> BoxFuture<'_, Result<Routed<Executed>, Failure>> {
-        Box::pin(self.command_inline(shard_id, command, deadline, may_forward))
+        Box::pin(self.command_inline(shard_id, Arc::new(command), deadline, may_forward))
     }
 
     /// Like [`Self::command`], with the same errors, but saves an allocation. Use it only on the
@@ -225,13 +225,12 @@ impl Router {
     pub async fn command_inline(
         &self,
         mut shard_id: u32,
-        command: Command,
+        command: Arc<Command>,
         deadline: Instant,
         may_forward: bool,
     ) -> Result<Routed<Executed>, Failure> {
         let mut under_way = self.admit_unless_overloaded(shard_id, &command, deadline)?;
 
-        let command = Arc::new(command);
         loop {
             let route = self
                 .route(shard_id, deadline, may_forward, Shard::leads)
