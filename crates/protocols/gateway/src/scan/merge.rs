@@ -100,6 +100,15 @@ impl Cursor {
             asked_pairs: 0,
         }
     }
+
+    /// Whether it holds at most a quarter of a page, both in pairs and in bytes.
+    fn runs_low(&self, page_bytes: usize) -> bool {
+        if self.pairs.len() > self.asked_pairs / 4 {
+            return false;
+        }
+        let held_bytes: usize = self.pairs.iter().map(size_of_pair).sum();
+        held_bytes <= page_bytes / 4
+    }
 }
 
 impl<S: PageSource> Merge<S> {
@@ -273,9 +282,8 @@ impl<S: PageSource> Merge<S> {
 
         let mut requests = Vec::new();
         for (index, cursor) in self.cursors.iter_mut().enumerate() {
-            let held = cursor.pairs.len();
-            let runs_low = held <= cursor.asked_pairs / 4 && held < wanted;
-            let Some(start) = cursor.next_start.clone().filter(|_| runs_low) else {
+            let needs_page = cursor.pairs.len() < wanted && cursor.runs_low(bytes);
+            let Some(start) = cursor.next_start.clone().filter(|_| needs_page) else {
                 continue;
             };
 
@@ -482,6 +490,21 @@ mod tests {
             assert_eq!(pages[0].pairs.len(), 100);
             assert_eq!(shards.pages_read.into_inner(), shard_count + further_pages);
         }
+    }
+
+    #[test]
+    fn large_values_that_are_not_due_yet_do_not_pile_up() {
+        // The scan reads many pages of the first shard before it needs any of the second.
+        let mut shards = Shards::of(&ascending_keys(), 1);
+        let large_value = Bytes::from(vec![b'v'; DEFAULT_PAGE.bytes]);
+        let later_pairs = (0..100).map(|nth| (Bytes::from(vec![0xff, nth]), large_value.clone()));
+        shards.shards.push(later_pairs.collect());
+
+        let mut merge = Merge::new(&shards, &[1, 2], &Bytes::new(), 0, DEFAULT_PAGE);
+        for _ in 0..5 {
+            futures::executor::block_on(merge.next_page()).unwrap();
+        }
+        assert_eq!(merge.cursors[1].pairs.len(), 1);
     }
 
     #[test]
