@@ -534,7 +534,7 @@ fn instantiate(
         }
     }
 
-    let instance = Instance::create(machine, &loaded(libraries, sources())?)?;
+    let instance = Instance::create(machine, &loaded(libraries, sources())?, limits)?;
     let Some(export) = instance.export(name)? else {
         return Err(function_not_found(&invocation.library.name, name).into());
     };

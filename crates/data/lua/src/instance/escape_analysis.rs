@@ -40,6 +40,9 @@ use crate::vm::machine::VirtualMachine;
 /// The analysis gives up after it has looked at this many instructions and values.
 const STEPS_MAX: usize = 100_000;
 
+/// Hashing or copying this many bytes of a name counts as a step. A name can fill a source.
+const NAME_BYTES_PER_STEP: usize = 64;
+
 /// The functions of the sandbox that return an iterator over their argument.
 const ITERATORS: [&[u8]; 2] = [b"pairs", b"ipairs"];
 
@@ -199,6 +202,10 @@ impl<'a> Analysis<'a> {
         Ok(())
     }
 
+    fn spend_on_name(&mut self, name: &[u8]) -> Result<(), NoProof> {
+        self.spend(name.len() / NAME_BYTES_PER_STEP)
+    }
+
     /// Notes that the call may get hold of a value: in a register or, with `None`, anywhere.
     fn load(&mut self, value: &Value, slot: Option<Slot>) -> Result<(), NoProof> {
         self.spend(1)?;
@@ -228,7 +235,9 @@ impl<'a> Analysis<'a> {
 
         // Any other function may have a state of its own, or lead to that of the instance.
         let environment = function.environment().ok_or(NoProof)?;
-        let name = function.info().source;
+        let info = function.info();
+        self.spend_on_name(info.name.unwrap_or_default().as_bytes())?;
+        let name = info.source;
         let library = self
             .libraries
             .iter()
@@ -362,8 +371,10 @@ impl<'a> Analysis<'a> {
         self.load(&value, slot)
     }
 
-    fn field(&self, table: &Table, name: &[u8]) -> mlua::Result<Value> {
-        table.raw_get(self.machine.lua().create_string(name)?)
+    fn field(&mut self, table: &Table, name: &[u8]) -> Result<Value, NoProof> {
+        self.spend_on_name(name)?;
+        let key = self.machine.lua().create_string(name)?;
+        Ok(table.raw_get(key)?)
     }
 
     /// Checks what one instruction does with a table, and follows the table to the next ones.
@@ -444,12 +455,20 @@ impl<'a> Analysis<'a> {
 
     /// Returns the name of the sandbox's function that the instruction at `place` calls, if that is
     /// certain.
-    fn builtin_called(&self, body: &Body<'_>, place: usize) -> Result<Option<Vec<u8>>, NoProof> {
+    fn builtin_called(
+        &mut self,
+        body: &Body<'_>,
+        place: usize,
+    ) -> Result<Option<Vec<u8>>, NoProof> {
         let Some(&operand) = body.imports_called.get(&place) else {
             return Ok(None);
         };
 
         let names = imported_names(body.function, operand)?;
+        for name in &names {
+            self.spend_on_name(name)?;
+        }
+
         let global = names.first().ok_or(NoProof)?;
         let environment = body.library.environment;
         let is_sandbox = self.builtins.contains(&environment.to_pointer());
@@ -481,16 +500,16 @@ impl<'a> Analysis<'a> {
             return Ok(Rc::clone(members));
         }
 
-        // The limit on an instance's size also limits this loop.
+        // An instance's measured size is no limit for this loop: it is too low if the collector has
+        // freed the garbage of earlier requests meanwhile.
         let mut members = Members::default();
-        let mut pair_count = 0;
         table.for_each(|key: Value, value: Value| {
-            pair_count += 1;
+            self.spend(1)
+                .map_err(|NoProof| mlua::Error::runtime("the table is too large to analyse"))?;
             members.keys.extend(Some(key).filter(is_object));
             members.values.extend(Some(value).filter(is_object));
             Ok(())
         })?;
-        self.spend(pair_count)?;
 
         let members = Rc::new(members);
         self.members.insert(table.to_pointer(), Rc::clone(&members));

@@ -5,7 +5,7 @@
 //! Running them takes time in proportion to their size, so a runtime keeps one [`Instance`] of each
 //! library for the calls that cannot tell the difference. That takes two conditions:
 //! - Running the top levels again would create the same: they have used neither the time nor random
-//!   numbers.
+//!   numbers, and the call has the memory limit that they had.
 //! - No call has changed the instance. So only those functions run in it of which
 //!   [`escape_analysis`] has proved that they cannot.
 //!
@@ -47,6 +47,9 @@ pub(crate) struct Instance {
     bytes: usize,
     /// Whether they have used neither the time nor random numbers.
     is_repeatable: bool,
+    /// The memory limit under which they have run, in bytes. With another one they might create
+    /// something else, since `pcall` can catch a lack of memory.
+    memory_limit_bytes: usize,
 }
 
 /// An exported function of an instance.
@@ -65,6 +68,7 @@ impl Instance {
     pub(crate) fn create(
         machine: &VirtualMachine,
         loaded: &[Loaded<'_>],
+        limits: &Limits,
     ) -> Result<Instance, ScriptError> {
         let (called, required) = loaded.split_last().expect("a call has a library");
         let bytes_before = machine.taken_bytes();
@@ -82,6 +86,7 @@ impl Instance {
             libraries,
             bytes: machine.taken_bytes().saturating_sub(bytes_before),
             is_repeatable: !machine.has_used_inputs(),
+            memory_limit_bytes: limits.call_memory_bytes,
         })
     }
 
@@ -111,6 +116,10 @@ impl Instance {
         name: &str,
         limits: &Limits,
     ) -> mlua::Result<Option<Export>> {
+        if self.memory_limit_bytes != limits.call_memory_bytes {
+            return Ok(None);
+        }
+
         // Calls are charged for the instance with all its garbage. That would be unfair to one in
         // which the collector would have run.
         let bytes_max = SHARED_BYTES_MAX.min(uncollected_bytes_max(limits.call_memory_bytes));

@@ -2,7 +2,7 @@
 //! before it. Also tests which calls do without that run.
 
 use bytes::Bytes;
-use cirrus_lua::{LibrarySource, Requirement};
+use cirrus_lua::{Arguments, LibrarySource, Requirement};
 use cirrus_proto::Reason;
 use cirrus_proto::limits::Limits;
 use rand::rngs::StdRng;
@@ -325,6 +325,50 @@ fn a_shared_top_level_still_counts_towards_the_memory_limit() {
 
     let failure = shard.main(source, &[b"1800000"]).unwrap_err();
     assert_eq!(failure.reason, Reason::CallMemory);
+}
+
+#[test]
+fn the_length_of_names_counts_towards_the_limit_of_the_analysis() {
+    let templates = [
+        "local rows = {} for i = 1, 500 do rows[i] = {} end
+         function main(key) return rows[#key].@ or 1 end",
+        "local rows = {} for i = 1, 500 do rows[i] = table.freeze({}) end
+         function main(key) if not key then math.@(rows[#key]) end return 1 end",
+        "local rows = {} for i = 1, 500 do local function @() return i end rows[i] = @ end
+         function main(key) return rows[1]() end",
+    ];
+
+    let mut shard = Shard::new();
+    for template in templates {
+        let short = template.replace('@', "name");
+        assert!(is_shared(&mut shard, &short), "{template}");
+        let long = template.replace('@', &"n".repeat(20_000));
+        assert!(!is_shared(&mut shard, &long), "{template}");
+    }
+}
+
+#[test]
+fn a_top_level_that_lacked_memory_is_not_shared_with_a_call_that_has_enough() {
+    let source = "
+        local fits = pcall(buffer.create, 4000000)
+
+        ---@procedure small
+        ---@limit memory_bytes 1000000
+        function small() return fits end
+
+        ---@procedure large
+        function large() return fits end";
+    let call = |shard: &mut Shard, function: &str| {
+        let result = shard.call_typed(source, function, Arguments::Strings(&[]));
+        result.unwrap()
+    };
+    let expected = call(&mut Shard::new(), "large");
+
+    let mut shard = Shard::new();
+    assert_ne!(call(&mut shard, "small"), expected);
+    for _ in 0..3 {
+        assert_eq!(call(&mut shard, "large"), expected);
+    }
 }
 
 #[test]
