@@ -276,7 +276,7 @@ impl<'r> Stream<'r> {
         let answered_steps = results.step_count();
         for step in batch.steps.into_iter().skip(answered_steps) {
             if let Some(condition) = step.condition
-                && !self.holds(&condition, &results)
+                && !holds_after(&condition, &results, self.is_autocommit())
             {
                 results.push_skipped();
                 continue;
@@ -316,16 +316,10 @@ impl<'r> Stream<'r> {
             }
             Ok(None) => self.used_text_bytes = text_bytes_before,
             Err(failure) => {
-                // No step may seem to have been skipped if the transaction may have committed, nor
-                // run without it. Otherwise it is as if the BEGIN had failed.
-                let failed_steps = match failure.reason {
-                    Reason::OutcomeUnknown => statement_count,
-                    _ => 1,
-                };
-                for _ in 0..failed_steps {
-                    self.answer_bytes += STATEMENT_BYTES + failure.message.len();
-                    results.push(Err(failure.clone().into()));
-                }
+                results = fail_transaction(&steps[..statement_count], &failure);
+                let failed_steps = (0..statement_count).filter(|step| results.has_failed(*step));
+                self.answer_bytes +=
+                    failed_steps.count() * (STATEMENT_BYTES + failure.message.len());
             }
         }
         results
@@ -387,17 +381,6 @@ impl<'r> Stream<'r> {
             self.state.is_guarded = true;
         }
         Ok(result)
-    }
-
-    fn holds(&self, condition: &Condition, results: &BatchResult) -> bool {
-        match condition {
-            Condition::Ok { step } => results.has_succeeded(*step),
-            Condition::Error { step } => results.has_failed(*step),
-            Condition::Not { cond } => !self.holds(cond, results),
-            Condition::And { conds } => conds.iter().all(|operand| self.holds(operand, results)),
-            Condition::Or { conds } => conds.iter().any(|operand| self.holds(operand, results)),
-            Condition::IsAutocommit => self.is_autocommit(),
-        }
     }
 
     fn is_autocommit(&self) -> bool {
@@ -566,6 +549,43 @@ fn statement_ranges(script: &str) -> Vec<Range<usize>> {
     statements(script).into_iter().map(range_of).collect()
 }
 
+/// Answers the steps from BEGIN to COMMIT of a command that has failed as a whole, as if each
+/// statement that is due had met this failure. None is left to run, since it would commit by
+/// itself.
+fn fail_transaction(steps: &[Step], failure: &Failure) -> BatchResult {
+    // No step may seem to have been skipped if the transaction may have committed.
+    let may_have_committed = failure.reason == Reason::OutcomeUnknown;
+    // The BEGIN is the first to fail.
+    let is_autocommit = true;
+
+    let mut results = BatchResult::default();
+    for step in steps {
+        let is_due = match &step.condition {
+            Some(condition) => holds_after(condition, &results, is_autocommit),
+            None => true,
+        };
+        if is_due || may_have_committed {
+            results.push(Err(failure.clone().into()));
+        } else {
+            results.push_skipped();
+        }
+    }
+    results
+}
+
+/// Whether a condition holds after the steps that have these results.
+fn holds_after(condition: &Condition, results: &BatchResult, is_autocommit: bool) -> bool {
+    let holds = |operand: &Condition| holds_after(operand, results, is_autocommit);
+    match condition {
+        Condition::Ok { step } => results.has_succeeded(*step),
+        Condition::Error { step } => results.has_failed(*step),
+        Condition::Not { cond } => !holds(cond),
+        Condition::And { conds } => conds.iter().all(holds),
+        Condition::Or { conds } => conds.iter().any(holds),
+        Condition::IsAutocommit => is_autocommit,
+    }
+}
+
 /// Whether a condition holds if all earlier steps have succeeded.
 fn holds_without_failures(condition: &Condition, is_autocommit: bool) -> bool {
     let holds = |operand: &Condition| holds_without_failures(operand, is_autocommit);
@@ -604,5 +624,33 @@ fn looks_ahead(condition: &Condition, index: usize) -> bool {
             conds.iter().any(|operand| looks_ahead(operand, index))
         }
         Condition::IsAutocommit => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TRANSACTION: &str = r#"[
+        { "stmt": { "sql": "BEGIN" } },
+        { "condition": { "type": "ok", "step": 0 }, "stmt": { "sql": "DELETE FROM a" } },
+        { "stmt": { "sql": "DELETE FROM b" } },
+        { "stmt": { "sql": "COMMIT" } }
+    ]"#;
+
+    #[test]
+    fn a_failed_one_shot_leaves_no_step_to_commit_by_itself() {
+        let steps: Vec<Step> = serde_json::from_str(TRANSACTION).unwrap();
+
+        for (reason, expected) in [
+            (Reason::Quarantined, [true, false, true, true]),
+            (Reason::DatabaseBusy, [true, false, true, true]),
+            (Reason::OutcomeUnknown, [true, true, true, true]),
+        ] {
+            let results = fail_transaction(&steps, &Failure::new(reason, "it has failed"));
+            let failed = [0, 1, 2, 3].map(|step| results.has_failed(step));
+            assert_eq!(results.step_count(), steps.len(), "{reason:?}");
+            assert_eq!(failed, expected, "{reason:?}");
+        }
     }
 }
