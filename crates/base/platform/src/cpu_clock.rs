@@ -2,7 +2,7 @@
 //!
 //! These clocks are real even in a simulation, so they can end code that would run for ever. For
 //! what must be the same in every run of a seed, use
-//! [`threads::cpu_time`](crate::threads::cpu_time).
+//! [`threads::cpu_time`].
 
 use std::cell::Cell;
 use std::io;
