@@ -16,11 +16,6 @@ pub(crate) fn worker_threads(processors: usize) -> usize {
     }
 }
 
-/// Returns the number of processors that this process may use.
-pub(crate) fn processors() -> usize {
-    std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
-}
-
 /// Sets the scheduling policy of this thread, and of all threads that it starts later.
 ///
 /// With `SCHED_BATCH`, a woken thread does not interrupt a running one. If only Cirrus nodes use

@@ -3,12 +3,11 @@
 //! Two things limit that: what all programs leave idle on the machine, which matters if nodes share
 //! it, and what this process leaves of the processors that it may use, as in a container.
 
-use std::num::NonZero;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::threads;
+use crate::{processors, threads};
 
 /// What a simulated node reports: one idle processor, since its work takes no time.
 const SIMULATED_IDLE_PERCENT: u32 = 100;
@@ -33,8 +32,7 @@ impl IdleProcessors {
         }
 
         let earlier = std::mem::replace(&mut self.last, Reading::now());
-        let allowed = std::thread::available_parallelism().map_or(1, NonZero::get);
-        let idle = self.last.idle_since(&earlier, allowed);
+        let idle = self.last.idle_since(&earlier, processors());
         (idle * 100.0) as u32
     }
 }

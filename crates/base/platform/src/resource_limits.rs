@@ -13,6 +13,11 @@ const UNLIMITED_BYTES: u64 = 1 << 62;
 /// Version 2 has one hierarchy for all controllers, and names none of them.
 const VERSION_2: &str = "";
 
+/// Returns the number of processors on which this process may run; 1 if the system does not say.
+pub fn processors() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
 /// The limits of a process. The default has none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ResourceLimits {
@@ -31,7 +36,7 @@ impl ResourceLimits {
     #[allow(clippy::disallowed_methods)]
     pub fn of_this_process() -> ResourceLimits {
         ResourceLimits {
-            processors: std::thread::available_parallelism().map_or(0, usize::from),
+            processors: processors(),
             ..Self::from_files(|path| std::fs::read_to_string(path).ok())
         }
     }

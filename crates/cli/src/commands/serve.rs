@@ -18,7 +18,7 @@ use super::signals::StopSignals;
 use crate::arguments::ServeArgs;
 use crate::failure::{CommandError, EXIT_ERROR, Outcome};
 use crate::first_certificates::{self, ADMIN_DIRECTORY, UNATTENDED_LIFETIME_MS};
-use crate::scheduling::{processors, set_policy, worker_threads};
+use crate::scheduling::{set_policy, worker_threads};
 use crate::{idle_polling, output};
 
 /// How long a node that has failed waits for standard error to take the reason.
@@ -172,7 +172,7 @@ fn how_to_connect(admin_directory: &Path) -> String {
 fn runtime(config: &ServerConfig) -> std::io::Result<Runtime> {
     let threads = match config.worker_threads {
         // The setting 0 leaves the choice to the node.
-        0 => worker_threads(processors()),
+        0 => worker_threads(cirrus_platform::processors()),
         threads => threads,
     };
     match threads {

@@ -33,7 +33,7 @@ impl<T: Send + 'static> ReadPool<T> {
     }
 
     pub(crate) fn with_size(name: &'static str, per_core: usize) -> Self {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let cores = cirrus_platform::processors();
         ReadPool {
             name,
             permits: FairSemaphore::new(cores.max(2) * per_core),

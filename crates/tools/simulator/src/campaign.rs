@@ -332,7 +332,7 @@ impl Campaign {
             fewest_faults: u64::MAX,
             ..Report::default()
         });
-        let processors = std::thread::available_parallelism().map_or(1, usize::from);
+        let processors = cirrus_platform::processors();
         std::thread::scope(|scope| {
             for _ in 0..processors {
                 scope.spawn(|| self.run_seeds(started, &next, &report));

@@ -34,7 +34,6 @@ use crate::arguments::{DevArgs, DevCommand, Format};
 use crate::dev_socket::{self, DevCluster, SocketFile, Started};
 use crate::failure::{CommandError, Outcome};
 use crate::output;
-use crate::scheduling::processors;
 
 /// Number of lines to show from the end of a failed node's log.
 const LOG_LINES: usize = 10;
@@ -102,7 +101,7 @@ pub(crate) async fn run(mut arguments: DevArgs, format: Format) -> Outcome {
 /// Plans the nodes, checks that their ports are free, and warns if they get too many shards.
 fn plan_nodes(arguments: &DevArgs) -> Result<Vec<NodePlan>, CommandError> {
     let memory_bytes = ResourceLimits::of_this_process().memory_bytes;
-    let plans = NodePlan::all(arguments, processors(), memory_bytes);
+    let plans = NodePlan::all(arguments, cirrus_platform::processors(), memory_bytes);
     check_ports(&plans)?;
 
     if let Some(shards) = arguments.shards
