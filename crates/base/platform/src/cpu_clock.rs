@@ -37,10 +37,6 @@ pub fn thread_time() -> Duration {
 
 /// Returns what [`thread_time`] showed less than [`RECENT`] before `now`. That takes a system
 /// call, which all pieces of work that begin within this time share.
-///
-/// A piece of work has used no more than the time that has elapsed since it began, and no more than
-/// the CPU clock has advanced since this reading. The smaller of the two is less than [`RECENT`]
-/// too large, however long the thread has waited. So work that ends sooner need not read the clock.
 #[inline]
 pub fn recent_thread_time(now: Instant) -> Duration {
     // A simulation's clocks are cheap, and no run may depend on the one before it.
@@ -60,6 +56,21 @@ pub fn recent_thread_time(now: Instant) -> Duration {
     };
     LAST_READING.set(Some(reading));
     reading.thread_time
+}
+
+/// Returns the processor time of a piece of work that began on this thread `elapsed` ago, when
+/// [`recent_thread_time`] returned `at_start`.
+///
+/// The work has used no more than the elapsed time, and no more than the CPU clock has advanced.
+/// The smaller of the two is less than [`RECENT`] too large, however long the thread has waited. So
+/// work that ends sooner need not read the clock.
+#[inline]
+pub fn used_since(at_start: Duration, elapsed: Duration) -> Duration {
+    if elapsed < RECENT {
+        return elapsed;
+    }
+    let advanced = thread_time().saturating_sub(at_start);
+    elapsed.min(advanced)
 }
 
 /// Returns a number that changes with each tick of the kernel's timer, which is every 1 to 10 ms.

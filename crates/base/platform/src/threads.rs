@@ -133,13 +133,7 @@ impl CpuTimer {
         let Some(start) = &self.start else {
             return Duration::ZERO;
         };
-
-        let elapsed = start.at.elapsed();
-        if elapsed < cpu_clock::RECENT {
-            return elapsed;
-        }
-        let advanced = cpu_clock::thread_time().saturating_sub(start.recent_thread_time);
-        elapsed.min(advanced)
+        cpu_clock::used_since(start.recent_thread_time, start.at.elapsed())
     }
 }
 

@@ -138,17 +138,13 @@ impl CpuBudget {
 
     /// Returns the CPU time that the call has used, or up to [`cpu_clock::RECENT`] more.
     pub fn used(&self) -> Duration {
-        Duration::from_nanos(self.used_ns(self.now_ns()))
+        self.used_at(self.now_ns())
     }
 
-    fn used_ns(&self, now_ns: u64) -> u64 {
+    fn used_at(&self, now_ns: u64) -> Duration {
         let elapsed_ns = now_ns.saturating_sub(self.started_ns.load(Relaxed));
-        if elapsed_ns < nanoseconds(cpu_clock::RECENT) {
-            return elapsed_ns;
-        }
-
-        let cpu_ns = thread_cpu_ns().saturating_sub(self.cpu_started_ns.load(Relaxed));
-        cpu_ns.min(elapsed_ns)
+        let cpu_started = Duration::from_nanos(self.cpu_started_ns.load(Relaxed));
+        cpu_clock::used_since(cpu_started, Duration::from_nanos(elapsed_ns))
     }
 
     /// Reads the CPU clock, records whether the budget is used up, and schedules the next check.
@@ -156,7 +152,7 @@ impl CpuBudget {
     #[cold]
     fn check_cpu_clock(&self) -> bool {
         let now_ns = self.now_ns();
-        let used_ns = self.used_ns(now_ns);
+        let used_ns = nanoseconds(self.used_at(now_ns));
         let left_ns = self.limit_ns.load(Relaxed).saturating_sub(used_ns);
         let wall_end_ns = self.wall_end_ns.load(Relaxed);
         let is_exhausted = left_ns == 0 || now_ns >= wall_end_ns;
@@ -171,11 +167,6 @@ impl CpuBudget {
     fn now_ns(&self) -> u64 {
         nanoseconds(self.origin.elapsed())
     }
-}
-
-/// Returns the CPU time that the calling thread has used since it started.
-fn thread_cpu_ns() -> u64 {
-    nanoseconds(cpu_clock::thread_time())
 }
 
 fn nanoseconds(duration: Duration) -> u64 {
