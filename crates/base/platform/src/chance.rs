@@ -45,6 +45,11 @@ impl Seed {
         Seed(bytes)
     }
 
+    /// Reads what [`Seed::to_bytes`] has returned; `None` if the length is wrong.
+    pub fn from_slice(bytes: &[u8]) -> Option<Seed> {
+        bytes.try_into().ok().map(Seed)
+    }
+
     /// Returns its bits, for the node that continues the request.
     pub fn to_bytes(self) -> [u8; 32] {
         self.0

@@ -370,6 +370,5 @@ fn seed_of_read_call(command: &Command) -> Option<Seed> {
     let Some(command::Kind::ReadCall(call)) = &command.kind else {
         return None;
     };
-    let bytes = <[u8; 32]>::try_from(&call.seed[..]).ok()?;
-    Some(Seed::from_bytes(bytes))
+    Seed::from_slice(&call.seed)
 }

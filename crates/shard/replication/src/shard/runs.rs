@@ -38,10 +38,7 @@ fn first_seed(command: &Command) -> Option<Seed> {
         Some(Kind::Call(_) | Kind::Redis(_) | Kind::SqlExecute(_) | Kind::Batch(_)) => {
             Some(Seed::draw())
         }
-        Some(Kind::ReadCall(call)) => match <[u8; 32]>::try_from(&call.seed[..]) {
-            Ok(bytes) => Some(Seed::from_bytes(bytes)),
-            Err(_) => Some(Seed::draw()),
-        },
+        Some(Kind::ReadCall(call)) => Some(Seed::from_slice(&call.seed).unwrap_or_else(Seed::draw)),
         _ => None,
     }
 }
