@@ -66,5 +66,5 @@ pub use shard::{LeaderView, LockOutcome, LogTail, Shard, ShardReport, Submitted}
 pub use state_view::{BriefView, MemoryView, OwnedSnapshot, SnapshotView, StateView};
 pub use timing::Timing;
 pub use transport::channel::{Windows, channel};
-pub use transport::node_channels::{NodeChannel, NodeChannels, Recipient};
+pub use transport::node_channels::{Destination, NodeChannel, NodeChannels, Recipient};
 pub use transport::wire::{MESSAGE_BYTES_MAX, fuzz_link};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_proto::internal::v1::node_client::NodeClient;
-use cirrus_replication::{MESSAGE_BYTES_MAX, NodeChannel, NodeChannels, Recipient};
+use cirrus_replication::{Destination, MESSAGE_BYTES_MAX, NodeChannel, NodeChannels, Recipient};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -23,11 +23,10 @@ pub(crate) struct StreamPool {
     by_node: Mutex<BTreeMap<u64, PooledStream>>,
 }
 
-/// A stream, and what identifies its connection. It is replaced whenever that is.
+/// A stream, which is replaced whenever its connection is.
 struct PooledStream {
     sender: Arc<RequestSender>,
-    address: Arc<str>,
-    link_openings: u64,
+    destination: Destination,
     opened_at: Instant,
 }
 
@@ -49,13 +48,11 @@ impl StreamPool {
     /// requests. While the link to the node is broken, there is none: the way around it may change
     /// from one request to the next.
     pub(crate) fn to(&self, recipient: &Recipient) -> Option<Arc<RequestSender>> {
-        let link_openings = self.channels.direct_link_openings(recipient.node_id)?;
+        let destination = self.channels.direct_destination(recipient)?;
 
         let mut by_node = self.by_node.lock();
         if let Some(stream) = by_node.get(&recipient.node_id) {
-            let is_current =
-                stream.address == recipient.address && stream.link_openings == link_openings;
-            if is_current && !stream.sender.is_closed() {
+            if stream.destination == destination && !stream.sender.is_closed() {
                 return Some(stream.sender.clone());
             }
             if !stream.may_be_replaced() {
@@ -71,8 +68,7 @@ impl StreamPool {
         tokio::spawn(open_and_receive(channel, sender.clone()));
         let stream = PooledStream {
             sender,
-            address: recipient.address.clone(),
-            link_openings,
+            destination,
             opened_at: Instant::now(),
         };
         by_node.insert(recipient.node_id, stream);

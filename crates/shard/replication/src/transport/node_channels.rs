@@ -26,7 +26,7 @@ use tonic::body::Body;
 use tonic::transport::Channel;
 use tower_service::Service;
 
-use crate::health::contacts::Reachability;
+use crate::health::contacts::{Contacts, Reachability};
 use crate::node::Node;
 use crate::transport::channel::{Windows, channel_with};
 use crate::transport::peers::Peers;
@@ -82,10 +82,26 @@ struct Pool {
 }
 
 struct Connection {
-    address: Arc<str>,
-    /// How often the link to the node had been opened when this connection was created.
-    link_openings: u64,
+    destination: Destination,
     channel: Channel,
+}
+
+/// Where a connection to a node leads. Once a node has another destination, its connections and
+/// their streams must be replaced, since they may lead to the wrong node.
+#[derive(PartialEq, Eq)]
+pub struct Destination {
+    address: Arc<str>,
+    /// How often the link to the node has been opened.
+    link_openings: u64,
+}
+
+impl Destination {
+    fn of(recipient: &Recipient, contacts: &Contacts) -> Destination {
+        Destination {
+            address: recipient.address.clone(),
+            link_openings: contacts.openings(recipient.node_id),
+        }
+    }
 }
 
 /// What gRPC clients use to call one node. A call that certainly did not arrive fails with
@@ -129,12 +145,13 @@ impl NodeChannels {
         })
     }
 
-    /// Returns how often the link to a node has been opened; `None` while that link is known to be
-    /// broken. Whenever this number changes, calls to the node get a new connection.
-    pub fn direct_link_openings(&self, node_id: u64) -> Option<u64> {
+    /// Returns a node's present destination; `None` while the link to it is known to be broken.
+    pub fn direct_destination(&self, recipient: &Recipient) -> Option<Destination> {
         let contacts = self.0.peers.contacts();
-        match contacts.reachability_of(node_id, Instant::now()) {
-            Reachability::Direct | Reachability::Unknown => Some(contacts.openings(node_id)),
+        match contacts.reachability_of(recipient.node_id, Instant::now()) {
+            Reachability::Direct | Reachability::Unknown => {
+                Some(Destination::of(recipient, &contacts))
+            }
             Reachability::Through(_) | Reachability::Blocked => None,
         }
     }
@@ -161,14 +178,12 @@ impl Pool {
         })
     }
 
-    /// Returns the connection to a node. Replaces it first if the node's address has changed, or
-    /// the link to the node was opened again, since it may then lead to the wrong node.
+    /// Returns the connection to a node. Replaces it first if the node's destination has changed.
     fn connection(&self, to: &Recipient) -> Result<Arc<Connection>, Failure> {
-        let link_openings = self.peers.contacts().openings(to.node_id);
+        let destination = Destination::of(to, &self.peers.contacts());
         let mut open = self.open.lock();
         if let Some(connection) = open.get(&to.node_id)
-            && connection.address == to.address
-            && connection.link_openings == link_openings
+            && connection.destination == destination
         {
             return Ok(connection.clone());
         }
@@ -178,8 +193,7 @@ impl Pool {
             Failure::invalid_field("address", format!("{:?}: {error}", to.address))
         })?;
         let connection = Arc::new(Connection {
-            address: to.address.clone(),
-            link_openings,
+            destination,
             channel,
         });
 
