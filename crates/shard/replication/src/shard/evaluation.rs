@@ -116,8 +116,9 @@ impl Evaluation {
         }
     }
 
-    /// Drops the evaluator when leadership ends. Its caches hold users' data unencrypted, and only
-    /// a leader's evaluator learns of erasures.
+    /// Drops the evaluator when leadership ends, or a proposal has failed. Its caches may rest on
+    /// effects that will never be applied. They also hold users' data unencrypted, and only a
+    /// leader's evaluator learns of erasures.
     pub(crate) fn drop_evaluator(&mut self) {
         let Some(batcher) = &mut self.batcher else {
             return;

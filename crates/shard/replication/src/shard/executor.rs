@@ -21,7 +21,7 @@
 //! proposal is rejected or its outcome is unknown, all proposals that were evaluated on top of it
 //! are invalid. Replicas skip them when applying, since there is a gap in the sequence (see
 //! `state_machine`). The executor waits until all proposals in flight have ended, and then starts
-//! again from the applied state.
+//! again from the applied state, with a new evaluator.
 //!
 //! For example, this is how the [`Leadership`] changes if Raft refuses the second of three
 //! proposals:
@@ -279,7 +279,7 @@ impl Executor {
 
     /// Records how a proposal has ended.
     fn settle(
-        &self,
+        &mut self,
         leadership: &mut Option<Leadership>,
         term: u64,
         sequence: u64,
@@ -313,6 +313,7 @@ impl Executor {
         }
 
         if leading.broken && leading.in_flight == 0 {
+            self.evaluation.drop_evaluator();
             *leadership = self.begin_leading(term);
         }
     }

@@ -322,6 +322,25 @@ async fn a_proposal_that_does_not_follow_the_last_one_in_its_own_term_is_skipped
     assert_eq!(value(&shard, "key").unwrap(), "sound again");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn no_evaluator_outlives_a_proposal_that_has_failed() {
+    let node = TestNode::lead_alone(Settings::default()).await;
+    let shard = node.shard();
+    shard.execute(put("key", "first"), soon()).await.unwrap();
+    let made_before = node.evaluations.evaluators_made();
+
+    // This takes the sequence number of the executor's next proposal.
+    let fence = read_fence(shard.state()).unwrap();
+    propose(&shard, fence.term, fence.sequence + 1).await;
+    shard.execute(put("key", "void"), soon()).await.unwrap_err();
+
+    // The first put may still have been evaluated on top of the failed proposal.
+    if shard.execute(put("key", "next"), soon()).await.is_err() {
+        shard.execute(put("key", "next"), soon()).await.unwrap();
+    }
+    assert_eq!(node.evaluations.evaluators_made(), made_before + 1);
+}
+
 /// Passes a proposal directly to Raft, bypassing the executor. It stores "crafted" under "key".
 async fn propose(shard: &Shard, term: u64, sequence: u64) -> ApplyOutcome {
     let stored = pb::StoredValue {

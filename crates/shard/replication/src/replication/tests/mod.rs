@@ -125,6 +125,8 @@ struct Evaluations {
 struct Counts {
     begun: usize,
     held: bool,
+    /// How many evaluators have started.
+    made: usize,
     /// How many of the next evaluators will fail to start.
     unmade: usize,
 }
@@ -132,6 +134,10 @@ struct Counts {
 impl Evaluations {
     fn begun(&self) -> usize {
         self.counts.lock().begun
+    }
+
+    fn evaluators_made(&self) -> usize {
+        self.counts.lock().made
     }
 
     fn hold(&self) {
@@ -156,6 +162,7 @@ impl Evaluations {
             drop(counts);
             panic!("as the test wants: no evaluator");
         }
+        counts.made += 1;
         drop(counts);
         TestEvaluator { evaluations: self }
     }
