@@ -23,6 +23,7 @@ use crate::prepared::{Basis, Outcome, Output, Preparation, Prepared};
 use crate::request::{Request, Staging};
 use crate::schema::{Schema, failure};
 use crate::sqlite::authorizer::Authorizer;
+use crate::sqlite::connection::set_change_counts;
 use crate::sqlite::errors;
 use crate::sqlite::file::{File, Written};
 use crate::sqlite::running::{Committed, Reads, Running, run};
@@ -48,6 +49,8 @@ pub struct Executed {
 pub struct Databases {
     limits: SqlLimits,
     open: OpenDatabases,
+    /// Numbers the commands, each of which may make several requests.
+    command_number: u64,
     spent: Spent,
     /// The statistics, except for those about open databases, which [`Databases::statistics`] adds.
     counted: Statistics,
@@ -97,6 +100,7 @@ impl Databases {
         Ok(Databases {
             limits,
             open,
+            command_number: 0,
             spent: Spent::default(),
             counted: Statistics::default(),
             slice: None,
@@ -544,6 +548,9 @@ impl Databases {
             self.check_upgrade(schema, &entry, request.staging, now_ms)?;
         }
 
+        if !reads.has_earlier_requests() {
+            self.command_number += 1;
+        }
         // A replayed request takes its generator, too, so that the next one does not get the same.
         let generator = reads.next_generator();
 
@@ -649,7 +656,6 @@ impl Databases {
             now_ms,
             generator: generator.into(),
             spent: Cell::default(),
-            change_counts: Cell::default(),
         };
         let cached = self.take_connection(id, entry);
         let held_before = cached.as_ref().map_or(0, |open| open.held_bytes);
@@ -679,6 +685,7 @@ impl Databases {
             generation: entry.generation,
             lineage,
             held_bytes,
+            last_command: Some(self.command_number),
         });
 
         if running.budget.stopped() == Some(Stop::Yielded) {
@@ -739,12 +746,17 @@ impl Databases {
 
     /// Takes a database's connection out of the cache, if it suits this entry.
     fn take_connection(&mut self, id: &DatabaseId, entry: &StoredDatabase) -> Option<Open> {
-        let cached = self.open.take(id, entry);
-        match cached {
-            Some(_) => self.counted.found_open += 1,
-            None => self.counted.opened += 1,
+        let Some(open) = self.open.take(id, entry) else {
+            self.counted.opened += 1;
+            return None;
+        };
+        self.counted.found_open += 1;
+
+        // A call may ask how many rows its last statement has changed, but no other client may.
+        if open.last_command != Some(self.command_number) {
+            set_change_counts(&open.connection, 0, 0);
         }
-        cached
+        Some(open)
     }
 
     /// Notes what a request has used, and takes its time from the command's slice.

@@ -250,6 +250,7 @@ impl PrivateCopy {
             generation,
             lineage: Lineage::of(&self.entry),
             held_bytes: std::mem::take(&mut self.held_bytes),
+            last_command: None,
         };
         Some(IdleConnection {
             database: self.id.clone(),
@@ -454,7 +455,6 @@ impl PrivateCopy {
             now_ms: self.now_ms,
             generator: std::mem::take(&mut self.generator).into(),
             spent: Cell::default(),
-            change_counts: Cell::default(),
         };
         // What SQLite still holds from earlier statements counts towards the limit.
         let allowance = Allowance::begin(limits.memory_bytes.saturating_sub(self.sqlite_bytes()));

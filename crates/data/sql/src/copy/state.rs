@@ -11,11 +11,10 @@ use rusqlite::{Connection, TEMP_DB};
 use super::plan::{Plan, StatementOutcome};
 use crate::limits::size::{Intent, SizeLimit};
 use crate::sqlite::authorizer::CONNECTION_PRAGMAS;
-use crate::sqlite::change_counts::ChangeCounts;
-use crate::sqlite::connection::{OwnedConnection, set_last_insert_rowid};
+use crate::sqlite::connection::{OwnedConnection, set_change_counts, set_last_insert_rowid};
 use crate::sqlite::session::Session;
 use crate::statement::Statement;
-use crate::text::{StatementKind, modifies_rows};
+use crate::text::StatementKind;
 
 const FOREIGN_KEYS: &str = "foreign_keys";
 const BUSY_TIMEOUT: &str = "busy_timeout";
@@ -52,7 +51,6 @@ pub(crate) struct ConnectionState {
     may_have_temporary: bool,
     /// Whether foreign keys are on unless the client has set the pragma.
     default_foreign_keys: bool,
-    counts: ChangeCounts,
     /// The limit for the transaction, if it may write.
     size_limit: Option<SizeLimit>,
     /// What the statements of the transaction have asked for so far.
@@ -88,7 +86,6 @@ impl ConnectionState {
             has_temporary,
             may_have_temporary: has_temporary,
             default_foreign_keys,
-            counts: ChangeCounts::new(session.connection(), remembered),
             ..ConnectionState::default()
         })
     }
@@ -114,22 +111,29 @@ impl ConnectionState {
             Plan::for_writer(sql, kind, &self.remembered)
         };
         let rebuilds_table = matches!(plan, Plan::Alter(_));
-        session.continue_counts(self.counts);
+        self.restore_change_counts(session);
         let outcome = plan.run(session, statement);
-
-        // A statement that has failed may have changed the connection's state, too.
         if rebuilds_table {
             // It has only copied rows for its own purposes.
-            self.counts = ChangeCounts::new(session.connection(), &self.remembered);
-        } else if modifies_rows(sql) && !is_non_constraint_failure(&outcome) {
-            self.counts.forget_earlier_changes();
+            self.restore_change_counts(session);
         }
+
+        // A statement that has failed may have changed the connection's state, too.
         let updated = self.update(session);
 
         let result = outcome?;
         updated?;
         self.check_size(session)?;
         Ok(result)
+    }
+
+    fn restore_change_counts(&self, session: &Session<'_>) {
+        let remembered = &self.remembered;
+        set_change_counts(
+            session.connection(),
+            remembered.changes,
+            remembered.total_changes,
+        );
     }
 
     /// Notes what the size of the database will be checked against.
@@ -160,8 +164,8 @@ impl ConnectionState {
         let connection = session.connection();
         let facts = session.facts();
         self.remembered.last_insert_rowid = connection.last_insert_rowid();
-        self.remembered.changes = self.counts.changes(connection);
-        self.remembered.total_changes = self.counts.total_changes(connection);
+        self.remembered.changes = connection.changes().cast_signed();
+        self.remembered.total_changes = connection.total_changes().cast_signed();
 
         // Within a transaction, SQLite ignores the pragma.
         if facts.switches_foreign_keys && connection.is_autocommit() {

@@ -14,7 +14,7 @@ use crate::functions;
 use crate::limits::budget::OPERATIONS_BETWEEN_CHECKS;
 use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::running::{ask, must_stop};
-use crate::sqlite::{change_counts, vfs};
+use crate::sqlite::vfs;
 
 /// Size of a connection's page cache, in KiB. Pages that do not fit are read from the shard's state
 /// again.
@@ -170,7 +170,6 @@ fn configure(
     double_quotes.apply_to_statements(&connection)?;
 
     functions::define(&connection, limits.computed_value_bytes())?;
-    change_counts::define_functions(&connection)?;
     connection.set_prepared_statement_cache_capacity(STATEMENTS_KEPT);
     connection.progress_handler(OPERATIONS_BETWEEN_CHECKS, Some(must_stop))?;
     connection.authorizer(Some(decide))?;
@@ -256,6 +255,23 @@ fn decide(context: AuthContext<'_>) -> Authorization {
 pub(crate) fn set_last_insert_rowid(connection: &Connection, rowid: i64) {
     // SAFETY: the handle belongs to an open connection, which nobody else uses.
     unsafe { ffi::sqlite3_set_last_insert_rowid(connection.handle(), rowid) };
+}
+
+/// Sets what `changes()` and `total_changes()` return.
+#[allow(unsafe_code)]
+pub(crate) fn set_change_counts(connection: &Connection, changes: i64, total_changes: i64) {
+    unsafe extern "C" {
+        /// One of our patches adds this.
+        fn cirrus_set_changes(handle: *mut ffi::sqlite3, changes: i64, total_changes: i64);
+    }
+
+    // The counts may come from a client, and SQLite adds to them without checking for an overflow.
+    const COUNT_MAX: i64 = i64::MAX / 2;
+    let changes = changes.clamp(0, COUNT_MAX);
+    let total_changes = total_changes.clamp(0, COUNT_MAX);
+
+    // SAFETY: the handle belongs to an open connection, which nobody else uses.
+    unsafe { cirrus_set_changes(connection.handle(), changes, total_changes) };
 }
 
 const _: () = assert!(

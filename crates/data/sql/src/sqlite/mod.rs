@@ -2,7 +2,6 @@
 //! through which it reads pages and asks for permission.
 
 pub(crate) mod authorizer;
-pub(crate) mod change_counts;
 pub(crate) mod connection;
 pub(crate) mod errors;
 pub(crate) mod file;

@@ -17,7 +17,6 @@ use cirrus_proto::internal::v1::Table;
 use crate::limits::budget::Budget;
 use crate::limits::spent::Spent;
 use crate::sqlite::authorizer::Authorizer;
-use crate::sqlite::change_counts::ChangeCounts;
 use crate::sqlite::file::File;
 
 /// A source of stored databases.
@@ -30,6 +29,11 @@ pub(crate) trait Reads {
     /// Returns the generator for the next request. Only one that may run again needs a seed.
     fn next_generator(&self) -> Generator {
         Generator::default()
+    }
+
+    /// Whether the next request continues a command, such as a call, that has made others.
+    fn has_earlier_requests(&self) -> bool {
+        false
     }
 
     /// Notes that a statement has read the time. That only matters to a request across shards.
@@ -52,6 +56,11 @@ impl Reads for Transaction<'_> {
 
     fn next_generator(&self) -> Generator {
         Transaction::next_generator(self, Source::Sql)
+    }
+
+    fn has_earlier_requests(&self) -> bool {
+        // Each request takes one generator.
+        self.generator_count(Source::Sql) > 0
     }
 
     fn note_time_read(&self) {
@@ -88,7 +97,6 @@ pub(crate) struct Running<'a> {
     pub(crate) generator: RefCell<Generator>,
     /// Resources used so far. They count even if the request fails.
     pub(crate) spent: Cell<Spent>,
-    pub(crate) change_counts: Cell<ChangeCounts>,
 }
 
 impl<'a> Running<'a> {
@@ -102,7 +110,6 @@ impl<'a> Running<'a> {
             now_ms: 0,
             generator: RefCell::default(),
             spent: Cell::default(),
-            change_counts: Cell::default(),
         }
     }
 

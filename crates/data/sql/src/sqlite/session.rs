@@ -16,7 +16,6 @@ use rusqlite::{Batch, CachedStatement, Connection, Error, Params, Row};
 use crate::limits::size::{Intent, SizeLimit};
 use crate::request::Request;
 use crate::sqlite::authorizer::{Mode, StatementFacts, WriteCounts};
-use crate::sqlite::change_counts::ChangeCounts;
 use crate::sqlite::errors;
 use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::running::Running;
@@ -128,11 +127,6 @@ impl<'s> Session<'s> {
     /// Returns what is known about the statements so far.
     pub(crate) fn facts(&self) -> StatementFacts {
         self.running.authorizer.facts()
-    }
-
-    /// Makes `changes()` and `total_changes()` go on from these counts.
-    pub(crate) fn continue_counts(&self, counts: ChangeCounts) {
-        self.running.change_counts.set(counts);
     }
 
     /// Runs `work` with the random numbers of this seed. The request's own ones go on afterwards.

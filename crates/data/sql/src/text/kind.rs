@@ -1,6 +1,6 @@
 //! Tells from its first words what a statement needs of a connection.
 
-use super::tokens::{Token, behind_empty_statements, leading_tokens, tokens};
+use super::tokens::{Token, leading_tokens};
 
 /// The words with which a statement that modifies rows begins, apart from a WITH clause.
 const MODIFYING_WORDS: &[&str] = &["insert", "update", "delete", "replace"];
@@ -93,36 +93,6 @@ pub fn is_query(sql: &str) -> bool {
     leading_tokens(sql)
         .next()
         .is_some_and(|word| word.is_any(QUERYING_WORDS))
-}
-
-/// Whether a valid statement is an INSERT, UPDATE, DELETE or REPLACE. Unlike [`StatementKind::of`],
-/// this reads through a WITH clause, however long that is.
-pub(crate) fn modifies_rows(sql: &str) -> bool {
-    main_word(sql).is_some_and(|word| word.is_any(MODIFYING_WORDS))
-}
-
-/// Returns a valid statement's first word after its WITH clause, if it has one.
-fn main_word(sql: &str) -> Option<Token<'_>> {
-    let mut words = tokens(behind_empty_statements(sql));
-    let first = words.next()?;
-    if !first.is("with") {
-        return Some(first);
-    }
-
-    // In `WITH a(x) AS (…), b AS (…) DELETE`, only AS and a comma continue the clause after a
-    // closing parenthesis.
-    let mut depth = 0_usize;
-    let mut follows_parentheses = false;
-    for word in words {
-        match word {
-            Token::Symbol(b'(') => depth += 1,
-            Token::Symbol(b')') => depth = depth.checked_sub(1)?,
-            Token::Word(_) if follows_parentheses && !word.is("as") => return Some(word),
-            _ => {}
-        }
-        follows_parentheses = depth == 0 && word == Token::Symbol(b')');
-    }
-    None
 }
 
 #[cfg(test)]

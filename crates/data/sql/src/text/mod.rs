@@ -6,7 +6,6 @@ mod schema_changes;
 mod script;
 mod tokens;
 
-pub(crate) use self::kind::modifies_rows;
 pub use self::kind::{StatementKind, is_query, only_uses_rows};
 pub use self::schema_changes::{may_change_schema, script_may_change_schema};
 pub(crate) use self::script::has_no_statement;

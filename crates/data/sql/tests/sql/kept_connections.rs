@@ -36,6 +36,7 @@ const QUERIES: &[&str] = &[
     "SELECT * FROM boxes WHERE low >= 0",
     "EXPLAIN QUERY PLAN SELECT * FROM t WHERE v > 1 AND id > 1",
     "PRAGMA page_count",
+    "SELECT changes(), total_changes(), last_insert_rowid()",
 ];
 
 #[derive(Clone, Debug)]
@@ -173,4 +174,41 @@ fn a_write_by_the_previous_version_makes_readers_open_a_connection() {
         read(&mut reader, &shard, "SELECT * FROM t").unwrap();
         assert_eq!(reader.statistics().opened, opened);
     }
+}
+
+#[test]
+fn a_command_sees_its_own_counts_of_changes_and_no_others() {
+    let mut shard = with_tables();
+    let id = book();
+    let insert = [Statement::new("INSERT INTO t (v) VALUES (1), (2), (3)")];
+    let counts = [Statement::new("SELECT changes(), total_changes()")];
+    shard.execute(&id, &insert).unwrap();
+
+    let like_a_call = |databases: &mut Databases, transaction: &mut cirrus_kv::Transaction<'_>| {
+        let mut seen = Vec::new();
+        for _ in 0..3 {
+            let mut results = databases.query_within(transaction, Request::new(&id, &counts))?;
+            seen.append(&mut results[0].rows);
+            databases.execute(transaction, Request::new(&id, &insert))?;
+        }
+        Ok(seen)
+    };
+    let expected = [[0, 0], [3, 3], [3, 6]].map(|row| row.map(Cell::Integer));
+    assert_eq!(shard.commit(like_a_call).unwrap(), expected);
+}
+
+#[test]
+fn a_trigger_sees_no_other_commands_count_of_changes() {
+    let mut shard = with_tables();
+    for sql in [
+        "CREATE TABLE audit (changed)",
+        "CREATE TRIGGER audits AFTER UPDATE ON t BEGIN INSERT INTO audit VALUES (changes()); END",
+        "INSERT INTO t (v) VALUES (1), (2), (3)",
+        "UPDATE t SET v = 0",
+    ] {
+        shard.sql(&book(), sql).unwrap();
+    }
+
+    let seen = shard.sql(&book(), "SELECT count(*), max(changed) FROM audit");
+    assert_eq!(seen.unwrap().rows, [[Cell::Integer(3), Cell::Integer(0)]]);
 }
