@@ -642,12 +642,24 @@ impl Shares {
 
     /// Runs users' code on this thread, and charges its processor time.
     pub fn measure<T>(&self, claim: Claim<'_>, work: impl FnOnce() -> T) -> T {
+        let (outcome, _cpu) = self.measure_and_report(claim, work);
+        outcome
+    }
+
+    /// Like [`Self::measure`], and also returns the processor time.
+    #[inline]
+    pub(crate) fn measure_and_report<T>(
+        &self,
+        claim: Claim<'_>,
+        work: impl FnOnce() -> T,
+    ) -> (T, Duration) {
         let began = Instant::now();
         let timer = CpuTimer::start();
         let outcome = work();
 
-        self.charge(claim, timer.used(), CostKind::Cpu, began);
-        outcome
+        let cpu = timer.used();
+        self.charge(claim, cpu, CostKind::Cpu, began);
+        (outcome, cpu)
     }
 
     /// Charges processor time that could not be measured on this thread.

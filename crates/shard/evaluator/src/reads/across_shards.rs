@@ -4,28 +4,23 @@
 //! `cirrus-routing` gets that data, and makes sure that all of it is of one moment.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_auth::needs;
-use cirrus_kv::transactions::{Clocks, Footprint, Interruption, Isolation, Needs, RemoteData};
-use cirrus_kv::{ShardHead, Transaction, View, ViewError, Visit, describe, evaluate, split};
+use cirrus_kv::transactions::RemoteData;
+use cirrus_kv::{ShardHead, Transaction, View, ViewError, Visit, describe, evaluate};
 use cirrus_platform::chance::Seed;
-use cirrus_platform::threads;
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Table, reply};
 use cirrus_proto::limits::Limits;
-use cirrus_proto::v1::ReadConsistency;
-use cirrus_proto::{Failure, Principal, Reason};
-use cirrus_redis_commands::RunMode;
-use cirrus_replication::{OwnedSnapshot, Shard, ShardClock, is_final};
+use cirrus_replication::{OwnedSnapshot, Shard, ShardClock};
 use cirrus_storage::ShardState;
 use tokio::time::Instant;
 
+use super::command::{CommandRead, ReadRun, check_rights};
 use super::query::Reader;
 use crate::calls::CallContext;
 use crate::erasures::Erasures;
-use crate::quotas::Claim;
 
 /// A request that only reads, and the cluster's data as it was at one moment.
 pub struct SnapshotRead {
@@ -42,18 +37,6 @@ pub struct SnapshotRead {
     pub remote_clock_ms: Option<u64>,
     /// The limits on requests.
     pub limits: Limits,
-}
-
-/// How a read's run outside the executor has ended, unless the request has failed.
-pub enum ReadRun {
-    /// It has its answer.
-    Done(reply::Kind),
-    /// It has met locks on these users of its home shard.
-    Blocked(Footprint),
-    /// It has missed data of other shards.
-    Incomplete(Needs),
-    /// Only the shard's executor can run it.
-    NeedsExecutor,
 }
 
 /// A [`SnapshotRead`], with all that it needs on another thread.
@@ -74,14 +57,7 @@ impl Reader {
         deadline: Instant,
     ) -> Result<ReadRun, Failure> {
         let command = read.command.clone();
-        let policy = self
-            .rights
-            .for_read(shard, ReadConsistency::Linearizable, deadline)
-            .await?;
-        if let Principal::Client(caller) = command.principal() {
-            self.rights
-                .check_quietly(&policy, caller, |check| needs::of_command(&command, check))?;
-        }
+        check_rights(&self.rights, shard, &command, deadline).await?;
 
         // A user who is erased meanwhile may have lost a part of what was fetched.
         let erasures = Erasures::new(self.rights.keys());
@@ -122,26 +98,8 @@ impl SnapshotJob {
             });
         };
 
-        let outcome = self.run_on(&WithoutScans(&self.read.snapshot), |transaction| {
-            let response = crate::redis::run(
-                &mut crate::redis::Runner::default(),
-                &self.context.rights,
-                &self.context.quarantine,
-                command,
-                request,
-                transaction,
-                RunMode::Read,
-            );
-            response.map(reply::Kind::Redis)
-        });
-
-        // In this mode, Redis's commands also fail if they write, or are not brief. The executor
-        // finds out whether the failure is real.
-        match outcome {
-            Ok(ReadRun::Incomplete(needs)) if needs.has_ranges() => Ok(ReadRun::NeedsExecutor),
-            Ok(run) => Ok(run),
-            Err(_) => Ok(ReadRun::NeedsExecutor),
-        }
+        let view = WithoutScans(&self.read.snapshot);
+        Ok(self.read_on(&view)?.run_redis(request))
     }
 
     /// Lets `work` evaluate the request, in a transaction that refuses writes, and charges it.
@@ -149,76 +107,22 @@ impl SnapshotJob {
         &self,
         work: impl FnOnce(&mut Transaction<'_>) -> Result<reply::Kind, Failure>,
     ) -> Result<ReadRun, Failure> {
-        self.run_on(&self.read.snapshot, work)
+        self.read_on(&self.read.snapshot)?.run(work)
     }
 
-    fn run_on(
-        &self,
-        view: &dyn View,
-        work: impl FnOnce(&mut Transaction<'_>) -> Result<reply::Kind, Failure>,
-    ) -> Result<ReadRun, Failure> {
-        let SnapshotRead {
-            command,
-            remote,
-            limits,
-            ..
-        } = &self.read;
-
-        let mut head = ShardHead::load(view)?;
-        split::check_slots(command, &head)?;
-        let stored_clock_ms = head
-            .clock_ms
-            .min(self.read.remote_clock_ms.unwrap_or(u64::MAX));
-        head.advance_to(self.clock.now());
-
-        // Only a transaction knows what to do about clocks that are far apart.
-        let uses_other_shards = self.read.remote_clock_ms.is_some();
-        if uses_other_shards && !self.clock.is_followed_everywhere(head.clock_ms) {
-            return Ok(ReadRun::NeedsExecutor);
-        }
-
-        let boundary = self.context.catalog.boundary(self.shard_id, &head)?;
-        let isolation = Isolation::new(view, &head, boundary, describe(command).scope())
-            .with_remote(remote, Clocks::Shared);
-        let mut transaction = Transaction::isolated(&isolation, head, limits);
-        transaction.set_read_only(true);
-        transaction.set_seed(self.read.seed);
-        transaction.mark_repeated();
-
-        let claim = Claim::of_command(command);
-        let shares = &self.context.shares;
-        let cpu_before = threads::cpu_time();
-        let answer = shares.measure(claim, || work(&mut transaction));
-
-        // A call that was killed must not run again.
-        let reason = answer.as_ref().err().map(|failure| failure.reason);
-        if reason != Some(Reason::CallKilled)
-            && let Some(interruption) = isolation.take_interruption()
-        {
-            let cpu = threads::cpu_time().saturating_sub(cpu_before);
-            return Ok(ReadRun::after(interruption, cpu));
-        }
-
-        // A value may only count as expired at a time that its shard has stored, or a later leader
-        // could bring it back. A transaction stores its time in all its shards.
-        let relies_on_clock = transaction.expiry().latest_ms() > stored_clock_ms;
-        if relies_on_clock && !reason.is_some_and(is_final) {
-            return Ok(ReadRun::NeedsExecutor);
-        }
-        Ok(ReadRun::Done(answer?))
-    }
-}
-
-impl ReadRun {
-    /// Describes a run that was discarded after it had taken this much processor time.
-    fn after(interruption: Interruption, cpu: Duration) -> ReadRun {
-        match interruption {
-            Interruption::Blocked(blocked) => ReadRun::Blocked(blocked.footprint),
-            Interruption::Incomplete(mut needs) => {
-                needs.cpu = cpu;
-                ReadRun::Incomplete(needs)
-            }
-        }
+    fn read_on<'a>(&'a self, view: &'a dyn View) -> Result<CommandRead<'a>, Failure> {
+        Ok(CommandRead {
+            context: &self.context,
+            command: &self.read.command,
+            seed: self.read.seed,
+            limits: &self.read.limits,
+            shard_id: self.shard_id,
+            clock: &self.clock,
+            view,
+            head: ShardHead::load(view)?,
+            remote: Some(&self.read.remote),
+            remote_clock_ms: self.read.remote_clock_ms,
+        })
     }
 }
 

@@ -23,7 +23,8 @@ use cirrus_replication::{BriefView, Shard, ShardClock, SnapshotView, Stopped, is
 use cirrus_storage::ShardState;
 use tokio::time::Instant;
 
-use super::across_shards::{ReadRun, SnapshotJob};
+use super::across_shards::SnapshotJob;
+use super::command::ReadRun;
 use super::outcome::ReadOutcome;
 use super::timed::{ReadTime, Timed};
 use crate::calls::{CallContext, CallControls, CallRunner, RuntimeId};

@@ -8,9 +8,11 @@
 //! ```
 //!
 //! A read that needs several shards runs in `across_shards`, with what the others' `fetch` answers.
+//! Like the reads in `redis`, it arrives as a command, and `command` runs it.
 
 mod across_shards;
 mod calls;
+mod command;
 mod databases;
 mod fetch;
 mod fleet;
@@ -21,8 +23,9 @@ pub(crate) mod redis;
 mod streams;
 mod timed;
 
-pub use self::across_shards::{ReadRun, SnapshotRead};
+pub use self::across_shards::SnapshotRead;
 pub(crate) use self::calls::ReadCalls;
+pub use self::command::ReadRun;
 pub(crate) use self::databases::SqlReads;
 pub use self::databases::{check_user, export_database};
 pub use self::kill_on_drop::KillOnDrop;
