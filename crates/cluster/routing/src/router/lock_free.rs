@@ -18,20 +18,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_evaluator::{ReadRun, SnapshotRead};
+use cirrus_evaluator::{Claim, ReadRun, SnapshotRead};
 use cirrus_kv::transactions::{FetchedData, Footprint, Needs, Stalls};
 use cirrus_kv::{describe, may_write};
-use cirrus_limiter::Tenant;
+use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_platform::chance::Seed;
 use cirrus_proto::internal::v1::{
-    Command, Fetch, Query, RemoteRead, Table, command, query, query_result, reply,
+    Command, Fetch, Fetched, Query, RemoteRead, Table, command, query, query_result, reply,
 };
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::ReadConsistency;
-use cirrus_proto::{Failure, feature_level};
+use cirrus_proto::{Failure, Principal, feature_level};
 use cirrus_replication::{OwnedSnapshot, Shard};
 use futures::future::{BoxFuture, try_join_all};
-use tokio::sync::Semaphore;
+use prost::Message as _;
 use tokio::time::Instant;
 
 use super::fetch_budget::{FetchBudget, FetchRoom};
@@ -50,7 +50,7 @@ const TIME_FRACTION: u32 = 4;
 
 /// Bounds and counts a node's reads without locks.
 pub(super) struct LockFreeReads {
-    places: Semaphore,
+    running: Limiter,
     budget: FetchBudget,
     answered: metrics::Counter,
     given_up: metrics::Counter,
@@ -63,11 +63,21 @@ impl LockFreeReads {
             "Reads that needed several shards or met a lock, by whether they did without locks"
         );
         LockFreeReads {
-            places: Semaphore::new(RUNNING_MAX),
+            running: Limiter::new("reads without locks", RUNNING_MAX),
             budget: FetchBudget::new(),
             answered: metrics::counter!("cirrus_lock_free_reads_total", "outcome" => "answered"),
             given_up: metrics::counter!("cirrus_lock_free_reads_total", "outcome" => "locked"),
         }
+    }
+
+    /// Takes the permit for one read. Fails if the node or the caller has none left. The share is
+    /// not that of the user who is read, since all members of a workspace may read it at once.
+    fn admit(&self, principal: Principal<'_>) -> Result<Permit, Failure> {
+        let tenant = match principal {
+            Principal::Client(caller) => Tenant::of_caller(caller),
+            Principal::Cluster => Tenant::NONE,
+        };
+        self.running.try_acquire(tenant)
     }
 }
 
@@ -144,7 +154,7 @@ impl Router {
             if self.replication.feature_level() < feature_level::TRANSACTIONS {
                 return Ok(None);
             }
-            let Ok(_place) = self.lock_free.places.try_acquire() else {
+            let Ok(_permit) = self.lock_free.admit(command.principal()) else {
                 self.lock_free.given_up.increment(1);
                 return Ok(None);
             };
@@ -271,6 +281,7 @@ impl LockFreeRead<'_> {
             let query_result::Kind::Fetched(answer) = answer else {
                 return Err(super::unexpected(answer).into());
             };
+            self.charge(&answer);
             fetched.add(shard_id, of_shard, *answer);
         }
 
@@ -280,6 +291,15 @@ impl LockFreeRead<'_> {
             return Err(Setback::NeedsLocks);
         }
         Ok(())
+    }
+
+    /// Charges the request for what it has fetched, even if its runs use little of that. The other
+    /// shard cannot, since a Fetch is the cluster's own query.
+    fn charge(&self, answer: &Fetched) {
+        let claim = Claim::of_command(self.command);
+        let is_written = false;
+        let shares = self.router.evaluators.shares();
+        shares.charge_bytes(claim, answer.encoded_len(), is_written);
     }
 
     /// Gives up if the home shard and this many others are more than a request may use.
@@ -371,4 +391,29 @@ fn seed_of_read_call(command: &Command) -> Option<Seed> {
         return None;
     };
     Seed::from_slice(&call.seed)
+}
+
+#[cfg(test)]
+mod tests {
+    use cirrus_proto::internal::v1::{Caller, CallerKind};
+
+    use super::*;
+
+    #[test]
+    fn one_end_user_cannot_push_the_others_back_to_locks() {
+        let reads = LockFreeReads::new();
+        let admit = |user: &'static str| {
+            let caller = Caller {
+                kind: CallerKind::Account.into(),
+                name: "shop".into(),
+                only_user: user.into(),
+                ..Caller::default()
+            };
+            reads.admit(Principal::Client(&caller))
+        };
+
+        let flood: Vec<_> = (0..RUNNING_MAX).map(|_| admit("mallory")).collect();
+        assert!(flood.iter().any(Result::is_err));
+        assert!(admit("ada").is_ok());
+    }
 }
