@@ -77,6 +77,9 @@ pub struct VirtualMachine {
     enter: Function,
     /// The metatable of every call's environment, which forwards reads to the shared globals.
     environment_metatable: Table,
+    /// The environment of a library's main function between its runs. It has no variables of its
+    /// own, and takes none.
+    frozen_environment: Table,
     /// Creates a library's `require` from its pinned libraries.
     require_from: Function,
     /// The `require` for libraries that require no others. It always fails.
@@ -248,6 +251,10 @@ impl VirtualMachine {
         lua.sandbox(true)?;
         let environment_metatable = forwarding_metatable(&lua, globals)?;
 
+        let frozen_environment = lua.create_table()?;
+        frozen_environment.set_metatable(Some(environment_metatable.clone()))?;
+        frozen_environment.set_readonly(true);
+
         let heap = Arc::new(Heap::new());
         interrupt::install(&lua, Arc::clone(&budget), Arc::clone(&heap));
 
@@ -262,6 +269,7 @@ impl VirtualMachine {
             gate_table,
             enter,
             environment_metatable,
+            frozen_environment,
             require_from: prelude.require_from,
             requires_nothing,
             budget,
@@ -448,7 +456,12 @@ impl VirtualMachine {
             Ok(environment)
         })?;
 
-        let exports = match main.call::<Value>(())? {
+        // All instances share the main function, and can get hold of it with `debug.info`. So it
+        // must not lead one of them to another's variables.
+        let returned = main.call::<Value>(());
+        main.set_environment(self.frozen_environment.clone())?;
+
+        let exports = match returned? {
             Value::Table(exports) => exports,
             // A library that returns nothing exports its global functions.
             Value::Nil => environment.clone(),

@@ -257,6 +257,26 @@ fn a_function_that_runs_the_top_level_itself_sees_no_other_call() {
 }
 
 #[test]
+fn evaluated_code_that_runs_the_top_level_sees_no_other_call() {
+    let source = "
+        local M = {}
+        pcall(function(main) TOP_LEVEL = main end, debug.info(1, 'f'))
+        function M.leave() left = 'secret' return true end
+        function M.peek() return tostring(left) end
+        function M.main(key, code)
+            if code then _eval(code) end
+            return tostring(seen)
+        end
+        return M";
+    let mut shard = Shard::new();
+    shard.main(source, &[]).unwrap();
+    shard.call(source, "leave", &[]).unwrap();
+
+    let code = b"seen = 'left is ' .. TOP_LEVEL().peek()";
+    assert_eq!(shard.main(source, &[code]).unwrap(), "left is nil");
+}
+
+#[test]
 fn a_top_level_that_uses_chance_or_the_time_runs_for_each_call() {
     let mut shard = Shard::new();
     for input in [
