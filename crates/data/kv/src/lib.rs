@@ -78,7 +78,7 @@ pub use evaluate::evaluate;
 pub use key_scope::{AnyKey, KeyScope};
 pub use number::parse_integer;
 pub use queries::{QueryDescription, Source, describe_query, footprint_of_query, slots_of_query};
-pub use reads::{get, shard_scan};
+pub use reads::{filter_page, get, shard_scan};
 pub use state::bounds::check_key;
 pub use state::expiry::ExpiryCheck;
 pub use state::head::{Guard, Moment, ShardHead};

@@ -121,6 +121,23 @@ pub fn shard_scan(
     Ok(page.into_result())
 }
 
+/// Keeps only those pairs of a page whose keys are wanted.
+///
+/// A page's pairs share one buffer, and whoever holds pairs only counts their own sizes. So the
+/// remaining ones are copied, or a few bytes could keep a whole page in memory.
+pub fn filter_page(page: &mut ShardScanResult, is_wanted: impl Fn(&[u8]) -> bool) {
+    let count_before = page.pairs.len();
+    page.pairs.retain(|pair| is_wanted(&pair.key));
+    if page.pairs.len() == count_before {
+        return;
+    }
+
+    for pair in &mut page.pairs {
+        pair.key = Bytes::copy_from_slice(&pair.key);
+        pair.value = Bytes::copy_from_slice(&pair.value);
+    }
+}
+
 /// A page of a scan, while it is being filled.
 struct Page<'r> {
     request: &'r ShardScan,

@@ -5,7 +5,7 @@
 mod shard;
 
 use bytes::Bytes;
-use cirrus_kv::{ExpiryCheck, shard_scan};
+use cirrus_kv::{ExpiryCheck, filter_page, shard_scan};
 use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{ShardScan, ShardScanResult};
@@ -39,6 +39,16 @@ fn keys(result: &ShardScanResult) -> Vec<&str> {
         .iter()
         .map(|pair| std::str::from_utf8(&pair.key).unwrap())
         .collect()
+}
+
+#[test]
+fn a_filtered_page_does_not_keep_its_other_pairs_in_memory() {
+    let mut found = page(&shard_with(&["a", "b", "c"]), &ShardScan::default());
+    let unwanted_value = found.pairs[1].value.clone();
+
+    filter_page(&mut found, |key| key != b"b");
+    assert_eq!(keys(&found), ["a", "c"]);
+    assert!(unwanted_value.is_unique());
 }
 
 #[test]

@@ -334,8 +334,7 @@ impl PageSource for ShardPages {
 
         // Other users may have the same slot.
         if !self.user.is_empty() {
-            page.pairs
-                .retain(|pair| routing_key(&pair.key) == self.user);
+            cirrus_kv::filter_page(&mut page, |key| routing_key(key) == self.user);
         }
         Ok(page)
     }

@@ -104,8 +104,8 @@ impl Reader {
         {
             self.shares.charge_bytes(claim, result.encoded_len(), false);
             if let Some(query_result::Kind::Scan(page)) = &mut result.kind {
-                page.pairs.retain(|pair| {
-                    let decision = policy.decide(caller, Action::Read, &Resource::Key(&pair.key));
+                cirrus_kv::filter_page(page, |key| {
+                    let decision = policy.decide(caller, Action::Read, &Resource::Key(key));
                     decision.allowed
                 });
             }
