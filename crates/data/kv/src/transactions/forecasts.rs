@@ -11,7 +11,8 @@
 //! | a call that then needs more, or nothing | | the forecast is dropped |
 //!
 //! Invariant: a forecast only decides what is locked and fetched first, and only for users whom the
-//! request names. So a wrong one costs a round, and changes neither the answer nor the writes.
+//! request names. So a wrong one changes neither a procedure's result nor its writes. It costs a
+//! round, or makes the call depend on the shard of a user whom it names without using it.
 
 use std::collections::{BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
