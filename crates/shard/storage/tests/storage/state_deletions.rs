@@ -70,9 +70,7 @@ fn a_brief_scan_leaves_all_slow_work_to_an_ordinary_one() {
     state.apply(&batch(1, puts.collect())).unwrap();
     check_is_brief_after_ordinary_scan("a buffer that is not sorted");
 
-    state.flush().unwrap();
-    check_is_brief_after_ordinary_scan("blocks that are not cached");
-
+    state.write_back().unwrap();
     let deletions = (0..50).map(|number| delete(Table::Data, key(number)));
     state.apply(&batch(2, deletions.collect())).unwrap();
     check_is_brief_after_ordinary_scan("deletions in the buffer");
@@ -81,6 +79,14 @@ fn a_brief_scan_leaves_all_slow_work_to_an_ordinary_one() {
     state.apply(&batch(3, deletions.collect())).unwrap();
     state.write_back().unwrap();
     check_is_brief_after_ordinary_scan("tombstones in RocksDB");
+
+    // RocksDB may compact the new file at any moment, and its successor is not cached either.
+    state.flush().unwrap();
+    assert_eq!(brief(), None, "blocks that are not cached");
+    eventually(|| {
+        let found = first(10, |visit| state.scan(Table::Data, b"", None, visit));
+        brief() == Some(found)
+    });
 }
 
 #[test]
