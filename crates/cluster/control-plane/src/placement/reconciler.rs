@@ -93,7 +93,7 @@ impl Reconciler {
         }
     }
 
-    /// Opens the links to the members, and notes since when each has been working.
+    /// Opens the links to the members, and notes since when each link has been working.
     fn connect_to(&mut self, members: &BTreeMap<u64, Node>) {
         let own_id = self.cluster.node_id();
         let mut reached = vec![own_id];
@@ -102,6 +102,14 @@ impl Reconciler {
         for member in members.values() {
             if member.node_id != own_id && self.replication.connect(member) {
                 reached.push(member.node_id);
+            }
+        }
+
+        // A node that has lost its disk may lead a shard before it has the catalog again. It then
+        // knows no members, but must still be able to hand over to that shard's voters.
+        for node_id in self.replication.linked_nodes() {
+            if !members.contains_key(&node_id) {
+                reached.push(node_id);
             }
         }
 
