@@ -20,6 +20,12 @@ pub trait SqlDatabases {
     fn run(&mut self, transaction: &mut Transaction<'_>, request: SqlRequest<'_>) -> SqlOutcome;
 }
 
+/// Databases that serve one call after another, as those of a library's test do.
+pub trait SqlStore {
+    /// Returns the next call's access to them, which keeps that call's own state.
+    fn begin_call(&mut self) -> Box<dyn SqlDatabases + '_>;
+}
+
 /// Statements for one database.
 #[derive(Clone, Copy, Debug)]
 pub struct SqlRequest<'a> {

@@ -26,8 +26,6 @@ pub(crate) struct Open {
     pub(crate) lineage: Option<Lineage>,
     /// Memory that SQLite uses for the database, in bytes.
     pub(crate) held_bytes: i64,
-    /// The number of the command that has used the connection last; `None` after a private copy.
-    pub(crate) last_command: Option<u64>,
 }
 
 /// Names the states of a database between which only rows have changed. A restore, an import and
@@ -164,7 +162,6 @@ mod tests {
             connection: rusqlite::Connection::open_in_memory().unwrap().into(),
             generation,
             lineage: None,
-            last_command: None,
             held_bytes,
         }
     }

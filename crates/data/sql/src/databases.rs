@@ -23,7 +23,6 @@ use crate::prepared::{Basis, Outcome, Output, Preparation, Prepared};
 use crate::request::{Request, Staging};
 use crate::schema::{Schema, failure};
 use crate::sqlite::authorizer::Authorizer;
-use crate::sqlite::connection::set_change_counts;
 use crate::sqlite::errors;
 use crate::sqlite::file::{File, Written};
 use crate::sqlite::running::{Committed, Reads, Running, run};
@@ -49,8 +48,6 @@ pub struct Executed {
 pub struct Databases {
     limits: SqlLimits,
     open: OpenDatabases,
-    /// Numbers the commands, each of which may make several requests.
-    command_number: u64,
     spent: Spent,
     /// The statistics, except for those about open databases, which [`Databases::statistics`] adds.
     counted: Statistics,
@@ -100,7 +97,6 @@ impl Databases {
         Ok(Databases {
             limits,
             open,
-            command_number: 0,
             spent: Spent::default(),
             counted: Statistics::default(),
             slice: None,
@@ -548,17 +544,17 @@ impl Databases {
             self.check_upgrade(schema, &entry, request.staging, now_ms)?;
         }
 
-        if !reads.has_earlier_requests() {
-            self.command_number += 1;
-        }
         // A replayed request takes its generator, too, so that the next one does not get the same.
         let generator = reads.next_generator();
 
-        let basis = || Basis::new(request.database, before, schema.map(Schema::version));
+        let schema_version = schema.map(Schema::version);
+        let counts_before = request.change_counts();
+        let basis = || Basis::new(request.database, before, schema_version, counts_before);
         let mut generation = None;
         let mut open = None;
         let result = if let Some(outcome) = self.preparation.replay_next(&basis) {
             self.spent = outcome.spent;
+            request.record_change_counts(outcome.change_counts);
             generation = Some(outcome.generation);
             outcome.result
         } else {
@@ -579,6 +575,7 @@ impl Databases {
                 basis: basis(),
                 result: result.clone(),
                 spent: self.spent,
+                change_counts: request.change_counts(),
                 generation: next_generation,
             });
         }
@@ -685,7 +682,6 @@ impl Databases {
             generation: entry.generation,
             lineage,
             held_bytes,
-            last_command: Some(self.command_number),
         });
 
         if running.budget.stopped() == Some(Stop::Yielded) {
@@ -751,11 +747,6 @@ impl Databases {
             return None;
         };
         self.counted.found_open += 1;
-
-        // A call may ask how many rows its last statement has changed, but no other client may.
-        if open.last_command != Some(self.command_number) {
-            set_change_counts(&open.connection, 0, 0);
-        }
         Some(open)
     }
 

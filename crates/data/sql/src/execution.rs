@@ -9,6 +9,7 @@ use cirrus_proto::{Failure, Reason};
 
 use crate::DatabaseId;
 use crate::cache::{self, Open};
+use crate::change_counts::ChangeCounts;
 use crate::limits::spent::Spent;
 use crate::one_shot;
 use crate::request::Request;
@@ -54,6 +55,7 @@ pub(crate) fn run_statements(
         return (Err(errors::failure(&error, running, limits)), None);
     }
 
+    request.change_counts().apply_to(&connection);
     let mut session = Session::new(&connection, running, limits).with_options_of(&request);
     let has_foreign_keys = request
         .schema
@@ -63,9 +65,14 @@ pub(crate) fn run_statements(
         let limit = Duration::from_millis(limits.upgrade_cpu_ms);
         let time_left = limit.saturating_sub(request.spent.upgrade);
         // The connection's last request may have allowed double-quoted strings.
-        session.with_double_quotes(DoubleQuotes::Names, || {
+        let outcome = session.with_double_quotes(DoubleQuotes::Names, || {
             upgrade_within(time_left, schema, session, running, request.database, entry)
-        })
+        });
+
+        // A request gets the same answers whether or not it is the one that upgrades its database.
+        request.change_counts().apply_to(session.connection());
+        connection::set_last_insert_rowid(session.connection(), 0);
+        outcome
     };
     let run_request = |session: &Session<'_>, read_only: bool| {
         session.enforce_foreign_keys(has_foreign_keys)?;
@@ -84,6 +91,7 @@ pub(crate) fn run_statements(
         }
     };
 
+    request.record_change_counts(ChangeCounts::of(&connection));
     let reply = session.reply();
     running.spent.set(Spent {
         cpu: running.budget.used(),

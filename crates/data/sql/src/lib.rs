@@ -52,6 +52,7 @@
 //! (`cirrus-replication`).
 
 mod cache;
+mod change_counts;
 mod comparison;
 mod copy;
 mod databases;
@@ -75,6 +76,7 @@ mod summary;
 pub mod text;
 mod transfer;
 
+pub use change_counts::CommandChanges;
 pub use cirrus_kv::tables::DatabaseId;
 pub use cirrus_kv::tables::database_keys::{
     database_of_entry, database_of_page, entry_key, page_key, page_prefix, prefixes_of, slot_of_key,

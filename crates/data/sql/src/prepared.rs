@@ -1,9 +1,9 @@
 //! The outcomes of a command's requests, computed on a snapshot, so that the shard need not run
 //! them again.
 //!
-//! A request depends only on its statements, its schema, and the pages of its database, which the
-//! generation identifies. If these are still the same, the outcome is what the request would give
-//! now, except for the current time.
+//! A request depends only on its statements, its schema, its command's counts of changed rows, and
+//! the pages of its database, which the generation identifies. If these are still the same, the
+//! outcome is what the request would give now, except for the current time.
 
 use std::collections::VecDeque;
 
@@ -11,6 +11,7 @@ use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::StoredDatabase;
 
 use crate::DatabaseId;
+use crate::change_counts::ChangeCounts;
 use crate::limits::spent::Spent;
 use crate::sqlite::file::Written;
 use crate::statement::ResultSet;
@@ -29,6 +30,7 @@ pub(crate) struct Basis {
     stored: Option<StoredState>,
     /// The version to which the database is upgraded.
     schema_version: Option<u64>,
+    change_counts: ChangeCounts,
 }
 
 /// The fields of an entry that identify the database's contents.
@@ -45,6 +47,7 @@ impl Basis {
         database: &DatabaseId,
         entry: Option<&StoredDatabase>,
         schema_version: Option<u64>,
+        change_counts: ChangeCounts,
     ) -> Basis {
         let stored = entry.map(|entry| StoredState {
             generation: entry.generation,
@@ -56,6 +59,7 @@ impl Basis {
             database: database.clone(),
             stored,
             schema_version,
+            change_counts,
         }
     }
 }
@@ -75,6 +79,8 @@ pub(crate) struct Outcome {
     pub(crate) basis: Basis,
     pub(crate) result: Result<Output, Failure>,
     pub(crate) spent: Spent,
+    /// The command's counts after the request.
+    pub(crate) change_counts: ChangeCounts,
     /// The generation that the database gets if the request changes it. The basis of a later
     /// request may have it.
     pub(crate) generation: u64,

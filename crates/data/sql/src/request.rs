@@ -8,6 +8,7 @@ use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::{Failure, Reason};
 
 use crate::DatabaseId;
+use crate::change_counts::{ChangeCounts, CommandChanges};
 use crate::limits::spent::Spent;
 use crate::schema::Schema;
 use crate::sqlite::quotes::DoubleQuotes;
@@ -38,6 +39,9 @@ pub struct Request<'a> {
     /// Resources already used by the larger request that contains this one; they count towards the
     /// limits.
     pub spent: Spent,
+    /// The counts of that larger request, which this one continues and updates. Without them,
+    /// `changes()` and `total_changes()` begin at 0.
+    pub changes: Option<&'a CommandChanges>,
     /// Whether to refuse a statement that returns two columns with the same name, for callers that
     /// find columns by name.
     pub distinct_columns: bool,
@@ -75,6 +79,7 @@ impl<'a> Request<'a> {
             double_quotes: DoubleQuotes::Names,
             cpu: None,
             spent: Spent::default(),
+            changes: None,
             distinct_columns: false,
             killed: &NEVER_KILLED,
             staging: Staging::Nothing,
@@ -86,6 +91,20 @@ impl<'a> Request<'a> {
     pub(crate) fn newer_schema(&self, entry: &StoredDatabase) -> Option<&'a Schema> {
         self.schema
             .filter(|schema| schema.version() > entry.schema_version)
+    }
+
+    /// Returns what the request's command has changed in this database so far.
+    pub(crate) fn change_counts(&self) -> ChangeCounts {
+        self.changes
+            .map(|changes| changes.get(self.database))
+            .unwrap_or_default()
+    }
+
+    /// Leaves the counts for the command's next request to this database.
+    pub(crate) fn record_change_counts(&self, counts: ChangeCounts) {
+        if let Some(changes) = self.changes {
+            changes.set(self.database, counts);
+        }
     }
 
     pub(crate) fn is_vacuum(&self) -> bool {

@@ -163,12 +163,6 @@ impl<'v> Transaction<'v> {
         Generator::new(self.seed, source, index)
     }
 
-    /// Returns how many generators of a source this run has taken.
-    #[inline]
-    pub fn generator_count(&self, source: Source) -> u32 {
-        self.generator_counts[source as usize].get()
-    }
-
     /// Returns the time of an earlier run, in Unix milliseconds, if users' code must see that one
     /// again: see [`Settling`](crate::transactions::Settling).
     #[inline]

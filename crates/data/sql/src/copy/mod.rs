@@ -250,7 +250,6 @@ impl PrivateCopy {
             generation,
             lineage: Lineage::of(&self.entry),
             held_bytes: std::mem::take(&mut self.held_bytes),
-            last_command: None,
         };
         Some(IdleConnection {
             database: self.id.clone(),

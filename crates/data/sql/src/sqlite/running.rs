@@ -31,11 +31,6 @@ pub(crate) trait Reads {
         Generator::default()
     }
 
-    /// Whether the next request continues a command, such as a call, that has made others.
-    fn has_earlier_requests(&self) -> bool {
-        false
-    }
-
     /// Notes that a statement has read the time. That only matters to a request across shards.
     fn note_time_read(&self) {}
 
@@ -56,11 +51,6 @@ impl Reads for Transaction<'_> {
 
     fn next_generator(&self) -> Generator {
         Transaction::next_generator(self, Source::Sql)
-    }
-
-    fn has_earlier_requests(&self) -> bool {
-        // Each request takes one generator.
-        self.generator_count(Source::Sql) > 0
     }
 
     fn note_time_read(&self) {

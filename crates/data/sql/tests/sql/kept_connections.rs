@@ -3,7 +3,10 @@
 use cirrus_proto::internal::v1::Table;
 use cirrus_proto::v1::SqlConnection;
 use cirrus_proto::{Failure, Reason};
-use cirrus_sql::{Cell, Databases, Request, ResultSet, Statement, decode_entry, entry_key};
+use cirrus_sql::{
+    Cell, CommandChanges, DatabaseId, Databases, Request, ResultSet, Statement, decode_entry,
+    entry_key,
+};
 use proptest::prelude::*;
 use proptest::sample::select;
 
@@ -176,25 +179,93 @@ fn a_write_by_the_previous_version_makes_readers_open_a_connection() {
     }
 }
 
-#[test]
-fn a_command_sees_its_own_counts_of_changes_and_no_others() {
-    let mut shard = with_tables();
-    let id = book();
-    let insert = [Statement::new("INSERT INTO t (v) VALUES (1), (2), (3)")];
-    let counts = [Statement::new("SELECT changes(), total_changes()")];
-    shard.execute(&id, &insert).unwrap();
-
-    let like_a_call = |databases: &mut Databases, transaction: &mut cirrus_kv::Transaction<'_>| {
-        let mut seen = Vec::new();
-        for _ in 0..3 {
-            let mut results = databases.query_within(transaction, Request::new(&id, &counts))?;
-            seen.append(&mut results[0].rows);
-            databases.execute(transaction, Request::new(&id, &insert))?;
+proptest! {
+    /// A command writes to two databases, and may lose its connections after each write. It runs
+    /// once on a snapshot, and then reuses the outcomes of that run, as far as it got.
+    #[test]
+    fn a_command_sees_its_own_counts_of_changes_and_no_others(
+        writes in prop::collection::vec(counted_write(), 1..8),
+        prepared_count in 0..8_usize,
+    ) {
+        let mut shard = Shard::new();
+        for id in counted_databases() {
+            shard.sql(&id, "CREATE TABLE t (n)").unwrap();
+            shard.sql(&id, "INSERT INTO t VALUES (1), (2), (3)").unwrap();
         }
-        Ok(seen)
+
+        let mut preparing = Databases::new(AMPLE).unwrap();
+        preparing.begin_preparing();
+        let prepared = &writes[..prepared_count.min(writes.len())];
+        check_counts(prepared, &mut preparing, &mut shard.memory.begin()).unwrap();
+
+        shard.databases.begin_command(None, Some(preparing.take_prepared()));
+        shard
+            .commit(|databases, transaction| check_counts(&writes, databases, transaction))
+            .unwrap();
+    }
+}
+
+#[derive(Clone, Debug)]
+struct CountedWrite {
+    /// An index into [`counted_databases`].
+    database: usize,
+    rows: i64,
+    loses_connection: bool,
+}
+
+prop_compose! {
+    fn counted_write()(
+        database in 0..2_usize,
+        rows in 0..=3_i64,
+        loses_connection in any::<bool>(),
+    ) -> CountedWrite {
+        CountedWrite { database, rows, loses_connection }
+    }
+}
+
+fn counted_databases() -> [DatabaseId; 2] {
+    let other = DatabaseId {
+        dbname: "other".into(),
+        ..book()
     };
-    let expected = [[0, 0], [3, 3], [3, 6]].map(|row| row.map(Cell::Integer));
-    assert_eq!(shard.commit(like_a_call).unwrap(), expected);
+    [book(), other]
+}
+
+/// Makes the writes as one command, and checks the counts after each.
+fn check_counts(
+    writes: &[CountedWrite],
+    databases: &mut Databases,
+    transaction: &mut cirrus_kv::Transaction<'_>,
+) -> Result<(), Failure> {
+    let ids = counted_databases();
+    let select = [Statement::new("SELECT changes(), total_changes()")];
+    let changes = CommandChanges::default();
+    let mut totals = [0; 2];
+
+    for write in writes {
+        let query = Request {
+            changes: Some(&changes),
+            ..Request::new(&ids[write.database], &select)
+        };
+        let sql = format!("INSERT INTO t SELECT n FROM t LIMIT {}", write.rows);
+        let insert = [Statement::new(sql.as_str())];
+        databases.execute(
+            transaction,
+            Request {
+                statements: &insert,
+                ..query
+            },
+        )?;
+        totals[write.database] += write.rows;
+        if write.loses_connection {
+            databases.close_all();
+        }
+
+        let results = databases.query_within(transaction, query)?;
+        let expected = [write.rows, totals[write.database]].map(Cell::Integer);
+        assert_eq!(results[0].rows, [expected]);
+    }
+    Ok(())
 }
 
 #[test]

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use cirrus_kv::Transaction;
-use cirrus_lua::{SqlDatabases, SqlOutcome, SqlRequest};
+use cirrus_lua::{SqlDatabases, SqlOutcome, SqlRequest, SqlStore};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::{Failure, Reason};
-use cirrus_sql::{DoubleQuotes, Spent};
+use cirrus_sql::{CommandChanges, DoubleQuotes, Spent};
 
 use super::SqlCommands;
 use super::commands::{RunOptions, Schemas, SchemasByDbname};
@@ -19,6 +19,7 @@ pub(crate) struct CallDatabases<'a> {
     /// Resources that the call's earlier requests used. Only the time for schema upgrades is set:
     /// it is not charged to the call, but has its own limit.
     spent: Spent,
+    changes: CommandChanges,
     was_used: bool,
 }
 
@@ -28,6 +29,7 @@ impl<'a> CallDatabases<'a> {
             sql,
             double_quotes,
             spent: Spent::default(),
+            changes: CommandChanges::default(),
             was_used: false,
         }
     }
@@ -48,6 +50,7 @@ impl SqlDatabases for CallDatabases<'_> {
             read_only: request.read_only,
             cpu: Some(request.cpu),
             spent: self.spent,
+            changes: Some(&self.changes),
             killed: Some(request.killed),
             ..RunOptions::default()
         };
@@ -76,16 +79,12 @@ impl SqlDatabases for CallDatabases<'_> {
 
 /// Creates databases with these schemas, for testing procedures on in-memory shards, without a
 /// cluster.
-pub fn databases_in_memory(schemas: SchemasByDbname) -> Box<dyn SqlDatabases> {
+pub fn databases_in_memory(schemas: SchemasByDbname) -> Box<dyn SqlStore> {
     struct InMemory(SqlCommands);
 
-    impl SqlDatabases for InMemory {
-        fn run(
-            &mut self,
-            transaction: &mut Transaction<'_>,
-            request: SqlRequest<'_>,
-        ) -> SqlOutcome {
-            CallDatabases::new(&mut self.0, DoubleQuotes::Names).run(transaction, request)
+    impl SqlStore for InMemory {
+        fn begin_call(&mut self) -> Box<dyn SqlDatabases + '_> {
+            Box::new(CallDatabases::new(&mut self.0, DoubleQuotes::Names))
         }
     }
     Box::new(InMemory(SqlCommands::new(

@@ -17,8 +17,8 @@ use cirrus_proto::{Failure, Reason};
 use cirrus_quarantine::Leak;
 use cirrus_replication::WaitLimit;
 use cirrus_sql::{
-    DatabaseId, Databases, DoubleQuotes, OneShotOutcome, Prepared, Removal, Request, ResultSet,
-    Schema, Spent, Staging, blame_upgrade,
+    CommandChanges, DatabaseId, Databases, DoubleQuotes, OneShotOutcome, Prepared, Removal,
+    Request, ResultSet, Schema, Spent, Staging, blame_upgrade,
 };
 use prost::Message as _;
 use tokio::time::Instant;
@@ -313,10 +313,12 @@ impl SqlCommands {
         transaction: &mut Transaction<'_>,
     ) -> Result<reply::Kind, Failure> {
         let mut spent = Spent::default();
+        let changes = CommandChanges::default();
         let response = evaluate_batch(request, transaction, &mut |execute, transaction| {
             let options = RunOptions {
                 kind: RequestKind::Batch,
                 spent,
+                changes: Some(&changes),
                 ..RunOptions::default()
             };
             let results = self.run(
@@ -369,6 +371,7 @@ impl SqlCommands {
             double_quotes: options.double_quotes,
             cpu: options.cpu,
             spent: options.spent,
+            changes: options.changes,
             distinct_columns: options.distinct_columns,
             killed: options.killed.unwrap_or(request.killed),
             staging: self.staging(options.kind),
@@ -672,6 +675,8 @@ pub(super) struct RunOptions<'a> {
     pub(super) cpu: Option<Duration>,
     /// See [`Request::spent`].
     pub(super) spent: Spent,
+    /// See [`Request::changes`].
+    pub(super) changes: Option<&'a CommandChanges>,
     /// See [`Request::killed`]. With `None`, the statements cannot be killed.
     pub(super) killed: Option<&'a AtomicBool>,
 }

@@ -41,7 +41,7 @@ use cirrus_proto::limits::Limits;
 pub use report::{Frame, TestCall, TestFailure, TestReport, TestWrite};
 
 use crate::sources::Linker;
-use cirrus_lua::SqlDatabases;
+use cirrus_lua::SqlStore;
 use harness::Harness;
 
 /// The functions that tests have in addition to those of procedures.
@@ -64,7 +64,7 @@ pub struct TestFile<'a> {
 }
 
 /// Creates the databases of one test.
-pub type MakeDatabases = Arc<dyn Fn() -> Box<dyn SqlDatabases>>;
+pub type MakeDatabases = Arc<dyn Fn() -> Box<dyn SqlStore>>;
 
 /// Settings for tests.
 #[derive(Clone)]

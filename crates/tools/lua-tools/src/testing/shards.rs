@@ -10,8 +10,8 @@ use cirrus_kv::{MemoryShard, Savepoint, Transaction};
 use cirrus_lua::extension::{Access, CpuBudget, ExtensionState, check_budget};
 use cirrus_lua::sandbox::{CallLog, Platform, Sql, VirtualMachine};
 use cirrus_lua::{
-    AnyKey, Arguments, CallResult, Invocation, Runtime, SqlDatabases, Step, Trace, check_trigger,
-    fit_arguments,
+    AnyKey, Arguments, CallResult, Invocation, Runtime, SqlDatabases, SqlStore, Step, Trace,
+    check_trigger, fit_arguments,
 };
 use cirrus_lua_tyrant::EXTENSION;
 use cirrus_proto::internal::v1::Command;
@@ -44,7 +44,7 @@ pub(super) struct Shards<'a> {
     memory: MemoryShard,
     runtimes: BTreeMap<u32, Runtime>,
     /// The databases of all shards.
-    databases: Option<Box<dyn SqlDatabases>>,
+    databases: Option<Box<dyn SqlStore>>,
     /// The state of Tokyo Tyrant's functions when a test uses them directly, instead of in a call.
     extension_state: Box<dyn ExtensionState>,
     /// Lines that the test and its calls have logged or printed.
@@ -166,6 +166,7 @@ impl<'a> Shards<'a> {
         let allow_any_key = |_: &[u8]| Ok(());
         // A test file has no version, and its lines reach the report through the trace.
         let log = CallLog::new((file, 0), "test", None, false);
+        let mut databases = self.databases.as_mut().map(|store| store.begin_call());
         let mut access = Access::new(
             &mut transaction,
             &allow_any_key,
@@ -177,7 +178,7 @@ impl<'a> Shards<'a> {
         );
         access.platform = self.platform.clone();
         access.set_environment(environment.clone());
-        if let Some(databases) = self.databases.as_deref_mut() {
+        if let Some(databases) = databases.as_deref_mut() {
             access.sql = Some(Sql {
                 databases,
                 context: machine.context(),
@@ -188,6 +189,7 @@ impl<'a> Shards<'a> {
 
         // The first value of an answer is the error to raise.
         let answer = access.enter(lua, arguments);
+        drop(databases);
         let has_succeeded = matches!(&answer, Ok((Value::Nil, ..)));
         if !has_succeeded {
             self.extension_state.settle(false);
@@ -313,11 +315,12 @@ impl<'a> Shards<'a> {
             dry_run: false,
             patience: None,
         };
-        let databases = self
-            .databases
+        let mut call_databases = self.databases.as_mut().map(|store| store.begin_call());
+        let databases = call_databases
             .as_mut()
             .map(|databases| &mut **databases as &mut dyn SqlDatabases);
         let outcome = runtime.call(invocation, &mut transaction, &AnyKey, databases);
+        drop(call_databases);
 
         // Too many reads from other shards take precedence over the call's own failure.
         view.check()?;

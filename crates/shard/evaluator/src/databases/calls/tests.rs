@@ -739,3 +739,25 @@ fn only_a_library_from_version_0_2_may_have_strings_in_double_quotes() {
     let failure = shard.run(body).unwrap_err();
     assert!(failure.message.contains("no such column"), "{failure}");
 }
+
+#[test]
+fn a_call_keeps_its_count_of_changes_when_its_connection_is_evicted() {
+    let limits = SqlLimits {
+        open_databases: 1,
+        cpu_ms: 60_000,
+        ..SqlLimits::DEFAULT
+    };
+    let mut shard = Shard::with_limits(AMPLE, limits);
+    shard.answers(&[
+        (
+            "sql.exec('bank', { 'CREATE TABLE t (n)', 'INSERT INTO t VALUES (1), (2)' })
+            sql.exec('other', { 'CREATE TABLE t (n)', 'INSERT INTO t VALUES (1)' })
+            return sql.query('bank', 'SELECT changes() AS n')[1].n",
+            "2",
+        ),
+        (
+            "return sql.query('bank', 'SELECT changes() AS n')[1].n",
+            "0",
+        ),
+    ]);
+}
