@@ -113,6 +113,11 @@ fn a_leader_to_which_nobody_can_connect_hands_over_within_five_seconds() {
 }
 
 #[test]
+fn an_unreachable_leader_hands_over_even_without_the_catalog() {
+    holds("leader-without-catalog");
+}
+
+#[test]
 fn a_node_that_cannot_connect_is_not_ready_and_gets_no_shards() {
     holds("no-way-out");
 }

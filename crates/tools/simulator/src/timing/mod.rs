@@ -96,6 +96,8 @@ pub(crate) enum Scenario {
     StaleNames,
     /// No node can connect to a leader, which can still connect to them.
     UnreachableLeader,
+    /// The same, while that leader has lost its disk, and does not have the catalog again.
+    LeaderWithoutCatalog,
     /// A node cannot connect to the others, which can still connect to it.
     NoWayOut,
     /// Two nodes do not reach each other, and both reach the third.
@@ -241,6 +243,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::Idle => idle(cluster),
             Scenario::StaleNames => networks::stale_names(cluster),
             Scenario::UnreachableLeader => networks::unreachable_leader(cluster),
+            Scenario::LeaderWithoutCatalog => networks::leader_without_catalog(cluster),
             Scenario::NoWayOut => networks::no_way_out(cluster),
             Scenario::BrokenLink => networks::broken_link(cluster),
             Scenario::BrokenLinks => networks::broken_links(cluster),

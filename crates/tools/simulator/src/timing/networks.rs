@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
+use cirrus_proto::CATALOG_SHARD;
 use cirrus_proto::v1::{StatusRequest, StatusResponse, StatusScope};
 
 use super::cluster::{Cluster, NODES};
@@ -124,6 +125,38 @@ pub(super) fn unreachable_leader(cluster: &mut Cluster) -> Result<()> {
         check_warns(cluster, id, &format!("cannot connect to node {leader}"))?;
     }
     repair_links_and_settle(cluster)
+}
+
+/// Nobody can connect to a leader that has lost its disk, and so knows no members of the cluster.
+pub(super) fn leader_without_catalog(cluster: &mut Cluster) -> Result<()> {
+    // The layout prefers this leader, so the shard returns to it.
+    cluster.run_for(Duration::from_secs(5))?;
+    let wiped = cluster.leader_of(SHARD)?;
+    cluster.kill(wiped, false);
+    cluster.wipe(wiped);
+    cluster.switch_on(&[wiped])?;
+
+    let catalog_replica =
+        |cluster: &Cluster| cluster.node(wiped)?.replication().shard(CATALOG_SHARD);
+    cluster.within(PATIENCE, "it has an empty catalog", |cluster| {
+        catalog_replica(cluster).is_some()
+    })?;
+    cluster.host(wiped).controls().stall_catalog();
+    cluster.within(PATIENCE, "the wiped node leads again", |cluster| {
+        cluster.leads(wiped, SHARD)
+    })?;
+
+    let catalog = catalog_replica(cluster).context("the catalog's replica is gone")?;
+    ensure!(catalog.applied_next() == 0, "node {wiped} has the catalog");
+
+    cluster
+        .network()
+        .block(Breakage::Incoming(wiped).blocked(NODES.len()), false);
+    let successors = others(wiped);
+    cluster.within(HANDS_OVER_WITHIN, "another node leads", |cluster| {
+        successors.iter().any(|id| cluster.leads(*id, SHARD))
+    })?;
+    check_serve(cluster, &successors, SERVES_WITHIN)
 }
 
 /// A leader can no longer connect to any node.
