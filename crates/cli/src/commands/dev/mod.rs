@@ -100,8 +100,8 @@ pub(crate) async fn run(mut arguments: DevArgs, format: Format) -> Outcome {
 
 /// Plans the nodes, checks that their ports are free, and warns if they get too many shards.
 fn plan_nodes(arguments: &DevArgs) -> Result<Vec<NodePlan>, CommandError> {
-    let memory_bytes = ResourceLimits::of_this_process().memory_bytes;
-    let plans = NodePlan::all(arguments, cirrus_platform::processors(), memory_bytes);
+    let limits = ResourceLimits::of_this_process();
+    let plans = NodePlan::all(arguments, limits.processors, limits.memory_bytes);
     check_ports(&plans)?;
 
     if let Some(shards) = arguments.shards
