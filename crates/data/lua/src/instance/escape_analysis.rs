@@ -246,7 +246,7 @@ impl<'a> Analysis<'a> {
 
         let closure = Closure::of(self.machine.lua(), function)?;
         // A top level can get hold of itself with `debug.info`. All instances share that function,
-        // and each gives it a new environment.
+        // and its environment is only this one while it runs for this instance.
         let is_top_level = closure.index + 1 == library.chunk.functions.len();
         if is_top_level {
             return Err(NoProof);
