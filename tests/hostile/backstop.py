@@ -23,8 +23,11 @@ NOT_SERVING = ("NOT_READY", "SHUTTING_DOWN", "SHARE_EXCEEDED")
 TRIGGER = "if bug == 'fault' then planted_fault() elseif bug == 'loop' then planted_loop() end"
 LIBRARY = f"""
 local M = {{}}
+---@procedure count
 function M.count(key) return kv.incr(key, 1) end
+---@procedure run
 function M.run(key, bug) {TRIGGER} return 1 end
+---@procedure arm
 function M.arm(key, bug) timer.set("poison", now(), "planted.run", bug) return 1 end
 ---@procedure read
 ---@key key

@@ -12,11 +12,14 @@ import time
 import cirrus
 
 LIBRARY = """
+---@procedure echo
 function echo(key, value) return value end
+---@procedure keys
 function keys(first, second, value) return { first, second, value } end
 ---@procedure read
 ---@read_only
 function read(key) return kv.get(key) end
+---@procedure sell
 function sell(key) error("FAILED_PRECONDITION", "none left of " .. key, "SOLD_OUT") end
 """
 

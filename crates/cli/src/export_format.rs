@@ -65,6 +65,9 @@ pub(crate) enum Line {
         /// Whether double quotes only stand for names. The exports of version 0.2 lack this.
         #[serde(default)]
         strict_quotes: bool,
+        /// Whether only declared functions can be called. The exports of version 0.2 lack this.
+        #[serde(default)]
+        declared_only: bool,
     },
     Library {
         name: String,

@@ -13,6 +13,7 @@ use cirrus_tests::wait::eventually;
 use super::setup::{check_settled, one_node, outcome, request, start};
 
 const LIBRARY: &str = "
+---@procedure transfer
 function transfer(from, to)
     log.info('paying ' .. to)
     _stashput('runs', (tonumber(_stashget('runs')) or 0) + 1)
@@ -20,8 +21,10 @@ function transfer(from, to)
     return kv.incr(to, 1)
 end
 
+---@procedure runs
 function runs(key) return _stashget('runs') end
 
+---@procedure scatter
 function scatter(key)
     local keys = {}
     for _, name in {now(), math.random(1e9), uuid(), os.time(), _time()} do

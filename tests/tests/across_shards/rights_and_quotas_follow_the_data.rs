@@ -16,6 +16,7 @@ use super::setup::{check_settled, one_node, outcome, request, start};
 const DENIED: &str = "PERMISSION_DENIED";
 
 const LIBRARY: &str = "
+---@procedure give
 function give(key, other) return kv.incr(other) end
 
 ---@procedure give_in_shard
@@ -26,7 +27,9 @@ function give_in_shard(key, other) return kv.incr(other) end
 ---@reach cluster
 function give_anywhere(key, other) return kv.incr(other) end
 
+---@procedure count
 function count(key) return #kv.scan('') end
+---@procedure count_of
 function count_of(key, user) return #kv.scan('{' .. user .. '}') end
 
 ---@procedure count_in_shard
@@ -37,23 +40,27 @@ function count_in_shard(key) return #kv.scan('') end
 ---@reach cluster
 function count_anywhere(key) return #kv.scan('') end
 
+---@procedure note
 function note(key, user, text)
     kv.put('{' .. user .. '}.note', text)
     sql.exec({user = user, dbname = 'notes'}, {'CREATE TABLE IF NOT EXISTS notes (body)', {'INSERT INTO notes VALUES (?)', text}})
     return 'noted'
 end
 
+---@procedure recall
 function recall(key, user)
     local tables = sql.exec({user = user, dbname = 'notes'}, 'SELECT count(*) AS n FROM sqlite_schema').rows[1].n
     return (kv.get('{' .. user .. '}.note') or 'nothing') .. ' ' .. tables
 end
 
+---@procedure overwrite
 function overwrite(key, pointer, bytes)
     local target = kv.get(pointer)
     if target then kv.put(target, string.rep('y', tonumber(bytes))) end
     return 'ok'
 end
 
+---@procedure hold
 function hold(key, other)
     if kv.get(other) then _sleep(0.05) end
     return 'held'

@@ -39,6 +39,7 @@ function many(key, count)
     return 0
 end
 
+---@procedure writes
 function writes(key) return kv.incr(key) end";
 
 async fn start(options: ClusterOptions) -> Result<(TestCluster, Client)> {

@@ -15,10 +15,12 @@ use cirrus_tests::wait::eventually;
 use cirrus_tests::writers::Writers;
 
 const BANK: &str = "
+---@procedure pay
 function pay(from, to, amount)
     kv.incr(from, -amount)
     return kv.incr(to, amount)
 end
+---@procedure wire
 function wire(from, to, amount)
     send(to, 'bank.credit', amount)
     return kv.incr(from, -amount)
@@ -29,17 +31,21 @@ function credit(to, amount)
     if kv.get('{' .. to .. '}.closed') then error('closed') end
     kv.incr(to, amount)
 end
+---@procedure order
 function order(from, to, amount, delay_ms)
     timer.set('order', now() + delay_ms, 'bank.settle', {to = to, amount = amount})
     return kv.incr(from, -amount)
 end
+---@procedure settle
 function settle(from, order)
     kv.incr(order.to, order.amount)
 end
+---@procedure subscribe
 function subscribe(from, to)
     timer.set('rent', now(), 'bank.pay_rent', to)
     return 1
 end
+---@procedure pay_rent
 function pay_rent(from, to)
     timer.set('receipt', now() + 1e9, 'bank.settle', {to = from, amount = 0})
     timer.set('rent', now() + 1e9, 'bank.pay_rent', to)

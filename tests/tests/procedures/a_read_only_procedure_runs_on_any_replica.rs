@@ -156,7 +156,10 @@ async fn and_leaves_the_log_as_it_is() -> TestResult {
     assert_eq!(nodes[0].value("{a}1").await?, Some(b"-1".to_vec()));
 
     // After the declaration is removed, the next call through any node may write.
-    let undeclared = LIBRARY.replace("---@procedure cheat\n---@read_only\n", "");
+    let undeclared = LIBRARY.replace(
+        "---@procedure cheat\n---@read_only\n",
+        "---@procedure cheat\n",
+    );
     nodes[2].upload("bank", undeclared).await?;
     for node in &nodes {
         call(node, request("cheat", &[], ReadConsistency::Unspecified)).await?;
@@ -286,6 +289,7 @@ async fn and_only_once_if_it_is_stopped_after_it_found_an_expired_value() -> Tes
 async fn and_answers_alike_when_a_quick_one_turns_slow() -> TestResult {
     const QUICK_CALLS: usize = 20;
     let library = "
+        ---@procedure fill
         function fill(key)
             for number = 1, 600 do kv.put(key .. number, 'x') end
             return sql.exec('d', 'CREATE TABLE t (x)') and 'filled'

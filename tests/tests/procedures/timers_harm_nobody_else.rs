@@ -9,11 +9,13 @@ use cirrus_tests::outcome::TestResult;
 use cirrus_tests::wait::eventually;
 
 const LIBRARY: &str = r#"
+---@procedure arm
 function arm(user, count, seconds)
     for name = 1, tonumber(count) do timer.set(name, 0, "app.work", tonumber(seconds)) end
     return "ok"
 end
 
+---@procedure work
 function work(user, seconds)
     local began = os.clock()
     while os.clock() - began < seconds do end
@@ -21,6 +23,7 @@ function work(user, seconds)
     kv.incr("{" .. user .. "}done")
 end
 
+---@procedure mail
 function mail(user, to, text)
     send(to, "app.receive", text)
     return "ok"
@@ -33,6 +36,7 @@ function receive(user, text)
     kv.put(user, text)
 end
 
+---@procedure again
 function again(user)
     timer.cancel("other")
     timer.set("again", now(), "app.again")

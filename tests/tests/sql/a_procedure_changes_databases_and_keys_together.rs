@@ -23,6 +23,7 @@ use cirrus_tests::writers::Writers;
 use tonic::Status;
 
 const LIBRARY: &str = "
+---@procedure open
 function open(key, balance)
     sql.exec('bank', {
         'CREATE TABLE savings (balance INT)',
@@ -36,6 +37,7 @@ function open(key, balance)
 end
 
 -- Two from savings: one to checking, one to the key.
+---@procedure transfer
 function transfer(key, number)
     sql.exec('bank', 'UPDATE savings SET balance = balance - 2')
     kv.incr('{' .. key .. '}.cash')
@@ -43,6 +45,7 @@ function transfer(key, number)
     return sql.exec('bank', 'UPDATE checking SET balance = balance + 1 RETURNING balance').rows[1].balance
 end
 
+---@procedure fail
 function fail(key, how)
     transfer(key, 0)
     if how == 'error' then
@@ -57,6 +60,7 @@ function fail(key, how)
     end
 end
 
+---@procedure caught
 function caught(key)
     local _, problem = pcall(sql.exec, 'bank', 'INSERT INTO nowhere VALUES (1)')
     transfer(key, 0)
@@ -76,6 +80,7 @@ function cheat(key)
     sql.exec('bank', 'UPDATE savings SET balance = 0')
 end
 
+---@procedure mixed
 function mixed(key, how)
     return if how == 'sql' then sql.query('bank', 'SELECT count(*) AS n FROM transfers')[1].n else 'none'
 end
@@ -88,6 +93,7 @@ function tick(key, number)
     kv.incr('{' .. key .. '}.ticks')
 end
 
+---@procedure note
 function note(key, body)
     local id = sql.exec('notes', 'INSERT INTO notes (body) VALUES (?)', body).last_insert_rowid
     kv.put('{' .. key .. '}.last', id)

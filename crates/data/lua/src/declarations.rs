@@ -15,8 +15,8 @@
 //! other comments are ignored. Code is not parsed, so such lines inside a multi-line string count
 //! as well.
 
-use cirrus_proto::Failure;
 use cirrus_proto::v1::{ParameterType, ProcedureDeclaration, ProcedureParameter, Trigger};
+use cirrus_proto::{Failure, Reason};
 
 use crate::errors::library_invalid;
 use crate::library::is_export_name;
@@ -105,6 +105,32 @@ pub(crate) fn declarations(
 
     declared.sort_by(|left, right| left.name.cmp(&right.name));
     Ok(declared)
+}
+
+/// Fails with [`Reason::FunctionNotFound`] unless `function` is among a library's `procedures`,
+/// which are sorted. `declarations` are those of that library.
+pub fn check_callable(
+    library: &str,
+    function: &str,
+    procedures: &[String],
+    declarations: &[ProcedureDeclaration],
+) -> Result<(), Failure> {
+    if procedures
+        .binary_search_by(|name| name.as_str().cmp(function))
+        .is_ok()
+    {
+        return Ok(());
+    }
+
+    let name: String = function.chars().take(QUOTED_NAME_CHARS_MAX).collect();
+    let problem = if declarations.is_empty() {
+        format!("library {library} exports no function {name:?}")
+    } else {
+        format!("library {library} declares no function {name:?} with \"---@procedure\"")
+    };
+    Err(Failure::new(Reason::FunctionNotFound, problem)
+        .with("library", library)
+        .with("function", name))
 }
 
 fn invalid(library: &str, line: u32, problem: &str) -> Failure {

@@ -35,6 +35,20 @@ pub struct Inspected {
     pub declarations: Vec<ProcedureDeclaration>,
 }
 
+impl Inspected {
+    /// Returns the names of the functions that can be called, sorted. In a library with
+    /// declarations, these are only the declared ones, so that a forgotten `local` exposes nothing.
+    pub fn procedures(&self) -> Vec<String> {
+        if self.declarations.is_empty() {
+            return self.functions.clone();
+        }
+        let declared = self.declarations.iter();
+        declared
+            .map(|declaration| declaration.name.clone())
+            .collect()
+    }
+}
+
 /// Finds a library by its name and, if the source specifies one, its version. Returns all libraries
 /// that it requires, without duplicates, followed by the library itself.
 pub type Resolve<'a> = dyn Fn(&str, Option<u64>) -> Result<Vec<LibrarySource>, Failure> + 'a;

@@ -72,6 +72,7 @@ pub use call_log::{LogLevel, LogLine, LogSink};
 pub use cirrus_kv::{AnyKey, KeyScope};
 pub use control::{CallControl, RunningCall};
 pub use databases::{SqlDatabases, SqlOutcome, SqlRequest, SqlStore};
+pub use declarations::check_callable;
 pub use handlers::{Handlers, check_trigger, fit_arguments};
 pub use inspect::{Inspected, Resolve, inspect};
 pub use invocation::{Arguments, CallOutcome, CallResult, Invocation};

@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use cirrus_lua::LibrarySource;
+use cirrus_lua::{LibrarySource, check_callable};
 use cirrus_proto::Failure;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::{LibraryActivation, ProcedureDeclaration};
@@ -37,7 +37,7 @@ pub struct Runnable {
     pub double_quotes: DoubleQuotes,
     /// Sorted by name.
     declarations: Vec<ProcedureDeclaration>,
-    /// Names of the exported functions, sorted.
+    /// Names of the functions that can be called, sorted.
     functions: Vec<String>,
 }
 
@@ -66,7 +66,22 @@ impl Runnable {
         Some(&self.declarations[index])
     }
 
-    /// Whether the library exports a function with this name.
+    /// Whether the library declares any function.
+    pub fn has_declarations(&self) -> bool {
+        !self.declarations.is_empty()
+    }
+
+    /// Fails with FUNCTION_NOT_FOUND unless the function can be called.
+    pub fn check_callable(&self, function: &str) -> Result<(), Failure> {
+        check_callable(
+            &self.source.name,
+            function,
+            &self.functions,
+            &self.declarations,
+        )
+    }
+
+    /// Whether the library has a function with this name that can be called.
     pub fn exports(&self, function: &str) -> bool {
         self.functions
             .binary_search_by(|listed| listed.as_str().cmp(function))

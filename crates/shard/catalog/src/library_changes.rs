@@ -42,7 +42,11 @@ pub fn upload(
 
     let existing = load_for_change(&request.name, transaction)?;
     let version = next_version(request, existing.as_ref(), transaction)?;
+    let exported = inspected.functions.clone();
     let header = header_of(request, inspected, version, transaction.now_ms());
+    let warning = existing
+        .as_ref()
+        .and_then(|active| warn_of_undeclared(&active.versioned.header, &header, &exported));
     write_version(&header, &request.source, transaction)?;
 
     let uploaded = Versioned {
@@ -54,9 +58,37 @@ pub fn upload(
     let response = v1::UploadLibraryResponse {
         library: Some(header),
         activation: Some(activation),
-        warnings: Vec::new(),
+        warnings: warning.into_iter().collect(),
     };
     Ok(reply::Kind::UploadLibrary(Box::new(response)))
+}
+
+/// Warns of the functions that clients can call in the `active` version, and that an upload still
+/// exports, but does not declare. That happens when a library gets its first declaration.
+fn warn_of_undeclared(
+    active: &v1::Library,
+    uploaded: &v1::Library,
+    exported: &[String],
+) -> Option<v1::LintWarning> {
+    let is_callable = |library: &v1::Library, name| library.functions.binary_search(name).is_ok();
+    let lost: Vec<&str> = exported
+        .iter()
+        .filter(|name| is_callable(active, *name) && !is_callable(uploaded, *name))
+        .map(String::as_str)
+        .collect();
+    if lost.is_empty() {
+        return None;
+    }
+
+    Some(v1::LintWarning {
+        line: 0,
+        column: 0,
+        code: "undeclared-function".to_owned(),
+        message: format!(
+            "without \"---@procedure\", these can no longer be called: {}",
+            lost.join(", ")
+        ),
+    })
 }
 
 /// Loads an uploaded source to find what it exports, declares and requires. Refuses handlers if the
@@ -157,6 +189,11 @@ fn header_of(
     version: u64,
     now_ms: u64,
 ) -> v1::Library {
+    let functions = if request.allow_undeclared {
+        inspected.functions
+    } else {
+        inspected.procedures()
+    };
     let requires = inspected
         .requires
         .into_iter()
@@ -170,7 +207,7 @@ fn header_of(
         name: request.name.clone(),
         version,
         sha256: cirrus_proto::hex(&Sha256::digest(&request.source)),
-        functions: inspected.functions,
+        functions,
         uploaded_at_ms: now_ms,
         source_bytes: request.source.len() as u64,
         uploaded_by: request.uploaded_by.clone(),

@@ -35,9 +35,6 @@ const NAME_BYTES_MAX: usize = 64;
 /// The length of the digest with which a generated name may end, in bytes.
 const NAME_DIGEST_BYTES: usize = 4;
 
-/// An error quotes at most this many characters of a function's name.
-const QUOTED_CHARACTERS_MAX: usize = 64;
-
 const PREFIX: &[u8] = b"schedule/";
 const LAST_ID_KEY: &[u8] = b"last-schedule";
 
@@ -245,24 +242,13 @@ fn check_callable(
     let header = libraries::version(reads, library, version)?.header;
 
     let function = procedure.function;
-    let is_exported = header.functions.iter().any(|name| name == function);
-    if !is_exported {
-        return Err(function_not_found(library, version, function));
-    }
+    cirrus_lua::check_callable(library, function, &header.functions, &header.declarations)?;
 
     let mut declarations = header.declarations.iter();
     match declarations.find(|declaration| declaration.name == function) {
         Some(declaration) => check_fits_declaration(schedule, declaration),
         None => Ok(()),
     }
-}
-
-fn function_not_found(library: &str, version: u64, function: &str) -> Failure {
-    let function: String = function.chars().take(QUOTED_CHARACTERS_MAX).collect();
-    let problem = format!("library {library} version {version} exports no function {function:?}");
-    Failure::new(Reason::FunctionNotFound, problem)
-        .with("library", library)
-        .with("function", function)
 }
 
 /// Checks that the function is no handler, and accepts the call of the schedule's first tick.

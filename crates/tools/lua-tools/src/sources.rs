@@ -48,6 +48,17 @@ impl Linked {
         self.required.iter().chain([&self.source])
     }
 
+    /// Fails with FUNCTION_NOT_FOUND unless the function can be called.
+    pub(crate) fn check_callable(&self, function: &str) -> Result<(), Failure> {
+        let procedures = self.inspected.procedures();
+        cirrus_lua::check_callable(
+            &self.source.name,
+            function,
+            &procedures,
+            &self.inspected.declarations,
+        )
+    }
+
     /// Returns the declaration of one of the library's functions, if it has one.
     pub(crate) fn declaration(&self, function: &str) -> Option<&ProcedureDeclaration> {
         let declarations = &self.inspected.declarations;

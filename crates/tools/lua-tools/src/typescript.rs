@@ -16,7 +16,7 @@ pub struct TypedLibrary<'l> {
     pub name: &'l str,
     /// The names of its functions.
     pub functions: &'l [String],
-    /// A function without one takes any keys and arguments.
+    /// If there are none, all functions can be called, with any keys and arguments.
     pub declarations: &'l [ProcedureDeclaration],
 }
 
@@ -30,8 +30,12 @@ pub fn typescript_types<'l>(libraries: impl IntoIterator<Item = TypedLibrary<'l>
             let declaration = library
                 .declarations
                 .iter()
-                .find(|declaration| declaration.name == *function)
-                .unwrap_or(&undeclared);
+                .find(|declaration| declaration.name == *function);
+            let declaration = match declaration {
+                Some(declaration) => declaration,
+                None if library.declarations.is_empty() => &undeclared,
+                None => continue,
+            };
             let is_handler = declaration.trigger() != Trigger::Unspecified;
             if !is_handler {
                 module += &doc_comment(declaration);
@@ -159,12 +163,19 @@ mod tests {
             ..Default::default()
         };
         let functions = ["old", "pay", "ring"].map(str::to_owned);
-        let module = typescript_types([TypedLibrary {
-            name: "bank",
-            functions: &functions,
-            declarations: &[pay, ring],
-        }]);
-        let expected = "  \"bank.old\": { keys: [key: Key, ...moreKeys: Key[]]; args: Value[]; result: Value; readOnly: false };
+        let module = typescript_types([
+            TypedLibrary {
+                name: "plain",
+                functions: &functions[..1],
+                declarations: &[],
+            },
+            TypedLibrary {
+                name: "bank",
+                functions: &functions,
+                declarations: &[pay, ring],
+            },
+        ]);
+        let expected = "  \"plain.old\": { keys: [key: Key, ...moreKeys: Key[]]; args: Value[]; result: Value; readOnly: false };
   /** Pays * / a bill. */
   \"bank.pay\": { keys: [from: Key, to: Key]; args: [urgent: boolean | null, cents: number | bigint, tags?: Value[] | null, \
             ...rest: (string | Uint8Array)[]]; result: Value; readOnly: false };\n}\n";

@@ -9,9 +9,13 @@ use cirrus_lua_tools::Linker;
 use cirrus_lua_tools::testing::{TestFile, TestReport, TestSettings, run_tests};
 
 const LATER: &str = "
+---@procedure set
 function set(key, ...) timer.set(...) end
+---@procedure post
 function post(key, ...) send(...) end
+---@procedure undone
 function undone(key) timer.set('t', 0, 'later.note', 'x') error('no') end
+---@procedure again
 function again(key) timer.set('t', 0, 'later.again') end
 ---@procedure note
 ---@param text string

@@ -420,6 +420,7 @@ async fn define(client: &Client, line: Line) -> Result<Effect, ClientError> {
             uploaded_by,
             pins,
             strict_quotes,
+            declared_only,
         } => {
             let request = UploadLibraryRequest {
                 name,
@@ -430,6 +431,7 @@ async fn define(client: &Client, line: Line) -> Result<Effect, ClientError> {
                 pins: pins.into_iter().map(library_pin).collect(),
                 version,
                 double_quoted_strings: !strict_quotes,
+                allow_undeclared: !declared_only,
                 request_id: None,
             };
             upload_version(client, request).await

@@ -137,7 +137,10 @@ fn print_upload(
     let name = &library.name;
     let version = library.version;
     for warning in warnings {
-        let location = lint::location(name, warning.line, warning.column);
+        let location = match warning.line {
+            0 => name.clone(),
+            line => lint::location(name, line, warning.column),
+        };
         output::explain(format!(
             "warning: {location}: {}: {}",
             warning.code, warning.message

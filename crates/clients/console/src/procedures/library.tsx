@@ -1,4 +1,5 @@
 import { type ListLibraryVersionsResponse, Procedures } from "cirrus-db/v1/procedures";
+import { useState } from "preact/hooks";
 import template from "../../../../cli/src/commands/procedures/new/library.lua";
 import { utf8 } from "../bytes";
 import { DialogButton } from "../components/dialog";
@@ -40,13 +41,16 @@ export function LibraryPage({ name, tab }: { name: string; tab: string }) {
     setDraft(text === stored.data ? undefined : text);
   };
   const source = { ...stored, data: draft ?? stored.data };
+  const [versionWarning, setVersionWarning] = useState<string>();
   const save = useAction(async () => {
     if ((await loadVersions(name))?.versions.at(-1)?.version !== newest) {
       library.reload();
       throw new Error("Nothing was saved, since somebody has just saved another version. Look at it first.");
     }
     const request = { name, source: utf8(source.data!), stageOnly: newest !== undefined, uploadedBy: identity.caller };
-    await db.raw.send(Procedures.method.uploadLibrary, request);
+    const { warnings } = await db.raw.send(Procedures.method.uploadLibrary, request);
+    // The editor shows the warnings about single lines.
+    setVersionWarning(warnings.find((warning) => warning.line === 0)?.message);
     setDraft(undefined);
     library.reload();
   });
@@ -91,6 +95,7 @@ export function LibraryPage({ name, tab }: { name: string; tab: string }) {
               <div class="columns wide-first">
                 <Card title={isEdited || !newest ? "Not saved" : `Version ${newest}`} actions={buttons}>
                   <Failure error={save.error} />
+                  {versionWarning && <Notice tone="warning">Saved, but {versionWarning}.</Notice>}
                   {isEdited && newest !== undefined && base !== String(newest) && (
                     <Notice tone="warning">Version {String(newest)} was saved while you were editing. Your text lacks its changes.</Notice>
                   )}

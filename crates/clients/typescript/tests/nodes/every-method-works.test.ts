@@ -8,8 +8,11 @@ import { Subscriber } from "../subscriber.js";
 import { TestCluster } from "./cluster.js";
 
 const LIBRARY = `
+---@procedure echo
 function echo(key, value) return value end
+---@procedure keys
 function keys(first, second) return { first, second } end
+---@procedure refuse
 function refuse(key) error("FAILED_PRECONDITION", "nur noch 0 übrig", "SOLD_OUT") end
 ---@procedure read
 ---@key key

@@ -49,16 +49,14 @@ impl Definitions {
             .router
             .change_and_fence(Kind::UploadLibrary(request), deadline)
             .await?;
-        let response = match answer {
+        let mut response = match answer {
             Some(reply::Kind::UploadLibrary(response)) => *response,
             other => return Err(unexpected(other)),
         };
 
         let warnings = lint_warnings(self.quarantine(), source, SourceKind::Library).await;
-        Ok(UploadLibraryResponse {
-            warnings,
-            ..response
-        })
+        response.warnings.extend(warnings);
+        Ok(response)
     }
 
     /// Returns the warnings for a source, and stores nothing.

@@ -48,6 +48,7 @@ impl Catalog {
             pins: pins.collect(),
             version: 0,
             double_quoted_strings: false,
+            allow_undeclared: false,
         };
         match self
             .memory
@@ -513,4 +514,32 @@ fn limits_stay_until_they_are_changed_whatever_is_active() {
             .is_none(),
         "they end with the library"
     );
+}
+
+#[test]
+fn an_upload_names_the_functions_that_it_hides_for_lack_of_a_declaration() {
+    let mut catalog = Catalog::new();
+    let mut upload_with = |allow_undeclared| {
+        let request = v1::UploadLibraryRequest {
+            name: "desk".to_owned(),
+            source: "function credit() end\n---@procedure spend\nfunction spend() end".into(),
+            allow_undeclared,
+            ..Default::default()
+        };
+        match catalog
+            .memory
+            .try_run(|transaction| upload(&request, transaction))
+        {
+            Ok(reply::Kind::UploadLibrary(response)) => *response,
+            other => panic!("{other:?}"),
+        }
+    };
+
+    let imported = upload_with(true);
+    assert_eq!(imported.library.unwrap().functions, ["credit", "spend"]);
+
+    let uploaded = upload_with(false);
+    assert_eq!(uploaded.library.unwrap().functions, ["spend"]);
+    assert!(uploaded.warnings[0].message.ends_with("called: credit"));
+    assert_eq!(upload_with(false).warnings, []);
 }

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use cirrus_catalog::{self as catalog, ANY_INDEX, CatalogHandle};
 use cirrus_lua::{Handlers, check_trigger};
+use cirrus_proto::Failure;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::Trigger;
-use cirrus_proto::{Failure, Reason};
 
 use super::library_scope::LibraryScope;
 
@@ -47,14 +47,7 @@ impl Handlers for CatalogHandlers<'_> {
             .catalog
             .runnable(&name, key, ANY_INDEX, Duration::ZERO)?;
         let runnable = found.runnable;
-        if !runnable.exports(name.function) {
-            let text = format!(
-                "library {} exports no function {:?}",
-                name.library, name.function
-            );
-            return Err(Failure::new(Reason::FunctionNotFound, text));
-        }
-
+        runnable.check_callable(name.function)?;
         check_trigger(procedure, runnable.declaration(name.function), trigger)
     }
 }

@@ -327,7 +327,13 @@ impl CallRunner {
             user: routing_key(&request.key),
             reads: None,
         };
-        check_trigger(&request.procedure, callee.declaration(), trigger)?;
+        let runnable = &callee.found.runnable;
+        let declaration = callee.declaration();
+        // Without any declarations, the runtime calls whatever the top level exports this time.
+        if declaration.is_none() && runnable.has_declarations() {
+            runnable.check_callable(callee.procedure.function)?;
+        }
+        check_trigger(&request.procedure, declaration, trigger)?;
         Ok(callee)
     }
 

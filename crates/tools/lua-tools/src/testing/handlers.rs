@@ -3,9 +3,9 @@
 use std::fmt;
 
 use cirrus_lua::{Handlers, check_trigger};
+use cirrus_proto::Failure;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::Trigger;
-use cirrus_proto::{Failure, Reason};
 
 use crate::sources::Linker;
 
@@ -25,13 +25,7 @@ impl Handlers for LinkedHandlers<'_> {
         } = ProcedureName::parse(procedure)?;
         let linked = linker.find(library, None)?;
 
-        let exported = &linked.inspected.functions;
-        if !exported.iter().any(|name| name == function) {
-            return Err(Failure::new(
-                Reason::FunctionNotFound,
-                format!("library {library} exports no function {function:?}"),
-            ));
-        }
+        linked.check_callable(function)?;
         check_trigger(procedure, linked.declaration(function), trigger)
     }
 }

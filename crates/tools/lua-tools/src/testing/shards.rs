@@ -263,7 +263,9 @@ impl<'a> Shards<'a> {
         if !is_name(library) {
             return Err(ProcedureName::malformed(&request.procedure));
         }
-        Ok((self.linker.find(library, version)?, function))
+        let linked = self.linker.find(library, version)?;
+        linked.check_callable(function)?;
+        Ok((linked, function))
     }
 
     /// Runs a function of a library in a transaction, which is committed if the function succeeds.

@@ -10,6 +10,7 @@ use super::{TYPES, TestFailure, TestFile, TestReport, TestSettings, run_tests};
 use crate::{Linker, Warning, lint, lint_test};
 
 const STOCK: &str = "
+---@procedure reserve
 function reserve(item, wanted)
     local left = tonumber(kv.get(item)) or 0
     local count = tonumber(wanted)
@@ -20,10 +21,15 @@ function reserve(item, wanted)
     log.info('left', left - count)
     return left - count
 end
+---@procedure fails
 function fails(item) kv.put(item, 'x') local t = nil; return t.x end
+---@procedure across
 function across(item) return kv.get('elsewhere') end
+---@procedure dice
 function dice(item) return math.random(1000000) .. ' ' .. uuid() .. ' ' .. os.time() .. ' ' .. _time() end
+---@procedure count
 function count(item) local n = 0 _foreach(function() n += 1 return true end) return n end
+---@procedure spin
 function spin(item) while true do end end
 
 --- Adds exactly, and says what it was given.
@@ -35,8 +41,11 @@ function add(item, amount, note) return {sum = kv.incr(item, amount), note = not
 ---@procedure peek
 ---@read_only
 function peek(item, write) if write then kv.put(item, 1) end return kv.get(item) end
+---@procedure same
 function same(item, ...) return ... end
+---@procedure both
 function both(one, two) return {one, two} end
+---@procedure lend
 function lend(item) kv.put(item, 'lent', {ttl_ms = 1000}) return 'lent' end
 ";
 
@@ -106,7 +115,7 @@ fn a_call_runs_as_on_a_server() {
         expect.equal(problem.reason, 'PROCEDURE_FAILED')
         expect.equal(problem.code, 'FAILED_PRECONDITION')
         expect.equal(problem.message, 'sold out')
-        expect.equal(problem.line, 6)
+        expect.equal(problem.line, 7)
         expect.equal(kv.get('shoes'), '1')
         expect.error('FAILED_PRECONDITION', function() call('stock.reserve', 'shoes', 2) end)",
     );
@@ -114,8 +123,8 @@ fn a_call_runs_as_on_a_server() {
         "local ok, problem = pcall(call, 'stock.fails', 'shoes')
         assert(not ok)
         expect.equal(problem.reason, 'PROCEDURE_FAILED')
-        expect.equal(problem.line, 12)
-        expect.match(tostring(problem), '^PROCEDURE_FAILED: stock:12: attempt to index nil')
+        expect.equal(problem.line, 14)
+        expect.match(tostring(problem), '^PROCEDURE_FAILED: stock:14: attempt to index nil')
         expect.equal(kv.get('shoes'), nil, 'a call that fails writes nothing')",
     );
     passes("kv.put('elsewhere', 7) expect.equal(call('stock.across', 'shoes'), '7')");
@@ -303,7 +312,7 @@ fn a_failure_says_what_where_and_why() {
     assert!(
         failure
             .message
-            .starts_with("PROCEDURE_FAILED: stock:12: attempt to index nil"),
+            .starts_with("PROCEDURE_FAILED: stock:14: attempt to index nil"),
         "{}",
         failure.message
     );

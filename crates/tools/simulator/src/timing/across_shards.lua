@@ -1,4 +1,5 @@
 -- Fails if the time is earlier than that of the user's last stamp, and leaves a new one.
+---@procedure stamp
 function stamp(user)
     local key = "{" .. user .. "}stamp"
     local last = tonumber(kv.get(key) or 0)
@@ -8,6 +9,7 @@ function stamp(user)
 end
 
 -- Stamps a chain of users, each of whom names the next.
+---@procedure follow
 function follow(home, link)
     while link do
         stamp(link)
@@ -17,6 +19,7 @@ function follow(home, link)
 end
 
 -- Uses keys that are made from the time, and finds a busy user only once it has them.
+---@procedure count
 function count(home, slots)
     for copy = 1, 3 do
         kv.incr(`count/{now()}/{copy}`)
@@ -28,6 +31,7 @@ function count(home, slots)
     return stamp(home)
 end
 
+---@procedure fill_slots
 function fill_slots(_, slots, busy_user)
     for slot = 0, tonumber(slots) - 1 do
         kv.put(`slot/{slot}`, busy_user)
@@ -35,12 +39,14 @@ function fill_slots(_, slots, busy_user)
     return slots
 end
 
+---@procedure move_pointer
 function move_pointer(home)
     kv.put("{" .. home .. "}pointer", uuid())
     return stamp(home)
 end
 
 -- Uses keys that another call keeps changing, in this call's own shard.
+---@procedure chase
 function chase(home)
     local pointer = kv.get("{" .. home .. "}pointer")
     for copy = 1, 8 do
@@ -49,19 +55,23 @@ function chase(home)
     return stamp(home)
 end
 
+---@procedure time
 function time()
     return now()
 end
 
+---@procedure put_expiring
 function put_expiring(_, key, ttl_ms)
     return kv.put(key, "value", { ttl_ms = tonumber(ttl_ms) })
 end
 
+---@procedure time_left
 function time_left(_, key)
     return kv.ttl(key) or 0
 end
 
 -- Takes processor time in each of its runs.
+---@procedure work
 function work(_, other, milliseconds)
     local began = os.clock()
     while os.clock() - began < tonumber(milliseconds) / 1000 do
@@ -80,21 +90,25 @@ local READERS = {
     constant_sql = function(home) return sql.query({ user = home, dbname = "d" }, "SELECT 1 AS time")[1].time end,
 }
 
+---@procedure create_database
 function create_database(home)
     sql.exec({ user = home, dbname = "d" }, "CREATE TABLE t (n)")
     return "done"
 end
 
+---@procedure write_beside_time
 function write_beside_time(home, other, reader)
     kv.put("{" .. other .. "}note", READERS[reader](home))
     return "done"
 end
 
+---@procedure read_beside_time
 function read_beside_time(home, other, reader)
     kv.get("{" .. other .. "}stamp")
     return READERS[reader](home)
 end
 
+---@procedure post
 function post(_, receiver)
     send(receiver, "app.receive", "mail")
     return "sent"

@@ -1,4 +1,5 @@
 -- The lamp exists exactly while the counter is odd. So after two flips, the lamp's shard looks as if nothing had happened.
+---@procedure flip
 function flip(_home, counter, lamp)
     if kv.incr(counter) % 2 == 1 then
         kv.put(lamp, "on")
@@ -21,6 +22,7 @@ function scan(_home, counter, lamp)
     return `{kv.get(counter)} {if #lamps > 0 then "on" else "off"}`
 end
 
+---@procedure fill
 function fill(user)
     sql.exec({ user = user, dbname = "desk" }, {
         "CREATE TABLE t (id INTEGER PRIMARY KEY, body)",

@@ -13,6 +13,7 @@ use cirrus_client::{Client, ClientError};
 use super::plan::{Change, Planned};
 use super::{active_version, pinned_version};
 use crate::failure::CommandError;
+use crate::output;
 
 /// The version that stands for all of a library's versions in a deletion.
 const WHOLE_LIBRARY: u64 = 0;
@@ -308,6 +309,13 @@ async fn store(
         ..Default::default()
     };
     let answer = registry.upload(request).await?;
+    // The warnings about single lines come from lint, which has already run here.
+    for warning in answer.warnings.iter().filter(|warning| warning.line == 0) {
+        output::explain(format!(
+            "warning: {}: {}: {}",
+            library.name, warning.code, warning.message
+        ));
+    }
 
     // A library's first version becomes active immediately, so there is no previous one.
     let uploaded = answer.library.unwrap_or_default();

@@ -1,6 +1,6 @@
 -- The library LIBRARY: each key has a counter.
 --
--- Comments with three dashes declare procedures. Before a call runs, its arguments are checked against the declaration.
+-- Comments with three dashes declare procedures. Only these can be called, and their arguments are checked first.
 
 --- Adds to the counter, and returns the new value.
 ---@procedure add

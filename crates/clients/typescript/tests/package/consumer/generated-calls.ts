@@ -6,7 +6,6 @@ const db = new Cirrus<Procedures>({ endpoints: ["http://127.0.0.1:7181"] });
 
 await db.call("shop.reserve", ["boots", "ada"], [2]);
 await db.call("shop.reserve", ["boots", "ada"], [2n, "a present"]);
-await db.call("shop.undeclared", "boots", [1, "two"]);
 db.liveCall("shop.stock", "boots", [{ size: 42 }, "more", 1]);
 
 // @ts-expect-error: the number is no text.
@@ -17,3 +16,5 @@ await db.call("shop.reserve", ["boots"], [2]);
 await db.call("shop.receive", "boots");
 // @ts-expect-error: it writes.
 db.liveCall("shop.reserve", ["boots", "ada"], [2]);
+// @ts-expect-error: only declared functions can be called
+await db.call("shop.undeclared", "boots");

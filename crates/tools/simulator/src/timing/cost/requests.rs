@@ -40,6 +40,7 @@ const UPDATE: &str = "UPDATE t SET n = n + 1 WHERE id = 1";
 
 const LARGE_LIBRARY_FUNCTIONS: usize = 200;
 const LIBRARY: &str = "
+---@procedure incr
 function incr(key, amount)
     local sum = tonumber(_get(key) or '0') + tonumber(amount)
     _put(key, tostring(sum))
@@ -48,12 +49,14 @@ function incr(key, amount)
     return sum
 end
 
+---@procedure transfer
 function transfer(from, to, amount)
     _put(from, tostring(tonumber(_get(from) or '0') - tonumber(amount)))
     _put(to, tostring(tonumber(_get(to) or '0') + tonumber(amount)))
     return 1
 end
 
+---@procedure lookup
 function lookup(key) return kv.get(key) end
 
 ---@procedure read_only_lookup

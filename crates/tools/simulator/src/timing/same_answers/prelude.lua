@@ -51,6 +51,7 @@ local function timed(time, value)
     note(kv.put("timed/" .. uuid() .. "/" .. time, value, { if_absent = true }))
 end
 
+---@procedure set_up
 function set_up(owner)
     execute(owner, {
         "CREATE TABLE t (token DEFAULT (hex(randomblob(4))), n)",
@@ -68,6 +69,7 @@ function set_up(owner)
 end
 
 -- Returns all data of a user, except for its times.
+---@procedure dump
 function dump(owner)
     note((kv.scan(key(owner, ""), { stop = key(owner, "~") })))
     note(redis.call("SMEMBERS", key(owner, "set")))
@@ -80,6 +82,7 @@ function dump(owner)
 end
 
 -- Returns the users that the procedures have created.
+---@procedure dump_created
 function dump_created()
     note((kv.scan("made/")))
     for _, pair in (kv.scan("timed/")) do
@@ -88,11 +91,13 @@ function dump_created()
     return table.concat(notes, " ")
 end
 
+---@procedure post
 function post(sender, handler, receiver, receipt)
     send(receiver, handler, receipt)
     return "sent"
 end
 
+---@procedure arm
 function arm(_, handler, _receiver, receipt)
     timer.set("alarm", now(), handler, receipt)
     return "set"
