@@ -56,6 +56,8 @@ impl<'a> Principal<'a> {
 
 /// A [`Principal`] that owns its caller.
 #[derive(Clone, Debug)]
+// Nearly all are clients, so a box would save no memory.
+#[allow(clippy::large_enum_variant)]
 pub enum OwnedPrincipal {
     /// The cluster's own work.
     Cluster,
@@ -75,6 +77,9 @@ impl OwnedPrincipal {
 }
 
 impl Caller {
+    /// Maximum size of the claims that a caller carries, in bytes. It must fit into a header.
+    pub const CLAIMS_BYTES_MAX: usize = 6 * 1024;
+
     /// Returns the holder of an account.
     pub fn account(name: &str) -> Caller {
         Caller {
@@ -96,6 +101,18 @@ impl Caller {
     /// Whether the caller has shown no credentials.
     pub fn is_anonymous(&self) -> bool {
         self.kind() == CallerKind::Unspecified
+    }
+
+    /// Returns the end user: the subject of a JWT, or the user to whom an account has limited its
+    /// token.
+    #[inline]
+    pub fn end_user(&self) -> Option<&[u8]> {
+        match self.kind() {
+            // A subject may derive a token for any user, and does not become that user.
+            CallerKind::Jwt => Some(&self.name),
+            CallerKind::Account if !self.only_user.is_empty() => Some(&self.only_user),
+            CallerKind::Account | CallerKind::Unspecified | CallerKind::Node => None,
+        }
     }
 
     /// Returns the name for people. No account's name has a colon, so different kinds of callers

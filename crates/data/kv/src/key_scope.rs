@@ -33,6 +33,9 @@ pub trait KeyScope {
         true
     }
 
+    /// Notes that the call has asked who its caller is.
+    fn note_caller_read(&self) {}
+
     /// Fails if the call may not use the stash, which all users share.
     fn check_stash(&self) -> Result<(), Failure> {
         Ok(())

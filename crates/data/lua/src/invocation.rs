@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_proto::Principal;
 use cirrus_proto::v1::{LuaValue, ProcedureDeclaration};
 
 use crate::handlers::Handlers;
@@ -21,6 +22,8 @@ pub struct Invocation<'a> {
     pub function: &'a str,
     /// The function's declaration.
     pub declaration: Option<&'a ProcedureDeclaration>,
+    /// Whom `caller()` describes.
+    pub principal: Principal<'a>,
     /// The function's first argument.
     pub key: &'a Bytes,
     /// Further keys, which are the function's next arguments.

@@ -13,6 +13,7 @@ use cirrus_proto::{Failure, Reason};
 use mlua::Function;
 
 use crate::KeyScope;
+use crate::api::caller::Identity;
 use crate::api::extension::{Extension, ExtensionState};
 use crate::api::sql::Sql;
 use crate::api::timers::Timers;
@@ -265,6 +266,10 @@ impl Runtime {
         );
         access.platform = self.platform.clone();
         access.memory_bytes = limits.call_memory_bytes;
+        access.identity = Some(Identity {
+            principal: invocation.principal,
+            context: machine.context(),
+        });
         access.timers = invocation.handlers.map(|handlers| Timers {
             handlers,
             context: machine.context(),

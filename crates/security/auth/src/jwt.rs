@@ -1,5 +1,6 @@
 //! Verifies the JSON Web Tokens of an identity provider.
 
+use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Caller, CallerKind};
 use jsonwebtoken::jwk::{AlgorithmParameters, Jwk};
@@ -140,6 +141,7 @@ impl Provider {
             name: name.to_owned().into(),
             roles,
             expires_at_ms,
+            claims: carried_claims(&claims),
             ..Caller::default()
         })
     }
@@ -161,4 +163,13 @@ impl Provider {
         }
         roles
     }
+}
+
+/// Returns the claims for procedures. A JWT with too many still works where nobody asks for them.
+fn carried_claims(claims: &Value) -> Bytes {
+    let json = claims.to_string();
+    if json.len() > Caller::CLAIMS_BYTES_MAX {
+        return Bytes::new();
+    }
+    json.into()
 }

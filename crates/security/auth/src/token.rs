@@ -16,7 +16,7 @@ const HOUR_MS: u64 = 60 * 60 * 1000;
 /// The longest life of a token.
 pub const TTL_MAX_MS: u64 = 30 * 24 * HOUR_MS;
 const ANCESTORS_MAX: usize = 8;
-/// A token must fit into a header.
+/// A token must fit into a header. The claims of a JWT have a limit of their own.
 const CALLER_BYTES_MAX: usize = 4096;
 const SIGNATURE_BYTES: usize = 32;
 
@@ -96,7 +96,7 @@ pub fn derive(
         wanted_ms.min(parent.expires_at_ms)
     };
     caller.token_ids.push(id);
-    match caller.encoded_len() {
+    match caller.encoded_len() - caller.claims.len() {
         bytes if bytes > CALLER_BYTES_MAX => Err(Failure::too_large(
             Reason::InvalidField,
             "token",

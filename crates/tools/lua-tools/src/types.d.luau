@@ -120,6 +120,18 @@ declare timer: {
 --- Calls `procedure(key, value, sender)` once, after this call has succeeded. The procedure must be declared `@on message`.
 declare function send(key: Text, procedure: string, value: any?): ()
 
+--- Who has sent a call, as the node has verified it.
+export type Caller = {
+    account: string?,
+    --- The end user: the subject of a JWT, or the user of an account's token for one user.
+    user: string?,
+    --- The claims of a JWT.
+    claims: { [string]: any }?,
+}
+
+--- Returns who has sent the call, or nil for a timer, a message or a schedule.
+declare function caller(): Caller?
+
 --- Returns the shard's time in milliseconds since 1970. It never goes backwards.
 declare function now(): number
 

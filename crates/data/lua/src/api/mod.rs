@@ -5,6 +5,7 @@
 //! a Lua function once. While a call runs, the operations use its [`Access`] to the shard. Every
 //! operation checks its number of arguments, and that the call may use each key.
 
+pub(crate) mod caller;
 mod crypto;
 pub(crate) mod extension;
 mod json;
@@ -51,6 +52,8 @@ pub struct Access<'a, 'v> {
     pub sql: Option<Sql<'a>>,
     /// `None` if timers and messages are not available.
     pub(crate) timers: Option<timers::Timers<'a>>,
+    /// `None` if no procedure is running.
+    pub(crate) identity: Option<caller::Identity<'a>>,
     /// Maximum size of a buffer outside Lua's heap, in bytes. This equals the call's memory limit.
     pub memory_bytes: usize,
     extension: &'a Extension,
@@ -100,6 +103,7 @@ impl<'a, 'v> Access<'a, 'v> {
             log,
             sql: None,
             timers: None,
+            identity: None,
             extension,
             state,
             environment: None,

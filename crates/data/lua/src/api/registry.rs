@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use super::extension::Extension;
 use super::pure::PureFunction;
-use super::{INTERNAL, Operation, crypto, json, kv, log, sql, status, timers};
+use super::{INTERNAL, Operation, caller, crypto, json, kv, log, sql, status, timers};
 
 /// Returns the lists of operations: this crate's, and then the extension's.
 fn groups(extension: &Extension) -> impl Iterator<Item = &'static [Operation]> {
@@ -15,6 +15,7 @@ fn groups(extension: &Extension) -> impl Iterator<Item = &'static [Operation]> {
         sql::OPERATIONS,
         timers::OPERATIONS,
         super::redis::OPERATIONS,
+        caller::OPERATIONS,
     ];
     modern
         .into_iter()

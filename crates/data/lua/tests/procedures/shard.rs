@@ -229,6 +229,7 @@ impl Shard {
             required,
             function,
             declaration,
+            principal: cirrus_proto::Principal::Cluster,
             key: &self.key,
             more_keys: &self.more_keys,
             arguments,

@@ -14,7 +14,8 @@ use crate::shards::Shards;
 
 /// What a runner reads. Subscribers with equal definitions share a runner.
 pub(super) struct Definition {
-    /// Never runs as it is: [`Definition::routed`] puts it in a caller's name.
+    /// Never runs as it is: [`Definition::routed`] puts it in a caller's name. It only has a
+    /// caller of its own if it is private.
     query: Query,
 }
 
@@ -35,6 +36,17 @@ impl Definition {
         // Decoded anew, since slices of the request would keep all its other queries in memory.
         let query = Query::decode(&query.encode_to_vec()[..]).map_err(Failure::internal)?;
         Ok(Definition { query })
+    }
+
+    /// Returns the same query for one caller alone. Only equal credentials share its runner.
+    pub(super) fn private_to(&self, caller: &Caller) -> Definition {
+        let query = self.query.clone().with_principal(Principal::Client(caller));
+        Definition { query }
+    }
+
+    /// Whether all its subscribers have the same caller, on whom its result may therefore depend.
+    pub(super) fn is_private(&self) -> bool {
+        matches!(self.query.principal(), Principal::Client(_))
     }
 
     /// Returns bytes that are equal for equal definitions.

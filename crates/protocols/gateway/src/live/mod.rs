@@ -13,6 +13,8 @@
 //!   causes another run.
 //! - A subscriber only gets the outcome of a run that began after it had subscribed. So it never
 //!   goes back in time.
+//! - The outcome of a run that has used `caller()` only reaches that caller. A runner for several
+//!   callers drops it and ends, and its subscribers move to private runners.
 
 mod catalog_watch;
 mod definition;

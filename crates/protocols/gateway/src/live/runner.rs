@@ -2,7 +2,7 @@
 //! changes.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -68,6 +68,8 @@ pub(super) struct Shared {
     subscribers: Mutex<VecDeque<Arc<RequestContext>>>,
     runs_begun: AtomicU64,
     joined: Notify,
+    /// Set when the runner has ended because each caller needs one of its own.
+    depends_on_caller: AtomicBool,
     _memory: Permit,
 }
 
@@ -121,6 +123,22 @@ impl Membership {
 
     pub(super) fn caller(&self) -> &Caller {
         &self.context.caller
+    }
+
+    /// Whether the subscriber must [move to a private runner](Self::join_private_runner).
+    pub(super) fn needs_private_runner(&self) -> bool {
+        self.shared().depends_on_caller.load(SeqCst)
+    }
+
+    /// Joins a runner of the same query that only serves this subscriber's caller.
+    pub(super) fn join_private_runner(
+        &self,
+        services: &Arc<Services>,
+    ) -> Result<Membership, Failure> {
+        let definition = self.shared().definition.private_to(self.caller());
+        self.handle
+            .runners
+            .join(services, definition, &self.context)
     }
 }
 
@@ -178,6 +196,7 @@ impl Runners {
             subscribers: Mutex::new([context.clone()].into()),
             runs_begun: AtomicU64::new(0),
             joined: Notify::new(),
+            depends_on_caller: AtomicBool::new(false),
             _memory: memory,
         });
 
@@ -236,6 +255,8 @@ impl Next {
 enum Interrupted {
     Temporary(Failure),
     Final(Failure),
+    /// The procedure has asked who calls, and the subscribers may be different callers.
+    DependsOnCaller,
 }
 
 impl Runner {
@@ -298,6 +319,11 @@ impl Runner {
                     tokio::time::sleep_until(pause_until).await;
                 }
                 Err(Interrupted::Final(failure)) => return self.publish(run, ended(failure), None),
+                Err(Interrupted::DependsOnCaller) => {
+                    self.shared.depends_on_caller.store(true, SeqCst);
+                    self.shared.outcome.send_replace(None);
+                    return;
+                }
                 Err(Interrupted::Temporary(failure)) => {
                     // The failure may be this caller's alone.
                     self.put_last(context.tenant);
@@ -379,7 +405,11 @@ impl Runner {
                 else {
                     return Err(Interrupted::Final(mismatched_reply()));
                 };
-                let is_settled = self.depend_on(reads.unwrap_or_default());
+                let reads = reads.unwrap_or_default();
+                if reads.reads_caller {
+                    self.check_for_caller(&response)?;
+                }
+                let is_settled = self.depend_on(reads);
                 if !is_settled {
                     next = Next::Unsettled;
                 }
@@ -394,6 +424,23 @@ impl Runner {
 
         self.replace_outcome(run, outcome, context.tenant)?;
         Ok(next)
+    }
+
+    /// Checks that the response of a procedure that has asked who calls may be published. If the
+    /// procedure has refused its caller, the query ends, as it does when a role is withdrawn.
+    fn check_for_caller(&self, response: &CallResponse) -> Result<(), Interrupted> {
+        if !self.shared.definition.is_private() {
+            return Err(Interrupted::DependsOnCaller);
+        }
+
+        let Some(failure) = response.failure.clone().map(Failure::from) else {
+            return Ok(());
+        };
+        let chosen_code = failure.metadata.get("code").map(String::as_str);
+        match chosen_code {
+            Some("PERMISSION_DENIED" | "UNAUTHENTICATED") => Err(Interrupted::Final(failure)),
+            _ => Ok(()),
+        }
     }
 
     /// Opens the missing feeds of what the last run has read.

@@ -82,6 +82,15 @@ impl Subscriber {
     async fn next(&mut self) -> SubscribeResponse {
         loop {
             let published = self.outcomes.borrow_and_update().clone();
+            if self.membership.needs_private_runner() {
+                self.membership = match self.membership.join_private_runner(&self.services) {
+                    Ok(membership) => membership,
+                    Err(failure) => return ended(failure),
+                };
+                self.outcomes = self.membership.shared().outcome.subscribe();
+                continue;
+            }
+
             match self.services.check_right(
                 &self.membership.shared().definition,
                 self.membership.caller(),

@@ -27,6 +27,7 @@ pub(super) struct Reads {
     users: BTreeSet<Bytes>,
     ranges: Vec<KeyRange>,
     databases: Vec<SqlDatabase>,
+    reads_caller: bool,
     bytes: usize,
 }
 
@@ -37,6 +38,7 @@ impl Reads {
             users,
             ranges,
             databases,
+            reads_caller,
             ..
         } = self;
         ReadSet {
@@ -44,6 +46,7 @@ impl Reads {
             users: users.into_iter().collect(),
             ranges,
             databases,
+            reads_caller,
         }
     }
 
@@ -134,6 +137,10 @@ impl KeyScope for ReadRecorder<'_> {
 
     fn check_write(&self, key: &[u8]) -> Result<(), Failure> {
         self.scope.check_write(key)
+    }
+
+    fn note_caller_read(&self) {
+        self.reads.borrow_mut().reads_caller = true;
     }
 
     fn reach(&self) -> Reach<'_> {

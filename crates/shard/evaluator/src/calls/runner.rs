@@ -562,6 +562,7 @@ impl Callee<'_> {
             required: &self.found.runnable.required,
             function: self.procedure.function,
             declaration: self.declaration(),
+            principal: self.principal,
             key: &request.key,
             more_keys: &request.more_keys,
             arguments,

@@ -177,8 +177,9 @@ const FOR_THEIR_RESULT: &[(&str, Names)] = &[
     ("", These(&[
         "_bit", "_codec", "_dist", "_fwmkeys", "_get", "_hash", "_isect", "_pack", "_regex",
         "_rnum", "_size", "_split", "_stashget", "_strstr", "_time", "_ucs", "_union", "_unpack",
-        "_vsiz", "gcinfo", "getmetatable", "ipairs", "newproxy", "next", "now", "pairs", "rawequal",
-        "rawget", "rawlen", "select", "tonumber", "tostring", "type", "typeof", "unpack", "uuid",
+        "_vsiz", "caller", "gcinfo", "getmetatable", "ipairs", "newproxy", "next", "now", "pairs",
+        "rawequal", "rawget", "rawlen", "select", "tonumber", "tostring", "type", "typeof",
+        "unpack", "uuid",
     ])),
     ("bit32", All),
     ("buffer", AllBut(&[

@@ -40,6 +40,27 @@ environment.call_text = raising(native.call_text)
 environment.require = raising(native.require)
 environment.advance = raising(native.advance)
 
+local CALLER_FIELDS = { account = "string", user = "string", claims = "table" }
+
+function environment.set_caller(who)
+    if type(who) ~= "table" then
+        error("set_caller takes a table, got " .. type(who), 2)
+    end
+    for name, value in who do
+        local expected = CALLER_FIELDS[name]
+        if expected == nil then
+            error("set_caller: the fields are account, user and claims, not " .. tostring(name), 2)
+        elseif type(value) ~= expected then
+            error("set_caller: " .. name .. " must be a " .. expected .. ", got " .. type(value), 2)
+        end
+    end
+    if who.claims and (who.account or not who.user) then
+        error("set_caller: claims come from a JWT, which has a user and no account", 2)
+    end
+
+    native.set_caller({ account = who.account, user = who.user, claims = json.encode(who.claims or {}) })
+end
+
 local function fail(message, expected, actual)
     local problem = { message = message, expected = expected, actual = actual, line = native.line() }
     error(setmetatable(problem, expectation), 0)

@@ -172,6 +172,10 @@ impl<'a> Harness<'a> {
             scope.create_function(move |lua, by| self.advance(lua, by))?,
         )?;
         native.raw_set(
+            "set_caller",
+            scope.create_function(move |_, fields| self.set_caller(&fields))?,
+        )?;
+        native.raw_set(
             "line",
             scope.create_function(move |lua, ()| Ok(self.line(&stack(lua))))?,
         )?;

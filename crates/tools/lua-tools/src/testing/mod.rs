@@ -16,6 +16,7 @@
 //! | `expect.equal(actual, expected[, message])` | nothing; fails the test if they differ. Tables are compared by their contents |
 //! | `expect.error(reason, function, …)` | the error that the function raised; fails the test if it raised none, or if the error has another reason. `reason` may also be the procedure's own reason or the status code |
 //! | `expect.match(text, pattern[, message])` | nothing; fails the test if the text does not match the Lua pattern |
+//! | `set_caller({account=, user=, claims=})` | nothing; sets what `caller()` returns in the next calls |
 //! | `advance(ms)` | the new time; moves the clock, and runs the timers and messages that fall due on the way |
 //!
 //! A test can also use `kv.*`, Tokyo Tyrant's functions, and `sql.*` with an explicit `user`
@@ -45,7 +46,7 @@ use cirrus_lua::SqlStore;
 use harness::Harness;
 
 /// The functions that tests have in addition to those of procedures.
-pub(crate) const FUNCTIONS: [&str; 3] = ["advance", "call", "call_text"];
+pub(crate) const FUNCTIONS: [&str; 4] = ["advance", "call", "call_text", "set_caller"];
 
 /// The functions in the table `expect`, which only tests have.
 pub(crate) const EXPECTATIONS: [&str; 3] = ["equal", "error", "match"];

@@ -14,12 +14,12 @@ use cirrus_lua::{
     check_trigger, fit_arguments,
 };
 use cirrus_lua_tyrant::EXTENSION;
-use cirrus_proto::internal::v1::Command;
 use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{Caller, Command};
 use cirrus_proto::name::{ProcedureName, is_name};
 use cirrus_proto::routing::shard_of_key;
 use cirrus_proto::v1::{CallRequest, TimerId, Trigger};
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Principal, Reason};
 use mlua::{Lua, MultiValue, Table as LuaTable, Value};
 
 use super::TestSettings;
@@ -47,6 +47,8 @@ pub(super) struct Shards<'a> {
     databases: Option<Box<dyn SqlStore>>,
     /// The state of Tokyo Tyrant's functions when a test uses them directly, instead of in a call.
     extension_state: Box<dyn ExtensionState>,
+    /// Who sends the test's next calls.
+    pub(super) caller: Caller,
     /// Lines that the test and its calls have logged or printed.
     pub(super) output: Vec<String>,
 }
@@ -72,6 +74,7 @@ impl<'a> Shards<'a> {
             runtimes: BTreeMap::new(),
             databases: settings.databases.as_ref().map(|make| make()),
             extension_state: (EXTENSION.new_state)(),
+            caller: Caller::default(),
             output: Vec::new(),
         }
     }
@@ -303,7 +306,12 @@ impl<'a> Shards<'a> {
         } else {
             Arguments::Strings(&request.args)
         };
+        let principal = match timer {
+            Some(_) => Principal::Cluster,
+            None => Principal::Client(&self.caller),
+        };
         let invocation = Invocation {
+            principal,
             handlers: Some(&handlers),
             library: &linked.source,
             required: &linked.required,

@@ -62,6 +62,12 @@ fn run_with(
             "titles",
             "local stock = require('stock') function upper(text) return string.upper(text) end",
         ),
+        library(
+            "who",
+            "function am_i() caller().user = 'forged' return caller() end
+            function later() timer.set('t', 0, 'who.note') end
+            function note(key) kv.put(key, tostring(caller())) end",
+        ),
         library("broken", "function f(\n"),
     ]);
     let linker = Linker::new(&sources, &Limits::DEFAULT);
@@ -553,4 +559,26 @@ fn a_file_that_cannot_run_says_why() {
         assert_eq!(failure.line, line, "{failure:?}");
     }
     assert_eq!(run("function helper() end").len(), 0);
+}
+
+#[test]
+fn a_call_has_the_caller_that_its_test_has_set_and_a_timer_has_none() {
+    passes(
+        "expect.equal(call('who.am_i', 'k'), {})
+        for _, who in {
+            {account = 'shop'},
+            {account = 'shop', user = 'ada'},
+            {user = 'bob', claims = {groups = {'staff'}, verified = true}},
+        } do
+            set_caller(who)
+            expect.equal(call('who.am_i', 'k'), who)
+        end
+
+        call('who.later', 'k')
+        advance(0)
+        expect.equal(kv.get('k'), 'nil')
+
+        expect.match(expect.error(nil, set_caller, {name = 'ada'}), 'not name')
+        expect.match(expect.error(nil, set_caller, {claims = {}}), 'from a JWT')",
+    );
 }

@@ -27,7 +27,11 @@ pub(super) fn decode(
             type_name(&arguments[0])
         )));
     };
-    let bytes = text.as_bytes();
+    decode_text(context, lua, &text.as_bytes())
+}
+
+/// Returns the value of a JSON text.
+pub(crate) fn decode_text(context: &Context, lua: &Lua, bytes: &[u8]) -> Result<Returned, Raised> {
     if bytes.len() > TEXT_BYTES_MAX {
         let problem = format!(
             "the text is {} bytes, above the limit of {TEXT_BYTES_MAX}",
@@ -42,7 +46,7 @@ pub(super) fn decode(
         ticks: Ticks::default(),
         stopped: None,
     };
-    let parsed = parse(&mut builder, &bytes);
+    let parsed = parse(&mut builder, bytes);
 
     // After an error from Luau, the parser's own error is only a placeholder.
     if let Some(error) = builder.stopped {

@@ -31,6 +31,7 @@ mod encode;
 
 use mlua::{Lua, Value};
 
+pub(super) use self::decode::decode_text;
 use super::Raised;
 use super::pure::{Context, PureFunction, Returned};
 use crate::text::type_name;

@@ -106,6 +106,7 @@ impl Shard {
                 required: &[],
                 function: "f",
                 declaration: Some(&declaration),
+                principal: cirrus_proto::Principal::Cluster,
                 key: &key,
                 more_keys: &[],
                 arguments: Arguments::Strings(&[]),

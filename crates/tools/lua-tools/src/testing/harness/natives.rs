@@ -5,9 +5,10 @@ use bytes::Bytes;
 use cirrus_lua::CallResult;
 use cirrus_lua::extension::{integer, text, type_name};
 use cirrus_lua::sandbox::{Returned, ScriptError, compile, from_lua, parse_requirement, to_lua};
+use cirrus_proto::internal::v1::{Caller, CallerKind};
 use cirrus_proto::v1::{CallRequest, LuaValue};
 use cirrus_proto::{Failure, code_name};
-use mlua::{Lua, MultiValue, Value};
+use mlua::{Lua, LuaString, MultiValue, Table, Value};
 
 use super::Harness;
 use crate::testing::describe::{describe, difference};
@@ -171,6 +172,31 @@ impl Harness<'_> {
 
         let exports = modules.get(&linked.source.name, linked.source.version);
         Ok(exports.cloned().map_or(Value::Nil, Value::Table))
+    }
+
+    /// Implements `set_caller`. expect.luau has checked the fields, and encoded the claims.
+    pub(super) fn set_caller(&self, fields: &Table) -> mlua::Result<()> {
+        let field = |name: &str| -> mlua::Result<Bytes> {
+            let text: Option<LuaString> = fields.raw_get(name)?;
+            Ok(text
+                .map(|text| Bytes::copy_from_slice(&text.as_bytes()))
+                .unwrap_or_default())
+        };
+        let account = field("account")?;
+        let user = field("user")?;
+
+        let mut caller = Caller::default();
+        if !account.is_empty() {
+            caller.set_kind(CallerKind::Account);
+            caller.name = account;
+            caller.only_user = user;
+        } else if !user.is_empty() {
+            caller.set_kind(CallerKind::Jwt);
+            caller.name = user;
+            caller.claims = field("claims")?;
+        }
+        self.shards()?.caller = caller;
+        Ok(())
     }
 
     /// Implements `advance`, which moves the clock by some milliseconds and returns the new time.
