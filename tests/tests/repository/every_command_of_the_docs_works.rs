@@ -180,6 +180,14 @@ const SECURITY: Page = Page {
     varying: &["cirrus usage", "cirrus audit", "cirrus erase-user"],
 };
 
+const SHARED_DATA: Page = Page {
+    name: "docs/shared-data.md",
+    nodes: 1,
+    shards: 2,
+    untyped: &[],
+    varying: &[],
+};
+
 const CONTAINERS: Page = Page {
     name: "docs/containers.md",
     nodes: 0,
@@ -198,7 +206,8 @@ const CONTAINERS: Page = Page {
     varying: &[],
 };
 
-const PAGES: [Page; 19] = [
+const PAGES: [Page; 20] = [
+    SHARED_DATA,
     SCHEMAS,
     CONTAINERS,
     SECURITY,
@@ -241,7 +250,7 @@ impl Page {
     /// Runs the page's commands in a new directory, on a new cluster. Returns the reader, which can
     /// run more commands.
     async fn type_all(&self) -> Result<(TestCluster, Reader)> {
-        let secure = self.name == SECURITY.name;
+        let secure = [SECURITY.name, SHARED_DATA.name].contains(&self.name);
         let options = ClusterOptions {
             nodes: self.nodes,
             shards: self.shards,
@@ -348,6 +357,12 @@ async fn about_backups_and_the_past() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn about_security() -> TestResult {
     SECURITY.type_all().await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn about_shared_data() -> TestResult {
+    SHARED_DATA.type_all().await?;
     Ok(())
 }
 

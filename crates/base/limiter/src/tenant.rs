@@ -64,8 +64,8 @@ impl Tenant {
         }
     }
 
-    /// Returns the principal's account, with the user whose data it works on. Anonymous callers and
-    /// the cluster itself count as one account.
+    /// Returns the principal's account, with the [payer](Principal::payer) for work on the data of
+    /// `user`. Anonymous callers and the cluster itself count as one account.
     pub fn of_principal_for_user(principal: Principal<'_>, user: &[u8]) -> Tenant {
         let share_id = match principal {
             Principal::Client(caller) => caller.share_id(),
@@ -77,7 +77,7 @@ impl Tenant {
         };
         Tenant {
             account,
-            ..Tenant::of_user(user)
+            ..Tenant::of_user(principal.payer(user))
         }
     }
 

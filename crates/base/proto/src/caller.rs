@@ -44,6 +44,17 @@ impl<'a> Principal<'a> {
         }
     }
 
+    /// Returns the user who pays for a request to the data of `owner`, with shares, quotas and
+    /// places in queues. That is the owner, unless the caller is a guest: an end user who calls a
+    /// shared function with another user's key. A guest may be a stranger, and so pays herself.
+    #[inline]
+    pub fn payer(self, owner: &'a [u8]) -> &'a [u8] {
+        match self {
+            Principal::Client(caller) if caller.is_guest => caller.end_user().unwrap_or(owner),
+            Principal::Client(_) | Principal::Cluster => owner,
+        }
+    }
+
     /// Clones the caller, for work that outlives its message.
     #[inline]
     pub fn into_owned(self) -> OwnedPrincipal {

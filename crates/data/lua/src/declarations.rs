@@ -164,6 +164,10 @@ fn parse_block(
         return Err(invalid(library, number, "a handler gets only one key"));
     }
 
+    if let Some(number) = find_tag(block, "shared") {
+        check_may_be_shared(&declaration).map_err(|problem| invalid(library, number, problem))?;
+    }
+
     declaration.description = description.join("\n").trim().to_owned();
     if declaration.description.len() > DESCRIPTION_BYTES_MAX {
         let problem = format!("a description of more than {DESCRIPTION_BYTES_MAX} bytes");
@@ -172,10 +176,21 @@ fn parse_block(
     Ok(Some(declaration))
 }
 
+fn check_may_be_shared(declaration: &ProcedureDeclaration) -> Result<(), &'static str> {
+    if declaration.trigger() != Trigger::Unspecified {
+        return Err("a handler cannot be @shared, since no client can call it");
+    }
+    // Each further key would bring another user within the call's reach.
+    if declaration.keys.is_empty() {
+        return Err("@shared needs @key NAME, so that callers cannot add keys");
+    }
+    Ok(())
+}
+
 /// Fails if a block without `@procedure` was clearly meant as a declaration.
 fn check_ordinary_comment(library: &str, block: &[CommentLine<'_>]) -> Result<(), Failure> {
     // Other tools use tags such as @param too, but only Cirrus has these.
-    for name in ["on", "reach"] {
+    for name in ["on", "reach", "shared"] {
         if let Some(number) = find_tag(block, name) {
             let problem = format!("@{name} needs @procedure NAME in the same comment");
             return Err(invalid(library, number, &problem));
@@ -203,6 +218,7 @@ fn apply_tag(
     match (tag.name, tag.argument) {
         ("procedure", name) => set_name(declaration, name, exports)?,
         ("read_only", "") => declaration.read_only = true,
+        ("shared", "") => declaration.shared = true,
         ("reach", "cluster") => declaration.reaches_cluster = true,
         ("reach", "shard") => declaration.reaches_shard = true,
         ("on", "timer") => declaration.set_trigger(Trigger::Timer),
@@ -219,9 +235,9 @@ fn apply_tag(
         ("return", text) => declaration.returns = text.to_owned(),
         ("limit", text) => set_limit(declaration, text)?,
         _ => {
-            let problem = "unknown tag; there are @procedure NAME, @read_only, @reach cluster, \
-                           @reach shard, @on timer, @on message, @key NAME, @param NAME TYPE, \
-                           @return TYPE, @limit NAME VALUE";
+            let problem = "unknown tag; there are @procedure NAME, @read_only, @shared, \
+                           @reach cluster, @reach shard, @on timer, @on message, @key NAME, \
+                           @param NAME TYPE, @return TYPE, @limit NAME VALUE";
             return Err(problem.to_owned());
         }
     }
@@ -386,6 +402,7 @@ function read() end
             ..Default::default()
         };
         let reserve = ProcedureDeclaration {
+            shared: false,
             reaches_shard: false,
             reaches_cluster: false,
             name: "reserve".to_owned(),
@@ -422,6 +439,14 @@ function read() end
                 "lib:3: read is declared twice",
             ),
             ("\n---@reach shard", "lib:2: @reach needs @procedure"),
+            (
+                "---@procedure read\n---@shared",
+                "lib:2: @shared needs @key",
+            ),
+            (
+                "---@procedure read\n---@shared\n---@on timer",
+                "lib:2: a handler cannot be @shared",
+            ),
             ("\n---@on message", "lib:2: @on needs @procedure"),
             ("---@procedure read\n---@on mesage", "lib:2: unknown tag"),
             (

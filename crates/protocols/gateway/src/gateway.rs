@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use cirrus_auth::baton::BatonKeys;
 use cirrus_auth::jwt::Provider;
 use cirrus_evaluator::Erasures;
@@ -11,7 +12,9 @@ use cirrus_limiter::Permit;
 use cirrus_node::ClusterNode;
 use cirrus_platform::threads;
 use cirrus_proto::limits::{Limits, SqlLimits};
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::routing::routing_key;
+use cirrus_proto::v1::CallRequest;
+use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_routing::Routed;
 use cirrus_security_admin::AuditLog;
 use tokio::sync::watch;
@@ -351,6 +354,22 @@ impl Gateway {
         threads::spawn_blocking(move || (meter.measure(convert), Some(permit)))
             .await
             .map_err(Failure::internal)
+    }
+
+    /// Returns the user who pays for a client's call, and so for the conversion of its answer.
+    ///
+    /// # Errors
+    /// NOT_READY or INTERNAL if the catalog cannot be read.
+    pub fn payer_of_call(
+        &self,
+        client: &Authenticated,
+        request: &CallRequest,
+    ) -> Result<Bytes, Failure> {
+        let guest = self.node.evaluators().as_guest(&client.caller, request)?;
+        let principal = Principal::Client(guest.as_ref().unwrap_or(&client.caller));
+        Ok(Bytes::copy_from_slice(
+            principal.payer(routing_key(&request.key)),
+        ))
     }
 
     /// Counts a converted answer towards its client's share of memory.

@@ -12,7 +12,7 @@ use cirrus_proto::internal::v1::{
     Caller, Command, CommandFailure, Query, QueryResult, Reply, command, query, query_result, reply,
 };
 use cirrus_proto::limits::Limits;
-use cirrus_proto::v1::{GetRequest, ReadConsistency};
+use cirrus_proto::v1::{CallRequest, GetRequest, ReadConsistency};
 use cirrus_proto::{Failure, Reason};
 use cirrus_routing::{ClusterView, Routed, Router};
 use futures::future::BoxFuture;
@@ -75,6 +75,22 @@ impl Shards {
 
     pub(crate) fn deadlines(&self) -> Deadlines {
         self.deadlines
+    }
+
+    /// Returns the context in which to make a call whose caller is a
+    /// [guest](Evaluators::as_guest). It is boxed, so that other calls' futures stay small.
+    pub(crate) fn guest_context(
+        &self,
+        context: &RequestContext,
+        request: &CallRequest,
+    ) -> Result<Option<Box<RequestContext>>, Failure> {
+        let guest = self.evaluators.as_guest(&context.caller, request)?;
+        Ok(guest.map(|caller| {
+            Box::new(RequestContext {
+                caller,
+                ..context.clone()
+            })
+        }))
     }
 
     /// Validates a command, and decides whether the caller may send it. Returns its shard.

@@ -4,7 +4,6 @@ use axum::http::HeaderName;
 use axum::response::{IntoResponse, Response};
 use cirrus_proto::Failure;
 use cirrus_proto::json::{from_json, to_json};
-use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{CallRequest, LuaValue};
 use serde_json::Value;
 
@@ -28,13 +27,11 @@ pub(super) async fn call(mut request: ApiRequest) -> Result<Response, Problem> {
     };
     request.parameters.end()?;
 
-    let key = operation.key.clone();
+    let payer = request.payer_of(&operation)?;
     let answer = request.serve(operation).await?;
 
     let value = answer.value.unwrap_or_else(LuaValue::nil);
-    let result = request
-        .answer_json(routing_key(&key), value, to_json)
-        .await?;
+    let result = request.answer_json(&payer, value, to_json).await?;
     Ok(([(LIBRARY_VERSION, answer.library_version)], result).into_response())
 }
 

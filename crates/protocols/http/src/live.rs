@@ -46,8 +46,8 @@ pub(super) async fn call(mut request: ApiRequest) -> Result<Response, Problem> {
     let arguments = calls::arguments("arguments", &json)?;
     let call = calls::call_request(&mut request, arguments)?;
 
-    let user = Bytes::copy_from_slice(cirrus_proto::routing::routing_key(&call.key));
-    subscribe(request, user, Query::Call(call)).await
+    let payer = request.payer_of(&call)?;
+    subscribe(request, payer, Query::Call(call)).await
 }
 
 async fn subscribe(request: ApiRequest, user: Bytes, query: Query) -> Result<Response, Problem> {

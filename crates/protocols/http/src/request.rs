@@ -9,7 +9,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use axum::response::{IntoResponse as _, Response};
 use cirrus_gateway::{Gateway, Operation, RequestHead};
 use cirrus_proto::Failure;
-use cirrus_proto::v1::RequestId;
+use cirrus_proto::v1::{CallRequest, RequestId};
 use serde_json::Value;
 
 use super::conversion::Converter;
@@ -103,6 +103,11 @@ impl ApiRequest {
     /// Returns the path's segment with this number, counted from 0.
     pub(super) fn segment(&self, number: usize) -> Result<Bytes, Failure> {
         segment(self.uri.path(), number)
+    }
+
+    /// Returns the user who pays for a call.
+    pub(super) fn payer_of(&self, call: &CallRequest) -> Result<Bytes, Failure> {
+        self.gateway.payer_of_call(&self.head.client, call)
     }
 
     /// Returns what converts the answers with this user's data.

@@ -71,7 +71,11 @@ fn of_right(right: Right<'_>, check: Check<'_>) -> Result<(), Failure> {
     }
 }
 
-fn of_call(call: &CallRequest, read_only: bool, check: Check<'_>) -> Result<(), Failure> {
+/// Checks what a call needs. `read_only` says whether it cannot write.
+///
+/// # Errors
+/// The first error of `check`.
+pub fn of_call(call: &CallRequest, read_only: bool, check: Check<'_>) -> Result<(), Failure> {
     // These show what the procedure reads and writes, or bring back code that was replaced for a
     // reason.
     if call.dry_run || call.trace || call.procedure.contains('@') {

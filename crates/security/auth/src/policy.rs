@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{Caller, CallerKind, StoredAccess, StoredAccount};
+use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{Quota, Role};
 use cirrus_proto::{Failure, Reason, feature_level, time};
 use hashbrown::HashMap;
@@ -267,6 +268,57 @@ impl Policy {
 
     /// Decides for a caller that [`Policy::check_caller`] has accepted.
     pub fn decide<'p>(
+        &'p self,
+        caller: &'p Caller,
+        action: Action,
+        resource: &Resource<'_>,
+    ) -> Decision<'p> {
+        let decision = self.decide_directly(caller, action, resource);
+        if decision.allowed || !caller.is_guest {
+            return decision;
+        }
+        self.decide_for_guest(caller, resource).unwrap_or(decision)
+    }
+
+    /// Decides about a shared function as if the key were the end user's own, unless a rule denies
+    /// the actual key. Returns `None` for anything but an end user's call.
+    fn decide_for_guest<'p>(
+        &'p self,
+        guest: &'p Caller,
+        resource: &Resource<'_>,
+    ) -> Option<Decision<'p>> {
+        let Resource::Call {
+            procedure,
+            read_only,
+            ..
+        } = *resource
+        else {
+            return None;
+        };
+        // As a key, the name "eve{ada}" would belong to ada.
+        let key = guest.end_user().filter(|name| routing_key(name) == *name)?;
+
+        let variables = Variables {
+            caller: Some(&guest.name),
+            of_call: &[],
+        };
+        let for_actual_key =
+            self.by_roles(self.roles_of(guest), &[], Action::Call, resource, variables);
+        let is_denied_by_rule = !for_actual_key.allowed && !for_actual_key.role.is_empty();
+        if is_denied_by_rule {
+            return Some(for_actual_key);
+        }
+
+        let with_own_key = Resource::Call {
+            procedure,
+            key,
+            read_only,
+        };
+        Some(self.decide_directly(guest, Action::Call, &with_own_key))
+    }
+
+    /// Decides by the caller's token and roles alone.
+    fn decide_directly<'p>(
         &'p self,
         caller: &'p Caller,
         action: Action,

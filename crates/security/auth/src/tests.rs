@@ -1,5 +1,5 @@
 use cirrus_proto::Reason;
-use cirrus_proto::internal::v1::{Caller, StoredAccess};
+use cirrus_proto::internal::v1::{Caller, CallerKind, StoredAccess};
 use cirrus_proto::v1::change_access_request::Change;
 use cirrus_proto::v1::{AuditEvent, CreateTokenRequest, LibraryRoles, Role, SetAccount};
 
@@ -370,4 +370,66 @@ fn a_flood_is_counted_for_its_user_and_pushes_out_no_other_user() {
         ),
         (0, 8, &[7][..])
     );
+}
+
+#[test]
+fn a_guest_may_call_with_any_key_what_she_may_call_with_her_own() {
+    let by_jwt = Caller {
+        kind: CallerKind::Jwt.into(),
+        name: "eve".into(),
+        roles: vec!["r".to_owned()],
+        is_guest: true,
+        ..Caller::default()
+    };
+    let by_token = Caller {
+        only_user: "eve".into(),
+        is_guest: true,
+        ..Caller::account("ada")
+    };
+    let read_only = Caller {
+        read_only: true,
+        ..by_token.clone()
+    };
+    let posing_as_bob = Caller {
+        only_user: "bob".into(),
+        ..by_jwt.clone()
+    };
+    let no_guest = Caller {
+        is_guest: false,
+        ..by_token.clone()
+    };
+    let call = Resource::Call {
+        procedure: "desk.open",
+        key: b"acme",
+        read_only: false,
+    };
+
+    let cases: &[(&Caller, &[&str], bool)] = &[
+        (&by_jwt, &["allow call user=$self"], true),
+        (&by_jwt, &["allow call user=$self procedure=shop"], false),
+        (
+            &by_jwt,
+            &["allow call user=$self", "deny call user=acme"],
+            false,
+        ),
+        (&by_token, &["allow call procedure=desk"], true),
+        (&by_token, &["allow all", "deny call prefix=ac"], false),
+        (&by_token, &["allow all", "deny call user=eve"], false),
+        // An account that may not act for eve gains nothing from a token in her name.
+        (
+            &by_token,
+            &["allow call user=$self", "allow call user=acme"],
+            false,
+        ),
+        (&read_only, &["allow all"], false),
+        (&posing_as_bob, &["allow all"], false),
+        (&no_guest, &["allow all"], false),
+    ];
+    for (caller, rules, expected) in cases {
+        let policy = with_rules(rules);
+        let decision = policy.decide(caller, Action::Call, &call);
+        assert_eq!(decision.allowed, *expected, "{caller:?} with {rules:?}");
+        assert!(!policy.decide(caller, Read, &Key(b"acme")).allowed);
+    }
+    assert_eq!(posing_as_bob.end_user(), Some(&b"eve"[..]));
 }

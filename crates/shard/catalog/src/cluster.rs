@@ -62,11 +62,23 @@ pub(super) fn check_has_timers(reads: &dyn Reads) -> Result<(), Failure> {
 
 /// Fails with CHANGE_REFUSED if `level` is below the feature level of timers and messages.
 pub fn check_level_has_timers(level: u32) -> Result<(), Failure> {
+    check_level("collections, timers and messages", level)
+}
+
+/// Fails with CHANGE_REFUSED before the feature level of shared functions. Version 0.2 would drop
+/// their tag, and has no `caller()`.
+pub(super) fn check_has_shared_functions(reads: &dyn Reads) -> Result<(), Failure> {
+    let cluster = read_cluster(reads)?.unwrap_or_default();
+    check_level("shared functions", cluster.feature_level)
+}
+
+/// Refuses `features` of version 0.3 at an earlier level.
+fn check_level(features: &str, level: u32) -> Result<(), Failure> {
     let needed = feature_level::TRANSACTIONS;
     if level < needed {
         let text = format!(
-            "collections, timers and messages need feature level {needed}, and the cluster is \
-             still at level {level}: see `cirrus upgrade status`"
+            "{features} need feature level {needed}, and the cluster is still at level {level}: \
+             see `cirrus upgrade status`"
         );
         return Err(Failure::new(Reason::ChangeRefused, text));
     }

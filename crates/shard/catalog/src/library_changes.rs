@@ -91,8 +91,8 @@ fn warn_of_undeclared(
     })
 }
 
-/// Loads an uploaded source to find what it exports, declares and requires. Refuses handlers if the
-/// cluster has no timers and messages yet.
+/// Loads an uploaded source to find what it exports, declares and requires. Refuses handlers and
+/// shared functions if the cluster's feature level is too low for them.
 fn inspect_source(
     request: &v1::UploadLibraryRequest,
     transaction: &Transaction<'_>,
@@ -111,6 +111,13 @@ fn inspect_source(
         .any(|declaration| declaration.trigger() != v1::Trigger::Unspecified);
     if has_handlers {
         super::cluster::check_has_timers(transaction)?;
+    }
+    if inspected
+        .declarations
+        .iter()
+        .any(|declaration| declaration.shared)
+    {
+        super::cluster::check_has_shared_functions(transaction)?;
     }
     Ok(inspected)
 }

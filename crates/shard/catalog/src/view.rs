@@ -90,7 +90,7 @@ impl Found {
             library: &source.name,
             version: source.version,
             function,
-            user: cirrus_proto::routing::routing_key(key),
+            user: principal.payer(cirrus_proto::routing::routing_key(key)),
             terms: self.terms,
         }
     }
@@ -306,6 +306,22 @@ impl CatalogHandle {
 
         let declaration = found.runnable.declaration(procedure.function);
         declaration.is_some_and(|declaration| declaration.read_only)
+    }
+
+    /// Whether the procedure exists and is declared `@shared`, according to this node's current
+    /// catalog. Fails if that cannot be read.
+    pub fn is_shared(&self, procedure: &str, key: &[u8]) -> Result<bool, Failure> {
+        let Ok(procedure) = ProcedureName::parse(procedure) else {
+            return Ok(false);
+        };
+        let found = match self.runnable(&procedure, key, ANY_INDEX, Duration::ZERO) {
+            Ok(found) => found,
+            Err(failure) if failure.is_node_fault() => return Err(failure),
+            Err(_) => return Ok(false),
+        };
+
+        let declaration = found.runnable.declaration(procedure.function);
+        Ok(declaration.is_some_and(|declaration| declaration.shared))
     }
 
     /// Returns the schema of a dbname, if it has one. First blocks, for at most `wait`, until this

@@ -16,6 +16,7 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Caller, Command, FollowLocalLogsResponse, Query, RedisExecute};
 use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_proto::name::ProcedureName;
+use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{CallCount, SqlDatabase};
 use cirrus_proto::v1::{
     CallRequest, FollowLogsRequest, RunningCall, SqlQueryStreamRequest, SqlQueryStreamResponse,
@@ -325,6 +326,38 @@ impl Evaluators {
         self.context
             .catalog
             .is_read_only(&request.procedure, &request.key)
+    }
+
+    /// Returns the caller as a guest, if it is an end user who calls a shared function with another
+    /// user's key. This goes by this node's catalog, so the node that runs the call checks again.
+    ///
+    /// # Errors
+    /// NOT_READY or INTERNAL if the catalog cannot be read.
+    pub fn as_guest(
+        &self,
+        caller: &Caller,
+        request: &CallRequest,
+    ) -> Result<Option<Caller>, Failure> {
+        let Some(end_user) = caller.end_user() else {
+            return Ok(None);
+        };
+        // A service with a JWT has made this token for one of its users, who pays as usual.
+        if !caller.only_user.is_empty() && caller.only_user != end_user {
+            return Ok(None);
+        }
+        let mut keys = std::iter::once(&request.key).chain(&request.more_keys);
+        if keys.all(|key| routing_key(key) == end_user) {
+            return Ok(None);
+        }
+
+        let is_shared = self
+            .context
+            .catalog
+            .is_shared(&request.procedure, &request.key)?;
+        Ok(is_shared.then(|| Caller {
+            is_guest: true,
+            ..caller.clone()
+        }))
     }
 
     /// Returns a number that changes with what this node's catalog says about a call and these

@@ -44,9 +44,13 @@ impl Definition {
         Definition { query }
     }
 
-    /// Whether all its subscribers have the same caller, on whom its result may therefore depend.
-    pub(super) fn is_private(&self) -> bool {
-        matches!(self.query.principal(), Principal::Client(_))
+    /// Returns the caller of all its subscribers, if the query is private. Only then may its result
+    /// depend on the caller.
+    pub(super) fn private_caller(&self) -> Option<&Caller> {
+        match self.query.principal() {
+            Principal::Client(caller) => Some(caller),
+            Principal::Cluster => None,
+        }
     }
 
     /// Returns bytes that are equal for equal definitions.
@@ -55,7 +59,12 @@ impl Definition {
     }
 
     /// Returns the user who pays for the runs.
-    pub(super) fn user(&self) -> &[u8] {
+    pub(super) fn payer(&self) -> &[u8] {
+        self.query.principal().payer(self.user())
+    }
+
+    /// Returns the user of the query's key or database.
+    fn user(&self) -> &[u8] {
         describe_query(&self.query).scope.user()
     }
 

@@ -155,9 +155,9 @@ impl LiveQueries {
         // again before its first result.
         services.authorizer.learn_rights(&context.caller).await?;
 
-        // Opening the stream counts as one request, of the first allowed query's user.
+        // Opening the stream counts as one request, of the first allowed query's payer.
         let evaluators = services.shards.evaluators();
-        let meter = Meter::new(evaluators, &context.caller, first_allowed.user());
+        let meter = Meter::new(evaluators, &context.caller, first_allowed.payer());
         drop(meter.enter(context.deadline).await?);
 
         let mut outcomes = SelectAll::new();
@@ -231,15 +231,24 @@ impl LiveQueries {
         context: &RequestContext,
         query: &LiveQuery,
     ) -> Result<Definition, Failure> {
-        let definition = Definition::new(
+        let mut definition = Definition::new(
             query,
             &self.services.shards,
             self.services.cluster.sql_limits(),
         )?;
+        // A guest pays for her own runs, and each of them checks that the function is still shared.
+        let evaluators = self.services.shards.evaluators();
+        if let Some(call) = definition.call()
+            && let Some(guest) = evaluators.as_guest(&context.caller, call)?
+        {
+            definition = definition.private_to(&guest);
+        }
+
+        let caller = definition.private_caller().unwrap_or(&context.caller);
         self.services
             .authorizer
             .rights()
-            .check(&context.caller, |check| definition.needs(check))?;
+            .check(caller, |check| definition.needs(check))?;
         Ok(definition)
     }
 }

@@ -12,7 +12,7 @@ use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::{CallWithReads, Caller, ReadSet, query_result};
 use cirrus_proto::v1::subscribe_response::Outcome;
 use cirrus_proto::v1::{CallResponse, SubscribeResponse};
-use cirrus_proto::{Advice, Failure, Reason};
+use cirrus_proto::{Advice, Failure, Reason, code_name};
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -161,7 +161,10 @@ impl Runners {
         context: &RequestContext,
     ) -> Result<Membership, Failure> {
         let key: Arc<[u8]> = definition.key().into();
+        // Unlike the stream's caller, that of a private query may be marked as a guest.
+        let caller = definition.private_caller().unwrap_or(&context.caller);
         let context = Arc::new(RequestContext {
+            caller: caller.clone(),
             origin: None,
             holds_permit: false,
             is_forwarded: false,
@@ -225,7 +228,7 @@ struct Runner {
     services: Arc<Services>,
     shared: Arc<Shared>,
     dependencies: Dependencies,
-    /// The query's user pays for the feeds.
+    /// Charges the feeds to the query's payer.
     meter: Meter,
     catalog: CatalogWatch,
 }
@@ -264,7 +267,7 @@ impl Runner {
         let meter = Meter::new(
             services.shards.evaluators(),
             &Caller::default(),
-            shared.definition.user(),
+            shared.definition.payer(),
         );
         let dependencies = Dependencies::new(shared.definition.expected_reads());
         let catalog = CatalogWatch::new(
@@ -406,9 +409,7 @@ impl Runner {
                     return Err(Interrupted::Final(mismatched_reply()));
                 };
                 let reads = reads.unwrap_or_default();
-                if reads.reads_caller {
-                    self.check_for_caller(&response)?;
-                }
+                self.check_may_publish(&response, &reads)?;
                 let is_settled = self.depend_on(reads);
                 if !is_settled {
                     next = Next::Unsettled;
@@ -426,21 +427,34 @@ impl Runner {
         Ok(next)
     }
 
-    /// Checks that the response of a procedure that has asked who calls may be published. If the
-    /// procedure has refused its caller, the query ends, as it does when a role is withdrawn.
-    fn check_for_caller(&self, response: &CallResponse) -> Result<(), Interrupted> {
-        if !self.shared.definition.is_private() {
-            return Err(Interrupted::DependsOnCaller);
-        }
-
+    /// Checks that a call's response suits all subscribers, and that the query goes on after it.
+    fn check_may_publish(
+        &self,
+        response: &CallResponse,
+        reads: &ReadSet,
+    ) -> Result<(), Interrupted> {
+        let caller = match self.shared.definition.private_caller() {
+            Some(caller) => caller,
+            None if reads.reads_caller => return Err(Interrupted::DependsOnCaller),
+            None => return Ok(()),
+        };
         let Some(failure) = response.failure.clone().map(Failure::from) else {
             return Ok(());
         };
-        let chosen_code = failure.metadata.get("code").map(String::as_str);
-        match chosen_code {
-            Some("PERMISSION_DENIED" | "UNAUTHENTICATED") => Err(Interrupted::Final(failure)),
-            _ => Ok(()),
+
+        let is_refused = match failure.reason {
+            Reason::ProcedureFailed => matches!(
+                code_name(failure.code()),
+                "PERMISSION_DENIED" | "UNAUTHENTICATED"
+            ),
+            // With wrong arguments, the function never gets to refuse a stranger.
+            Reason::InvalidField => caller.is_guest && !reads.reads_caller,
+            _ => false,
+        };
+        if is_refused {
+            return Err(Interrupted::Final(failure));
         }
+        Ok(())
     }
 
     /// Opens the missing feeds of what the last run has read.
@@ -512,6 +526,7 @@ impl Runner {
         failure: Failure,
         context: &RequestContext,
     ) -> Result<Outcome, Interrupted> {
+        let definition = &self.shared.definition;
         match failure.reason {
             Reason::Unauthenticated | Reason::PermissionDenied => {
                 let authorizer = &self.services.authorizer;
@@ -529,6 +544,12 @@ impl Runner {
                     Ok(()) => Err(Interrupted::Final(failure)),
                     Err(_) => Err(Interrupted::Temporary(failure)),
                 }
+            }
+            // Such a call reports no reads, and may have chosen the database by its caller.
+            Reason::SchemaUpgradeFailed
+                if definition.call().is_some() && definition.private_caller().is_none() =>
+            {
+                Err(Interrupted::DependsOnCaller)
             }
             Reason::InvalidField
             | Reason::NotReadOnly

@@ -142,7 +142,7 @@ impl Subscriber {
         }
 
         let evaluators = self.services.shards.evaluators();
-        let user = self.membership.shared().definition.user();
+        let user = self.membership.shared().definition.payer();
         let meter = Meter::new(evaluators, self.membership.caller(), user);
         meter.charge_answer(published.message.len());
         Some(decode())

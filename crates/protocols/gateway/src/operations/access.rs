@@ -228,7 +228,15 @@ fn decide(
     let action = Action::parse(&request.action)
         .map_err(|problem| Failure::invalid_field("action", problem))?;
     let resource = resource_of(gateway, action, request)?;
-    let decision = policy.decide(subject, action, &resource);
+    let guest = match resource {
+        Resource::Call { .. } => gateway
+            .node
+            .evaluators()
+            .as_guest(subject, &call_of(request))?,
+        _ => None,
+    };
+
+    let decision = policy.decide(guest.as_ref().unwrap_or(subject), action, &resource);
     Ok((decision.allowed, decision.to_string()))
 }
 
@@ -261,15 +269,19 @@ fn resource_of<'r>(
         return Ok(Resource::Script(&request.key));
     }
 
-    let call = CallRequest {
-        procedure: request.procedure.clone(),
-        key: request.key.clone(),
-        ..Default::default()
-    };
+    let call = call_of(request);
     cirrus_proto::name::ProcedureName::parse(&call.procedure)?;
     Ok(Resource::Call {
         procedure: &request.procedure,
         key: &request.key,
         read_only: gateway.node.evaluators().is_read_only(&call),
     })
+}
+
+fn call_of(request: &v1::TestAccessRequest) -> CallRequest {
+    CallRequest {
+        procedure: request.procedure.clone(),
+        key: request.key.clone(),
+        ..Default::default()
+    }
 }

@@ -126,6 +126,9 @@ async fn call(
     context: &RequestContext,
     mut request: v1::CallRequest,
 ) -> Result<Routed<v1::CallResponse>, Failure> {
+    let guest_context = shards.guest_context(context, &request)?;
+    let context = guest_context.as_deref().unwrap_or(context);
+
     let consistency = request.consistency;
     let has_consistency = consistency != v1::ReadConsistency::Unspecified as i32;
     if !request.dry_run && (has_consistency || shards.evaluators().is_read_only(&request)) {

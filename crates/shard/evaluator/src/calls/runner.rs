@@ -5,6 +5,7 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_auth::needs;
 use cirrus_catalog::{CATALOG_WAIT, CatalogHandle, Found};
 use cirrus_kv::schedules::{Tick, call_at};
 use cirrus_kv::timers::{self, Timer};
@@ -13,7 +14,7 @@ use cirrus_lua::{
     AnyKey, Arguments, CallControl, CallOutcome, CallResult, Invocation, KeyScope, Runtime, Trace,
     check_trigger, fit_arguments,
 };
-use cirrus_proto::internal::v1::ReadSet;
+use cirrus_proto::internal::v1::{Caller, ReadSet};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::routing::routing_key;
@@ -334,7 +335,37 @@ impl CallRunner {
             runnable.check_callable(callee.procedure.function)?;
         }
         check_trigger(&request.procedure, declaration, trigger)?;
+        if let Principal::Client(caller) = principal
+            && caller.is_guest
+        {
+            self.check_guest(caller, request, &callee)?;
+        }
         Ok(callee)
+    }
+
+    /// Checks that the version which is about to run admits guests. The receiving node may have
+    /// seen another one. If it does not, the caller needs the ordinary right to the call's keys.
+    fn check_guest(
+        &self,
+        guest: &Caller,
+        request: &CallRequest,
+        callee: &Callee<'_>,
+    ) -> Result<(), Failure> {
+        if callee
+            .declaration()
+            .is_some_and(|declaration| declaration.shared)
+        {
+            return Ok(());
+        }
+
+        let caller = Caller {
+            is_guest: false,
+            ..guest.clone()
+        };
+        self.rights
+            .check_quietly(&self.rights.policy(), &caller, |check| {
+                needs::of_call(request, callee.is_read_only(), check)
+            })
     }
 
     /// Runs the procedure, and builds the response. If the request asks for it, the procedure's

@@ -57,18 +57,25 @@ const CPU: usize = 1;
 pub struct Claim<'a> {
     /// The cluster's own requests never wait.
     principal: Principal<'a>,
+    /// The user who pays: see [`Principal::payer`].
     user: &'a [u8],
+    /// The user whose data the request concerns.
+    owner: &'a [u8],
 }
 
 impl<'a> Claim<'a> {
     /// Returns the claim of a request to one user's data, or with an empty name, to that of many.
     pub fn new(principal: Principal<'a>, user: &'a [u8]) -> Self {
-        let user = match principal {
+        let owner = match principal {
             // A token for one user never acts for anybody else, even in a scan.
             Principal::Client(caller) if user.is_empty() => &caller.only_user[..],
             Principal::Client(_) | Principal::Cluster => user,
         };
-        Claim { principal, user }
+        Claim {
+            principal,
+            user: principal.payer(owner),
+            owner,
+        }
     }
 
     /// Returns the claim of a client's request.
@@ -98,7 +105,7 @@ impl<'a> Claim<'a> {
         Suspect {
             code,
             principal: self.principal,
-            user: self.user,
+            user: self.owner,
         }
     }
 

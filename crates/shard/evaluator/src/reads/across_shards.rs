@@ -75,7 +75,7 @@ impl Reader {
             clock: shard.clock().clone(),
             context: context.clone(),
         };
-        let user = describe(&command).scope().user();
+        let user = command.principal().payer(describe(&command).scope().user());
         if matches!(command.kind, Some(Kind::ReadCall(_))) {
             return self.calls.run_job(shard, user, job, deadline).await;
         }

@@ -129,6 +129,7 @@ impl ReadCalls {
         }
 
         let key = request.key.clone();
+        let payer = query.principal().payer(routing_key(&key));
         let call = ReadCall {
             shard_id: shard.id(),
             request,
@@ -151,9 +152,7 @@ impl ReadCalls {
 
         let make = || Ok(self.new_reader());
         let read = move |reader: &mut Reader, view: &SnapshotView<'_>| call.run(reader, view, None);
-        self.pool
-            .run(shard, routing_key(&key), deadline, make, read)
-            .await
+        self.pool.run(shard, payer, deadline, make, read).await
     }
 
     /// Runs a call that has been admitted as a query once more, with other shards' data.

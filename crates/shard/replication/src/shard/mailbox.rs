@@ -130,6 +130,12 @@ impl Envelope {
         }
     }
 
+    /// Returns the user whose time slices and share of the mailbox the command takes.
+    #[inline]
+    pub(crate) fn payer(&self) -> &[u8] {
+        self.command.principal().payer(self.user())
+    }
+
     /// Whether this is a later step of a SQL transaction that already holds its lock. Such a step
     /// is exempt from the limits on waiting commands, since those commands may be waiting for this
     /// transaction to end.
@@ -243,7 +249,7 @@ impl Mailbox {
     pub(crate) fn submit(&self, envelope: Box<Envelope>) -> Result<(), Failure> {
         let is_contended = self.limiter.in_use() >= self.capacity / UNSHARED_FRACTION;
         let tenant = if is_contended {
-            Tenant::of_user(envelope.user())
+            Tenant::of_user(envelope.payer())
         } else {
             Tenant::NONE
         };

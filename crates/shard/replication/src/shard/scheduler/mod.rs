@@ -374,7 +374,7 @@ impl Scheduler {
             self.resume_user(user);
             return Some(envelope);
         }
-        if slow_command.is_some() || self.slices.is_exhausted(user) {
+        if slow_command.is_some() || self.slices.is_exhausted(envelope.payer()) {
             self.waiters.park(envelope, Wait::User, None);
             return None;
         }
@@ -456,7 +456,7 @@ impl Scheduler {
             return;
         }
 
-        let user = envelope.user();
+        let user = envelope.payer();
         self.slices.charge(user, took);
 
         // A command that has had to wait also uses up the slice that all waiters share.

@@ -316,7 +316,14 @@ impl Waiters {
     }
 
     pub(super) fn wake_user(&mut self, user: &[u8]) {
-        self.wake_all(|waiter| waiter.wait == Wait::User && waiter.user == user);
+        // A guest waits for the slow commands of the data's user, and for her own time slices.
+        let is_paid_by_user = |waiter: &Waiter| {
+            let envelope = waiter.envelope.as_ref();
+            envelope.is_some_and(|envelope| envelope.payer() == user)
+        };
+        self.wake_all(|waiter| {
+            waiter.wait == Wait::User && (waiter.user == user || is_paid_by_user(waiter))
+        });
     }
 
     /// Whether a waiter has met this transaction's locks.
