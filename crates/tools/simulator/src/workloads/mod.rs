@@ -8,6 +8,7 @@
 //! | `user_restores` | restores the customers of a bank with their partners, and undoes that | that the total is right, and each customer has a state that existed |
 //! | `key_ring` | copies the key ring, rotates keys, erases users | that only these destroy the copy's key |
 //! | `roles` | grants and revokes | that an acknowledged change is in force |
+//! | `members` | lets end users join and leave a workspace | that each gets her own results, and none after her removal |
 //! | `watchers` | watches counters | that each change arrives once, in order |
 //! | `live` | keeps live queries open | that their results are whole, never go back, and end up current |
 //! | `connections` | runs transactions that span requests, rollouts, and queries over all users | that each takes effect once, or not at all |
@@ -29,6 +30,7 @@ mod disaster;
 mod key_ring;
 mod ledger;
 mod live;
+mod members;
 mod memcached;
 mod overload;
 pub(crate) mod poison;
@@ -135,6 +137,9 @@ impl Workloads {
                 config.connector.clone(),
                 site.clone(),
             )));
+        }
+        if site.settings.focus == Focus::Everything && site.settings.has_roles {
+            others.push(spawn_local(members::start(client, config, site).await?));
         }
         let mut contenders = None;
         if site.settings.has_contention {

@@ -16,7 +16,7 @@ use crate::contention;
 use crate::progress::PATIENCE;
 
 /// Longer than any clock is wrong.
-const TOKEN_TTL_MS: u64 = 20 * 24 * 60 * 60 * 1000;
+pub(super) const TOKEN_TTL_MS: u64 = 20 * 24 * 60 * 60 * 1000;
 
 fn is_denial(error: &ClientError) -> bool {
     matches!(
