@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Caller, CallerKind};
-use jsonwebtoken::jwk::{AlgorithmParameters, Jwk};
+use jsonwebtoken::jwk::{AlgorithmParameters, Jwk, PublicKeyUse};
 use jsonwebtoken::{DecodingKey, Validation, decode, decode_header};
 use serde_json::Value;
 
@@ -19,8 +19,10 @@ const NAME_BYTES_MAX: usize = 256;
 pub struct Provider {
     /// The value that the claim `iss` must have.
     pub issuer: String,
-    /// A value that the claim `aud` must have.
+    /// A value that `audience_claim` must have.
     pub audience: String,
+    /// The claim that says for whom a token is. Empty: `aud`, or `client_id` if there is no `aud`.
+    pub audience_claim: String,
     /// The claim with the caller's name.
     pub name_claim: String,
     /// The claim with the caller's roles; empty if the provider may not state any.
@@ -39,10 +41,13 @@ struct PublicKey {
 }
 
 impl PublicKey {
-    /// Reads a JSON Web Key; `None` if it is unusable, or a shared secret.
+    /// Reads a JSON Web Key; `None` if it is unusable, a shared secret, or for encryption.
     fn parse(json: &Value) -> Option<PublicKey> {
         let jwk: Jwk = serde_json::from_value(json.clone()).ok()?;
         if matches!(jwk.algorithm, AlgorithmParameters::OctetKey(_)) {
+            return None;
+        }
+        if jwk.common.public_key_use == Some(PublicKeyUse::Encryption) {
             return None;
         }
         let key = DecodingKey::from_jwk(&jwk).ok()?;
@@ -87,8 +92,9 @@ impl Provider {
         // The library refuses an algorithm that does not belong to the key's kind.
         let mut validation = Validation::new(header.alg);
         validation.set_issuer(&[&self.issuer]);
-        validation.set_audience(&[&self.audience]);
-        validation.set_required_spec_claims(&["iss", "aud", "exp"]);
+        validation.set_required_spec_claims(&["iss", "exp"]);
+        // The audience is checked below, since it may be in another claim.
+        validation.validate_aud = false;
         // `Policy::check_caller` checks the expiry, with the node's clock.
         validation.validate_exp = false;
 
@@ -104,6 +110,8 @@ impl Provider {
             }
         }
         let claims = verified?.claims;
+        self.check_audience(&claims)
+            .map_err(|problem| refused(&problem))?;
 
         let time_ms = |name: &str| {
             claims[name]
@@ -114,7 +122,7 @@ impl Provider {
             return Err(refused(&"it is not valid yet"));
         }
 
-        let name = claims[&self.name_claim]
+        let name = claim(&claims, &self.name_claim)
             .as_str()
             .filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()));
         let name = name.ok_or_else(|| {
@@ -146,17 +154,37 @@ impl Provider {
         })
     }
 
+    fn check_audience(&self, claims: &Value) -> Result<(), String> {
+        let name = match self.audience_claim.as_str() {
+            // Cognito's access tokens name only the application to which they were issued.
+            "" if claims["aud"].is_null() && claims["client_id"].is_string() => "client_id",
+            "" => "aud",
+            chosen => chosen,
+        };
+
+        let stated = claim(claims, name);
+        let is_ours = |value: &Value| value.as_str() == Some(&self.audience);
+        if is_ours(stated) || stated.as_array().is_some_and(|all| all.iter().any(is_ours)) {
+            return Ok(());
+        }
+        Err(format!(
+            "its claim {name:?} must have {:?}, and is {:.200}",
+            self.audience,
+            stated.to_string()
+        ))
+    }
+
     /// Returns the roles of all callers, followed by those that the claims state.
     fn roles_of(&self, claims: &Value) -> Vec<String> {
         let mut roles = self.roles.clone();
         if self.roles_claim.is_empty() {
             return roles;
         }
-        match claims.get(&self.roles_claim) {
-            Some(Value::Array(stated)) => {
+        match claim(claims, &self.roles_claim) {
+            Value::Array(stated) => {
                 roles.extend(stated.iter().filter_map(Value::as_str).map(str::to_owned));
             }
-            Some(Value::String(stated)) => {
+            Value::String(stated) => {
                 roles.extend(stated.split_whitespace().map(str::to_owned));
             }
             _ => {}
@@ -173,3 +201,15 @@ fn carried_claims(claims: &Value) -> Bytes {
     }
     json.into()
 }
+
+/// Returns the claim with this name, or else the one at this path; null if there is neither.
+/// Auth0's names are URLs, which have dots. Keycloak has its roles at `realm_access.roles`.
+fn claim<'c>(claims: &'c Value, name: &str) -> &'c Value {
+    match claims.get(name) {
+        Some(value) => value,
+        None => name.split('.').fold(claims, |value, field| &value[field]),
+    }
+}
+
+#[cfg(test)]
+mod tests;

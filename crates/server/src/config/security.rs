@@ -40,11 +40,14 @@ pub struct JwtSection {
     pub keys: String,
     /// The value that the claim `iss` must have.
     pub issuer: String,
-    /// A value that the claim `aud` must have.
+    /// A value that `audience_claim` must have.
     pub audience: String,
+    /// The claim that says for whom a token is. Empty: `aud`, or `client_id` if there is no `aud`.
+    pub audience_claim: String,
     /// The claim with the caller's name, for which `$self` stands in a rule.
     pub name_claim: String,
-    /// The claim with the caller's roles. Empty: the provider cannot give roles.
+    /// The claim with the caller's roles, or a path such as `realm_access.roles`. Empty: the
+    /// provider cannot give roles.
     pub roles_claim: String,
     /// The roles that all of the provider's callers have.
     #[serde(deserialize_with = "list_or_commas")]
@@ -57,6 +60,7 @@ impl Default for JwtSection {
             keys: Default::default(),
             issuer: Default::default(),
             audience: Default::default(),
+            audience_claim: Default::default(),
             name_claim: "sub".to_owned(),
             roles_claim: Default::default(),
             roles: Vec::new(),

@@ -121,6 +121,7 @@ fn identity_provider(jwt: &JwtSection) -> Option<(Provider, String)> {
     let provider = Provider {
         issuer: jwt.issuer.clone(),
         audience: jwt.audience.clone(),
+        audience_claim: jwt.audience_claim.clone(),
         name_claim: jwt.name_claim.clone(),
         roles_claim: jwt.roles_claim.clone(),
         roles: jwt.roles.clone(),

@@ -1,0 +1,94 @@
+#![allow(clippy::unwrap_used)]
+
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
+use cirrus_proto::v1::CreateTokenRequest;
+use ring::signature::{Ed25519KeyPair, KeyPair as _};
+use serde_json::json;
+
+use super::*;
+
+fn provider() -> Provider {
+    Provider {
+        issuer: "https://login.example/".to_owned(),
+        audience: "desk".to_owned(),
+        name_claim: "sub".to_owned(),
+        ..Provider::default()
+    }
+}
+
+/// Signs a token for ann with these further claims, and verifies it.
+fn verify(provider: &Provider, mut claims: Value) -> Result<Caller, Failure> {
+    claims["iss"] = json!(provider.issuer);
+    claims["sub"] = json!("ann");
+    claims["exp"] = json!(2_000_000_000);
+
+    let pair = Ed25519KeyPair::from_seed_unchecked(&[7; 32]).unwrap();
+    let parts = [json!({ "alg": "EdDSA" }), claims].map(|part| BASE64.encode(part.to_string()));
+    let message = parts.join(".");
+    let jwt = format!("{message}.{}", BASE64.encode(pair.sign(message.as_bytes())));
+
+    let key = json!({ "kty": "OKP", "crv": "Ed25519", "x": BASE64.encode(pair.public_key()) });
+    let keys = PublicKeys::parse(json!({ "keys": [key] }).to_string().as_bytes()).unwrap();
+    provider.verify(&keys, &jwt, 0)
+}
+
+#[test]
+fn a_token_must_be_meant_for_the_audience() {
+    for (audience_claim, claims, is_accepted) in [
+        ("", json!({ "aud": "desk" }), true),
+        ("", json!({ "aud": ["userinfo", "desk"] }), true),
+        ("", json!({ "client_id": "desk" }), true),
+        ("", json!({}), false),
+        ("", json!({ "aud": [] }), false),
+        ("", json!({ "client_id": "shop" }), false),
+        ("", json!({ "aud": "shop", "client_id": "desk" }), false),
+        ("", json!({ "aud": "account", "azp": "desk" }), false),
+        ("azp", json!({ "aud": "account", "azp": "desk" }), true),
+        ("azp", json!({ "aud": "desk" }), false),
+        ("aud", json!({ "client_id": "desk" }), false),
+    ] {
+        let provider = Provider {
+            audience_claim: audience_claim.to_owned(),
+            ..provider()
+        };
+        let verified = verify(&provider, claims.clone());
+        assert_eq!(verified.is_ok(), is_accepted, "{claims}: {verified:?}");
+    }
+}
+
+#[test]
+fn roles_are_found_where_auth0_cognito_and_keycloak_put_them() {
+    let claims = json!({
+        "aud": "desk",
+        "https://desk.example/roles": ["auth0"],
+        "cognito:groups": ["cognito"],
+        "realm_access": { "roles": ["keycloak"] },
+    });
+    for (roles_claim, role) in [
+        ("https://desk.example/roles", "auth0"),
+        ("cognito:groups", "cognito"),
+        ("realm_access.roles", "keycloak"),
+    ] {
+        let provider = Provider {
+            roles_claim: roles_claim.to_owned(),
+            ..provider()
+        };
+        assert_eq!(verify(&provider, claims.clone()).unwrap().roles, [role]);
+    }
+}
+
+#[test]
+fn claims_are_carried_whole_or_not_at_all_also_by_derived_tokens() {
+    let with_note = |bytes: usize| {
+        let claims = json!({ "aud": "desk", "note": "x".repeat(bytes) });
+        verify(&provider(), claims).unwrap()
+    };
+
+    let request = CreateTokenRequest::default();
+    let derived = crate::token::derive(&with_note(5000), &request, 1, 0).unwrap();
+    let claims: Value = serde_json::from_slice(&derived.claims).unwrap();
+    assert_eq!(claims["note"].as_str().unwrap().len(), 5000);
+
+    assert!(with_note(Caller::CLAIMS_BYTES_MAX).claims.is_empty());
+}
