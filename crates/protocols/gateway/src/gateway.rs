@@ -182,7 +182,7 @@ impl Gateway {
     }
 
     /// Like [`Gateway::authenticate`], but returns `None` instead of waiting for a password to be
-    /// verified.
+    /// verified, or for an identity provider's new key.
     ///
     /// # Errors
     /// UNAUTHENTICATED, NOT_READY.

@@ -77,9 +77,41 @@ impl PublicKeys {
             Ok(PublicKeys(keys))
         }
     }
+
+    /// Whether a JWT's header names a key that is not among these.
+    pub fn lack_key_of(&self, jwt: &str) -> bool {
+        let named = decode_header(jwt).ok().and_then(|header| header.kid);
+        named.is_some() && self.0.iter().all(|key| key.id != named)
+    }
 }
 
 impl Provider {
+    /// Returns the URL of the provider's configuration (OpenID Connect Discovery 1.0, section 4).
+    pub fn discovery_url(&self) -> String {
+        let issuer = self.issuer.trim_end_matches('/');
+        format!("{issuer}/.well-known/openid-configuration")
+    }
+
+    /// Returns the URL of the keys from that configuration.
+    ///
+    /// # Errors
+    /// If it names none, or is that of another issuer (section 4.3).
+    pub fn keys_url(&self, configuration: &[u8]) -> Result<String, String> {
+        let configuration: Value =
+            serde_json::from_slice(configuration).map_err(|error| format!("no JSON: {error}"))?;
+        let issuer = configuration["issuer"].as_str().unwrap_or_default();
+        if issuer != self.issuer {
+            return Err(format!(
+                "its issuer is \"{issuer:.200}\", but jwt.issuer is {:?}",
+                self.issuer
+            ));
+        }
+
+        let url = configuration["jwks_uri"].as_str();
+        url.map(str::to_owned)
+            .ok_or_else(|| "it has no \"jwks_uri\"".to_owned())
+    }
+
     /// Returns the caller of a JWT. It may have expired.
     ///
     /// # Errors

@@ -36,9 +36,9 @@ impl Default for TlsSection {
 #[serde(deny_unknown_fields, default)]
 pub struct JwtSection {
     /// The provider's public keys as a JSON Web Key Set: a file, or a URL that begins with
-    /// https://. Empty: no JWT is accepted.
+    /// https://. Empty: the issuer names the URL (OpenID Connect Discovery).
     pub keys: String,
-    /// The value that the claim `iss` must have.
+    /// The value that the claim `iss` must have. Empty: no JWT is accepted.
     pub issuer: String,
     /// A value that `audience_claim` must have.
     pub audience: String,

@@ -247,16 +247,12 @@ fn audit(config: &ServerConfig) -> Result<(), ConfigError> {
     )
 }
 
-/// Checks the settings for an identity provider. `keys`, `issuer` and `audience` must either all be
-/// set, or all be empty, which means that no provider is used.
+/// Checks the settings for an identity provider. If `keys`, `issuer` and `audience` are all empty,
+/// no provider is used.
 fn identity_provider(config: &ServerConfig) -> Result<(), ConfigError> {
     let jwt = &config.jwt;
-    let required = [
-        ("jwt.keys", &jwt.keys),
-        ("jwt.issuer", &jwt.issuer),
-        ("jwt.audience", &jwt.audience),
-    ];
-    if required.iter().all(|(_, value)| value.is_empty()) {
+    let required = [("jwt.issuer", &jwt.issuer), ("jwt.audience", &jwt.audience)];
+    if jwt.keys.is_empty() && required.iter().all(|(_, value)| value.is_empty()) {
         return Ok(());
     }
 
@@ -264,6 +260,11 @@ fn identity_provider(config: &ServerConfig) -> Result<(), ConfigError> {
         let problem = "must be set for an identity provider";
         require(!value.is_empty(), field, problem)?;
     }
+    require(
+        !jwt.keys.is_empty() || jwt.issuer.starts_with("https://"),
+        "jwt.keys",
+        "must be set, unless jwt.issuer begins with https://",
+    )?;
     require(
         !jwt.keys.contains("://") || jwt.keys.starts_with("https://"),
         "jwt.keys",

@@ -112,9 +112,9 @@ impl Running {
 }
 
 /// Returns the identity provider whose JWTs the node accepts, and the file or URL with its public
-/// keys. Returns `None` if no provider is configured.
+/// keys, which is empty for discovery. Returns `None` if no provider is configured.
 fn identity_provider(jwt: &JwtSection) -> Option<(Provider, String)> {
-    if jwt.keys.is_empty() {
+    if jwt.issuer.is_empty() {
         return None;
     }
 

@@ -145,7 +145,8 @@ impl Authenticator {
         provider.follow(|| self.verified.forget_jwts()).await;
     }
 
-    /// Authenticates a client without waiting. Returns `None` if a password must be verified first.
+    /// Authenticates a client without waiting. Returns `None` if a password must be verified first,
+    /// or a key of the identity provider must be fetched.
     pub(crate) fn try_client(
         &self,
         credentials: &impl Credentials,
@@ -166,9 +167,15 @@ impl Authenticator {
             return Ok(client);
         }
 
-        // Only a header with a password gets this far.
+        // Only a header with a password, or with a JWT whose key is unknown, gets this far.
         let header = credentials.authorization().unwrap_or_default();
-        let verified = self.passwords.verify(header, &self.rights().policy()).await;
+        let verified = match strip_scheme(header, b"bearer ") {
+            Some(token) => {
+                self.verify_token(String::from_utf8_lossy(token).trim())
+                    .await
+            }
+            None => self.passwords.verify(header, &self.rights().policy()).await,
+        };
         let caller = self.audit_refusal(request_name, verified)?;
         self.accept(self.remember(header, caller), request_name)
     }
@@ -291,7 +298,7 @@ impl Authenticator {
     }
 
     /// Returns the caller that the authorization header names, or else the certificate or the
-    /// stated node id. Returns `None` if a password must be verified first.
+    /// stated node id. Returns `None` if that takes waiting, as [`Self::try_client`] does.
     fn identify(&self, credentials: &impl Credentials) -> Result<Option<Caller>, Failure> {
         self.check_transport(credentials)?;
 
@@ -334,7 +341,7 @@ impl Authenticator {
     }
 
     /// Returns the caller of a token, or of a password that was verified before. Returns `None` if
-    /// a password must be verified.
+    /// a password must be verified, or a key must be fetched.
     fn identify_by_header(&self, header: &[u8]) -> Result<Option<Caller>, Failure> {
         let remembered = self.verified.get(header);
 
@@ -355,12 +362,30 @@ impl Authenticator {
         if remembered.is_some() {
             return Ok(remembered);
         }
-        let caller = self.verify_token(String::from_utf8_lossy(token).trim())?;
+
+        let text = String::from_utf8_lossy(token);
+        if self.provider_lacking_key_of(text.trim()).is_some() {
+            return Ok(None);
+        }
+        let caller = self.verify_with_known_keys(text.trim())?;
         Ok(Some(self.remember(header, caller)))
     }
 
-    /// Returns the caller of one of the cluster's tokens, or of a JWT.
-    pub(crate) fn verify_token(&self, text: &str) -> Result<Caller, Failure> {
+    fn provider_lacking_key_of(&self, token: &str) -> Option<&IdentityProvider> {
+        self.provider
+            .as_ref()
+            .filter(|provider| provider.lacks_key_of(token))
+    }
+
+    /// Returns the caller of one of the cluster's tokens, or of a JWT, whose key may be new.
+    pub(crate) async fn verify_token(&self, text: &str) -> Result<Caller, Failure> {
+        if let Some(provider) = self.provider_lacking_key_of(text) {
+            Box::pin(provider.refresh()).await?;
+        }
+        self.verify_with_known_keys(text)
+    }
+
+    fn verify_with_known_keys(&self, text: &str) -> Result<Caller, Failure> {
         match &self.provider {
             Some(provider) if !text.starts_with(TOKEN_PREFIX) => {
                 provider.verify(text, self.cluster.now_ms())

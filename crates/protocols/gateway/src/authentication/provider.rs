@@ -1,32 +1,66 @@
-//! Keeps the public keys of an identity provider, from a file or a URL.
+//! Keeps the public keys of an identity provider current.
+//!
+//! One task reads them: regularly, and early if a JWT names an unknown key. Requests only wait for
+//! that task, so no number of forged JWTs causes more reads, and a cancelled request aborts none.
 
 use std::time::Duration;
 
 use cirrus_auth::jwt::{Provider, PublicKeys};
+use cirrus_limiter::{Limiter, Tenant};
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::{Failure, Reason};
 use parking_lot::RwLock;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep_until, timeout};
 
 const FILE_INTERVAL: Duration = Duration::from_secs(1);
 const URL_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
+/// Minimum time between two reads that unknown keys have caused.
+const EARLY_READ_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a request waits for such a read.
+const EARLY_READ_WAIT: Duration = Duration::from_secs(2);
+/// Maximum number of requests that wait. Anybody can send them, and they hold their memory.
+const WAITING_MAX: usize = 64;
 const FETCH_BOUND: Duration = Duration::from_secs(10);
-const KEYS_BYTES_MAX: usize = 1 << 20;
+const DOCUMENT_BYTES_MAX: usize = 1 << 20;
+
+/// Where the keys are.
+enum KeySource {
+    File(String),
+    Url(String),
+    /// At the URL that the issuer's configuration names.
+    Discovery,
+}
 
 pub(super) struct IdentityProvider {
     provider: Provider,
-    source: String,
+    source: KeySource,
     /// `None` until they were read for the first time.
     keys: RwLock<Option<PublicKeys>>,
+    /// When the last successful read began.
+    current_as_of: watch::Sender<Option<Instant>>,
+    unknown_key_seen: Notify,
+    waiting: Limiter,
 }
 
 impl IdentityProvider {
-    /// `source` is the file or the URL with the keys.
-    pub(super) fn new(provider: Provider, source: String) -> IdentityProvider {
+    /// `keys` is the file or the URL with the keys. If it is empty, the issuer names the URL.
+    pub(super) fn new(provider: Provider, keys: String) -> IdentityProvider {
+        let source = if keys.is_empty() {
+            KeySource::Discovery
+        } else if keys.contains("://") {
+            KeySource::Url(keys)
+        } else {
+            KeySource::File(keys)
+        };
         IdentityProvider {
             provider,
             source,
             keys: RwLock::default(),
+            current_as_of: watch::Sender::new(None),
+            unknown_key_seen: Notify::new(),
+            waiting: Limiter::with_metric("waits for a JWT's key", WAITING_MAX),
         }
     }
 
@@ -40,70 +74,213 @@ impl IdentityProvider {
         }
     }
 
-    /// Reads the keys regularly, and calls `changed` after they have changed. If that fails, the
-    /// earlier keys stay in use.
+    /// Whether a JWT names a key that the provider may have added since the last read.
+    pub(super) fn lacks_key_of(&self, jwt: &str) -> bool {
+        let keys = self.keys.read();
+        keys.as_ref().is_some_and(|keys| keys.lack_key_of(jwt))
+    }
+
+    /// Waits until the keys are at least as new as this request. Fails with NOT_READY if that takes
+    /// too long, since the JWT may be valid, and a client would not retry a refusal.
+    pub(super) async fn refresh(&self) -> Result<(), Failure> {
+        let arrived = Instant::now();
+        let mut current_as_of = self.current_as_of.subscribe();
+        self.unknown_key_seen.notify_one();
+
+        let refreshed = current_as_of.wait_for(|as_of| *as_of >= Some(arrived));
+        if let Ok(_permit) = self.waiting.try_acquire(Tenant::NONE)
+            && timeout(EARLY_READ_WAIT, refreshed).await.is_ok()
+        {
+            return Ok(());
+        }
+        let problem = "the JWT names an unknown key, and this node has not yet been able to ask \
+                       the identity provider for it";
+        Err(Failure::new(Reason::NotReady, problem))
+    }
+
+    /// Reads the keys until the node stops, and calls `changed` after they have changed. If that
+    /// fails, the earlier keys stay in use.
     pub(super) async fn follow(&self, changed: impl Fn()) {
-        let is_url = self.source.contains("://");
-        let mut last_read = None;
+        self.follow_with(|| self.read(), changed).await;
+    }
+
+    /// Like [`Self::follow`], with any way to `read` the keys.
+    async fn follow_with<Reading>(&self, read: impl Fn() -> Reading, changed: impl Fn())
+    where
+        Reading: Future<Output = Result<Vec<u8>, String>>,
+    {
+        let mut last_answer = None;
+        let mut is_usable = false;
+        let mut next_early_read = Instant::now();
         loop {
-            let read = if is_url {
-                self.fetch().await
-            } else {
-                tokio::fs::read(&self.source)
-                    .await
-                    .map_err(|error| error.to_string())
-            };
+            let began = Instant::now();
+            let answer = read().await;
 
             // The same keys are not parsed again, and the same problem is logged only once.
-            if last_read.as_ref() != Some(&read) {
-                let parsed = match &read {
-                    Ok(json) => PublicKeys::parse(json),
-                    Err(problem) => Err(problem.clone()),
-                };
+            if last_answer.as_ref() != Some(&answer) {
+                let parsed = answer.clone().and_then(|json| PublicKeys::parse(&json));
+                is_usable = parsed.is_ok();
                 match parsed {
                     Ok(keys) => {
                         *self.keys.write() = Some(keys);
                         changed();
                     }
-                    Err(problem) => tracing::warn!(problem, "cannot read the keys in jwt.keys"),
+                    Err(problem) => tracing::warn!(problem, "cannot read the keys for JWTs"),
                 }
             }
+            last_answer = Some(answer);
+            if is_usable {
+                self.current_as_of.send_replace(Some(began));
+            }
 
-            let pause = if !is_url {
-                FILE_INTERVAL
-            } else if read.is_ok() {
-                URL_INTERVAL
-            } else {
-                RETRY_PAUSE
+            let pause = match self.source {
+                KeySource::File(_) => FILE_INTERVAL,
+                _ if is_usable => URL_INTERVAL,
+                _ => RETRY_PAUSE,
             };
-            last_read = Some(read);
-            tokio::time::sleep(pause).await;
+            let early_read = async {
+                self.unknown_key_seen.notified().await;
+                sleep_until(next_early_read).await;
+            };
+            if timeout(pause, early_read).await.is_ok() {
+                next_early_read = Instant::now() + EARLY_READ_INTERVAL;
+            }
         }
     }
 
-    async fn fetch(&self) -> Result<Vec<u8>, String> {
-        let describe = |error: reqwest::Error| error.without_url().to_string();
-        cirrus_tls::install_provider();
-        let client = reqwest::Client::builder()
-            .timeout(FETCH_BOUND)
-            .https_only(true)
-            .build()
-            .map_err(describe)?;
-
-        let mut answer = client
-            .get(&self.source)
-            .send()
-            .await
-            .and_then(reqwest::Response::error_for_status)
-            .map_err(describe)?;
-
-        let mut json = Vec::new();
-        while let Some(chunk) = answer.chunk().await.map_err(describe)? {
-            json.extend_from_slice(&chunk);
-            if json.len() > KEYS_BYTES_MAX {
-                return Err(format!("the answer has more than {KEYS_BYTES_MAX} bytes"));
+    /// Returns the keys as a JSON Web Key Set.
+    async fn read(&self) -> Result<Vec<u8>, String> {
+        match &self.source {
+            KeySource::File(path) => tokio::fs::read(path)
+                .await
+                .map_err(|error| format!("{path}: {error}")),
+            KeySource::Url(url) => fetch(url).await,
+            KeySource::Discovery => {
+                let discovery_url = self.provider.discovery_url();
+                let keys_url = fetch(&discovery_url)
+                    .await
+                    .and_then(|configuration| self.provider.keys_url(&configuration))
+                    .map_err(|problem| format!("{discovery_url}: {problem}"))?;
+                fetch(&keys_url).await
             }
         }
-        Ok(json)
+    }
+}
+
+async fn fetch(url: &str) -> Result<Vec<u8>, String> {
+    let describe = |error: reqwest::Error| error.without_url().to_string();
+    cirrus_tls::install_provider();
+    let client = reqwest::Client::builder()
+        .timeout(FETCH_BOUND)
+        .https_only(true)
+        .build()
+        .map_err(describe)?;
+
+    let mut answer = client
+        .get(url)
+        .send()
+        .await
+        .and_then(reqwest::Response::error_for_status)
+        .map_err(describe)?;
+
+    let mut json = Vec::new();
+    while let Some(chunk) = answer.chunk().await.map_err(describe)? {
+        json.extend_from_slice(&chunk);
+        if json.len() > DOCUMENT_BYTES_MAX {
+            return Err(format!(
+                "the answer has more than {DOCUMENT_BYTES_MAX} bytes"
+            ));
+        }
+    }
+    Ok(json)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use std::cell::Cell;
+
+    use base64::Engine as _;
+    use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    /// A provider's server, with one key.
+    struct KeyServer {
+        /// `None` while it is down.
+        key_id: Cell<Option<&'static str>>,
+        reads: Cell<u32>,
+    }
+
+    impl KeyServer {
+        async fn read(&self) -> Result<Vec<u8>, String> {
+            self.reads.set(self.reads.get() + 1);
+            let id = self.key_id.get().ok_or("it is down")?;
+            let point = BASE64.encode([0; 32]);
+            let key = format!(r#"{{"kty":"OKP","crv":"Ed25519","kid":"{id}","x":"{point}"}}"#);
+            Ok(format!(r#"{{"keys":[{key}]}}"#).into_bytes())
+        }
+    }
+
+    fn jwt_with_key(id: &str) -> String {
+        BASE64.encode(format!(r#"{{"alg":"EdDSA","kid":"{id}"}}"#)) + ".e30.AA"
+    }
+
+    /// Runs a test once the key "old" has been read.
+    async fn with_provider(test: impl AsyncFnOnce(&IdentityProvider, &KeyServer)) {
+        let provider = IdentityProvider::new(Provider::default(), String::new());
+        let server = KeyServer {
+            key_id: Cell::new(Some("old")),
+            reads: Cell::new(0),
+        };
+        let testing = async {
+            sleep(Duration::from_millis(1)).await;
+            test(&provider, &server).await;
+        };
+        tokio::select! {
+            () = provider.follow_with(|| server.read(), || {}) => unreachable!("it never ends"),
+            () = testing => {}
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_key_is_fetched_at_once() {
+        with_provider(async |provider, server| {
+            server.key_id.set(Some("new"));
+            assert!(provider.lacks_key_of(&jwt_with_key("new")));
+            provider.refresh().await.unwrap();
+            assert!(!provider.lacks_key_of(&jwt_with_key("new")));
+        })
+        .await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unknown_keys_cause_one_read_in_five_seconds() {
+        with_provider(async |provider, server| {
+            let flood = (0..1200).map(async |number| {
+                sleep(Duration::from_millis(10 * number)).await;
+                provider.refresh().await
+            });
+            futures::future::join_all(flood).await;
+            assert_eq!(
+                server.reads.get(),
+                4,
+                "at the start, and after 0, 5 and 10 s"
+            );
+        })
+        .await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn while_the_provider_is_down_old_keys_work_and_new_ones_can_be_retried() {
+        with_provider(async |provider, server| {
+            server.key_id.set(None);
+            let failure = provider.refresh().await.unwrap_err();
+            assert_eq!(failure.reason, Reason::NotReady);
+            assert!(provider.keys.read().is_some());
+        })
+        .await;
     }
 }

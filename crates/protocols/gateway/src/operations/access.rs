@@ -194,7 +194,7 @@ async fn explain(
 ) -> Result<v1::TestAccessResponse, Failure> {
     let subject = match &request.subject {
         None => context.caller.clone(),
-        Some(Subject::Token(text)) => gateway.authenticator.verify_token(text.trim())?,
+        Some(Subject::Token(text)) => gateway.authenticator.verify_token(text.trim()).await?,
         Some(Subject::Account(name)) => impersonate(gateway, context, name, "a test").await?,
     };
 

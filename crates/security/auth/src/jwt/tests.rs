@@ -92,3 +92,19 @@ fn claims_are_carried_whole_or_not_at_all_also_by_derived_tokens() {
 
     assert!(with_note(Caller::CLAIMS_BYTES_MAX).claims.is_empty());
 }
+
+#[test]
+fn discovery_trusts_only_the_issuers_own_configuration() {
+    let provider = provider();
+    assert_eq!(
+        provider.discovery_url(),
+        "https://login.example/.well-known/openid-configuration"
+    );
+
+    let keys_url = |issuer: &str| {
+        let configuration = json!({ "issuer": issuer, "jwks_uri": "https://keys.example" });
+        provider.keys_url(configuration.to_string().as_bytes())
+    };
+    assert_eq!(keys_url(&provider.issuer).unwrap(), "https://keys.example");
+    assert!(keys_url("https://other.example/").is_err());
+}
