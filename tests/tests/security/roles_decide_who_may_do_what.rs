@@ -537,6 +537,14 @@ async fn passwords_and_jwts_identify_callers() -> TestResult {
     ] {
         assert_eq!(invalid.reason(&["get", "{eve}.mail"]).await?, UNKNOWN);
     }
+
+    // Without its account, only the configuration still uses the role.
+    let client = cluster.client(true).await?;
+    change(&client, Change::DeleteAccount("ada".to_owned())).await?;
+    assert_eq!(
+        admin.reason(&["role", "delete", "ada"]).await?,
+        "CHANGE_REFUSED"
+    );
     Ok(())
 }
 

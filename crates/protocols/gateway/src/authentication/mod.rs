@@ -135,6 +135,11 @@ impl Authenticator {
         self.evaluators.rights()
     }
 
+    /// Returns the roles that this node gives to the subjects of all JWTs.
+    pub(crate) fn roles_of_all_jwts(&self) -> &[String] {
+        self.provider.as_ref().map_or(&[], IdentityProvider::roles)
+    }
+
     /// Keeps the identity provider's keys current, until the node stops.
     pub(crate) async fn follow_provider(&self) {
         let Some(provider) = &self.provider else {

@@ -64,6 +64,11 @@ impl IdentityProvider {
         }
     }
 
+    /// Returns the roles that all of the provider's callers have.
+    pub(super) fn roles(&self) -> &[String] {
+        &self.provider.roles
+    }
+
     pub(super) fn verify(&self, jwt: &str, now_ms: u64) -> Result<Caller, Failure> {
         match &*self.keys.read() {
             Some(keys) => self.provider.verify(keys, jwt, now_ms),

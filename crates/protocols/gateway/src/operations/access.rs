@@ -2,10 +2,11 @@
 
 use cirrus_auth::changes::no_account;
 use cirrus_auth::{Action, AuditLevel, Policy, Resource, SCRIPT_PROCEDURE, needs, token};
-use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Caller, CallerKind};
+use cirrus_proto::v1::change_access_request::Change;
 use cirrus_proto::v1::test_access_request::Subject;
 use cirrus_proto::v1::{self, Account, CallRequest};
+use cirrus_proto::{Failure, Reason};
 use tokio::sync::mpsc;
 
 use crate::authorization::Need;
@@ -24,6 +25,7 @@ operations! {
             let Some(change) = request.change else {
                 return Err(Failure::invalid_field("change", "one must be set"));
             };
+            check_keeps_roles_of_jwts(gateway, &change)?;
             let access = gateway.node.security().access();
             access.change_access(&context.caller, change, context.deadline).await
         };
@@ -60,6 +62,17 @@ operations! {
         |gateway, context, request| {
             gateway.node.security().usage().get_usage(request, context.deadline).await
         };
+}
+
+/// Refuses to delete a role that `jwt.roles` names. The catalog does not know that it is in use.
+fn check_keeps_roles_of_jwts(gateway: &Gateway, change: &Change) -> Result<(), Failure> {
+    if let Change::DeleteRole(name) = change
+        && gateway.authenticator.roles_of_all_jwts().contains(name)
+    {
+        let problem = format!("the setting jwt.roles still gives the role {name} to all JWTs");
+        return Err(Failure::new(Reason::ChangeRefused, problem));
+    }
+    Ok(())
 }
 
 /// Returns the roles, accounts and quotas, with all changes that have been acknowledged.
