@@ -78,7 +78,7 @@ end
 ---@procedure get
 ---@read_only
 ---@key key
----@return string?
+---@return bytes?
 function lightcloud.get(key)
     return kv.get(key)
 end

@@ -1,6 +1,10 @@
 //! Writes the types with which the TypeScript client checks calls of a library's procedures.
 
+mod result_type;
+
 use cirrus_proto::v1::{ParameterType, ProcedureDeclaration, ProcedureParameter, Trigger};
+
+use self::result_type::result_type;
 
 const HEAD: &str =
     "// Written by `cirrus proc types --typescript`. Use it as `new Cirrus<Procedures>(…)`.
@@ -66,9 +70,10 @@ fn doc_comment(declaration: &ProcedureDeclaration) -> String {
 fn member(procedure: &str, declaration: &ProcedureDeclaration) -> String {
     let keys = keys_type(&declaration.keys);
     let arguments = arguments_type(&declaration.parameters);
+    let result = result_type(&declaration.returns);
     let read_only = declaration.read_only;
     format!(
-        "  {procedure:?}: {{ keys: {keys}; args: {arguments}; result: Value; readOnly: \
+        "  {procedure:?}: {{ keys: {keys}; args: {arguments}; result: {result}; readOnly: \
          {read_only} }};\n"
     )
 }

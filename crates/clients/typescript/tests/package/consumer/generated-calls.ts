@@ -18,3 +18,8 @@ await db.call("shop.receive", "boots");
 db.liveCall("shop.reserve", ["boots", "ada"], [2]);
 // @ts-expect-error: only declared functions can be called
 await db.call("shop.undeclared", "boots");
+
+const rows = await db.call("shop.stock", "boots", [{}]);
+rows.map((row) => row.size.toFixed());
+// @ts-expect-error: the note may be missing
+rows.map((row) => row.note.length);

@@ -10,7 +10,8 @@ function reserve(item, buyer, wanted, note) return wanted end
 ---@read_only
 ---@param filter map
 ---@param ... any
-function stock(item, filter, ...) return 0 end
+---@return {size: number, note: string?}[]
+function stock(item, filter, ...) return { { size = 42 } } end
 
 ---@procedure receive
 ---@on message
