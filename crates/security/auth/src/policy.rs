@@ -266,6 +266,27 @@ impl Policy {
         }
     }
 
+    /// Whether any of a caller's rules allows anything with this user's data.
+    pub fn reaches_user(&self, caller: &Caller, user: &[u8]) -> bool {
+        let variables = Variables {
+            caller: Some(&caller.name),
+            of_call: &[],
+        };
+        let may_allow =
+            |role: &&String| caller.only_roles.is_empty() || caller.only_roles.contains(role);
+        let roles = self.roles_of(caller);
+        let rules_of = |role: &String| self.roles.get(role).into_iter().flatten();
+
+        [Action::Read, Action::Write, Action::Call]
+            .into_iter()
+            .any(|action| {
+                let mut allowing = roles.iter().filter(may_allow).flat_map(rules_of);
+                let mut denying = roles.iter().flat_map(rules_of);
+                allowing.any(|rule| rule.reaches_user(action, user, variables))
+                    && !denying.any(|rule| rule.denies_user(action, user, variables))
+            })
+    }
+
     /// Decides for a caller that [`Policy::check_caller`] has accepted.
     pub fn decide<'p>(
         &'p self,

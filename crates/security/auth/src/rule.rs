@@ -451,6 +451,44 @@ impl Rule {
         fits && self.matches_user(resource, variables)
     }
 
+    /// Whether the rule denies an action on all data of this user.
+    pub(crate) fn denies_user(
+        &self,
+        action: Action,
+        user: &[u8],
+        variables: Variables<'_>,
+    ) -> bool {
+        self.denies
+            && self.procedure.is_none()
+            && self.applies(action, &Resource::User(user), variables)
+    }
+
+    /// Whether the rule allows an action on any data of this user.
+    pub(crate) fn reaches_user(
+        &self,
+        action: Action,
+        user: &[u8],
+        variables: Variables<'_>,
+    ) -> bool {
+        let allows_action = !self.denies && self.actions & action.bit() != 0;
+        if !allows_action || !self.matches_user(&Resource::User(user), variables) {
+            return false;
+        }
+
+        // A prefix has a whole hash tag, the beginning of one, or none.
+        let Some(prefix) = &self.prefix else {
+            return true;
+        };
+        match Resource::Prefix(prefix).user() {
+            Some(tagged) => tagged == user,
+            None if self.user.is_some() => true,
+            None => match prefix.iter().position(|byte| *byte == b'{') {
+                Some(brace) => user.starts_with(&prefix[brace + 1..]) || user.starts_with(prefix),
+                None => user.starts_with(prefix),
+            },
+        }
+    }
+
     /// Whether the condition `user=` holds, or the rule has none.
     fn matches_user(&self, resource: &Resource<'_>, variables: Variables<'_>) -> bool {
         let Some(user) = &self.user else {

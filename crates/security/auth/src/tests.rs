@@ -433,3 +433,28 @@ fn a_guest_may_call_with_any_key_what_she_may_call_with_her_own() {
     }
     assert_eq!(posing_as_bob.end_user(), Some(&b"eve"[..]));
 }
+
+#[test]
+fn a_caller_reaches_a_user_only_if_a_rule_allows_some_of_its_data() {
+    for (rule, expected) in [
+        ("allow call procedure=desk", true),
+        ("allow read dbname=notes", true),
+        ("allow read prefix=ws-", true),
+        ("allow read prefix=orders/{", true),
+        ("allow read prefix={ws-acme}a", true),
+        ("allow read prefix=a user=ws-acme", true),
+        ("allow all user=$self", false),
+        ("allow read prefix=public/", false),
+        ("allow read prefix={bob}", false),
+        ("allow read prefix={bob", false),
+        ("allow audit", false),
+        ("deny write", false),
+        ("allow read,write; deny write user=ws-acme", true),
+        ("allow read,write; deny all user=ws-acme", false),
+        ("allow call; deny call procedure=shop", true),
+    ] {
+        let rules: Vec<&str> = rule.split("; ").collect();
+        let reaches = with_rules(&rules).reaches_user(&Caller::account("ada"), b"ws-acme");
+        assert_eq!(reaches, expected, "{rule}");
+    }
+}

@@ -159,6 +159,9 @@ async fn sign(
     let id = rand::random::<u64>().max(1);
     let caller = token::derive(&parent, &request, id, node.cluster().now_ms())?;
     check_roles(gateway, &parent, &request.only_roles)?;
+    if request.account.is_empty() {
+        check_only_user(&policy, &parent, &request.only_user)?;
+    }
 
     let key = node
         .security()
@@ -184,6 +187,20 @@ async fn sign(
         id,
         expires_at_ms: caller.expires_at_ms,
     })
+}
+
+/// Checks that a token is only restricted to a user whom its parent reaches. That user pays for the
+/// token's requests, even for those that are denied.
+fn check_only_user(policy: &Policy, parent: &Caller, user: &[u8]) -> Result<(), Failure> {
+    if user.is_empty() || !policy.is_enforced() || policy.reaches_user(parent, user) {
+        return Ok(());
+    }
+    let problem = format!(
+        "{} may not make a token for {}: no rule gives it any of that user's data",
+        parent.label(),
+        Resource::User(user)
+    );
+    Err(Failure::new(Reason::PermissionDenied, problem).with("field", "only_user"))
 }
 
 /// Checks that a token is only restricted to roles that its parent has.
