@@ -100,6 +100,7 @@ struct Arguments {
     /// Instead of random faults, cause this one in a healthy cluster, and check how long the
     /// cluster takes to get over it.
     #[arg(long, requires = "seed", conflicts_with_all = ["faults", "seconds"])]
+    #[arg(conflicts_with_all = ["seeds", "from", "minutes", "until_failure"])]
     timing: Option<timing::Scenario>,
     /// Instead of faults, run this load in a healthy cluster, and print its numbers of requests,
     /// log entries and log bytes. `scripts/ci/cost` counts its instructions.
