@@ -61,6 +61,7 @@ mod parameters;
 mod path;
 mod platform;
 mod runtime;
+mod stack;
 mod text;
 mod trace;
 mod values;
@@ -79,6 +80,7 @@ pub use invocation::{Arguments, CallOutcome, CallResult, Invocation};
 pub use library::{LibrarySource, Requirement, check_library_name};
 pub use parameters::check_arguments;
 pub use runtime::Runtime;
+pub use stack::Frame;
 pub use trace::{Step, Trace};
 
 /// What is needed to write the functions of an [`Extension`].
@@ -120,6 +122,7 @@ pub mod sandbox {
     pub use crate::instance::{Source, may_reuse};
     pub use crate::library::{compile, parse_requirement};
     pub use crate::platform::Platform;
+    pub use crate::stack::current_stack;
     pub use crate::values::{from_lua, to_lua};
     pub use crate::vm::machine::{Defined, Require, VirtualMachine};
     pub use crate::vm::modules::Modules;

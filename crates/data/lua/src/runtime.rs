@@ -27,6 +27,7 @@ use crate::invocation::{CallOutcome, CallResult, Invocation};
 use crate::library::{LibrarySource, compile};
 use crate::parameters::check;
 use crate::platform::Platform;
+use crate::stack::{Frame, take_stack};
 use crate::values::from_lua;
 use crate::vm::machine::{Parameters, VirtualMachine};
 
@@ -55,6 +56,8 @@ pub struct Runtime {
     cpu: Duration,
     /// Memory that the last call allocated on the heap, even if it failed, in bytes.
     memory_bytes: usize,
+    /// Where the last call has failed.
+    stack: Vec<Frame>,
     /// The heap's size after the last garbage collection, in bytes.
     idle_bytes: usize,
     /// The compiled libraries, the most recently used first.
@@ -112,6 +115,7 @@ impl Runtime {
             machine: None,
             cpu: Duration::ZERO,
             memory_bytes: 0,
+            stack: Vec::new(),
             idle_bytes: 0,
             libraries: Vec::new(),
             extension,
@@ -159,6 +163,11 @@ impl Runtime {
         self.memory_bytes
     }
 
+    /// Returns the functions that were running when the last call failed, the innermost first.
+    pub fn stack_of_last_call(&self) -> &[Frame] {
+        &self.stack
+    }
+
     /// Calls the function with the keys and arguments as if in a new environment, and enforces its
     /// declaration. The function's writes go to `transaction`, either directly or through
     /// `databases`. A read-only function cannot write.
@@ -182,6 +191,7 @@ impl Runtime {
     ) -> Result<CallOutcome, Failure> {
         self.cpu = Duration::ZERO;
         self.memory_bytes = 0;
+        self.stack.clear();
 
         // The check also converts strings to the declared types of their parameters.
         let checked;
@@ -209,7 +219,9 @@ impl Runtime {
         // Once a kill is accepted, the call fails, even if its script has ended by itself.
         let was_killed = self.control.end();
         if was_killed {
-            outcome = Err(call_killed(&invocation.library.name, invocation.function));
+            let library = &invocation.library.name;
+            let failure = call_killed(library, invocation.function);
+            outcome = Err(with_position(failure, library, &self.stack));
         }
 
         let takes_effect = outcome.is_ok() && !invocation.dry_run && !transaction.is_discarded();
@@ -298,6 +310,11 @@ impl Runtime {
         // The budget is checked only once. If `patience` ran out between two checks, a quick call
         // would fail with a timeout instead of being repeated on its own thread.
         let is_exhausted = budget.is_exhausted();
+        if let Err(ScriptError::Lua(error)) = &result {
+            self.stack = take_stack(machine.lua(), Some(error));
+        } else if is_exhausted {
+            self.stack = take_stack(machine.lua(), None);
+        }
 
         // With `patience`, the call shares its thread with other tasks. If it was stopped so that
         // they need not wait for it or for the disk, it is repeated on its own thread.
@@ -318,7 +335,8 @@ impl Runtime {
         // since the script may have caught their errors.
         if is_exhausted {
             let cpu_limit = Duration::from_millis(limits.call_cpu_ms);
-            return Err(call_timeout(&library.name, function, cpu_limit));
+            let failure = call_timeout(&library.name, function, cpu_limit);
+            return Err(with_position(failure, &library.name, &self.stack));
         }
         if let Some(fault) = access.fault {
             return Err(fault);
@@ -652,6 +670,15 @@ fn call_failed(
         failure.message = format!("{library}:{line}: {}", failure.message);
     }
     failure.with("line", line)
+}
+
+/// Adds the line of `library` at which a call was killed, if that is known.
+fn with_position(mut failure: Failure, library: &str, stack: &[Frame]) -> Failure {
+    let Some(frame) = stack.iter().find(|frame| frame.source == library) else {
+        return failure;
+    };
+    failure.message = format!("{} at {library}:{}", failure.message, frame.line);
+    failure.with("line", frame.line)
 }
 
 fn function_not_found(library: &str, function: &str) -> Failure {

@@ -18,6 +18,7 @@ use cirrus_platform::cpu_clock;
 use mlua::{Lua, VmState, ffi};
 
 use crate::api::check_budget;
+use crate::stack::note_interrupt;
 use crate::vm::budget::CpuBudget;
 use crate::vm::heap::Heap;
 
@@ -64,7 +65,7 @@ impl Interrupts {
     }
 
     fn check(&self, lua: &Lua) -> mlua::Result<VmState> {
-        check_budget(&self.budget)?;
+        check_budget(&self.budget).inspect_err(|_| note_interrupt(lua))?;
         self.heap.watch(lua);
         Ok(VmState::Continue)
     }

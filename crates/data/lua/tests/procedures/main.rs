@@ -15,6 +15,7 @@ mod log;
 mod results;
 mod shard;
 mod sql;
+mod stacks;
 mod status;
 mod sweeps;
 mod values;

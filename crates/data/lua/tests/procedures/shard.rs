@@ -20,7 +20,7 @@ use super::EXTENSION;
 
 pub(crate) struct Shard {
     memory: MemoryShard,
-    runtime: Runtime,
+    pub(crate) runtime: Runtime,
     versions: Vec<Bytes>,
     /// Number of effects of the last successful call.
     pub(crate) effects: usize,

@@ -9,23 +9,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_proto::limits::Limits;
-use mlua::{Function, Lua, LuaString, MultiValue, Scope, Table, Value};
+use mlua::{Function, LuaString, MultiValue, Scope, Table, Value};
 
 use super::describe::describe;
-use super::report::{Frame, TestCall, TestFailure, TestReport};
+use super::report::{TestCall, TestFailure, TestReport};
 use super::shards::{CLOCK_BEGINS_MS, Shards};
 use super::{TestFile, TestSettings};
 use crate::sources::Linker;
+use cirrus_lua::Frame;
 use cirrus_lua::extension::{run_prelude, type_name};
-use cirrus_lua::sandbox::{LuaErrorKind, Modules, PRELUDE, Platform, VirtualMachine, classify};
+use cirrus_lua::sandbox::{
+    LuaErrorKind, Modules, Platform, VirtualMachine, classify, current_stack,
+};
 use cirrus_lua_tyrant::EXTENSION;
 use natives::{Typing, difference_for_lua};
-
-/// Maximum number of stack frames to keep for each failure.
-const FRAMES_MAX: usize = 20;
-
-/// Maximum depth to which the stack is searched for these frames.
-const LEVELS_MAX: usize = 1000;
 
 pub(super) struct Harness<'a> {
     file: TestFile<'a>,
@@ -177,7 +174,7 @@ impl<'a> Harness<'a> {
         )?;
         native.raw_set(
             "line",
-            scope.create_function(move |lua, ()| Ok(self.line(&stack(lua))))?,
+            scope.create_function(move |lua, ()| Ok(self.line(&current_stack(lua))))?,
         )?;
         native.raw_set(
             "describe",
@@ -205,7 +202,7 @@ impl<'a> Harness<'a> {
         scope: &'scope Scope<'scope, '_>,
     ) -> mlua::Result<Function> {
         scope.create_function(move |lua, problem: Value| {
-            let stack = stack(lua);
+            let stack = current_stack(lua);
             *self.last_error.borrow_mut() = Some(RecordedError { problem, stack });
             Ok(())
         })
@@ -393,35 +390,4 @@ fn text_field(table: &Table, name: &str) -> Option<String> {
         Ok(Some(text)) => Some(text.to_string_lossy()),
         Ok(None) | Err(_) => None,
     }
-}
-
-/// Returns the callers of the running function, the innermost first. Leaves out those that the
-/// test's author has not written.
-fn stack(lua: &Lua) -> Vec<Frame> {
-    let mut frames = Vec::new();
-    for level in 0..LEVELS_MAX {
-        let inspected = lua.inspect_stack(level, |debug| {
-            if let Some(frame) = authors_frame(debug) {
-                frames.push(frame);
-            }
-        });
-        let is_past_end = inspected.is_none();
-        if is_past_end || frames.len() == FRAMES_MAX {
-            break;
-        }
-    }
-    frames
-}
-
-/// Returns the position at one level of the stack; `None` in a prelude or a native function.
-fn authors_frame(debug: &mlua::debug::Debug<'_>) -> Option<Frame> {
-    let source = debug.source().short_src?.into_owned();
-    if source == PRELUDE || source == "[C]" {
-        return None;
-    }
-    Some(Frame {
-        source,
-        line: debug.current_line()? as u32,
-        function: debug.names().name.map(|name| name.into_owned()),
-    })
 }

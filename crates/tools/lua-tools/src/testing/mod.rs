@@ -39,7 +39,8 @@ use std::time::Instant;
 
 use cirrus_proto::limits::Limits;
 
-pub use report::{Frame, TestCall, TestFailure, TestReport, TestWrite};
+pub use cirrus_lua::Frame;
+pub use report::{TestCall, TestFailure, TestReport, TestWrite};
 
 use crate::sources::Linker;
 use cirrus_lua::SqlStore;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_lua::Step;
+use cirrus_lua::{Frame, Step};
 use cirrus_proto::Failure;
 
 /// The report on one test.
@@ -37,17 +37,6 @@ pub struct TestFailure {
     /// The stack, the innermost call first. It contains positions in the test file and in the
     /// libraries that the file requires.
     pub stack: Vec<Frame>,
-}
-
-/// A position in a source.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Frame {
-    /// The name of the test file or library.
-    pub source: String,
-    /// The line, counted from 1.
-    pub line: u32,
-    /// The function, if it has a name.
-    pub function: Option<String>,
 }
 
 /// A call that a test made.
