@@ -6,7 +6,12 @@ use cirrus_tests::command_line::CommandLine;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::wait::eventually_with_backoff;
 
-const LISTS: [&[&str]; 3] = [&["usage"], &["proc", "running"], &["proc", "logs"]];
+const LISTS: [&[&str]; 4] = [
+    &["usage"],
+    &["proc", "errors"],
+    &["proc", "running"],
+    &["proc", "logs"],
+];
 
 async fn expect_exit_code(cirrus: &CommandLine, expected: i32) -> anyhow::Result<()> {
     for command in LISTS {

@@ -120,6 +120,11 @@ pub(crate) enum ProcedureCommand {
     /// Print what procedures have logged on all nodes or, with --follow, new lines as they are
     /// written.
     Logs(LogsArgs),
+    /// Show the calls that have failed on all nodes, grouped by cause, with their Lua stacks.
+    Errors {
+        /// Show only this library's calls.
+        library: Option<String>,
+    },
     /// List the calls that are running now on all nodes, longest-running first.
     Running,
     /// End a running call. None of its changes take effect.

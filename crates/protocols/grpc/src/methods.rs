@@ -79,7 +79,7 @@ pub(super) fn all() -> HashMap<String, Method> {
             ListTimersRequest, ChangeTimersRequest, ChangeMatchingTimersRequest,
             ListTimerJobsRequest, CancelTimerJobRequest,
             PauseTimersRequest, ResumeTimersRequest, ListTimerPausesRequest, ImportTimersRequest,
-            LintLibraryRequest, TestLibraryRequest,
+            LintLibraryRequest, TestLibraryRequest, ListCallErrorsRequest,
             // Sql
             SqlExecuteRequest, SqlQueryRequest, SqlRemoveRequest, SqlDescribeRequest,
             SqlListRequest, SqlPutSchemaRequest, SqlGetSchemaRequest, SqlListSchemasRequest,

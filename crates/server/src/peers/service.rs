@@ -136,6 +136,10 @@ impl NodeService {
                 }
                 execute_response::Kind::Result(routed.value)
             }
+            Some(execute_request::Kind::ListCallErrors(request)) => {
+                let errors = node.evaluators().call_errors(&request.library);
+                execute_response::Kind::ListCallErrors(errors)
+            }
             Some(execute_request::Kind::ListRunningCalls(_)) => {
                 execute_response::Kind::ListRunningCalls(node.calls().local_running_calls())
             }

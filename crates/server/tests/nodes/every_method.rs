@@ -46,7 +46,7 @@ const FOR_NO_SINGLE_USER: &str = "Sql/List,Access/GetAccess,Access/ChangeAccess,
      Procedures/ListRunningCalls,Procedures/FollowLogs,Procedures/KillCall,Procedures/\
      ScheduleProcedure,Procedures/ListSchedules,Procedures/DeleteSchedule,Procedures/ListTimers,\
      Procedures/ChangeMatchingTimers,Procedures/PauseTimers,Procedures/ResumeTimers,\
-     Procedures/ListTimerJobs,Procedures/CancelTimerJob,\
+     Procedures/ListTimerJobs,Procedures/CancelTimerJob,Procedures/ListCallErrors,\
      Procedures/ListTimerPauses,Procedures/ImportTimers,\
      Procedures/ChangeTimers,Procedures/LintLibrary,Procedures/TestLibrary,Security/\
      GetSecurityStatus,Security/InviteNode,Security/IssueCertificate,Security/RotateAuthority,\

@@ -17,7 +17,7 @@ use cirrus_proto::internal::v1::{Caller, Command, FollowLocalLogsResponse, Query
 use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::routing::routing_key;
-use cirrus_proto::v1::{CallCount, SqlDatabase};
+use cirrus_proto::v1::{CallCount, ListCallErrorsResponse, SqlDatabase};
 use cirrus_proto::v1::{
     CallRequest, FollowLogsRequest, RunningCall, SqlQueryStreamRequest, SqlQueryStreamResponse,
     SuspendedProcedure,
@@ -326,6 +326,11 @@ impl Evaluators {
         self.context
             .catalog
             .is_read_only(&request.procedure, &request.key)
+    }
+
+    /// Returns the calls of a library that have failed on this node; of all if its name is empty.
+    pub fn call_errors(&self, library: &str) -> ListCallErrorsResponse {
+        self.context.log_book.errors(library)
     }
 
     /// Returns the caller as a guest, if it is an end user who calls a shared function with another

@@ -2,6 +2,7 @@
 
 mod call;
 mod deploy;
+mod errors;
 mod limits;
 mod lint;
 mod logs;
@@ -87,6 +88,7 @@ pub(crate) async fn run(global: &Global, command: ProcedureCommand) -> Outcome {
         ProcedureCommand::Show { library } => show(global, library).await,
         ProcedureCommand::Delete { library } => delete(global, library).await,
         ProcedureCommand::Logs(arguments) => logs::run(global, arguments).await,
+        ProcedureCommand::Errors { library } => errors::list(global, library).await,
         ProcedureCommand::Running => running::list(global).await,
         ProcedureCommand::Kill { call } => running::kill(global, call).await,
         ProcedureCommand::Schedule(arguments) => schedules::create(global, arguments).await,

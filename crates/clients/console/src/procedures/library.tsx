@@ -10,13 +10,14 @@ import { useAction, useQuery } from "../requests";
 import { href } from "../route";
 import { db, hasReason, useSession } from "../session";
 import { DryRun } from "./dry-run";
+import { Errors } from "./errors";
 import { Logs } from "./logs";
 import { loadSource } from "./lua";
 import { LuaEditor } from "./lua-editor";
 import { Tests } from "./tests";
 import { Versions } from "./versions";
 
-const TABS = { source: "Source", tests: "Tests", versions: "Versions", logs: "Logs" };
+const TABS = { source: "Source", tests: "Tests", versions: "Versions", errors: "Errors", logs: "Logs" };
 
 /** Returns null for a library that was never saved. */
 async function loadVersions(name: string, signal?: AbortSignal): Promise<ListLibraryVersionsResponse | null> {
@@ -114,6 +115,7 @@ export function LibraryPage({ name, tab }: { name: string; tab: string }) {
             )}
             {tab === "tests" && <Loaded query={source}>{(text) => <Tests name={name} source={text} />}</Loaded>}
             {tab === "versions" && (versions ? <Versions name={name} library={versions} onChange={library.reload} /> : unsaved)}
+            {tab === "errors" && <Errors library={name} />}
             {tab === "logs" && <Logs library={name} />}
           </>
         )}

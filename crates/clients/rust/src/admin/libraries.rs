@@ -4,11 +4,12 @@ use bytes::Bytes;
 use cirrus_proto::v1::{
     ActivateLibraryRequest, ActivateLibraryResponse, DeleteLibraryRequest, DeleteScheduleRequest,
     DeleteScheduleResponse, FollowLogsRequest, GetLibraryRequest, GetLibraryResponse,
-    KillCallRequest, Library, LibraryLimits, ListLibrariesRequest, ListLibrariesResponse,
-    ListLibraryVersionsRequest, ListLibraryVersionsResponse, ListRunningCallsRequest,
-    ListRunningCallsResponse, ListSchedulesRequest, ListSchedulesResponse, RollbackLibraryRequest,
-    RollbackLibraryResponse, ScheduleProcedureRequest, ScheduleProcedureResponse,
-    SetLibraryLimitsRequest, UploadLibraryRequest, UploadLibraryResponse,
+    KillCallRequest, Library, LibraryLimits, ListCallErrorsRequest, ListCallErrorsResponse,
+    ListLibrariesRequest, ListLibrariesResponse, ListLibraryVersionsRequest,
+    ListLibraryVersionsResponse, ListRunningCallsRequest, ListRunningCallsResponse,
+    ListSchedulesRequest, ListSchedulesResponse, RollbackLibraryRequest, RollbackLibraryResponse,
+    ScheduleProcedureRequest, ScheduleProcedureResponse, SetLibraryLimitsRequest,
+    UploadLibraryRequest, UploadLibraryResponse,
 };
 use tonic::Code;
 
@@ -121,6 +122,16 @@ impl Admin<'_> {
     /// Returns the calls that are running now on all nodes.
     pub async fn list_running_calls(self) -> Result<ListRunningCallsResponse, ClientError> {
         self.raw.send(ListRunningCallsRequest {}).await
+    }
+
+    /// Returns the failed calls that the nodes remember, grouped by their causes: those of one
+    /// library, or of all if its name is empty. The answer names the nodes that it lacks.
+    pub async fn list_call_errors(
+        self,
+        library: &str,
+    ) -> Result<ListCallErrorsResponse, ClientError> {
+        let library = library.to_owned();
+        self.raw.send(ListCallErrorsRequest { library }).await
     }
 
     /// Kills a call from [`Admin::list_running_calls`]. Returns false if it had already ended.

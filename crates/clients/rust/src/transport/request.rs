@@ -7,18 +7,18 @@ use cirrus_proto::v1::{
     CallResponse, DeleteLibraryRequest, DeleteLibraryResponse, DeleteRequest, DeleteResponse,
     DeleteScheduleRequest, DeleteScheduleResponse, GetLibraryRequest, GetLibraryResponse,
     GetRequest, GetResponse, IncrementRequest, IncrementResponse, KillCallRequest,
-    KillCallResponse, ListLibrariesRequest, ListLibrariesResponse, ListLibraryVersionsRequest,
-    ListLibraryVersionsResponse, ListRunningCallsRequest, ListRunningCallsResponse,
-    ListSchedulesRequest, ListSchedulesResponse, PutRequest, PutResponse, RequestId,
-    RollbackLibraryRequest, RollbackLibraryResponse, ScheduleProcedureRequest,
-    ScheduleProcedureResponse, SetLibraryLimitsRequest, SetLibraryLimitsResponse, SqlDatabase,
-    SqlDescribeRequest, SqlDescribeResponse, SqlExecuteRequest, SqlExecuteResponse,
-    SqlGetSchemaRequest, SqlGetSchemaResponse, SqlListRequest, SqlListResponse,
-    SqlListSchemasRequest, SqlListSchemasResponse, SqlPutSchemaRequest, SqlPutSchemaResponse,
-    SqlPutSphivedbSettingsRequest, SqlPutSphivedbSettingsResponse, SqlQueryRequest,
-    SqlQueryResponse, SqlRemoveRequest, SqlRemoveResponse, SqlSchemaStatusRequest,
-    SqlSchemaStatusResponse, StatusRequest, StatusResponse, TransactRequest, TransactResponse,
-    UploadLibraryRequest, UploadLibraryResponse,
+    KillCallResponse, ListCallErrorsRequest, ListCallErrorsResponse, ListLibrariesRequest,
+    ListLibrariesResponse, ListLibraryVersionsRequest, ListLibraryVersionsResponse,
+    ListRunningCallsRequest, ListRunningCallsResponse, ListSchedulesRequest, ListSchedulesResponse,
+    PutRequest, PutResponse, RequestId, RollbackLibraryRequest, RollbackLibraryResponse,
+    ScheduleProcedureRequest, ScheduleProcedureResponse, SetLibraryLimitsRequest,
+    SetLibraryLimitsResponse, SqlDatabase, SqlDescribeRequest, SqlDescribeResponse,
+    SqlExecuteRequest, SqlExecuteResponse, SqlGetSchemaRequest, SqlGetSchemaResponse,
+    SqlListRequest, SqlListResponse, SqlListSchemasRequest, SqlListSchemasResponse,
+    SqlPutSchemaRequest, SqlPutSchemaResponse, SqlPutSphivedbSettingsRequest,
+    SqlPutSphivedbSettingsResponse, SqlQueryRequest, SqlQueryResponse, SqlRemoveRequest,
+    SqlRemoveResponse, SqlSchemaStatusRequest, SqlSchemaStatusResponse, StatusRequest,
+    StatusResponse, TransactRequest, TransactResponse, UploadLibraryRequest, UploadLibraryResponse,
 };
 
 /// The node to which a request should go.
@@ -135,6 +135,8 @@ unary!(write SetLibraryLimitsRequest => SetLibraryLimitsResponse,
     "/cirrus.v1.Procedures/SetLibraryLimits", |_| Route::Catalog);
 unary!(read ListLibraryVersionsRequest => ListLibraryVersionsResponse,
     "/cirrus.v1.Procedures/ListLibraryVersions", |_| Route::Catalog);
+unary!(read ListCallErrorsRequest => ListCallErrorsResponse,
+    "/cirrus.v1.Procedures/ListCallErrors", |_| Route::Any);
 unary!(read ListRunningCallsRequest => ListRunningCallsResponse,
     "/cirrus.v1.Procedures/ListRunningCalls", |_| Route::Any);
 // Counts as a read, since killing the same call again changes nothing.

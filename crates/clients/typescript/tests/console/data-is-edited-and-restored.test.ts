@@ -155,18 +155,21 @@ test("in the console", async (context) => {
     assert.deepEqual(await db.database("ada", "notes").query("SELECT text FROM notes"), [{ text: "edited" }]);
   });
 
-  await context.test("markup in a key, a value, a row, a timer and a log line is only text", async () => {
+  await context.test("markup in a key, a value, a row, a timer, an error and a log line is only text", async () => {
     await cluster.upload(
       "evil",
       `function run(user, text)
       kv.put("{eve}key " .. text, "value " .. text) log.info("line " .. text) timer.set(text, now() + 1e9, "evil.run")
-      sql.exec("notes", "CREATE TABLE t AS SELECT ? AS x", text) return 1 end`,
+      sql.exec("notes", "CREATE TABLE t AS SELECT ? AS x", text) return 1 end
+      function fail(user, text) error("error " .. text) end`,
     );
     await db.call("evil.run", "eve", [HOSTILE]);
+    await assert.rejects(db.call("evil.fail", "eve", [HOSTILE]));
     const shown = [
       ["users/eve", "key "],
       ["users/eve", "value "],
       ["users/eve/databases", ""],
+      ["procedures/evil/errors", "error "],
       ["procedures/evil/logs", "line "],
       ["users/eve/timers", "timer "],
     ];

@@ -1,14 +1,15 @@
-//! Lists the calls running on all nodes, and kills calls. `logs` streams their log lines.
+//! Lists the running and failed calls of all nodes, and kills calls. `logs` streams their lines.
 
 mod logs;
 
 use std::sync::Arc;
 
-use cirrus_evaluator::{CallId, Evaluators};
+use cirrus_evaluator::{CallId, ErrorGroups, Evaluators};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{ExecuteRequest, execute_request, execute_response};
 use cirrus_proto::v1::{
-    KillCallRequest, KillCallResponse, ListRunningCallsRequest, ListRunningCallsResponse,
+    KillCallRequest, KillCallResponse, ListCallErrorsRequest, ListCallErrorsResponse,
+    ListRunningCallsRequest, ListRunningCallsResponse,
 };
 use cirrus_replication::{Node, Recipient};
 use tokio::time::Instant;
@@ -94,16 +95,74 @@ impl Calls {
             return Some(self.local_running_calls());
         }
 
-        let recipient = Recipient::from(node);
         let kind = execute_request::Kind::ListRunningCalls(ListRunningCallsRequest {});
+        match self.ask(node, kind, deadline).await? {
+            execute_response::Kind::ListRunningCalls(response) => Some(response),
+            _ => None,
+        }
+    }
+
+    /// Returns the failed calls of all nodes that answer before the deadline.
+    pub async fn list_call_errors(
+        &self,
+        request: &ListCallErrorsRequest,
+        deadline: Instant,
+    ) -> ListCallErrorsResponse {
+        let members = self.cluster.members();
+        let mut requests = Vec::new();
+        for node in members.values() {
+            requests.push(self.call_errors_of(node, request, deadline));
+        }
+        let responses = futures::future::join_all(requests).await;
+
+        let mut merged = ErrorGroups::default();
+        let mut unreachable_node_ids = Vec::new();
+        for (node_id, response) in members.keys().zip(responses) {
+            let Some(response) = response else {
+                unreachable_node_ids.push(*node_id);
+                continue;
+            };
+            for group in response.groups {
+                merged.merge(group);
+            }
+        }
+        ListCallErrorsResponse {
+            unreachable_node_ids,
+            ..merged.list(&request.library)
+        }
+    }
+
+    /// Like [`Self::running_calls_of`], for failed calls.
+    async fn call_errors_of(
+        &self,
+        node: &Node,
+        request: &ListCallErrorsRequest,
+        deadline: Instant,
+    ) -> Option<ListCallErrorsResponse> {
+        if node.node_id == self.cluster.node_id() {
+            return Some(self.evaluators.call_errors(&request.library));
+        }
+
+        let kind = execute_request::Kind::ListCallErrors(request.clone());
+        match self.ask(node, kind, deadline).await? {
+            execute_response::Kind::ListCallErrors(response) => Some(response),
+            _ => None,
+        }
+    }
+
+    /// Returns another node's answer, or `None` if it gives none.
+    async fn ask(
+        &self,
+        node: &Node,
+        kind: execute_request::Kind,
+        deadline: Instant,
+    ) -> Option<execute_response::Kind> {
+        let recipient = Recipient::from(node);
         let request = request_to_node(kind);
         match self.peers.execute(&recipient, request, deadline).await {
-            Ok(answer) => match answer.kind {
-                Some(execute_response::Kind::ListRunningCalls(response)) => Some(response),
-                _ => None,
-            },
+            Ok(answer) => answer.kind,
             Err(failure) => {
-                tracing::debug!(node = node_id, %failure, "does not say which calls it runs");
+                tracing::debug!(node = node.node_id, %failure, "does not list its calls");
                 None
             }
         }

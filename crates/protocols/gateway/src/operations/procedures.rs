@@ -15,7 +15,7 @@ use crate::library_tests;
 use crate::shards::Shards;
 use crate::streams::logs;
 
-/// How long to wait for each node when collecting the list of running calls.
+/// How long to wait for each node when collecting a list of calls.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
 operations! {
@@ -78,10 +78,13 @@ operations! {
     "Procedures/ListRunningCalls": v1::ListRunningCallsRequest => one v1::ListRunningCallsResponse,
         Need::RightToLook(Action::Upload),
         |gateway, context, _| {
-            // A node that does not answer must not use up the whole deadline.
-            let time_left = context.deadline.saturating_duration_since(Instant::now());
-            let timeout = NODE_TIMEOUT.min(time_left / 2);
-            Ok(gateway.node.calls().list_running_calls(Instant::now() + timeout).await)
+            Ok(gateway.node.calls().list_running_calls(deadline_for_nodes(context)).await)
+        };
+    "Procedures/ListCallErrors": v1::ListCallErrorsRequest => one v1::ListCallErrorsResponse,
+        Need::RightToLook(Action::Upload),
+        |gateway, context, request| {
+            gateway.node.cluster().check_speaks_for_cluster()?;
+            Ok(gateway.node.calls().list_call_errors(&request, deadline_for_nodes(context)).await)
         };
     "Procedures/FollowLogs": v1::FollowLogsRequest => stream v1::FollowLogsResponse,
         Need::Right(Action::Upload),
@@ -117,6 +120,13 @@ operations! {
         |gateway, context, request| {
             gateway.node.definitions().delete_schedule(request, context.deadline).await
         };
+}
+
+/// A node that does not answer must not use up the request's whole deadline.
+fn deadline_for_nodes(context: &RequestContext) -> Instant {
+    let now = Instant::now();
+    let time_left = context.deadline.saturating_duration_since(now);
+    now + NODE_TIMEOUT.min(time_left / 2)
 }
 
 /// Runs a call. The call is a read if the procedure is declared read-only, or if the request sets a

@@ -1,5 +1,5 @@
 //! Keeps the latest log lines of a node's calls in memory, and streams new lines to subscribers:
-//! clients that watch the log.
+//! clients that watch the log. Also keeps the failed calls, which an erasure must drop like lines.
 //!
 //! A call never waits for a subscriber. Each subscriber has a bounded queue and a rate limit; lines
 //! that exceed either are dropped, and the subscriber learns how many. Without subscribers, a line
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use cirrus_lua::LogSink;
 use cirrus_proto::internal::v1::FollowLocalLogsResponse;
-use cirrus_proto::v1::{FollowLogsRequest, LogLevel, LogLine};
+use cirrus_proto::v1::{FollowLogsRequest, ListCallErrorsResponse, LogLevel, LogLine};
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::wall_clock;
 use metrics::Counter;
@@ -20,6 +20,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use super::error_groups::{ErrorGroups, FailedCall};
 use crate::procedure_settings::ProcedureSettings;
 use crate::token_bucket::TokenBucket;
 
@@ -53,6 +54,7 @@ struct State {
     key_ring_version: Option<u64>,
     /// The kept lines, the latest last.
     kept: VecDeque<Arc<LogLine>>,
+    errors: ErrorGroups,
     subscribers: Vec<Subscriber>,
 }
 
@@ -103,6 +105,7 @@ impl LogBook {
         if state.key_ring_version != version {
             state.key_ring_version = version;
             state.kept.clear();
+            state.errors = ErrorGroups::default();
         }
         state
     }
@@ -142,6 +145,35 @@ impl LogBook {
             }
             state.kept.push_back(line);
         }
+    }
+
+    /// Counts a failed call. The first of its cause also goes to the node's own log, unless the
+    /// procedure has refused it on purpose. That line has nothing of a user's.
+    pub(super) fn record_failure(&self, call: &FailedCall<'_>) {
+        let group = call.to_group(self.node_id, wall_clock().now_ms);
+        let is_deliberate = !group.chosen_code.is_empty();
+
+        let mut state = self.lock();
+        let is_new = state.errors.merge(group);
+        state.errors.evict();
+        drop(state);
+
+        if is_new && !is_deliberate {
+            let in_library = call.stack.iter().find(|frame| frame.source == call.library);
+            tracing::warn!(
+                library = call.library,
+                version = call.library_version,
+                function = call.function,
+                reason = call.failure.reason.as_str(),
+                line = in_library.map(|frame| frame.line),
+                "a call has failed: see `cirrus proc errors`"
+            );
+        }
+    }
+
+    /// Returns the failed calls of a library, or of all if its name is empty.
+    pub(crate) fn errors(&self, library: &str) -> ListCallErrorsResponse {
+        self.lock().errors.list(library)
     }
 
     /// Offers a line to the subscribers that want it, and removes those that have left.

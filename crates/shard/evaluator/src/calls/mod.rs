@@ -2,6 +2,7 @@
 //! that are quick.
 
 mod controls;
+mod error_groups;
 mod handler_seeds;
 mod handlers;
 mod library_scope;
@@ -13,6 +14,7 @@ mod version_counts;
 
 pub use self::controls::CallId;
 pub(crate) use self::controls::{CallControls, RuntimeId};
+pub use self::error_groups::ErrorGroups;
 pub use self::log_book::last_of;
 pub(crate) use self::log_book::{LogBook, describe, kept_messages};
 pub(crate) use self::runner::{CallContext, CallRunner};

@@ -11,8 +11,8 @@ use cirrus_kv::schedules::{Tick, call_at};
 use cirrus_kv::timers::{self, Timer};
 use cirrus_kv::{Savepoint, Transaction};
 use cirrus_lua::{
-    AnyKey, Arguments, CallControl, CallOutcome, CallResult, Invocation, KeyScope, Runtime, Trace,
-    check_trigger, fit_arguments,
+    AnyKey, Arguments, CallControl, CallOutcome, CallResult, Frame, Invocation, KeyScope, Runtime,
+    Trace, check_trigger, fit_arguments,
 };
 use cirrus_proto::internal::v1::{Caller, ReadSet};
 use cirrus_proto::limits::Limits;
@@ -29,6 +29,7 @@ use cirrus_sql::changed_databases;
 use prost::Message as _;
 use tokio::time::Instant;
 
+use super::error_groups::FailedCall;
 use super::handler_seeds::HandlerSeeds;
 use super::handlers::CatalogHandlers;
 use super::library_scope::LibraryScope;
@@ -71,6 +72,7 @@ pub(crate) struct CallRunner {
     shard_id: u32,
     runtime: Runtime,
     lines: Arc<RunnerLines>,
+    log_book: Arc<LogBook>,
     catalog: Arc<CatalogHandle>,
     governor: Arc<Governor>,
     rights: Arc<Rights>,
@@ -91,6 +93,7 @@ impl CallRunner {
             shard_id,
             runtime,
             lines,
+            log_book: context.log_book.clone(),
             catalog: context.catalog.clone(),
             governor: context.governor.clone(),
             rights: context.rights.clone(),
@@ -332,7 +335,9 @@ impl CallRunner {
         let declaration = callee.declaration();
         // Without any declarations, the runtime calls whatever the top level exports this time.
         if declaration.is_none() && runnable.has_declarations() {
-            runnable.check_callable(callee.procedure.function)?;
+            runnable
+                .check_callable(callee.procedure.function)
+                .inspect_err(|failure| self.record_failure(request, &callee, failure, &[]))?;
         }
         check_trigger(&request.procedure, declaration, trigger)?;
         if let Principal::Client(caller) = principal
@@ -482,6 +487,12 @@ impl CallRunner {
         }
         if transaction.is_discarded() {
             permit.give_up(cpu, began + took);
+            // A killed call does not run again.
+            if let Err(failure) = &outcome
+                && failure.reason == Reason::CallKilled
+            {
+                self.count_call(request, callee, &outcome, took, transaction);
+            }
             return Ok(outcome?);
         }
 
@@ -514,7 +525,7 @@ impl CallRunner {
         Deferral::OwnThread.into()
     }
 
-    /// Adds a call that has ended to the metrics, and to the counts of its library's version.
+    /// Adds a call that has ended to the metrics, its version's counts, and the failed calls.
     #[inline]
     fn count_call(
         &mut self,
@@ -533,7 +544,36 @@ impl CallRunner {
         if !request.dry_run {
             self.versions
                 .record(library, callee.library_version(), outcome.is_err());
+            if let Err(failure) = outcome {
+                self.record_failure(request, callee, failure, self.runtime.stack_of_last_call());
+            }
         }
+    }
+
+    #[cold]
+    fn record_failure(
+        &self,
+        request: &CallRequest,
+        callee: &Callee<'_>,
+        failure: &Failure,
+        stack: &[Frame],
+    ) {
+        // Clients could make up any number of other names. A timer's handler once existed.
+        let function = callee.procedure.function;
+        let is_from_client = matches!(callee.principal, Principal::Client(_));
+        if is_from_client && !callee.found.runnable.exports(function) {
+            return;
+        }
+
+        self.log_book.record_failure(&FailedCall {
+            library: callee.procedure.library,
+            library_version: callee.library_version(),
+            function,
+            request,
+            principal: callee.principal,
+            failure,
+            stack,
+        });
     }
 }
 

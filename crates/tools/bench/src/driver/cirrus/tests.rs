@@ -281,6 +281,12 @@ impl Procedures for FakeNode {
     ) -> Answer<v1::ListRunningCallsResponse> {
         unused()
     }
+    async fn list_call_errors(
+        &self,
+        _: Request<v1::ListCallErrorsRequest>,
+    ) -> Answer<v1::ListCallErrorsResponse> {
+        unused()
+    }
     async fn kill_call(&self, _: Request<v1::KillCallRequest>) -> Answer<v1::KillCallResponse> {
         unused()
     }

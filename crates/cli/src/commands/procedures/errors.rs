@@ -1,0 +1,129 @@
+//! `cirrus proc errors`: shows the failed calls, grouped by their causes.
+
+use std::io;
+
+use cirrus_client::v1::{CallErrorGroup, ListCallErrorsResponse, LuaFrame};
+use cirrus_proto::time;
+use serde_json::{Map, Value, json};
+
+use crate::arguments::{Format, Global};
+use crate::failure::{Outcome, exit_code_of_list};
+use crate::output::{self, cell, insert_bytes, on_one_line};
+
+/// Lists the groups. The exit status is 1 if a node does not answer.
+pub(super) async fn list(global: &Global, library: Option<String>) -> Outcome {
+    let library = library.unwrap_or_default();
+    let answer = global
+        .client()
+        .await?
+        .admin()
+        .list_call_errors(&library)
+        .await?;
+    match global.output {
+        Format::Json => {
+            let groups: Vec<Value> = answer.groups.iter().map(object).collect();
+            output::json(&json!({
+                "groups": groups,
+                "omitted_groups": answer.omitted_groups,
+                "unreachable_node_ids": answer.unreachable_node_ids,
+            }))?;
+        }
+        Format::Table => print_all(&answer)?,
+    }
+    Ok(exit_code_of_list(answer.unreachable_node_ids.is_empty()))
+}
+
+fn print_all(answer: &ListCallErrorsResponse) -> io::Result<()> {
+    for (index, group) in answer.groups.iter().enumerate() {
+        if index > 0 {
+            output::line("")?;
+        }
+        print_group(group)?;
+    }
+
+    if answer.groups.is_empty() {
+        output::explain("no failed calls are on record");
+    }
+    if answer.omitted_groups > 0 {
+        let count = answer.omitted_groups;
+        output::explain(format!("older causes that are not shown: {count}"));
+    }
+    for node_id in &answer.unreachable_node_ids {
+        output::explain(format!("node {node_id} does not answer"));
+    }
+    Ok(())
+}
+
+fn print_group(group: &CallErrorGroup) -> io::Result<()> {
+    let cause = match group.chosen_code.as_str() {
+        "" => group.reason.clone(),
+        code => format!("refused with {code}"),
+    };
+    let frequency = match group.count {
+        1 => "once".to_owned(),
+        count => format!("{count} times since {}", time(group.first_at_ms)),
+    };
+    output::line(format!(
+        "{}@{}.{}: {cause}, {frequency}",
+        group.library, group.library_version, group.function
+    ))?;
+
+    output::line(format!("  {}", on_one_line(&group.message)))?;
+    for frame in &group.stack {
+        output::line(format!("    {}", on_one_line(&describe_frame(frame))))?;
+    }
+
+    let mut latest = format!(
+        "  last at {} on node {}",
+        time(group.last_at_ms),
+        group.node_id
+    );
+    for (name, value) in [
+        ("user", &group.user[..]),
+        ("caller", group.caller.as_bytes()),
+        ("end user", &group.end_user[..]),
+        ("request", group.request_id.as_bytes()),
+    ] {
+        if !value.is_empty() {
+            latest += &format!(", {name} {}", cell(value));
+        }
+    }
+    output::line(latest)
+}
+
+fn describe_frame(frame: &LuaFrame) -> String {
+    match frame.function.as_str() {
+        "" => format!("at {}:{}", frame.library, frame.line),
+        function => format!("at {}:{} in {function}", frame.library, frame.line),
+    }
+}
+
+fn object(group: &CallErrorGroup) -> Value {
+    let mut latest = Map::new();
+    latest.insert("at_ms".to_owned(), json!(group.last_at_ms));
+    latest.insert("node_id".to_owned(), json!(group.node_id));
+    latest.insert("message".to_owned(), json!(group.message));
+    latest.insert(
+        "stack".to_owned(),
+        group.stack.iter().map(frame_object).collect(),
+    );
+    insert_bytes(&mut latest, "user", &group.user);
+    latest.insert("caller".to_owned(), json!(group.caller));
+    insert_bytes(&mut latest, "end_user", &group.end_user);
+    latest.insert("request_id".to_owned(), json!(group.request_id));
+
+    json!({
+        "library": group.library,
+        "library_version": group.library_version,
+        "function": group.function,
+        "reason": group.reason,
+        "chosen_code": group.chosen_code,
+        "count": group.count,
+        "first_at_ms": group.first_at_ms,
+        "latest": latest,
+    })
+}
+
+fn frame_object(frame: &LuaFrame) -> Value {
+    json!({ "library": frame.library, "line": frame.line, "function": frame.function })
+}
