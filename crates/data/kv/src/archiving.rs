@@ -11,11 +11,11 @@
 //! its own.
 
 use bytes::Bytes;
-use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::note_archive::Note;
 use cirrus_proto::internal::v1::{
     ArchivedLogProgress, Base, Done, NoteArchive, StoredArchives, Table,
 };
+use cirrus_proto::{Failure, Reason};
 use prost::Message;
 
 use crate::{Transaction, View};
@@ -136,7 +136,12 @@ pub(crate) fn note(
             }
             return Ok(Done {});
         }
-        Some(Note::Log(log)) => archives.logs.push(*log),
+        Some(Note::Log(log)) => {
+            if let Some(old_position) = old_position {
+                check_not_behind(log, &archives.logs[old_position])?;
+            }
+            archives.logs.push(*log);
+        }
         None => transaction.write_unlimited(Table::Meta, base_key(archive_id), None),
     }
 
@@ -147,4 +152,65 @@ pub(crate) fn note(
     let stored = Bytes::from(archives.encode_to_vec());
     transaction.write_unlimited(Table::Meta, Bytes::from_static(KEY), Some(stored));
     Ok(Done {})
+}
+
+/// Refuses progress that is behind the stored one. A node may have waited for the archive while
+/// other nodes led the shard. Its note would ask for entries that the replicas may have purged.
+fn check_not_behind(
+    noted: &ArchivedLogProgress,
+    stored: &ArchivedLogProgress,
+) -> Result<(), Failure> {
+    let noted_end = noted.end.unwrap_or_default();
+    let stored_end = stored.end.unwrap_or_default();
+    let is_inherited = stored_end.shard_id != noted_end.shard_id;
+    if is_inherited || noted_end.index >= stored_end.index {
+        return Ok(());
+    }
+
+    let problem = format!(
+        "the log is already archived up to entry {}, and not only {}",
+        stored_end.index, noted_end.index
+    );
+    Err(Failure::new(Reason::NotReady, problem))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use cirrus_proto::internal::v1::LogCursor;
+
+    use super::*;
+    use crate::MemoryShard;
+
+    fn note_end(shard: &mut MemoryShard, shard_id: u32, index: u64) -> Result<Done, Failure> {
+        let end = LogCursor {
+            shard_id,
+            index,
+            ..LogCursor::default()
+        };
+        let log = ArchivedLogProgress {
+            archive_id: 7,
+            end: Some(end),
+            ..ArchivedLogProgress::default()
+        };
+        let command = NoteArchive {
+            archive_id: 7,
+            note: Some(Note::Log(log)),
+        };
+        shard.try_run(|transaction| note(&command, transaction))
+    }
+
+    #[test]
+    fn a_late_note_does_not_take_an_archives_progress_back() {
+        let mut shard = MemoryShard::default();
+        note_end(&mut shard, 2, 569).unwrap();
+        note_end(&mut shard, 2, 569).unwrap();
+        assert!(!note_end(&mut shard, 2, 523).unwrap_err().is_permanent());
+        assert_eq!(needed_after(&shard.view).unwrap(), Some(569));
+
+        // A shard that was split off replaces what it has inherited.
+        note_end(&mut shard, 4, 300).unwrap();
+        assert_eq!(needed_after(&shard.view).unwrap(), Some(300));
+    }
 }
