@@ -52,7 +52,7 @@ pub(crate) fn note_interrupt(lua: &Lua) {
 }
 
 /// Returns the stack of a call that was interrupted, or has ended with `error`. It is empty if the
-/// call has run out of memory. Call this after each interrupted call, so that the next one is noted.
+/// call has run out of memory. Call this after each interrupted call, so that the next is noted.
 #[cold]
 pub(crate) fn take_stack(lua: &Lua, error: Option<&Error>) -> Vec<Frame> {
     if let Some(InterruptedAt(frames)) = lua.remove_app_data() {
