@@ -139,14 +139,7 @@ fn print_upload(
     let name = &library.name;
     let version = library.version;
     for warning in warnings {
-        let location = match warning.line {
-            0 => name.clone(),
-            line => lint::location(name, line, warning.column),
-        };
-        output::explain(format!(
-            "warning: {location}: {}: {}",
-            warning.code, warning.message
-        ));
+        print_warning(name, warning);
     }
 
     let functions = library.functions.join(", ");
@@ -156,6 +149,18 @@ fn print_upload(
         output::line(format!("to switch: cirrus proc activate {name}@{version}"))?;
     }
     Ok(())
+}
+
+/// Prints a warning about an uploaded library.
+fn print_warning(library: &str, warning: &LintWarning) {
+    let location = match warning.line {
+        0 => library.to_owned(),
+        line => lint::location(library, line, warning.column),
+    };
+    output::explain(format!(
+        "warning: {location}: {}: {}",
+        warning.code, warning.message
+    ));
 }
 
 fn warning_object(warning: &LintWarning) -> Value {

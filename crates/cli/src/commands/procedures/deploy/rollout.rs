@@ -12,8 +12,8 @@ use cirrus_client::{Client, ClientError};
 
 use super::plan::{Change, Planned};
 use super::{active_version, pinned_version};
+use crate::commands::procedures::print_warning;
 use crate::failure::CommandError;
-use crate::output;
 
 /// The version that stands for all of a library's versions in a deletion.
 const WHOLE_LIBRARY: u64 = 0;
@@ -311,10 +311,7 @@ async fn store(
     let answer = registry.upload(request).await?;
     // The warnings about single lines come from lint, which has already run here.
     for warning in answer.warnings.iter().filter(|warning| warning.line == 0) {
-        output::explain(format!(
-            "warning: {}: {}: {}",
-            library.name, warning.code, warning.message
-        ));
+        print_warning(&library.name, warning);
     }
 
     // A library's first version becomes active immediately, so there is no previous one.
