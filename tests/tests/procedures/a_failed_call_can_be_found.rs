@@ -83,7 +83,12 @@ async fn a_timer_whose_handler_is_no_longer_declared_is_among_them() -> TestResu
     let hiding = format!("{CLOCK}\n---@procedure other\nfunction other() end");
     client.admin().upload_library("clock", hiding).await?;
     eventually("the timer's failure is listed", async || {
-        let shown = cluster.command_line().succeeds(&["proc", "errors"]).await?;
+        // Until then, the command says on standard error that there is none.
+        let shown = cluster
+            .command_line()
+            .run(&["proc", "errors"])
+            .await?
+            .output;
         ensure!(
             shown.contains("clock@2.tick: FUNCTION_NOT_FOUND"),
             "{shown}"
