@@ -60,12 +60,19 @@ pub struct Function<'a> {
 }
 
 /// A constant of a function.
-#[derive(Clone, Copy)]
 enum Constant<'a> {
+    /// The template of a table, some of whose fields have constant values.
+    Table(Vec<TemplateField>),
     Text(&'a [u8]),
     /// A function, as an index into the chunk's `functions`.
     Function(usize),
     Other,
+}
+
+/// Both are indexes of constants. No constant has that of a value which is set later.
+struct TemplateField {
+    key: u32,
+    value: u32,
 }
 
 /// A local variable or a parameter, with the part of the code in which it exists.
@@ -92,6 +99,17 @@ impl<'a> Function<'a> {
             Some(Constant::Text(text)) => Ok(text),
             _ => Err(Unreadable),
         }
+    }
+
+    /// Returns the string in a field of the constant with this index, if that is such a table.
+    pub fn text_in_template(&self, index: u32, name: &[u8]) -> Option<&'a [u8]> {
+        let Constant::Table(fields) = self.constants.get(index as usize)? else {
+            return None;
+        };
+        let field = fields
+            .iter()
+            .find(|field| self.text(field.key) == Ok(name))?;
+        self.text(field.value).ok()
     }
 
     /// Returns the constant with this index, if it is a function.
@@ -239,7 +257,7 @@ fn read_locals<'a>(
     Ok(locals)
 }
 
-/// Reads a constant. Only strings and functions are of interest; others are skipped.
+/// Reads a constant. Those that are of no interest are skipped.
 fn read_constant<'a>(
     reader: &mut Reader<'a>,
     strings: &[&'a [u8]],
@@ -259,10 +277,13 @@ fn read_constant<'a>(
             }
         }
         constant_kind::TABLE_WITH_CONSTANTS => {
+            let mut fields = Vec::new();
             for _ in 0..reader.count()? {
-                let _key = reader.number()?;
-                let _value = reader.bytes(size_of::<u32>())?;
+                let key = reader.number()? as u32;
+                let value = reader.words(1)?[0];
+                fields.push(TemplateField { key, value });
             }
+            return Ok(Constant::Table(fields));
         }
         constant_kind::INTEGER => {
             let _sign = reader.byte()?;

@@ -19,6 +19,8 @@ pub const ALL: u16 = 256;
 /// The kinds of instructions that lint or the escape analysis distinguish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
+    /// Loads the constant with the number `index`.
+    LoadConstant,
     /// Copies a register.
     Move,
     /// `and` and `or`, whose result is one of their operands.
@@ -47,6 +49,10 @@ pub enum Kind {
     GetField,
     /// Writes to the table in `b`, with a name as the key.
     SetField,
+    /// Creates a table from the constant with the number `index`.
+    CopyTemplate,
+    /// Fills the new table in `a` with the registers from `b` on.
+    SetList,
     /// Creates a function. A [`Kind::Capture`] follows for each variable that it captures.
     NewClosure,
     /// Like [`Kind::NewClosure`], but the function may be created once, and then reused.
@@ -126,8 +132,15 @@ impl Instruction {
             writes: NONE,
         };
         Ok(match operation {
-            // LOADNIL, LOADN, LOADK
-            2 | 4 | 5 => Instruction {
+            // LOADNIL, LOADN
+            2 | 4 => Instruction {
+                writes: one(a),
+                ..other
+            },
+            // LOADK
+            5 => Instruction {
+                kind: Kind::LoadConstant,
+                index: word >> 16,
                 writes: one(a),
                 ..other
             },
@@ -332,11 +345,14 @@ impl Instruction {
             },
             // DUPTABLE
             54 => Instruction {
+                kind: Kind::CopyTemplate,
+                index: word >> 16,
                 writes: one(a),
                 ..other
             },
             // SETLIST
             55 => Instruction {
+                kind: Kind::SetList,
                 length: 2,
                 reads: [one(a), several(b, c), NONE],
                 ..other

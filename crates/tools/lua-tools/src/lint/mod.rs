@@ -17,6 +17,7 @@
 //! nor its time (docs/decisions/0015). The known names are read from a real sandbox, and the
 //! numbers of arguments come from the functions' own checks.
 
+pub(crate) mod constants;
 mod locals;
 mod sandbox;
 mod scan;

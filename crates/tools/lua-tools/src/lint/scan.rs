@@ -305,7 +305,7 @@ impl<'a> Scan<'a, '_> {
 }
 
 /// Returns the number of the function of which an instruction makes a closure.
-fn created_function(parent: &Function<'_>, instruction: &Instruction) -> Option<usize> {
+pub(super) fn created_function(parent: &Function<'_>, instruction: &Instruction) -> Option<usize> {
     match instruction.kind {
         Kind::NewClosure => parent.children.get(instruction.index as usize).copied(),
         _ => parent.shared_function(instruction.index),
