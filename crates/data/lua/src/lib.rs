@@ -62,6 +62,7 @@ mod path;
 mod platform;
 mod runtime;
 mod stack;
+mod test_roles;
 mod text;
 mod trace;
 mod values;
@@ -81,6 +82,7 @@ pub use library::{LibrarySource, Requirement, check_library_name};
 pub use parameters::check_arguments;
 pub use runtime::Runtime;
 pub use stack::Frame;
+pub use test_roles::{CallScope, TestRoles};
 pub use trace::{Step, Trace};
 
 /// What is needed to write the functions of an [`Extension`].

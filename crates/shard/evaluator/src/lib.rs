@@ -39,6 +39,7 @@ mod sql_transactions;
 mod token_bucket;
 
 pub use calls::read_recorder::READ_USERS_MAX;
+pub use calls::test_roles::test_roles;
 pub use calls::{CallId, ErrorGroups, last_of};
 pub use erasures::Erasures;
 pub use evaluators::{EvaluatorSettings, Evaluators};

@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use cirrus_catalog::{self as catalog, ANY_INDEX, CatalogHandle};
-use cirrus_lua::{Handlers, check_trigger};
+use cirrus_lua::{CallScope as _, Handlers, check_trigger};
 use cirrus_proto::Failure;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::Trigger;

@@ -3,16 +3,18 @@
 use bytes::Bytes;
 use cirrus_auth::{Action, Decision, Policy, Resource};
 use cirrus_kv::transactions::{Footprint, Reach};
-use cirrus_lua::KeyScope;
+use cirrus_lua::{CallScope, KeyScope};
 use cirrus_proto::internal::v1::Caller;
-use cirrus_proto::v1::{ProcedureDeclaration, SqlDatabase};
+use cirrus_proto::routing::routing_key;
+use cirrus_proto::v1::{CallRequest, ProcedureDeclaration, SqlDatabase};
 use cirrus_proto::{Failure, feature_level};
 
 use crate::rights::Rights;
 
 /// The scope of a call in a cluster that checks rights.
 pub(super) struct LibraryScope<'a> {
-    pub(super) rights: &'a Rights,
+    /// Records denials in the audit log. A library's test has none.
+    pub(super) rights: Option<&'a Rights>,
     pub(super) policy: &'a Policy,
     pub(super) library: &'a str,
     pub(super) declaration: Option<&'a ProcedureDeclaration>,
@@ -65,11 +67,21 @@ impl LibraryScope<'_> {
             only_user,
             ..Caller::account(&format!("library {}", self.library))
         };
-        self.rights.enforce(&caller, decision, action, resource)
+        match self.rights {
+            Some(rights) => rights.enforce(&caller, decision, action, resource),
+            None => Err(decision.refusal(&caller.label(), action, resource)),
+        }
     }
+}
 
-    /// Checks that the call may set a timer or send a message that runs `procedure` on `key`.
-    pub(super) fn check_handler(&self, procedure: &str, key: &[u8]) -> Result<(), Failure> {
+/// Returns the users of a call's keys.
+pub(super) fn users_of(request: &CallRequest) -> Vec<&[u8]> {
+    let keys = std::iter::once(&request.key).chain(&request.more_keys);
+    keys.map(|key| routing_key(key)).collect()
+}
+
+impl CallScope for LibraryScope<'_> {
+    fn check_handler(&self, procedure: &str, key: &[u8]) -> Result<(), Failure> {
         let decision = self
             .policy
             .decide_for_handler(self.library, &self.users, procedure, key);
@@ -154,35 +166,17 @@ impl KeyScope for LibraryScope<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use cirrus_catalog::CatalogHandle;
-    use cirrus_platform::SystemClock;
-    use cirrus_quarantine::{Quarantine, QuarantineSettings};
-
     use super::*;
-    use crate::rights::RightsSettings;
-
-    fn rights() -> Rights {
-        let quarantine = Quarantine::new(QuarantineSettings {
-            node_id: 1,
-            encrypts: false,
-            clock: SystemClock::default(),
-        });
-        let catalog = CatalogHandle::new(Arc::new(quarantine));
-        Rights::new(RightsSettings::default(), Arc::new(catalog))
-    }
 
     #[test]
     fn reach_shard_without_a_grant_keeps_its_filtered_scans_until_level_3() {
-        let rights = rights();
         let policy = Policy::default();
         let declaration = ProcedureDeclaration {
             reaches_shard: true,
             ..Default::default()
         };
         let mut scope = LibraryScope {
-            rights: &rights,
+            rights: None,
             policy: &policy,
             library: "reports",
             declaration: Some(&declaration),

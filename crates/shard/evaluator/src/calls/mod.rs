@@ -10,6 +10,7 @@ mod log_book;
 mod quick_procedures;
 pub(crate) mod read_recorder;
 mod runner;
+pub(crate) mod test_roles;
 mod version_counts;
 
 pub use self::controls::CallId;

@@ -32,7 +32,7 @@ use tokio::time::Instant;
 use super::error_groups::FailedCall;
 use super::handler_seeds::HandlerSeeds;
 use super::handlers::CatalogHandlers;
-use super::library_scope::LibraryScope;
+use super::library_scope::{LibraryScope, users_of};
 use super::log_book::{LogBook, RunnerLines};
 use super::quick_procedures::QuickProcedures;
 use super::read_recorder::{ReadRecorder, Reads};
@@ -439,7 +439,7 @@ impl CallRunner {
         let policy = self.rights.policy();
         let library_scope = if policy.is_enforced() {
             Some(LibraryScope {
-                rights: &self.rights,
+                rights: Some(&self.rights),
                 policy: &policy,
                 library: callee.procedure.library,
                 declaration: callee.declaration(),
@@ -649,12 +649,6 @@ impl Callee<'_> {
 /// Returns how much processor time a library may owe before a repeated run is refused, too.
 fn overdraft(limits: &Limits) -> Duration {
     Duration::from_millis(limits.call_cpu_ms.saturating_mul(OVERDRAFT_CPU_LIMITS))
-}
-
-/// Returns the users of a call's keys.
-fn users_of(request: &CallRequest) -> Vec<&[u8]> {
-    let keys = std::iter::once(&request.key).chain(&request.more_keys);
-    keys.map(|key| routing_key(key)).collect()
 }
 
 /// Describes what a dry run has written since the savepoint.

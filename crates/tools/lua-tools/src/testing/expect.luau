@@ -40,7 +40,7 @@ environment.call_text = raising(native.call_text)
 environment.require = raising(native.require)
 environment.advance = raising(native.advance)
 
-local CALLER_FIELDS = { account = "string", user = "string", claims = "table" }
+local CALLER_FIELDS = { account = "string", user = "string", claims = "table", roles = "table" }
 
 function environment.set_caller(who)
     if type(who) ~= "table" then
@@ -49,7 +49,7 @@ function environment.set_caller(who)
     for name, value in who do
         local expected = CALLER_FIELDS[name]
         if expected == nil then
-            error("set_caller: the fields are account, user and claims, not " .. tostring(name), 2)
+            error("set_caller: the fields are account, user, claims and roles, not " .. tostring(name), 2)
         elseif type(value) ~= expected then
             error("set_caller: " .. name .. " must be a " .. expected .. ", got " .. type(value), 2)
         end
@@ -57,8 +57,11 @@ function environment.set_caller(who)
     if who.claims and (who.account or not who.user) then
         error("set_caller: claims come from a JWT, which has a user and no account", 2)
     end
+    if who.roles and (who.account or not who.user or #who.roles == 0) then
+        error("set_caller: roles must list at least one role of a JWT, which has a user and no account", 2)
+    end
 
-    native.set_caller({ account = who.account, user = who.user, claims = json.encode(who.claims or {}) })
+    native.set_caller({ account = who.account, user = who.user, claims = json.encode(who.claims or {}), roles = who.roles or {} })
 end
 
 local function fail(message, expected, actual)

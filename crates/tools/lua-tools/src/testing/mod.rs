@@ -16,7 +16,7 @@
 //! | `expect.equal(actual, expected[, message])` | nothing; fails the test if they differ. Tables are compared by their contents |
 //! | `expect.error(reason, function, …)` | the error that the function raised; fails the test if it raised none, or if the error has another reason. `reason` may also be the procedure's own reason or the status code |
 //! | `expect.match(text, pattern[, message])` | nothing; fails the test if the text does not match the Lua pattern |
-//! | `set_caller({account=, user=, claims=})` | nothing; sets what `caller()` returns in the next calls |
+//! | `set_caller({account=, user=, claims=, roles=})` | nothing; sets what `caller()` returns in the next calls. With `roles`, these must allow the calls |
 //! | `advance(ms)` | the new time; moves the clock, and runs the timers and messages that fall due on the way |
 //!
 //! A test can also use `kv.*`, Tokyo Tyrant's functions, and `sql.*` with an explicit `user`
@@ -43,7 +43,7 @@ pub use cirrus_lua::Frame;
 pub use report::{TestCall, TestFailure, TestReport, TestWrite};
 
 use crate::sources::Linker;
-use cirrus_lua::SqlStore;
+use cirrus_lua::{SqlStore, TestRoles};
 use harness::Harness;
 
 /// The functions that tests have in addition to those of procedures.
@@ -84,6 +84,8 @@ pub struct TestSettings {
     pub test_memory_bytes: usize,
     /// Creates the databases for a test's SQL. If this is `None`, SQL is not available.
     pub databases: Option<MakeDatabases>,
+    /// The roles under which calls run. If this is `None`, they may do everything.
+    pub roles: Option<Arc<dyn TestRoles>>,
 }
 
 impl Default for TestSettings {
@@ -95,6 +97,7 @@ impl Default for TestSettings {
             test_cpu_ms: 10_000,
             test_memory_bytes: 256 * 1024 * 1024,
             databases: None,
+            roles: None,
         }
     }
 }

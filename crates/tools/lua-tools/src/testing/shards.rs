@@ -10,8 +10,8 @@ use cirrus_kv::{MemoryShard, Savepoint, Transaction};
 use cirrus_lua::extension::{Access, CpuBudget, ExtensionState, check_budget};
 use cirrus_lua::sandbox::{CallLog, Platform, Sql, VirtualMachine};
 use cirrus_lua::{
-    AnyKey, Arguments, CallResult, Invocation, Runtime, SqlDatabases, SqlStore, Step, Trace,
-    check_trigger, fit_arguments,
+    AnyKey, Arguments, CallResult, Invocation, KeyScope, Runtime, SqlDatabases, SqlStore, Step,
+    Trace, check_trigger, fit_arguments,
 };
 use cirrus_lua_tyrant::EXTENSION;
 use cirrus_proto::internal::v1::command::Kind;
@@ -300,7 +300,6 @@ impl<'a> Shards<'a> {
             timer.begin_attempt(&mut transaction)?;
         }
 
-        let handlers = LinkedHandlers(self.linker);
         let arguments = if request.typed_result {
             Arguments::Values(&request.values)
         } else {
@@ -310,6 +309,21 @@ impl<'a> Shards<'a> {
             Some(_) => Principal::Cluster,
             None => Principal::Client(&self.caller),
         };
+        let scope = match &self.settings.roles {
+            Some(roles) => {
+                Some(roles.admit(principal, &request, &linked.source.name, declaration)?)
+            }
+            None => None,
+        };
+        let key_scope: &dyn KeyScope = match &scope {
+            Some(scope) => &**scope,
+            None => &AnyKey,
+        };
+        let handlers = LinkedHandlers {
+            linker: self.linker,
+            scope: scope.as_deref(),
+        };
+
         let invocation = Invocation {
             principal,
             handlers: Some(&handlers),
@@ -329,7 +343,7 @@ impl<'a> Shards<'a> {
         let databases = call_databases
             .as_mut()
             .map(|databases| &mut **databases as &mut dyn SqlDatabases);
-        let outcome = runtime.call(invocation, &mut transaction, &AnyKey, databases);
+        let outcome = runtime.call(invocation, &mut transaction, key_scope, databases);
         drop(call_databases);
 
         // Too many reads from other shards take precedence over the call's own failure.

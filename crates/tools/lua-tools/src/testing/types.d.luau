@@ -24,7 +24,7 @@ declare function call(procedure: string, key: Text | { Text }, ...any): any
 --- Like `call`, but untyped: the arguments and the result are text.
 declare function call_text(procedure: string, key: Text | { Text }, ...Text): string
 --- Sets what `caller()` returns in the next calls of this test.
-declare function set_caller(who: Caller): ()
+declare function set_caller(who: Caller & { roles: { string }? }): ()
 --- Moves the clock forward, runs the timers and messages that fall due, and returns the new time.
 declare function advance(ms: number): number
 

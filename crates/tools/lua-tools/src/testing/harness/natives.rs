@@ -194,6 +194,11 @@ impl Harness<'_> {
             caller.set_kind(CallerKind::Jwt);
             caller.name = user;
             caller.claims = field("claims")?;
+            caller.roles = fields.raw_get("roles")?;
+        }
+        if !caller.roles.is_empty() && self.settings.roles.is_none() {
+            let problem = "set_caller: roles need a project, which defines them";
+            return Err(mlua::Error::runtime(problem));
         }
         self.shards()?.caller = caller;
         Ok(())
