@@ -25,6 +25,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "cirrus/v1/backups.proto",
         "cirrus/v1/access.proto",
         "cirrus/v1/security.proto",
+        "cirrus/v1/projects.proto",
+        "cirrus/internal/v1/releases.proto",
         "cirrus/internal/v1/security.proto",
         "cirrus/internal/v1/archive.proto",
         "cirrus/internal/v1/recovery.proto",
@@ -41,8 +43,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     ];
     let descriptors = protox::compile(files, [&root])?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
-    // Reflection only offers the public API, which consists of the first twelve files.
-    let public = protox::compile(&files[..12], [&root])?;
+    // Reflection only offers the public API.
+    let public_files = files.iter().filter(|file| file.starts_with("cirrus/v1/"));
+    let public = protox::compile(public_files, [&root])?;
     std::fs::write(out.join("cirrus_v1.bin"), public.encode_to_vec())?;
     let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;
     std::fs::write(
@@ -85,6 +88,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "Command.kind.sql_one_shot_batch",
         "Reply.kind.sql_one_shot_batch",
         "Command.kind.control_timers",
+        "Command.kind.change_release",
+        "Reply.kind.release_verdict",
         "Reply.kind.timers_controlled",
         "Reply.kind.sql_run",
         "Reply.kind.call",

@@ -27,6 +27,7 @@ pub mod limits;
 pub mod merge;
 pub mod name;
 pub mod reason;
+pub mod releases;
 mod request_shape;
 pub mod routing;
 mod schema;

@@ -87,6 +87,7 @@ fn run(command: &Command, transaction: &mut Transaction<'_>) -> Result<reply::Ki
             | Kind::SqlImport(_)
             | Kind::SqlPutSchema(_)
             | Kind::SqlWithdrawSchema(_)
+            | Kind::ChangeRelease(_)
             | Kind::SqlPutSphivedbSettings(_)
             | Kind::SqlUpgrade(_)
             | Kind::SqlRun(_)

@@ -25,7 +25,7 @@ const REQUIRED_MAX: usize = 16;
 pub(crate) const EXPORTS_MAX: usize = 1024;
 
 /// The results of inspecting a source.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Inspected {
     /// The names of the exported functions, sorted.
     pub functions: Vec<String>,

@@ -200,7 +200,8 @@ fn check_own_role(name: &str) -> Result<(), Failure> {
     }
 }
 
-fn checked_role(role: &Role) -> Result<Role, Failure> {
+/// Checks a role, and returns it as it would be stored. Fails like [`apply`].
+pub fn checked_role(role: &Role) -> Result<Role, Failure> {
     check_own_role(&role.name)?;
     if role.rules.len() > RULES_MAX {
         return Err(Failure::invalid_field(

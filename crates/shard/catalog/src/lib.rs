@@ -8,6 +8,7 @@
 //! | where backups go | `backups` |
 //! | past events | `events` |
 //! | libraries and their versions | `libraries`, `library_changes` |
+//! | projects and their releases | `releases` |
 //! | schedules | `schedules` |
 //! | pauses of timers, and the jobs that retry or drop them | `timer_controls` |
 //! | schemas of databases, SPHiveDB's settings | `schemas` |
@@ -25,6 +26,7 @@ pub mod libraries;
 mod library_cache;
 pub mod library_changes;
 mod reads;
+pub mod releases;
 pub mod rollouts;
 pub mod schedules;
 mod schema_cache;
@@ -42,11 +44,11 @@ pub use cluster::{check_level_has_timers, create_cluster, register_node};
 pub use events::events;
 pub use layout::change_layout;
 pub use layout::layout;
-pub use reads::Committed;
+pub use reads::{Committed, Reads};
 pub use rollouts::running_rollouts;
 pub use schedules::schedules;
 pub use schemas::{is_unchanged, offers_dbfile};
 pub use security::replace_record;
-pub use security::{Record, record};
+pub use security::{Record, access, record};
 pub use terms::{Called, Terms};
 pub use view::{ANY_INDEX, CATALOG_WAIT, CatalogHandle, Found};

@@ -30,6 +30,10 @@ const LIBRARY_PREFIX: &[u8] = b"library/";
 pub(super) const VERSION_PREFIX: &[u8] = b"library-version/";
 pub(super) const SOURCE_PREFIX: &[u8] = b"library-source/";
 
+/// The source of the version with which a release removes a library. While it is active, the library
+/// can neither be called nor required, but its other versions stay for a rollback.
+pub const REMOVED_SOURCE: &[u8] = b"-- A release has removed this library.\n";
+
 pub(super) fn library_key(name: &str) -> Bytes {
     [LIBRARY_PREFIX, name.as_bytes()].concat().into()
 }
@@ -45,10 +49,35 @@ pub(super) fn version_key(prefix: &[u8], name: &str, version: u64) -> Bytes {
 /// # Errors
 /// LIBRARY_NOT_FOUND; INTERNAL if the stored data is unreadable.
 pub fn active(reads: &dyn Reads, name: &str) -> Result<Active, Failure> {
-    let stored = reads
-        .get(&library_key(name))?
-        .ok_or_else(|| library_not_found(name))?;
-    Active::new(decode("library", stored)?)
+    find(reads, name)?.ok_or_else(|| library_not_found(name))
+}
+
+/// Like [`active`], but a library that a release has removed is not found either.
+pub(crate) fn usable(reads: &dyn Reads, name: &str) -> Result<Active, Failure> {
+    let library = active(reads, name)?;
+    if library.is_removed() {
+        return Err(library_not_found(name));
+    }
+    Ok(library)
+}
+
+/// Like [`active`], but returns `None` if there is no such library.
+pub(crate) fn find(reads: &dyn Reads, name: &str) -> Result<Option<Active>, Failure> {
+    let Some(stored) = reads.get(&library_key(name))? else {
+        return Ok(None);
+    };
+    Ok(Some(Active::new(decode("library", stored)?)?))
+}
+
+/// Returns all that a version requires, and then the version itself. Fails like [`version`].
+pub fn in_load_order(
+    reads: &dyn Reads,
+    versioned: Versioned,
+) -> Result<Vec<LibrarySource>, Failure> {
+    let library = versioned.into_source();
+    let mut libraries = required(reads, &library)?;
+    libraries.push(library);
+    Ok(libraries)
 }
 
 /// Returns one version with its source.
@@ -215,6 +244,11 @@ pub struct Active {
 }
 
 impl Active {
+    /// Whether a release has removed the library.
+    pub(crate) fn is_removed(&self) -> bool {
+        self.versioned.source == REMOVED_SOURCE
+    }
+
     /// Returns the limits on the library's calls on each node, if any were ever set.
     pub(crate) fn limits(&self) -> Option<&v1::LibraryLimits> {
         self.history.limits.as_ref()

@@ -212,7 +212,7 @@ impl CachedLibraries {
             return Ok((self.get_or_load(reads, name, version)?, terms));
         }
 
-        let active = libraries::active(reads, name)?;
+        let active = libraries::usable(reads, name)?;
         let terms = Terms::of(&active.activation, active.limits());
         let version = version_to_run(procedure, &active.activation, key);
         self.library(name).settings = Some(LibrarySettings {

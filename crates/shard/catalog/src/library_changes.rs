@@ -13,8 +13,8 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
 use super::libraries::{
-    Active, SOURCE_PREFIX, VERSION_PREFIX, Versioned, active, headers, library_key,
-    library_not_found, required, version, version_key,
+    Active, REMOVED_SOURCE, SOURCE_PREFIX, VERSION_PREFIX, Versioned, find, headers, in_load_order,
+    library_key, library_not_found, usable, version, version_key,
 };
 use super::reads::{Reads, decode, read_number};
 use super::schedules;
@@ -39,7 +39,18 @@ pub fn upload(
 ) -> Result<reply::Kind, Failure> {
     let inspected = inspect_source(request, transaction)?;
     check_pins_are_required(request, &inspected)?;
+    check_room(&request.name, 1, transaction)?;
 
+    let response = store_version(request, inspected, transaction)?;
+    Ok(reply::Kind::UploadLibrary(Box::new(response)))
+}
+
+/// Stores an inspected source. The caller must check the number of the library's versions.
+pub(super) fn store_version(
+    request: &v1::UploadLibraryRequest,
+    inspected: Inspected,
+    transaction: &mut Transaction<'_>,
+) -> Result<v1::UploadLibraryResponse, Failure> {
     let existing = load_for_change(&request.name, transaction)?;
     let version = next_version(request, existing.as_ref(), transaction)?;
     let exported = inspected.functions.clone();
@@ -55,12 +66,11 @@ pub fn upload(
     };
     let activation = update_entry(request, uploaded, existing, transaction)?;
 
-    let response = v1::UploadLibraryResponse {
+    Ok(v1::UploadLibraryResponse {
         library: Some(header),
         activation: Some(activation),
         warnings: warning.into_iter().collect(),
-    };
-    Ok(reply::Kind::UploadLibrary(Box::new(response)))
+    })
 }
 
 /// Warns of the functions that clients can call in the `active` version, and that an upload still
@@ -97,6 +107,11 @@ fn inspect_source(
     request: &v1::UploadLibraryRequest,
     transaction: &Transaction<'_>,
 ) -> Result<Inspected, Failure> {
+    // An import brings these. They are the only versions without a function.
+    if request.source == REMOVED_SOURCE {
+        return Ok(Inspected::default());
+    }
+
     let inspected = inspect(
         &request.name,
         &request.source,
@@ -124,7 +139,7 @@ fn inspect_source(
 
 /// Returns a library that an uploaded source requires, after all that it requires in turn. The
 /// version is the one that the source names, or else the request's pin, or else the active one.
-fn resolve_requirement(
+pub(super) fn resolve_requirement(
     request: &v1::UploadLibraryRequest,
     name: &str,
     named_version: Option<u64>,
@@ -134,13 +149,9 @@ fn resolve_requirement(
     let pinned_version = pin.map(|pin| pin.version);
     let versioned = match named_version.or(pinned_version) {
         Some(number) => version(reads, name, number)?,
-        None => active(reads, name)?.versioned,
+        None => usable(reads, name)?.versioned,
     };
-
-    let library = versioned.into_source();
-    let mut libraries = required(reads, &library)?;
-    libraries.push(library);
-    Ok(libraries)
+    in_load_order(reads, versioned)
 }
 
 /// Checks that the source requires each pinned library, and does so without a version.
@@ -164,18 +175,15 @@ fn check_pins_are_required(
     Ok(())
 }
 
-/// Returns the number of an uploaded version. Fails if the library may have no further version, or
-/// if the request asks for a number that is not above all earlier ones.
+/// Returns the number of an uploaded version. Fails if the request asks for a number that is not
+/// above all earlier ones.
 fn next_version(
     request: &v1::UploadLibraryRequest,
     existing: Option<&Active>,
     transaction: &Transaction<'_>,
 ) -> Result<u64, Failure> {
     let last_version = match existing {
-        Some(library) => {
-            check_version_count(&request.name, transaction)?;
-            library.history.last_version
-        }
+        Some(library) => library.history.last_version,
         // Numbers are never reused, not even those of a library that was removed.
         None => read_number(transaction, &deleted_key(&request.name), "version")?,
     };
@@ -407,7 +415,16 @@ fn delete_all_versions(
 ) -> Result<(), Failure> {
     check_not_required(name, None, transaction)?;
     check_not_scheduled(name, None, transaction)?;
+    remove_library(name, library, versions, transaction)
+}
 
+/// Like [`delete_all_versions`], if the caller knows that the library is not in use.
+pub(super) fn remove_library(
+    name: &str,
+    library: &Active,
+    versions: &[u64],
+    transaction: &mut Transaction<'_>,
+) -> Result<(), Failure> {
     for version in versions {
         remove_version(name, *version, transaction)?;
     }
@@ -419,7 +436,7 @@ fn delete_all_versions(
 /// Removes a stored version, unless it is in use.
 fn delete_one_version(
     name: &str,
-    mut library: Active,
+    library: Active,
     version: u64,
     transaction: &mut Transaction<'_>,
 ) -> Result<(), Failure> {
@@ -434,10 +451,23 @@ fn delete_one_version(
     check_not_required(name, Some(version), transaction)?;
     check_not_scheduled(name, Some(version), transaction)?;
 
-    remove_version(name, version, transaction)?;
-    // No rollback may return to this version.
+    remove_versions(name, library, &[version], transaction)
+}
+
+/// Removes versions of which the caller knows that they are not in use.
+pub(super) fn remove_versions(
+    name: &str,
+    mut library: Active,
+    versions: &[u64],
+    transaction: &mut Transaction<'_>,
+) -> Result<(), Failure> {
+    for version in versions {
+        remove_version(name, *version, transaction)?;
+    }
+
+    // No rollback may return to these versions.
     let previous = &mut library.history.previous;
-    previous.retain(|activation| activation.active_version != version);
+    previous.retain(|activation| !versions.contains(&activation.active_version));
     write_entry(library.versioned, library.history, transaction)
 }
 
@@ -489,9 +519,14 @@ fn check_not_scheduled(
     }
 }
 
-fn check_version_count(name: &str, transaction: &Transaction<'_>) -> Result<(), Failure> {
+/// Checks that a library may have this many further versions.
+pub(super) fn check_room(
+    name: &str,
+    added: usize,
+    transaction: &Transaction<'_>,
+) -> Result<(), Failure> {
     let count = headers(transaction, name)?.len();
-    if count < VERSIONS_MAX {
+    if count + added <= VERSIONS_MAX {
         return Ok(());
     }
     let problem =
@@ -508,11 +543,9 @@ fn load_for_change(
     name: &str,
     transaction: &mut Transaction<'_>,
 ) -> Result<Option<Active>, Failure> {
-    let Some(stored) = Reads::get(transaction, &library_key(name))? else {
+    let Some(library) = find(transaction, name)? else {
         return Ok(None);
     };
-
-    let library = Active::new(decode("library", stored)?)?;
     if library.predates_versions {
         let Versioned { header, source } = &library.versioned;
         write_version(header, source, transaction)?;

@@ -10,7 +10,10 @@ use prost::Message;
 
 /// Access to the catalog's table: in its committed state, or within a transaction that changes it.
 pub trait Reads {
+    /// Returns an entry's value.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Failure>;
+
+    /// Visits the entries with `start <= key < end`, in order.
     fn scan(&self, start: &[u8], end: &[u8], visit: Visit<'_>) -> Result<(), Failure>;
 
     /// Returns the entries whose keys begin with a prefix. The returned keys do not include the

@@ -38,7 +38,7 @@ const NAME_DIGEST_BYTES: usize = 4;
 const PREFIX: &[u8] = b"schedule/";
 const LAST_ID_KEY: &[u8] = b"last-schedule";
 
-fn schedule_key(name: &str) -> Bytes {
+pub(super) fn schedule_key(name: &str) -> Bytes {
     [PREFIX, name.as_bytes()].concat().into()
 }
 
@@ -46,7 +46,7 @@ fn schedule_key(name: &str) -> Bytes {
 ///
 /// # Errors
 /// INTERNAL if the stored data is unreadable.
-pub(crate) fn find(reads: &dyn Reads, name: &str) -> Result<Option<Schedule>, Failure> {
+pub fn find(reads: &dyn Reads, name: &str) -> Result<Option<Schedule>, Failure> {
     let Some(stored) = reads.get(&schedule_key(name))? else {
         return Ok(None);
     };
@@ -80,7 +80,7 @@ pub fn create(
 ) -> Result<reply::Kind, Failure> {
     let procedure = ProcedureName::parse(&request.procedure)?;
     let mut schedule = requested_schedule(request, transaction.now_ms());
-    check_callable(&procedure, &schedule, transaction)?;
+    check_callable(&schedule, transaction)?;
     if schedule.name.is_empty() {
         schedule.name = name_of(&procedure, &schedule.key);
     }
@@ -97,13 +97,7 @@ pub fn create(
         )));
     }
 
-    check_schedule_count(transaction)?;
-    schedule.id = allocate_id(transaction)?;
-    transaction.write(
-        Table::Catalog,
-        schedule_key(&schedule.name),
-        schedule.encode_to_vec().into(),
-    )?;
+    let schedule = insert(schedule, transaction)?;
     Ok(reply::Kind::ScheduleProcedure(Box::new(
         ScheduleProcedureResponse {
             schedule: Some(schedule),
@@ -112,8 +106,23 @@ pub fn create(
     )))
 }
 
+/// Stores a schedule whose name is free, and returns it with its id.
+pub(super) fn insert(
+    mut schedule: Schedule,
+    transaction: &mut Transaction<'_>,
+) -> Result<Schedule, Failure> {
+    check_schedule_count(transaction)?;
+    schedule.id = allocate_id(transaction)?;
+    transaction.write(
+        Table::Catalog,
+        schedule_key(&schedule.name),
+        schedule.encode_to_vec().into(),
+    )?;
+    Ok(schedule)
+}
+
 /// Returns the schedule that a request describes, still without an id.
-fn requested_schedule(request: &ScheduleProcedureRequest, now_ms: u64) -> Schedule {
+pub(super) fn requested_schedule(request: &ScheduleProcedureRequest, now_ms: u64) -> Schedule {
     let missed_ticks = match request.missed_ticks() {
         MissedTicks::CatchUp => MissedTicks::CatchUp,
         MissedTicks::Unspecified | MissedTicks::Skip => MissedTicks::Skip,
@@ -226,18 +235,13 @@ fn name_is_taken(existing: &Schedule) -> Failure {
 
 /// Fails if the function does not exist, or if its declaration does not allow the schedule's
 /// arguments.
-fn check_callable(
-    procedure: &ProcedureName<'_>,
-    schedule: &Schedule,
-    reads: &dyn Reads,
-) -> Result<(), Failure> {
+pub(super) fn check_callable(schedule: &Schedule, reads: &dyn Reads) -> Result<(), Failure> {
+    let procedure = ProcedureName::parse(&schedule.procedure)?;
     let library = procedure.library;
+    let active = libraries::usable(reads, library)?;
     let version = match procedure.version {
         Some(version) => version,
-        None => {
-            let active = libraries::active(reads, library)?;
-            libraries::version_for(library, &active.activation, &schedule.key)
-        }
+        None => libraries::version_for(library, &active.activation, &schedule.key),
     };
     let header = libraries::version(reads, library, version)?.header;
 

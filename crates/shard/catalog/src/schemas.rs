@@ -246,7 +246,7 @@ impl SchemaChange {
         None
     }
 
-    /// Writes the versions that have changed. This must be the transaction's last write.
+    /// Writes the versions that have changed. The earlier ones may fill the write set.
     fn write(&self, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
         let current = self.current().encode_to_vec();
         transaction.write(Table::Catalog, schema_key(&self.dbname), current.into())?;

@@ -2,10 +2,14 @@
 //! that has read the previous version.
 
 use bytes::Bytes;
-use cirrus_auth::sha256;
+use cirrus_auth::{Policy, changes, sha256};
 use cirrus_kv::{Transaction, View};
 use cirrus_proto::internal::v1::{self as pb, ReplaceRecord, SecurityRecord, Table, reply};
+use cirrus_proto::v1::change_access_request::Change;
 use cirrus_proto::{Failure, Reason};
+use prost::Message as _;
+
+use super::reads::Reads;
 
 /// The type of a record.
 pub trait Record: prost::Message + Default + Clone + PartialEq {
@@ -33,6 +37,24 @@ pub fn record<R: Record>(view: &dyn View) -> Result<(R, Bytes), Failure> {
     let stored = view.get(Table::Catalog, R::NAME.key())?.unwrap_or_default();
     let record = super::reads::decode("security record", stored.clone())?;
     Ok((record, stored))
+}
+
+/// Returns the roles, accounts and quotas. Fails like [`record`].
+pub fn access(reads: &dyn Reads) -> Result<pb::StoredAccess, Failure> {
+    let stored = reads.get(SecurityRecord::Access.key())?;
+    super::reads::decode("security record", stored.unwrap_or_default())
+}
+
+/// Changes the roles as a part of a release. Fails like [`changes::apply`].
+pub(crate) fn change_access(
+    change: &Change,
+    transaction: &mut Transaction<'_>,
+) -> Result<(), Failure> {
+    let before = Policy::new(access(transaction)?)?;
+    let after = changes::apply(&before, change, transaction.now_ms())?;
+
+    let key = Bytes::from_static(SecurityRecord::Access.key());
+    transaction.write(Table::Catalog, key, after.encode_to_vec().into())
 }
 
 /// Replaces one of the records for rights, secrets or encryption. Fails with CONDITION_FAILED if it

@@ -335,6 +335,7 @@ impl ShardEvaluator {
             Kind::ControlTimers(request) => catalog::timer_controls::change(request, transaction)?,
             Kind::SqlPutSchema(request) => self.put_schema(request, transaction)?,
             Kind::SqlWithdrawSchema(request) => self.withdraw_schema(request, transaction)?,
+            Kind::ChangeRelease(change) => self.change_release(change, transaction)?,
             Kind::SqlChangeRollout(request) => rollouts::change(request, transaction)?,
             Kind::SqlAdvanceRollout(page) => rollouts::advance(page, transaction)?,
             Kind::SqlPutSphivedbSettings(request) => {
@@ -527,6 +528,19 @@ impl ShardEvaluator {
         self.quarantine.run(&suspect, || {
             let level = self.catalog.feature_level();
             schemas::put(request, transaction, self.sql.limits(), level)
+        })?
+    }
+
+    /// Commits a deploy or a rollback. Its libraries and schemas are users' code.
+    fn change_release(
+        &self,
+        change: &pb::ChangeRelease,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<reply::Kind, Failure> {
+        let definition = change.encode_to_vec();
+        let suspect = Suspect::definition(&definition);
+        self.quarantine.run(&suspect, || {
+            catalog::releases::commit(change, transaction, self.sql.limits())
         })?
     }
 

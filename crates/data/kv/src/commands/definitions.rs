@@ -125,7 +125,7 @@ fn check_sphivedb_settings(request: &SqlPutSphivedbSettingsRequest) -> Result<()
 }
 
 /// Checks a schema's fields. Errors in its SQL are found only when the SQL runs.
-fn check_schema(request: &SqlPutSchemaRequest, limits: &Limits) -> Result<(), Failure> {
+pub(super) fn check_schema(request: &SqlPutSchemaRequest, limits: &Limits) -> Result<(), Failure> {
     if request.dbname.is_empty() {
         return Err(Failure::invalid_field("dbname", "must not be empty"));
     }
@@ -141,7 +141,10 @@ fn check_schema(request: &SqlPutSchemaRequest, limits: &Limits) -> Result<(), Fa
     Ok(())
 }
 
-fn check_schedule(request: &ScheduleProcedureRequest, limits: &Limits) -> Result<(), Failure> {
+pub(super) fn check_schedule(
+    request: &ScheduleProcedureRequest,
+    limits: &Limits,
+) -> Result<(), Failure> {
     // The name may be left out.
     if !request.name.is_empty() {
         check_name("name", &request.name)?;
@@ -257,11 +260,11 @@ fn check_library_limit(field: &str, value: Option<u32>, most: u32) -> Result<(),
     Ok(())
 }
 
-fn check_author(field: &'static str, author: &str) -> Result<(), Failure> {
+pub(super) fn check_author(field: &'static str, author: &str) -> Result<(), Failure> {
     check_limit(field, author.len(), "bytes", AUTHOR_BYTES_MAX)
 }
 
-fn check_limit(
+pub(super) fn check_limit(
     field: &'static str,
     actual: usize,
     unit: &str,

@@ -8,7 +8,7 @@
 //! | `single_key`, `batch`, `transact`, `item` | the key-value commands, together with the code that evaluates them |
 //! | `call`, `redis` | procedure calls, and Redis's commands |
 //! | `sql` | changes to databases |
-//! | `definitions` | changes to libraries, schedules and schemas |
+//! | `definitions`, `releases` | changes to libraries, schedules and schemas, singly and together |
 //! | `timers` | what runs and changes timers and messages |
 //! | `transactions` | locks, releases and the other steps of transactions across shards |
 //! | `internal` | what nodes send to each other and to themselves |
@@ -21,6 +21,7 @@ mod internal;
 pub(crate) mod item;
 pub(crate) mod record;
 mod redis;
+mod releases;
 pub(crate) mod scope;
 pub(crate) mod single_key;
 pub(crate) mod sql;
@@ -70,6 +71,7 @@ pub fn describe(command: &Command) -> &dyn Description {
         Some(Kind::SqlImport(command)) => command,
         Some(Kind::SqlPutSchema(command)) => command,
         Some(Kind::SqlWithdrawSchema(command)) => command,
+        Some(Kind::ChangeRelease(command)) => &**command,
         Some(Kind::SqlPutSphivedbSettings(command)) => command,
         Some(Kind::SqlUpgrade(command)) => command,
         Some(Kind::SqlRun(command)) => &**command,

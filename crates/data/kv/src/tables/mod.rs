@@ -164,10 +164,11 @@ pub fn is_restored_in_catalog(key: &[u8]) -> bool {
     is_definition(key) || key.starts_with(b"timer-")
 }
 
-/// Whether an entry of the catalog belongs to a library, a schedule or a schema.
+/// Whether an entry of the catalog belongs to a library, a project, a schedule or a schema.
 pub fn is_definition(key: &[u8]) -> bool {
-    const PREFIXES: [&str; 6] = [
+    const PREFIXES: [&str; 7] = [
         "library",
+        "project",
         "deleted-library/",
         "schedule/",
         "last-schedule",

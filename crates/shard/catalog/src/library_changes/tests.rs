@@ -2,7 +2,7 @@
 use cirrus_kv::MemoryShard;
 use cirrus_proto::limits::Limits;
 
-use super::super::libraries::{libraries, version_for, versions};
+use super::super::libraries::{active, libraries, required, version_for, versions};
 use super::super::reads::Committed;
 use super::*;
 

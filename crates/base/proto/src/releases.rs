@@ -1,0 +1,66 @@
+//! Describes projects and the plans of their releases.
+
+use crate::v1::{DefinitionKind, ReleaseAction, ReleaseChange, ReleaseCheck, ReleasePlan};
+
+/// The project of the libraries that are deployed without one. Nothing belongs to it, so its
+/// releases never remove what they do not list.
+pub const DEFAULT_PROJECT: &str = "default";
+
+impl ReleasePlan {
+    /// Whether the cluster already has all that the project defines.
+    pub fn changes_nothing(&self) -> bool {
+        self.release_before == self.release_after
+    }
+
+    /// Returns the entries of one kind, including those that stay as they are.
+    pub fn of_kind(&self, kind: DefinitionKind) -> impl Iterator<Item = &ReleaseChange> {
+        self.changes
+            .iter()
+            .filter(move |change| change.kind() == kind)
+    }
+
+    /// Returns the entries of one kind that are added, changed or removed.
+    pub fn altered(&self, kind: DefinitionKind) -> impl Iterator<Item = &ReleaseChange> {
+        self.of_kind(kind).filter(|change| {
+            !matches!(
+                change.action(),
+                ReleaseAction::Unchanged | ReleaseAction::Moved
+            )
+        })
+    }
+}
+
+impl DefinitionKind {
+    /// Returns the words that come before a definition's name in messages.
+    pub fn name(self) -> &'static str {
+        match self {
+            DefinitionKind::Unspecified => "definition",
+            DefinitionKind::Library => "library",
+            DefinitionKind::Schema => "schema",
+            DefinitionKind::Role => "role",
+            DefinitionKind::LibraryRoles => "library roles",
+            DefinitionKind::Schedule => "schedule",
+        }
+    }
+
+    /// Whether such a definition decides who may do what.
+    pub fn is_about_rights(self) -> bool {
+        matches!(self, DefinitionKind::Role | DefinitionKind::LibraryRoles)
+    }
+}
+
+impl ReleaseAction {
+    /// Returns its name in lower case, such as "added".
+    pub fn name(self) -> String {
+        let name = self.as_str_name().trim_start_matches("RELEASE_ACTION_");
+        name.to_ascii_lowercase()
+    }
+}
+
+impl ReleaseCheck {
+    /// Returns its name in lower case, such as "tests".
+    pub fn name(self) -> String {
+        let name = self.as_str_name().trim_start_matches("RELEASE_CHECK_");
+        name.to_ascii_lowercase()
+    }
+}

@@ -1,0 +1,125 @@
+//! Describes the command that deploys a project, or rolls it back. `cirrus-catalog` evaluates it.
+
+use std::collections::BTreeSet;
+
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::ChangeRelease;
+use cirrus_proto::internal::v1::change_release::Change;
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::limits::Limits;
+use cirrus_proto::name::check_name;
+use cirrus_proto::v1::{Cause, Project, RequestId};
+
+use super::definitions::{check_author, check_limit, check_schedule, check_schema};
+use super::description::{Cost, Description, INTERNAL, Properties, Require, Shards, Space};
+use super::scope::Scope;
+
+/// Maximum number of entries in each list of a project.
+const ENTRIES_MAX: usize = 256;
+/// No entry's name is longer. Most kinds have a lower limit.
+const NAME_BYTES_MAX: usize = 255;
+
+impl Description for ChangeRelease {
+    fn request_id(&self) -> Option<&RequestId> {
+        self.request_id.as_ref()
+    }
+
+    /// Each attempt of a request runs the checks again, and may approve another plan. It is still
+    /// the same request, and must get the first verdict.
+    fn without_request_id(&self) -> Option<Kind> {
+        Some(Kind::ChangeRelease(Box::new(ChangeRelease {
+            request_id: None,
+            approved: None,
+            ..self.clone()
+        })))
+    }
+
+    fn properties(&self) -> Properties {
+        Properties::new(
+            Cause::Definition,
+            Shards::Catalog,
+            Cost::Long,
+            Space::Needed,
+        )
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard
+    }
+
+    fn validate(&self, limits: &Limits) -> Result<(), Failure> {
+        check_author("author", &self.author)?;
+        match &self.change {
+            Some(Change::Deploy(project)) => check_project(project, limits),
+            Some(Change::RollBack(rollback)) => check_name("project", &rollback.project),
+            None => Err(Failure::invalid_field("project", "must be set")),
+        }
+    }
+
+    fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
+        require(INTERNAL)
+    }
+}
+
+fn check_project(project: &Project, limits: &Limits) -> Result<(), Failure> {
+    check_name("name", &project.name)?;
+    check_names("libraries", project.libraries.iter().map(|file| &file.name))?;
+    check_names("tests", project.tests.iter().map(|file| &file.name))?;
+    check_names(
+        "schemas",
+        project.schemas.iter().map(|schema| &schema.dbname),
+    )?;
+    check_names("roles", project.roles.iter().map(|role| &role.name))?;
+    check_names(
+        "library_roles",
+        project.library_roles.iter().map(|roles| &roles.library),
+    )?;
+    check_names(
+        "schedules",
+        project.schedules.iter().map(|schedule| &schedule.name),
+    )?;
+
+    // Libraries and roles are checked when they are stored.
+    for file in &project.tests {
+        let checked = limits.check_source("source", &file.source);
+        checked.map_err(|failure| in_entry("test", &file.name, failure))?;
+    }
+    for schema in &project.schemas {
+        check_schema(schema, limits)
+            .map_err(|failure| in_entry("schema", &schema.dbname, failure))?;
+    }
+    for schedule in &project.schedules {
+        check_schedule(schedule, limits)
+            .map_err(|failure| in_entry("schedule", &schedule.name, failure))?;
+    }
+    Ok(())
+}
+
+/// Checks that a list is not too long, and that its entries have different names.
+fn check_names<'a>(
+    field: &'static str,
+    names: impl ExactSizeIterator<Item = &'a String>,
+) -> Result<(), Failure> {
+    check_limit(field, names.len(), "entries", ENTRIES_MAX)?;
+
+    let mut seen = BTreeSet::new();
+    for name in names {
+        check_limit(field, name.len(), "bytes in one name", NAME_BYTES_MAX)?;
+        if name.is_empty() {
+            return Err(Failure::invalid_field(field, "each entry needs a name"));
+        }
+        let is_first = seen.insert(name);
+        if !is_first {
+            return Err(Failure::invalid_field(
+                field,
+                format!("{name:?} is listed twice"),
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn in_entry(kind: &str, name: &str, failure: Failure) -> Failure {
+    let message = format!("{kind} {name}: {}", failure.message);
+    Failure { message, ..failure }
+}

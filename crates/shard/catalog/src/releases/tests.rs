@@ -1,0 +1,278 @@
+#![allow(clippy::unwrap_used)]
+
+use std::collections::BTreeMap;
+
+use cirrus_kv::MemoryShard;
+use cirrus_proto::releases::DEFAULT_PROJECT;
+use cirrus_proto::v1::{LibraryRoles, Role, ScheduleProcedureRequest, SourceFile};
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+
+use super::pruning::VERSIONS_KEPT;
+use super::records::RELEASES_KEPT;
+use super::*;
+use crate::reads::Committed;
+use crate::{access, libraries, schedules};
+
+const FUNCTION: &str = "function f() end";
+
+fn project(name: &str, libraries: &[(&str, &str)]) -> Project {
+    let file = |(name, source): &(&str, &str)| SourceFile {
+        name: (*name).to_owned(),
+        source: (*source).to_owned().into(),
+    };
+    Project {
+        name: name.to_owned(),
+        libraries: libraries.iter().map(file).collect(),
+        ..Project::default()
+    }
+}
+
+fn schedule(procedure: &str, every_ms: u64) -> ScheduleProcedureRequest {
+    ScheduleProcedureRequest {
+        name: "nightly".to_owned(),
+        procedure: procedure.to_owned(),
+        key: "k".into(),
+        every_ms,
+        ..Default::default()
+    }
+}
+
+#[derive(Default)]
+struct Catalog {
+    memory: MemoryShard,
+}
+
+/// What calls can observe, by the definitions' names.
+type Observed = BTreeMap<String, String>;
+
+impl Catalog {
+    fn deploy(&mut self, project: &Project) -> Result<ReleasePlan, Failure> {
+        self.memory
+            .try_run(|transaction| deploy(project, "ada", transaction, &SqlLimits::DEFAULT))
+    }
+
+    fn roll_back(&mut self, project: &str) -> Result<ReleasePlan, Failure> {
+        let request = RollBackRelease {
+            project: project.to_owned(),
+            from_release: 0,
+        };
+        self.memory
+            .try_run(|transaction| roll_back(&request, "ada", transaction))
+    }
+
+    /// Also checks that every stored version has all that it requires.
+    fn observe(&self) -> Observed {
+        let reads = Committed(&self.memory.view);
+        let mut observed = Observed::new();
+        for header in libraries::libraries(&reads).unwrap().libraries {
+            for stored in libraries::headers(&reads, &header.name).unwrap() {
+                let versioned = libraries::version(&reads, &header.name, stored.version).unwrap();
+                libraries::in_load_order(&reads, versioned).unwrap();
+            }
+            if let Ok(library) = libraries::usable(&reads, &header.name) {
+                let loaded = libraries::in_load_order(&reads, library.versioned).unwrap();
+                let sources: Vec<_> = loaded.iter().map(|one| &one.source).collect();
+                observed.insert(header.name, format!("{sources:?}"));
+            }
+        }
+
+        let rights = access(&reads).unwrap();
+        observed.insert(
+            "rights".to_owned(),
+            format!("{:?} {:?}", rights.roles, rights.libraries),
+        );
+        for schedule in schedules::all(&reads).unwrap() {
+            observed.insert(
+                schedule.name,
+                format!("{} {}", schedule.procedure, schedule.every_ms),
+            );
+        }
+        observed
+    }
+
+    fn version_count(&self, library: &str) -> usize {
+        libraries::headers(&Committed(&self.memory.view), library)
+            .unwrap()
+            .len()
+    }
+}
+
+/// Returns a valid project, whose libraries may require those with later names.
+fn random_project(random: &mut StdRng) -> Project {
+    let mut drawn = project("shop", &[]);
+    for name in ["c", "b", "a"] {
+        let mut source = format!("function f() return {} end", random.random_range(0..3));
+        for other in drawn.libraries.iter().filter(|_| random.random_bool(0.5)) {
+            source = format!("require('{}') {source}", other.name);
+        }
+        if random.random_bool(0.8) {
+            drawn
+                .libraries
+                .extend(project("", &[(name, &source)]).libraries);
+        }
+    }
+
+    if random.random_bool(0.7) {
+        let name = format!("role{}", random.random_range(0..2));
+        let rules = vec![format!("allow  read prefix={}", random.random_range(0..2))];
+        drawn.library_roles.push(LibraryRoles {
+            library: "a".to_owned(),
+            roles: vec![name.clone()],
+        });
+        drawn.roles.push(Role { name, rules });
+    }
+    if let Some(library) = drawn.libraries.first().filter(|_| random.random_bool(0.7)) {
+        let procedure = format!("{}.f", library.name);
+        drawn
+            .schedules
+            .push(schedule(&procedure, random.random_range(1000..1002)));
+    }
+    drawn
+}
+
+#[test]
+fn a_deploy_gives_what_a_new_cluster_would_have_and_a_rollback_what_was_before() {
+    let mut random = StdRng::seed_from_u64(1);
+    let mut catalog = Catalog::default();
+    let mut before_release: BTreeMap<u64, Observed> = BTreeMap::new();
+    let mut last_release = 0;
+
+    for _ in 0..200 {
+        if random.random_bool(0.35) {
+            let rolled_back = catalog.roll_back("shop");
+            match before_release.pop_last() {
+                Some((number, expected)) if number + RELEASES_KEPT > last_release => {
+                    assert_eq!(rolled_back.unwrap().release_before, number);
+                    assert_eq!(catalog.observe(), expected);
+                }
+                _ => assert_eq!(rolled_back.unwrap_err().reason, Reason::NothingToRollBack),
+            }
+            continue;
+        }
+
+        let drawn = random_project(&mut random);
+        let before = catalog.observe();
+        let plan = catalog.deploy(&drawn).unwrap();
+        let mut fresh = Catalog::default();
+        fresh.deploy(&drawn).unwrap();
+        assert_eq!(catalog.observe(), fresh.observe());
+        assert!(catalog.deploy(&drawn).unwrap().changes_nothing());
+
+        if !plan.changes_nothing() {
+            last_release += 1;
+            assert_eq!(plan.release_after, last_release);
+            before_release.insert(last_release, before);
+        }
+    }
+    assert!(last_release > 100);
+}
+
+#[test]
+fn a_project_can_be_deployed_more_often_than_a_library_may_have_versions() {
+    let mut catalog = Catalog::default();
+    catalog
+        .deploy(&project("shop", &[("base", FUNCTION), ("old", FUNCTION)]))
+        .unwrap();
+    let pinned = schedule("base@1.f", 1000);
+    catalog
+        .memory
+        .try_run(|transaction| schedules::create(&pinned, transaction))
+        .unwrap();
+
+    for number in 0..260 {
+        let base = format!("function f() return {number} end");
+        let libraries = [
+            ("base", &base[..]),
+            ("user", "require('base') function f() end"),
+        ];
+        catalog.deploy(&project("shop", &libraries)).unwrap();
+    }
+    assert_eq!(catalog.version_count("user"), VERSIONS_KEPT);
+    assert_eq!(catalog.version_count("base"), VERSIONS_KEPT + 1);
+    assert_eq!(catalog.version_count("old"), 0);
+}
+
+#[test]
+fn a_release_that_would_break_something_names_it() {
+    let mut catalog = Catalog::default();
+    let user = ("user", "require('base') function f() end");
+    catalog
+        .deploy(&project("shop", &[("base", FUNCTION), user]))
+        .unwrap();
+    let by_hand = schedule("user.f", 1000);
+    catalog
+        .memory
+        .try_run(|transaction| schedules::create(&by_hand, transaction))
+        .unwrap();
+
+    for (libraries, definition, text) in [
+        (&[user][..], "library user", "no library named \"base\""),
+        (
+            &[("base", "require('user')"), user],
+            "library user",
+            "base → user → base",
+        ),
+        (
+            &[("base", FUNCTION)],
+            "schedule nightly",
+            "no library named \"user\"",
+        ),
+        (
+            &[("user", "function g() end")],
+            "schedule nightly",
+            "no function",
+        ),
+    ] {
+        let failure = catalog.deploy(&project("shop", libraries)).unwrap_err();
+        assert_eq!(failure.metadata["definition"], definition, "{failure}");
+        assert!(failure.message.contains(text), "{failure}");
+    }
+}
+
+#[test]
+fn a_project_removes_only_what_belongs_to_it() {
+    let mut catalog = Catalog::default();
+    catalog
+        .deploy(&project(DEFAULT_PROJECT, &[("loose", FUNCTION)]))
+        .unwrap();
+    catalog
+        .deploy(&project("shop", &[("moved", FUNCTION)]))
+        .unwrap();
+    let plan = catalog
+        .deploy(&project("desk", &[("moved", FUNCTION)]))
+        .unwrap();
+    assert_eq!(plan.changes[0].taken_from, "shop");
+
+    for name in [DEFAULT_PROJECT, "shop"] {
+        assert!(
+            catalog
+                .deploy(&project(name, &[]))
+                .unwrap()
+                .changes_nothing()
+        );
+    }
+    catalog.deploy(&project("desk", &[])).unwrap();
+    assert_eq!(
+        Vec::from_iter(catalog.observe().keys()),
+        ["loose", "rights"]
+    );
+}
+
+#[test]
+fn a_plan_is_not_committed_after_another_release() {
+    let mut catalog = Catalog::default();
+    let limits = SqlLimits::DEFAULT;
+    let mut command = ChangeRelease {
+        change: Some(Change::Deploy(project("shop", &[("a", FUNCTION)]))),
+        ..ChangeRelease::default()
+    };
+    command.approved = apply(&command, &mut catalog.memory.begin(), &limits).ok();
+    assert!(commit(&command, &mut catalog.memory.begin(), &limits).is_ok());
+
+    catalog
+        .deploy(&project("shop", &[("b", FUNCTION)]))
+        .unwrap();
+    let failure = commit(&command, &mut catalog.memory.begin(), &limits).unwrap_err();
+    assert_eq!(failure.reason, Reason::ChangeRefused);
+}

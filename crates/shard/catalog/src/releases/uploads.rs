@@ -1,0 +1,162 @@
+//! Stores and activates the libraries of a release, each after those that it requires.
+//!
+//! A version is pinned to the versions that it requires. So a library also gets a new version if
+//! only one of those has changed.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+
+use cirrus_kv::Transaction;
+use cirrus_lua::inspect;
+use cirrus_lua::sandbox::library_invalid;
+use cirrus_proto::Failure;
+use cirrus_proto::v1::{DefinitionKind, Library, SourceFile, UploadLibraryRequest};
+
+use super::definitions::blame;
+use crate::libraries::{self, library_not_found};
+use crate::library_changes::{resolve_requirement, store_version};
+
+/// Uploads the libraries that differ from their active versions. Returns a remark for people about
+/// each, by its name. Most are empty.
+pub(super) fn upload_changed(
+    files: &[SourceFile],
+    author: &str,
+    transaction: &mut Transaction<'_>,
+) -> Result<BTreeMap<String, String>, Failure> {
+    let mut uploads = Uploads {
+        pending: files
+            .iter()
+            .map(|file| (file.name.as_str(), file))
+            .collect(),
+        author,
+        transaction,
+    };
+    let mut details = BTreeMap::new();
+
+    // Each library here waits for the next one.
+    let mut waiting: Vec<&SourceFile> = Vec::new();
+    while let Some(file) = waiting.pop().or_else(|| uploads.any_pending()) {
+        let in_library = |failure| blame(DefinitionKind::Library, &file.name, failure);
+        match uploads.attempt(file).map_err(in_library)? {
+            Attempt::Done { detail } => {
+                uploads.pending.remove(file.name.as_str());
+                details.insert(file.name.clone(), detail);
+            }
+            Attempt::WaitsFor(required) => {
+                waiting.push(file);
+                check_no_cycle(&waiting, required).map_err(in_library)?;
+                waiting.push(required);
+            }
+        }
+    }
+    Ok(details)
+}
+
+struct Uploads<'a, 'v> {
+    /// The release's libraries that have not been dealt with, by name.
+    pending: BTreeMap<&'a str, &'a SourceFile>,
+    author: &'a str,
+    transaction: &'a mut Transaction<'v>,
+}
+
+enum Attempt<'a> {
+    Done {
+        detail: String,
+    },
+    /// The library requires this one, which must come first.
+    WaitsFor(&'a SourceFile),
+}
+
+impl<'a> Uploads<'a, '_> {
+    fn any_pending(&self) -> Option<&'a SourceFile> {
+        self.pending.values().next().copied()
+    }
+
+    fn attempt(&mut self, file: &SourceFile) -> Result<Attempt<'a>, Failure> {
+        let Some(active) = libraries::find(self.transaction, &file.name)? else {
+            return self.upload(file, String::new());
+        };
+
+        let mut remarks = Vec::new();
+        if active.versioned.source == file.source {
+            let header = &active.versioned.header;
+            let mut required = header.requires.iter();
+            if let Some(first) = required.find_map(|pin| self.pending.get(pin.written.as_str())) {
+                return Ok(Attempt::WaitsFor(first));
+            }
+
+            let Some(outdated) = self.outdated_requirement(header)? else {
+                return Ok(Attempt::Done {
+                    detail: String::new(),
+                });
+            };
+            remarks.push(format!("requires {outdated}, which changed"));
+        }
+        if active.activation.canary_version != 0 {
+            remarks.push("its canary ends".to_owned());
+        }
+        self.upload(file, remarks.join("; "))
+    }
+
+    /// Returns a library that a version requires without a number, and that has another active
+    /// version by now.
+    fn outdated_requirement(&self, header: &Library) -> Result<Option<String>, Failure> {
+        for pin in header.requires.iter().filter(|pin| pin.written == pin.name) {
+            let required = libraries::active(self.transaction, &pin.name)?;
+            if required.activation.active_version != pin.version {
+                return Ok(Some(pin.name.clone()));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Stores a new version, unless it turns out to require a pending library.
+    fn upload(&mut self, file: &SourceFile, detail: String) -> Result<Attempt<'a>, Failure> {
+        let request = UploadLibraryRequest {
+            name: file.name.clone(),
+            source: file.source.clone(),
+            uploaded_by: self.author.to_owned(),
+            ..Default::default()
+        };
+
+        // Only running a source shows what it requires.
+        let awaited = Cell::new(None);
+        let resolve = |name: &str, version: Option<u64>| {
+            if version.is_none()
+                && let Some(required) = self.pending.get(name)
+            {
+                awaited.set(Some(*required));
+                return Err(library_not_found(name));
+            }
+            resolve_requirement(&request, name, version, self.transaction)
+        };
+        let limits = self.transaction.limits();
+        let inspected = inspect(
+            &file.name,
+            &file.source,
+            limits,
+            &cirrus_lua_tyrant::EXTENSION,
+            &resolve,
+        );
+        if let Some(required) = awaited.get() {
+            return Ok(Attempt::WaitsFor(required));
+        }
+
+        store_version(&request, inspected?, self.transaction)?;
+        Ok(Attempt::Done { detail })
+    }
+}
+
+fn check_no_cycle(waiting: &[&SourceFile], required: &SourceFile) -> Result<(), Failure> {
+    let name = &required.name;
+    let Some(start) = waiting.iter().position(|file| file.name == *name) else {
+        return Ok(());
+    };
+
+    let chain: Vec<&str> = waiting[start..]
+        .iter()
+        .map(|file| file.name.as_str())
+        .collect();
+    let problem = format!("{name} requires itself: {} → {name}", chain.join(" → "));
+    Err(library_invalid(name, problem, None))
+}
