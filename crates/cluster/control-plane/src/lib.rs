@@ -52,6 +52,7 @@ pub use cirrus_replication::Timing;
 pub use definitions::Definitions;
 pub use definitions::schedule_runner::ScheduleRunner;
 pub use definitions::schemas::MigrationProgress;
+pub use definitions::unknown_versions::UnknownVersions;
 pub use forwarded_commands::ForwardedCommands;
 pub use health::HealthSource;
 pub use identity::{FORMAT_VERSION as DATA_FORMAT, IdentityFile, directory_owner};

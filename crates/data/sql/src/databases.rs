@@ -49,6 +49,8 @@ pub struct Databases {
     limits: SqlLimits,
     open: OpenDatabases,
     spent: Spent,
+    /// The schema version that the last request has found in its database.
+    found_version: u64,
     /// The statistics, except for those about open databases, which [`Databases::statistics`] adds.
     counted: Statistics,
     /// The elapsed time that the next requests have left, together, before they yield.
@@ -98,6 +100,7 @@ impl Databases {
             limits,
             open,
             spent: Spent::default(),
+            found_version: 0,
             counted: Statistics::default(),
             slice: None,
             upgrade_slice: None,
@@ -162,6 +165,12 @@ impl Databases {
     /// Returns the resources that the last request used, even if it failed.
     pub fn spent(&self) -> Spent {
         self.spent
+    }
+
+    /// Returns the schema version that the last request has found in its database, even if it has
+    /// failed; 0 if no request has come that far since this was last called.
+    pub fn take_found_version(&mut self) -> u64 {
+        std::mem::take(&mut self.found_version)
     }
 
     /// Returns the databases' statistics.
@@ -539,6 +548,7 @@ impl Databases {
         now_ms: u64,
     ) -> Result<Evaluated, Failure> {
         let mut entry = before.cloned().unwrap_or_else(|| new_entry(&self.limits));
+        self.found_version = entry.schema_version;
         let schema = request.newer_schema(&entry);
         if let Some(schema) = schema {
             self.check_upgrade(schema, &entry, request.staging, now_ms)?;

@@ -14,13 +14,14 @@
 //! | schemas of databases, SPHiveDB's settings | `schemas` |
 //! | roles, secrets, erasures | `security` |
 //!
-//! `view` waits until this node's replica is new enough; `library_cache` and `schema_cache` keep
-//! recently read entries.
+//! `view` waits until this node's replica is new enough, and `known_versions` notices if it is not.
+//! `library_cache` and `schema_cache` keep recently read entries.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod backups;
 mod cluster;
 mod events;
+mod known_versions;
 mod layout;
 pub mod libraries;
 mod library_cache;
@@ -42,6 +43,7 @@ pub use cirrus_proto::CATALOG_SHARD;
 pub use cluster::{KnownNode, cluster, nodes};
 pub use cluster::{check_level_has_timers, create_cluster, register_node};
 pub use events::events;
+pub use known_versions::{KnownVersions, VersionsByDbname};
 pub use layout::change_layout;
 pub use layout::layout;
 pub use reads::{Committed, Reads};

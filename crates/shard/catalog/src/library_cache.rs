@@ -18,7 +18,9 @@ use parking_lot::Mutex;
 
 use super::libraries::{self, Versioned};
 use super::reads::Reads;
+use super::releases::{ReleaseEpoch, Stamped};
 use super::terms::Terms;
+use super::view::Found;
 
 /// Maximum total size of cached sources, in bytes. A required library counts once for each library
 /// that requires it.
@@ -127,6 +129,18 @@ struct LibrarySettings {
     /// Determines the version for calls that do not name one.
     activation: LibraryActivation,
     terms: Terms,
+    epoch: ReleaseEpoch,
+}
+
+impl LibrarySettings {
+    #[inline]
+    fn found(&self, runnable: Arc<Runnable>) -> Found {
+        Found {
+            runnable,
+            terms: self.terms,
+            epoch: self.epoch,
+        }
+    }
 }
 
 impl LibraryCache {
@@ -142,7 +156,7 @@ impl LibraryCache {
         applied_next: u64,
         procedure: &ProcedureName<'_>,
         key: &[u8],
-    ) -> Result<(Arc<Runnable>, Terms), Failure> {
+    ) -> Result<Found, Failure> {
         if let Some(found) = self.cached.load().find(applied_next, procedure, key) {
             return Ok(found);
         }
@@ -171,12 +185,7 @@ fn version_to_run(
 impl CachedLibraries {
     /// Like [`LibraryCache::runnable`], if all that it needs is here.
     #[inline]
-    fn find(
-        &self,
-        applied_next: u64,
-        procedure: &ProcedureName<'_>,
-        key: &[u8],
-    ) -> Option<(Arc<Runnable>, Terms)> {
+    fn find(&self, applied_next: u64, procedure: &ProcedureName<'_>, key: &[u8]) -> Option<Found> {
         if self.applied_next < applied_next {
             return None;
         }
@@ -185,7 +194,7 @@ impl CachedLibraries {
         let settings = library.settings.as_ref()?;
         let version = version_to_run(procedure, &settings.activation, key);
         let runnable = library.versions.get(&version)?;
-        Some((runnable.clone(), settings.terms))
+        Some(settings.found(runnable.clone()))
     }
 
     /// Like [`LibraryCache::runnable`], with the same errors. Adds what is missing.
@@ -195,7 +204,7 @@ impl CachedLibraries {
         applied_next: u64,
         procedure: &ProcedureName<'_>,
         key: &[u8],
-    ) -> Result<(Arc<Runnable>, Terms), Failure> {
+    ) -> Result<Found, Failure> {
         if self.applied_next < applied_next || self.is_full() {
             *self = CachedLibraries {
                 applied_next,
@@ -205,20 +214,23 @@ impl CachedLibraries {
 
         let name = procedure.library;
         if let Some(library) = self.libraries.get(name)
-            && let Some(settings) = &library.settings
+            && let Some(settings) = library.settings.clone()
         {
             let version = version_to_run(procedure, &settings.activation, key);
-            let terms = settings.terms;
-            return Ok((self.get_or_load(reads, name, version)?, terms));
+            return Ok(settings.found(self.get_or_load(reads, name, version)?));
         }
 
-        let active = libraries::usable(reads, name)?;
-        let terms = Terms::of(&active.activation, active.limits());
+        let Stamped {
+            value: active,
+            epoch,
+        } = Stamped::read(reads, || libraries::usable(reads, name))?;
         let version = version_to_run(procedure, &active.activation, key);
-        self.library(name).settings = Some(LibrarySettings {
+        let settings = LibrarySettings {
+            terms: Terms::of(&active.activation, active.limits()),
             activation: active.activation,
-            terms,
-        });
+            epoch,
+        };
+        self.library(name).settings = Some(settings.clone());
 
         // The library's entry includes the active version, which thus need not be read again.
         let runnable = if version == active.versioned.header.version {
@@ -226,7 +238,7 @@ impl CachedLibraries {
         } else {
             self.get_or_load(reads, name, version)?
         };
-        Ok((runnable, terms))
+        Ok(settings.found(runnable))
     }
 
     fn is_full(&self) -> bool {
@@ -298,7 +310,7 @@ mod tests {
             let procedure = ProcedureName::parse(procedure).unwrap();
             let runnable = cache.runnable(&Committed(&shard.view), applied_next, &procedure, b"k");
             runnable
-                .map(|(runnable, _)| runnable.source.version)
+                .map(|found| found.runnable.source.version)
                 .map_err(|failure| failure.reason)
         };
         assert!(version(&shard, 1, "l.f").is_err());
@@ -333,7 +345,7 @@ mod tests {
         let procedure = ProcedureName::parse("l.f").unwrap();
         let mut seen = [0; 3];
         for key in 0..100u8 {
-            let (runnable, _) = cache
+            let Found { runnable, .. } = cache
                 .runnable(&Committed(&shard.view), 4, &procedure, &[key])
                 .unwrap();
             seen[runnable.source.version as usize] += 1;

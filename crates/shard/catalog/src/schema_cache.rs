@@ -15,6 +15,7 @@ use cirrus_sql::Schema;
 use parking_lot::Mutex;
 
 use super::reads::Reads;
+use super::releases::Stamped;
 use super::{rollouts, schemas};
 
 /// Maximum number of cached dbnames, including those without a schema.
@@ -31,7 +32,7 @@ struct CachedSchemas {
     /// apply.
     applied_next: u64,
     /// The schema for requests, by dbname. `None` records that the dbname has none.
-    current: HashMap<String, Option<Arc<Schema>>>,
+    current: HashMap<String, Stamped<Option<Arc<Schema>>>>,
     /// The last compiled schema of each dbname.
     declared: HashMap<String, Arc<Schema>>,
 }
@@ -56,7 +57,7 @@ impl SchemaCache {
         applied_next: u64,
         dbname: &str,
         limits: &SqlLimits,
-    ) -> Result<Option<Arc<Schema>>, Failure> {
+    ) -> Result<Stamped<Option<Arc<Schema>>>, Failure> {
         let mut cached = self.cached.lock();
         if cached.applied_next < applied_next || cached.current.len() >= DBNAMES_MAX {
             cached.applied_next = cached.applied_next.max(applied_next);
@@ -66,38 +67,42 @@ impl SchemaCache {
         if let Some(known) = cached.current.get(dbname) {
             return Ok(known.clone());
         }
-        let Some(stored) = schemas::current(reads, dbname)? else {
-            cached.current.insert(dbname.to_owned(), None);
-            return Ok(None);
-        };
-
-        // The newest version need not be compiled again just because the catalog has moved on.
-        let compiled = cached
-            .declared
-            .get(dbname)
-            .filter(|declared| declared.version() == stored.version)
-            .cloned();
         // Running DDL may take a while, and an abort would leave the lock locked.
         drop(cached);
 
-        let declared = match compiled {
-            Some(declared) => declared,
-            None => self.load_and_cache(dbname, stored, limits)?,
-        };
-        // During a rollout, requests get the stable version, which carries the newest one.
-        let current = match rollouts::stable(reads, dbname)? {
-            Some(stable) => Arc::new(self.load(stable, limits)?.with_rollout(declared)),
-            None => declared,
-        };
+        let current = Stamped::read(reads, || self.read_current(reads, dbname, limits))?;
 
         // If the cache has moved on to a later index, what was read here may be outdated.
         let mut cached = self.cached.lock();
         if cached.applied_next == applied_next {
-            cached
-                .current
-                .insert(dbname.to_owned(), Some(current.clone()));
+            cached.current.insert(dbname.to_owned(), current.clone());
         }
-        Ok(Some(current))
+        Ok(current)
+    }
+
+    /// Returns the schema for requests, as the catalog has it.
+    fn read_current(
+        &self,
+        reads: &dyn Reads,
+        dbname: &str,
+        limits: &SqlLimits,
+    ) -> Result<Option<Arc<Schema>>, Failure> {
+        let Some(stored) = schemas::current(reads, dbname)? else {
+            return Ok(None);
+        };
+
+        // The newest version need not be compiled again just because the catalog has moved on.
+        let compiled = self.cached.lock().declared.get(dbname).cloned();
+        let declared = match compiled {
+            Some(declared) if declared.version() == stored.version => declared,
+            _ => self.load_and_cache(dbname, stored, limits)?,
+        };
+
+        // During a rollout, requests get the stable version, which carries the newest one.
+        Ok(Some(match rollouts::stable(reads, dbname)? {
+            Some(stable) => Arc::new(self.load(stable, limits)?.with_rollout(declared)),
+            None => declared,
+        }))
     }
 
     fn load_and_cache(

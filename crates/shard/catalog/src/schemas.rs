@@ -68,6 +68,12 @@ pub fn required(reads: &dyn Reads, dbname: &str) -> Result<StoredSchema, Failure
     record(reads, dbname)?.ok_or_else(|| not_found(dbname))
 }
 
+/// Returns the highest number that a version of a dbname's schema has had, even a withdrawn one.
+pub(crate) fn last_number(reads: &dyn Reads, dbname: &str) -> Result<u64, Failure> {
+    let current = record(reads, dbname)?.unwrap_or_default();
+    Ok(SchemaVersions::new(current, Vec::new()).last_number())
+}
+
 /// Returns the failure for a dbname without a schema.
 pub fn not_found(dbname: &str) -> Failure {
     Failure::new(

@@ -18,8 +18,10 @@ use cirrus_storage::ShardState;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::known_versions::KnownVersions;
 use super::library_cache::{LibraryCache, Runnable};
 use super::reads::{Committed, Reads};
+use super::releases::{ReleaseEpoch, Stamped};
 use super::schema_cache::SchemaCache;
 use super::terms::{Called, Terms};
 use super::timer_controls::TimerControls;
@@ -44,6 +46,7 @@ pub struct CatalogHandle {
     membership: OnceLock<Membership>,
     libraries: LibraryCache,
     schemas: SchemaCache,
+    known_versions: KnownVersions,
     timer_controls: Mutex<Option<CachedTimerControls>>,
     /// Whether the cluster is known to be at the highest feature level that this program supports.
     has_newest_level: AtomicBool,
@@ -67,7 +70,9 @@ struct Membership {
 pub struct Found {
     /// The library's version, with all that it requires.
     pub runnable: Arc<Runnable>,
-    terms: Terms,
+    /// The epoch in which it was chosen. All else that the call uses must have the same.
+    pub epoch: ReleaseEpoch,
+    pub(crate) terms: Terms,
 }
 
 impl Found {
@@ -103,6 +108,7 @@ impl CatalogHandle {
             membership: OnceLock::new(),
             libraries: LibraryCache::default(),
             schemas: SchemaCache::new(quarantine),
+            known_versions: KnownVersions::default(),
             timer_controls: Mutex::new(None),
             has_newest_level: AtomicBool::new(false),
         }
@@ -244,10 +250,8 @@ impl CatalogHandle {
     ) -> Result<Found, Failure> {
         self.read_at_least(index, wait, |state, applied_next| {
             let view = StateView(state);
-            let (runnable, terms) =
-                self.libraries
-                    .runnable(&Committed(&view), applied_next, procedure, key)?;
-            Ok(Found { runnable, terms })
+            self.libraries
+                .runnable(&Committed(&view), applied_next, procedure, key)
         })
     }
 
@@ -334,9 +338,59 @@ impl CatalogHandle {
         wait: Duration,
         limits: &SqlLimits,
     ) -> Result<Option<Arc<Schema>>, Failure> {
+        Ok(self.stamped_schema(dbname, index, wait, limits)?.value)
+    }
+
+    /// Like [`Self::schema`], for a call, which must compare the epoch with its own.
+    #[inline]
+    pub fn stamped_schema(
+        &self,
+        dbname: &str,
+        index: u64,
+        wait: Duration,
+        limits: &SqlLimits,
+    ) -> Result<Stamped<Option<Arc<Schema>>>, Failure> {
         self.read_at_least(index, wait, |state, applied_next| {
             self.schemas
                 .schema(&Committed(&StateView(state)), applied_next, dbname, limits)
+        })
+    }
+
+    /// Checks that a call of this epoch may use a database that has a higher version than the
+    /// call's schema. That is normal during a rollout, and after a withdrawal.
+    ///
+    /// # Errors
+    /// NOT_READY if the version may come from a later release.
+    pub fn check_database_version(
+        &self,
+        dbname: &str,
+        version: u64,
+        epoch: ReleaseEpoch,
+    ) -> Result<(), Failure> {
+        self.read(|reads| {
+            if !self.known_versions.admit(reads, dbname, version)? {
+                let problem = format!("this node's catalog lacks version {version} of {dbname}");
+                return Err(Failure::new(Reason::NotReady, problem).retry_after(RETRY_DELAY));
+            }
+            epoch.check_same(ReleaseEpoch::read(reads)?)
+        })
+    }
+
+    /// Returns the record of the schema versions that calls have met.
+    pub fn known_versions(&self) -> &KnownVersions {
+        &self.known_versions
+    }
+
+    /// Returns the current epoch, once no cache can answer with an earlier one. Blocks and fails
+    /// like [`Self::read_at_least`].
+    pub fn await_epoch(&self, index: u64, wait: Duration) -> Result<ReleaseEpoch, Failure> {
+        self.read_at_least(index, wait, |state, _| {
+            let epoch = ReleaseEpoch::read(&Committed(&StateView(state)))?;
+
+            // The caches go by the replica's index, which follows its state a moment later.
+            let applied = state.applied_log_id();
+            self.replica_at_least(applied.map_or(ANY_INDEX, |applied| applied.index), wait)?;
+            Ok(epoch)
         })
     }
 

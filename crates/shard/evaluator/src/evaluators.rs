@@ -328,6 +328,11 @@ impl Evaluators {
             .is_read_only(&request.procedure, &request.key)
     }
 
+    /// Returns the access to this node's replica of the catalog.
+    pub fn catalog(&self) -> &CatalogHandle {
+        &self.context.catalog
+    }
+
     /// Returns the calls of a library that have failed on this node; of all if its name is empty.
     pub fn call_errors(&self, library: &str) -> ListCallErrorsResponse {
         self.context.log_book.errors(library)

@@ -12,7 +12,7 @@
 //! - A request whose id was already answered gets the same answer again, even if the governor would
 //!   now refuse the call.
 //! - No request is decided by older rights than its shard's log requires.
-//! - No call uses an older catalog than its shard's log requires.
+//! - No call uses an older catalog than its shard's log requires, or parts of two releases.
 //!
 //! On a request's path, the executor of `cirrus-replication` calls this crate. The next stops are
 //! `cirrus-kv`, `cirrus-lua` and `cirrus-sql`.

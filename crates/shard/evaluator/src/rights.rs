@@ -12,11 +12,12 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, Guard};
 use cirrus_auth::needs::Check;
 use cirrus_auth::{Action, Audit, AuditLevel, Decision, Policy, Resource};
-use cirrus_catalog::{CatalogHandle, record};
+use cirrus_catalog::releases::{ReleaseEpoch, Stamped};
+use cirrus_catalog::{ANY_INDEX, CatalogHandle, Committed, access, record};
 use cirrus_encryption::Keys;
 use cirrus_kv::ShardHead;
 use cirrus_platform::threads;
-use cirrus_proto::internal::v1::{Caller, StoredAccess};
+use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1::{AuditEvent, ReadConsistency};
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{NodeClock, Shard, StateView};
@@ -51,6 +52,8 @@ pub struct Rights {
     settings: RightsSettings,
     catalog: Arc<CatalogHandle>,
     policy: ArcSwap<Policy>,
+    /// The same policy, with the last epoch in which it was read.
+    stamped_policy: ArcSwap<Stamped<Arc<Policy>>>,
     /// The catalog's entries below this index are in force.
     applied_next: AtomicU64,
     /// Whether the node has caught up with the catalog's leader since it started.
@@ -67,6 +70,7 @@ impl Rights {
             settings,
             catalog,
             policy: ArcSwap::default(),
+            stamped_policy: ArcSwap::default(),
             applied_next: AtomicU64::new(0),
             has_caught_up: AtomicBool::new(false),
             refreshing: Mutex::default(),
@@ -129,10 +133,19 @@ impl Rights {
         }
 
         let view = StateView(state);
-        let (access, _) = record::<StoredAccess>(&view)?;
-        if access.version != self.policy().stored().version {
-            self.policy.store(Arc::new(Policy::new(access)?));
+        let reads = Committed(&view);
+        let stored = Stamped::read(&reads, || access(&reads))?;
+        let mut policy = self.policy();
+        if stored.value.version != policy.stored().version {
+            policy = Arc::new(Policy::new(stored.value)?);
         }
+        // A call that the new policy has admitted must not run under the old one.
+        self.stamped_policy.store(Arc::new(Stamped {
+            value: policy.clone(),
+            epoch: stored.epoch,
+        }));
+        self.policy.store(policy);
+
         if self.keys().encrypts() {
             let (key_record, _) = record(&view)?;
             self.keys().follow(key_record);
@@ -182,6 +195,23 @@ impl Rights {
         // This fails while a node that encrypts still waits for its key ring.
         self.keys().ring()?;
         Ok(self.policy.load())
+    }
+
+    /// Returns the policy for a call whose library is from this epoch; `None` if the cluster checks
+    /// no rights. Fails like [`ReleaseEpoch::check_same`].
+    #[inline]
+    pub(crate) fn for_call(&self, epoch: ReleaseEpoch) -> Result<Option<Arc<Policy>>, Failure> {
+        let mut policy = self.stamped_policy.load();
+        if !policy.value.is_enforced() {
+            return Ok(None);
+        }
+
+        if policy.epoch != epoch {
+            self.refresh(ANY_INDEX, Duration::ZERO)?;
+            policy = self.stamped_policy.load();
+        }
+        epoch.check_same(policy.epoch)?;
+        Ok(Some(policy.value.clone()))
     }
 
     /// Returns the policy for a read of a replica, once its consistency allows the read.

@@ -6,6 +6,7 @@ mod schedule_metrics;
 pub(crate) mod schedule_runner;
 mod schedules;
 pub(crate) mod schemas;
+pub(crate) mod unknown_versions;
 
 use std::sync::Arc;
 

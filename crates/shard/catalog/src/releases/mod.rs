@@ -6,12 +6,14 @@
 //! | `project/` + name | `StoredProject` |
 //! | `project-release/` + name + `/` + number, big-endian | `StoredRelease`, for the latest ones |
 //! | `project-owner/` + kind + a definition's name | the project to which that belongs |
+//! | `project-epoch` | the [`ReleaseEpoch`], big-endian |
 //!
 //! [`apply`] runs twice for each request: on a snapshot, where its result is checked and dropped,
 //! and then in the catalog's executor, where [`commit`] accepts only the same plan.
 
 mod definitions;
 mod draft;
+mod epoch;
 mod pruning;
 mod records;
 mod uploads;
@@ -26,6 +28,7 @@ use cirrus_proto::v1::{Project, Release, ReleaseAction, ReleaseChange, ReleasePl
 use cirrus_proto::{Failure, Reason};
 
 use self::draft::Draft;
+pub use self::epoch::{ReleaseEpoch, Stamped};
 pub use self::records::{list, release};
 
 /// Applies a deploy or a rollback if it was approved, and still has the approved effect.
@@ -54,8 +57,8 @@ pub fn commit(
 /// Makes the changes of a deploy or a rollback, and describes them. This runs users' code.
 ///
 /// # Errors
-/// NOTHING_TO_ROLL_BACK, and those of an upload, a schema, a role or a schedule, whose kind and name
-/// are then in the metadata `definition`. The transaction must be dropped afterwards.
+/// NOTHING_TO_ROLL_BACK, and those of an upload, a schema, a role or a schedule, whose kind and
+/// name are then in the metadata `definition`. The transaction must be dropped afterwards.
 pub fn apply(
     command: &ChangeRelease,
     transaction: &mut Transaction<'_>,
@@ -163,6 +166,7 @@ fn conclude(
     transaction: &mut Transaction<'_>,
 ) -> Result<(), Failure> {
     record.current_release = plan.release_after;
+    ReleaseEpoch::advance(transaction)?;
     pruning::prune(plan, &mut record, transaction)?;
     records::write_project(&plan.project, &record, transaction)
 }

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use cirrus_catalog::releases::ReleaseEpoch;
 use cirrus_catalog::{self as catalog, ANY_INDEX, CatalogHandle};
 use cirrus_lua::{CallScope as _, Handlers, check_trigger};
 use cirrus_proto::Failure;
@@ -14,6 +15,8 @@ use super::library_scope::LibraryScope;
 /// The handlers in this node's catalog, as one running call may use them.
 pub(super) struct CatalogHandlers<'a> {
     pub(super) catalog: &'a CatalogHandle,
+    /// That of the running call.
+    pub(super) epoch: ReleaseEpoch,
     /// `None` if the cluster checks no rights.
     pub(super) scope: Option<&'a LibraryScope<'a>>,
 }
@@ -43,10 +46,15 @@ impl Handlers for CatalogHandlers<'_> {
 
         let name = ProcedureName::parse(procedure)?;
         // The running call has already waited for the catalog that its shard requires.
-        let found = self
-            .catalog
-            .runnable(&name, key, ANY_INDEX, Duration::ZERO)?;
-        let runnable = found.runnable;
+        let found = self.catalog.runnable(&name, key, ANY_INDEX, Duration::ZERO);
+        let epoch = match &found {
+            Ok(found) => found.epoch,
+            // A later release may have removed the library.
+            Err(_) => self.catalog.read(ReleaseEpoch::read)?,
+        };
+        self.epoch.check_same(epoch)?;
+
+        let runnable = found?.runnable;
         runnable.check_callable(name.function)?;
         check_trigger(procedure, runnable.declaration(name.function), trigger)
     }

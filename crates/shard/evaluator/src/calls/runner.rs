@@ -5,8 +5,9 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_auth::needs;
-use cirrus_catalog::{CATALOG_WAIT, CatalogHandle, Found};
+use cirrus_auth::{Policy, needs};
+use cirrus_catalog::releases::ReleaseEpoch;
+use cirrus_catalog::{ANY_INDEX, CATALOG_WAIT, CatalogHandle, Found};
 use cirrus_kv::schedules::{Tick, call_at};
 use cirrus_kv::timers::{self, Timer};
 use cirrus_kv::{Savepoint, Transaction};
@@ -140,8 +141,36 @@ impl CallRunner {
         thread: ThreadKind,
         sql: &mut SqlCommands,
     ) -> Result<CallResponse, Stopped> {
-        let callee = self.resolve(principal, request, transaction, thread)?;
-        self.answer(request, &callee, transaction, thread, sql)
+        self.within_one_release(transaction, thread, |runner, transaction| {
+            let callee = runner.resolve(principal, request, transaction, thread)?;
+            runner.answer(request, &callee, transaction, thread, sql)
+        })
+    }
+
+    /// Makes a call, and begins again if a release has come into force in the meantime.
+    #[inline]
+    fn within_one_release<'v, T>(
+        &mut self,
+        transaction: &mut Transaction<'v>,
+        thread: ThreadKind,
+        mut call: impl FnMut(&mut Self, &mut Transaction<'v>) -> Result<T, Stopped>,
+    ) -> Result<T, Stopped> {
+        let before = transaction.savepoint();
+        let outcome = call(self, transaction);
+        let is_interrupted = match &outcome {
+            Err(Stopped::Failed(failure)) => ReleaseEpoch::has_interrupted(failure),
+            _ => false,
+        };
+        if !is_interrupted || transaction.is_discarded() {
+            return outcome;
+        }
+        if thread == ThreadKind::Shared {
+            return Err(Deferral::OwnThread.into());
+        }
+
+        transaction.rollback_to(before);
+        self.catalog.await_epoch(ANY_INDEX, CATALOG_WAIT)?;
+        call(self, transaction)
     }
 
     /// Like [`call`](Self::call), but the procedure must be declared read-only. If `reports_reads`
@@ -160,22 +189,17 @@ impl CallRunner {
         } else {
             ThreadKind::Own
         };
-        let reads = reports_reads.then(RefCell::default);
-        let mut callee = self.resolve(principal, request, transaction, thread)?;
-        callee.reads = reads;
+        self.within_one_release(transaction, thread, |runner, transaction| {
+            let mut callee = runner.resolve(principal, request, transaction, thread)?;
+            callee.reads = reports_reads.then(RefCell::default);
+            if !callee.is_read_only() {
+                return Err(not_read_only(request).into());
+            }
 
-        if !callee.is_read_only() {
-            let problem = format!(
-                "{} is not declared read-only, and runs on the shard's leader",
-                request.procedure
-            );
-            let failure = Failure::new(Reason::NotReadOnly, problem).with("field", "consistency");
-            return Err(failure.into());
-        }
-
-        let response = self.answer(request, &callee, transaction, thread, sql)?;
-        let read_set = callee.reads.map(|reads| reads.into_inner().into_message());
-        Ok((response, read_set))
+            let response = runner.answer(request, &callee, transaction, thread, sql)?;
+            let read_set = callee.reads.map(|reads| reads.into_inner().into_message());
+            Ok((response, read_set))
+        })
     }
 
     /// Like [`call`](Self::call), but for a schedule's tick, on the shard's own thread. Returns the
@@ -326,6 +350,7 @@ impl CallRunner {
 
         let callee = Callee {
             procedure,
+            policy: self.rights.for_call(found.epoch)?,
             found,
             principal,
             user: routing_key(&request.key),
@@ -341,36 +366,44 @@ impl CallRunner {
         }
         check_trigger(&request.procedure, declaration, trigger)?;
         if let Principal::Client(caller) = principal
-            && caller.is_guest
+            && let Some(policy) = &callee.policy
         {
-            self.check_guest(caller, request, &callee)?;
+            self.check_caller(policy, caller, request, &callee)?;
         }
         Ok(callee)
     }
 
-    /// Checks that the version which is about to run admits guests. The receiving node may have
-    /// seen another one. If it does not, the caller needs the ordinary right to the call's keys.
-    fn check_guest(
+    /// Checks that the caller may call the version which is about to run. Those who have admitted
+    /// the call may have seen another one, or the roles of another release.
+    fn check_caller(
         &self,
-        guest: &Caller,
+        policy: &Policy,
+        caller: &Caller,
         request: &CallRequest,
         callee: &Callee<'_>,
     ) -> Result<(), Failure> {
-        if callee
-            .declaration()
-            .is_some_and(|declaration| declaration.shared)
-        {
-            return Ok(());
-        }
-
-        let caller = Caller {
-            is_guest: false,
-            ..guest.clone()
-        };
-        self.rights
-            .check_quietly(&self.rights.policy(), &caller, |check| {
+        let check = |caller: &Caller| {
+            self.rights.check_quietly(policy, caller, |check| {
                 needs::of_call(request, callee.is_read_only(), check)
             })
+        };
+
+        let is_shared = || {
+            callee
+                .declaration()
+                .is_some_and(|declaration| declaration.shared)
+        };
+        if caller.is_guest && !is_shared() {
+            // The caller then needs the ordinary right to the call's keys.
+            return check(&Caller {
+                is_guest: false,
+                ..caller.clone()
+            });
+        }
+        if callee.found.epoch != ReleaseEpoch::FIRST {
+            return check(caller);
+        }
+        Ok(())
     }
 
     /// Runs the procedure, and builds the response. If the request asks for it, the procedure's
@@ -436,19 +469,14 @@ impl CallRunner {
         }
 
         // In a cluster that checks rights, the call may only do what its library may.
-        let policy = self.rights.policy();
-        let library_scope = if policy.is_enforced() {
-            Some(LibraryScope {
-                rights: Some(&self.rights),
-                policy: &policy,
-                library: callee.procedure.library,
-                declaration: callee.declaration(),
-                users: users_of(request),
-                feature_level: self.catalog.feature_level(),
-            })
-        } else {
-            None
-        };
+        let library_scope = callee.policy.as_deref().map(|policy| LibraryScope {
+            rights: Some(&self.rights),
+            policy,
+            library: callee.procedure.library,
+            declaration: callee.declaration(),
+            users: users_of(request),
+            feature_level: self.catalog.feature_level(),
+        });
         let mut scope: &dyn KeyScope = match &library_scope {
             Some(library_scope) => library_scope,
             None => &AnyKey,
@@ -460,6 +488,7 @@ impl CallRunner {
         }
         let handlers = CatalogHandlers {
             catalog: &self.catalog,
+            epoch: callee.found.epoch,
             scope: library_scope.as_ref(),
         };
         let invocation = callee.invocation(request, &handlers, trace, thread);
@@ -473,7 +502,8 @@ impl CallRunner {
         } else {
             self.governor.begin(called, began)?
         };
-        let mut databases = CallDatabases::new(sql, callee.found.runnable.double_quotes);
+        let mut databases =
+            CallDatabases::new(sql, callee.found.runnable.double_quotes, callee.found.epoch);
         let outcome = self
             .runtime
             .call(invocation, transaction, scope, Some(&mut databases));
@@ -485,7 +515,8 @@ impl CallRunner {
             permit.give_up(cpu, began + took);
             return Err(self.move_to_own_thread(request));
         }
-        if transaction.is_discarded() {
+        if transaction.is_discarded() || outcome.as_ref().is_err_and(ReleaseEpoch::has_interrupted)
+        {
             permit.give_up(cpu, began + took);
             // A killed call does not run again.
             if let Err(failure) = &outcome
@@ -587,6 +618,8 @@ impl Leak for CallRunner {
 struct Callee<'r> {
     procedure: ProcedureName<'r>,
     found: Found,
+    /// The rights of the same release; `None` if the cluster checks none.
+    policy: Option<Arc<Policy>>,
     principal: Principal<'r>,
     /// Who is to blame if it is killed. For a message that is the sender, who chooses the
     /// receivers.
@@ -644,6 +677,14 @@ impl Callee<'_> {
             patience,
         }
     }
+}
+
+fn not_read_only(request: &CallRequest) -> Failure {
+    let problem = format!(
+        "{} is not declared read-only, and runs on the shard's leader",
+        request.procedure
+    );
+    Failure::new(Reason::NotReadOnly, problem).with("field", "consistency")
 }
 
 /// Returns how much processor time a library may owe before a repeated run is refused, too.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use cirrus_catalog::releases::ReleaseEpoch;
 use cirrus_kv::Transaction;
 use cirrus_lua::{SqlDatabases, SqlOutcome, SqlRequest, SqlStore};
 use cirrus_proto::limits::SqlLimits;
@@ -16,6 +17,7 @@ use super::metrics::{Owner, RequestKind};
 pub(crate) struct CallDatabases<'a> {
     sql: &'a mut SqlCommands,
     double_quotes: DoubleQuotes,
+    epoch: ReleaseEpoch,
     /// Resources that the call's earlier requests used. Only the time for schema upgrades is set:
     /// it is not charged to the call, but has its own limit.
     spent: Spent,
@@ -24,10 +26,15 @@ pub(crate) struct CallDatabases<'a> {
 }
 
 impl<'a> CallDatabases<'a> {
-    pub(crate) fn new(sql: &'a mut SqlCommands, double_quotes: DoubleQuotes) -> Self {
+    pub(crate) fn new(
+        sql: &'a mut SqlCommands,
+        double_quotes: DoubleQuotes,
+        epoch: ReleaseEpoch,
+    ) -> Self {
         CallDatabases {
             sql,
             double_quotes,
+            epoch,
             spent: Spent::default(),
             changes: CommandChanges::default(),
             was_used: false,
@@ -47,6 +54,7 @@ impl SqlDatabases for CallDatabases<'_> {
             kind: RequestKind::Call,
             distinct_columns: true,
             double_quotes: self.double_quotes,
+            epoch: Some(self.epoch),
             read_only: request.read_only,
             cpu: Some(request.cpu),
             spent: self.spent,
@@ -84,7 +92,11 @@ pub fn databases_in_memory(schemas: SchemasByDbname) -> Box<dyn SqlStore> {
 
     impl SqlStore for InMemory {
         fn begin_call(&mut self) -> Box<dyn SqlDatabases + '_> {
-            Box::new(CallDatabases::new(&mut self.0, DoubleQuotes::Names))
+            Box::new(CallDatabases::new(
+                &mut self.0,
+                DoubleQuotes::Names,
+                ReleaseEpoch::FIRST,
+            ))
         }
     }
     Box::new(InMemory(SqlCommands::new(

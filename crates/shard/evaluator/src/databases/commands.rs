@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use cirrus_catalog::releases::ReleaseEpoch;
 use cirrus_catalog::{CATALOG_WAIT, CatalogHandle};
 use cirrus_kv::{Transaction, evaluate_batch, named_database};
 use cirrus_proto::internal::v1::sql_commit::Step;
@@ -280,6 +281,23 @@ impl SqlCommands {
         }
     }
 
+    /// Like [`Self::schema`]. For a call, which has an epoch, fails if the schema is from another.
+    fn schema_in_epoch(
+        &self,
+        dbname: &str,
+        epoch: Option<ReleaseEpoch>,
+        transaction: &Transaction<'_>,
+    ) -> Result<Option<Arc<Schema>>, Failure> {
+        let (Schemas::Catalog(catalog), Some(epoch)) = (&self.schemas, epoch) else {
+            return self.schema(dbname, transaction);
+        };
+
+        let index = transaction.head().catalog_index;
+        let schema = catalog.stamped_schema(dbname, index, CATALOG_WAIT, &self.limits)?;
+        epoch.check_same(schema.epoch)?;
+        Ok(schema.value)
+    }
+
     pub(crate) fn databases(&mut self) -> Result<&mut Databases, Failure> {
         open(&mut self.databases, self.limits)
     }
@@ -363,7 +381,7 @@ impl SqlCommands {
         }
 
         let statements = messages::statements(statements, options.scripts)?;
-        let schema = self.schema(&id.dbname, transaction)?;
+        let schema = self.schema_in_epoch(&id.dbname, options.epoch, transaction)?;
         let request = Request::new(&id, &statements);
         let request = Request {
             schema: schema.as_deref(),
@@ -379,6 +397,8 @@ impl SqlCommands {
         };
 
         let databases = open(&mut self.databases, self.limits)?;
+        // An earlier request may have left one.
+        databases.take_found_version();
         // Only a database with a schema can have an upgrade that makes a call yield.
         let mut call_upgrades = self.call_upgrades.as_mut().zip(request.schema);
         let begun = match &mut call_upgrades {
@@ -414,6 +434,14 @@ impl SqlCommands {
         };
         if let Some((upgrades, _)) = call_upgrades {
             upgrades.end_request(databases, &id);
+        }
+
+        let found_version = databases.take_found_version();
+        if found_version > request.schema.map_or(0, Schema::version)
+            && let Schemas::Catalog(catalog) = &self.schemas
+            && let Some(epoch) = options.epoch
+        {
+            catalog.check_database_version(&id.dbname, found_version, epoch)?;
         }
 
         match outcome {
@@ -679,6 +707,8 @@ pub(super) struct RunOptions<'a> {
     pub(super) changes: Option<&'a CommandChanges>,
     /// See [`Request::killed`]. With `None`, the statements cannot be killed.
     pub(super) killed: Option<&'a AtomicBool>,
+    /// That of the call which makes the request, if one does.
+    pub(super) epoch: Option<ReleaseEpoch>,
 }
 
 fn required<T>(request: Option<&T>) -> Result<&T, Failure> {

@@ -2,6 +2,7 @@
 //! same transaction.
 
 use cirrus_catalog::CATALOG_WAIT;
+use cirrus_catalog::releases::ReleaseEpoch;
 use cirrus_kv::Transaction;
 use cirrus_kv::schedules::{self, Next, Tick};
 use cirrus_proto::Principal;
@@ -35,6 +36,7 @@ impl ShardEvaluator {
         transaction.require_catalog(request.catalog_index);
         let required = transaction.head().catalog_index;
         let slots = self.catalog.slots_of(self.shard_id, transaction.head())?;
+        let epoch = self.catalog.await_epoch(required, CATALOG_WAIT)?;
         let (schedule, catalog_index) =
             self.catalog
                 .schedule(&request.name, slots, required, CATALOG_WAIT)?;
@@ -66,6 +68,9 @@ impl ShardEvaluator {
         }
 
         let run = self.run_tick(&schedule, tick, transaction)?;
+        // A schedule must not call the library of a release that has replaced it.
+        epoch.check_same(self.catalog.read(ReleaseEpoch::read)?)?;
+
         let procedure = if run.failure.is_none() {
             Some((schedule.procedure.clone(), run.library_version))
         } else {

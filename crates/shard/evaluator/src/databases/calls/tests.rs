@@ -121,7 +121,11 @@ impl Shard {
                 invocation,
                 transaction,
                 &scope,
-                Some(&mut CallDatabases::new(sql, double_quotes)),
+                Some(&mut CallDatabases::new(
+                    sql,
+                    double_quotes,
+                    super::ReleaseEpoch::FIRST,
+                )),
             )
         });
         match answered?.result {
