@@ -3,6 +3,8 @@
 
 pub(crate) mod runner;
 
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -86,17 +88,34 @@ impl Rollouts {
         self.cluster
             .check_feature_level(feature_level::TRANSACTIONS)?;
         let size = sample_size(request.sample)?;
-        let last_start = deadline - deadline.saturating_duration_since(Instant::now()) / 4;
         let Some(change) = request.schema else {
             return Err(Failure::invalid_field("schema", "must be set"));
         };
 
         let schema = self.candidate(change, deadline).await?;
-        let sample = self.sample(&schema, size, deadline).await?;
+        self.try_upgrades(&schema, size, usize::MAX, deadline).await
+    }
+
+    /// Like [`Self::try_schema`], for a version that is planned already. The sample has up to
+    /// `size` databases. The search for them ends after `counted_max`, so there may be more than
+    /// that.
+    pub async fn try_upgrades(
+        &self,
+        schema: &StoredSchema,
+        size: usize,
+        counted_max: usize,
+        deadline: Instant,
+    ) -> Result<SqlTrySchemaResponse, Failure> {
+        let last_start = deadline - deadline.saturating_duration_since(Instant::now()) / 4;
+        let sample = self.sample(schema, size, counted_max, deadline).await?;
         let encoded_schema = Bytes::from(schema.encode_to_vec());
 
         let mut trials = Vec::new();
-        for info in sample.databases {
+        for info in sample
+            .largest
+            .into_iter()
+            .chain(sample.others.into_values())
+        {
             let Some(database) = info.database else {
                 continue;
             };
@@ -168,12 +187,15 @@ impl Rollouts {
         &self,
         schema: &StoredSchema,
         size: usize,
+        counted_max: usize,
         deadline: Instant,
     ) -> Result<Sample, Failure> {
         let mut sample = Sample {
             size,
             offered: 0,
-            databases: Vec::new(),
+            seed: schema.version,
+            largest: None,
+            others: BTreeMap::new(),
         };
         let mut page_token = Bytes::new();
         loop {
@@ -189,7 +211,7 @@ impl Rollouts {
             }
 
             page_token = page.next_page_token;
-            if page_token.is_empty() {
+            if page_token.is_empty() || sample.offered >= counted_max {
                 return Ok(sample);
             }
         }
@@ -208,33 +230,38 @@ fn sample_size(requested: u32) -> Result<usize, Failure> {
     Ok(requested as usize)
 }
 
-/// Some of the databases that were offered: first the largest one, and then random others.
+/// Some of the databases that were offered: the largest one, and others that a hash of their names
+/// selects. So a dry run and the deploy after it try the same ones.
 struct Sample {
-    /// Maximum number of `databases`.
+    /// Maximum number of databases, including the largest.
     size: usize,
+    /// Makes each version of a schema select others.
+    seed: u64,
     /// The number of databases that were offered.
     offered: usize,
-    databases: Vec<SqlDatabaseInfo>,
+    largest: Option<SqlDatabaseInfo>,
+    /// Those with the lowest hashes, by their hashes.
+    others: BTreeMap<u64, SqlDatabaseInfo>,
 }
 
 impl Sample {
     fn offer(&mut self, mut info: SqlDatabaseInfo) {
-        // A larger database takes the first place, and the one that had it is offered instead.
-        if let Some(largest) = self.databases.first_mut()
-            && largest.size_bytes < info.size_bytes
-        {
+        self.offered += 1;
+        let Some(largest) = &mut self.largest else {
+            self.largest = Some(info);
+            return;
+        };
+        // A larger database takes that place, and the one that had it is offered instead.
+        if largest.size_bytes < info.size_bytes {
             std::mem::swap(largest, &mut info);
         }
 
-        // Reservoir sampling, in the places after the first one.
-        if self.offered < self.size {
-            self.databases.push(info);
-        } else {
-            let index: usize = rand::random_range(1..=self.offered);
-            if let Some(place) = self.databases.get_mut(index) {
-                *place = info;
-            }
+        let mut hasher = DefaultHasher::new();
+        self.seed.hash(&mut hasher);
+        info.database.hash(&mut hasher);
+        self.others.insert(hasher.finish(), info);
+        if self.others.len() >= self.size {
+            self.others.pop_last();
         }
-        self.offered += 1;
     }
 }
