@@ -1,10 +1,22 @@
 //! Describes projects and the plans of their releases.
 
+use crate::internal::v1::ChangeRelease;
 use crate::v1::{DefinitionKind, ReleaseAction, ReleaseChange, ReleaseCheck, ReleasePlan};
 
 /// The project of the libraries that are deployed without one. Nothing belongs to it, so its
 /// releases never remove what they do not list.
 pub const DEFAULT_PROJECT: &str = "default";
+
+impl ChangeRelease {
+    /// Returns what identifies its code for the quarantine, whoever sends it and however often.
+    pub fn code(&self) -> Vec<u8> {
+        let mut encoded = Vec::new();
+        if let Some(change) = &self.change {
+            change.encode(&mut encoded);
+        }
+        encoded
+    }
+}
 
 impl ReleasePlan {
     /// Whether the cluster already has all that the project defines.

@@ -1,4 +1,4 @@
-//! The child process in which a node runs a test file for `Procedures.TestLibrary`.
+//! The child process in which a node runs the tests of libraries.
 //! `test_worker.proto` has the messages.
 
 use std::collections::BTreeMap;
@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
+use cirrus_catalog::libraries::REMOVED_SOURCE;
 use cirrus_evaluator::databases::databases_in_memory;
+use cirrus_evaluator::test_roles;
 use cirrus_lua_tools::testing::{
     MakeDatabases, TestFailure, TestFile, TestReport, TestSettings, run_tests,
 };
 use cirrus_lua_tools::{LibrarySources, Linker};
 use cirrus_proto::internal::v1::test_worker_message::Kind;
 use cirrus_proto::internal::v1::{TestJob, TestWorkerMessage};
-use cirrus_proto::v1::{
-    GetLibraryRequest, GetLibraryResponse, SqlSchema, TestLibraryRequest, TestResult,
-};
+use cirrus_proto::v1::{GetLibraryRequest, GetLibraryResponse, SourceFile, SqlSchema, TestResult};
 use cirrus_proto::{Failure, Reason};
 use prost::Message;
 
@@ -75,24 +75,33 @@ fn resident_kib() -> anyhow::Result<u64> {
 /// Receives the job, runs its tests, and sends the result of each.
 fn run_job() -> anyhow::Result<()> {
     let job = receive::<TestJob>()?;
-    let request = job.request.context("the job has no request")?;
-    let settings = settings(job.schemas)?;
+    let mut settings = settings(job.schemas)?;
+    if let Some(rights) = &job.rights {
+        settings.roles = Some(test_roles(&rights.roles, &rights.library_roles)?);
+    }
 
-    let name = format!("{}_test.lua", request.name);
-    let file = TestFile {
-        name: &name,
-        source: &request.tests,
+    let sources = NodeSources {
+        in_job: &job.libraries,
     };
-    let sources = NodeSources { request: &request };
     let linker = Linker::new(&sources, &settings.limits);
-
-    let outcome = run_tests(file, &linker, &settings, &|_| true, &mut |report| {
-        send(Kind::Result(test_result(report)));
-    });
-    if let Err(file_failure) = outcome {
-        send(Kind::Result(failed(*file_failure)));
+    for SourceFile { name, source } in &job.tests {
+        run_file(TestFile { name, source }, &linker, &settings);
     }
     Ok(())
+}
+
+fn run_file(file: TestFile<'_>, linker: &Linker<'_>, settings: &TestSettings) {
+    let send_result = |result| {
+        let file = file.name.to_owned();
+        send(Kind::Result(TestResult { file, ..result }));
+    };
+
+    let outcome = run_tests(file, linker, settings, &|_| true, &mut |report| {
+        send_result(test_result(report));
+    });
+    if let Err(file_failure) = outcome {
+        send_result(failed(*file_failure));
+    }
 }
 
 /// Returns the settings for tests whose databases have these schemas.
@@ -139,15 +148,17 @@ fn failed(failure: TestFailure) -> TestResult {
     }
 }
 
-/// The library in the request, and the others from the node.
+/// The libraries in the job, and the others from the node.
 struct NodeSources<'a> {
-    request: &'a TestLibraryRequest,
+    in_job: &'a [SourceFile],
 }
 
-impl LibrarySources for NodeSources<'_> {
-    fn source(&self, name: &str, version: Option<u64>) -> Result<Bytes, Failure> {
-        if name == self.request.name && version.is_none() {
-            return Ok(self.request.source.clone());
+impl NodeSources<'_> {
+    fn find(&self, name: &str, version: Option<u64>) -> Result<Option<Bytes>, Failure> {
+        if version.is_none()
+            && let Some(file) = self.in_job.iter().find(|file| file.name == name)
+        {
+            return Ok(Some(file.source.clone()));
         }
 
         // Version 0 asks for the active one.
@@ -156,8 +167,16 @@ impl LibrarySources for NodeSources<'_> {
             version: version.unwrap_or(0),
         }));
         let response = receive::<GetLibraryResponse>().map_err(Failure::internal)?;
-        if response.library.is_some() {
-            return Ok(response.source);
+        Ok(response.library.is_some().then_some(response.source))
+    }
+}
+
+impl LibrarySources for NodeSources<'_> {
+    fn source(&self, name: &str, version: Option<u64>) -> Result<Bytes, Failure> {
+        if let Some(source) = self.find(name, version)?
+            && source != REMOVED_SOURCE
+        {
+            return Ok(source);
         }
 
         let problem = match version {

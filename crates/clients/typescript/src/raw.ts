@@ -19,7 +19,7 @@ import { Retry } from "./transport/retry.js";
 const READS = /^(Get|List|Query|Describe|Status|SchemaStatus|Test|Try|Lint|Scan|Watch|Follow|Subscribe|Export|Verify)/;
 /** The methods whose attempts keep waiting for a node that is not ready. */
 const SLOW =
-  /^cirrus\.v1\.(Access\.|Backups\.|History\.|Security\.|Procedures\.TestLibrary$|Sql\.(Run|TrySchema)$|Cluster\.(InitCluster|Recover)$)/;
+  /^cirrus\.v1\.(Access\.|Backups\.|History\.|Projects\.|Security\.|Procedures\.TestLibrary$|Sql\.(Run|TrySchema)$|Cluster\.(InitCluster|Recover)$)/;
 
 function mayChange(method: { name: string }, fields: object): boolean {
   return !READS.test(method.name) && !("dryRun" in fields && fields.dryRun === true);

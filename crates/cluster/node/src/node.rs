@@ -17,6 +17,7 @@ use cirrus_history::{
 };
 use cirrus_platform::tasks::Tasks;
 use cirrus_proto::Failure;
+use cirrus_releases::Releases;
 use cirrus_replication::Replication;
 use cirrus_routing::{Calls, ClusterView, Databases, PeerClient, ReplicaReader, Router};
 use cirrus_security_admin::Security;
@@ -36,6 +37,7 @@ pub struct ClusterNode {
     databases: Arc<Databases>,
     definitions: Arc<Definitions>,
     rollouts: Arc<Rollouts>,
+    releases: Arc<Releases>,
     calls: Arc<Calls>,
     timers: Arc<Timers>,
     backstop: Arc<Backstop>,
@@ -178,6 +180,17 @@ impl ClusterNode {
             &recovery_peers,
         );
 
+        // Deploys.
+        let releases = Releases::new(
+            &cluster,
+            &router,
+            &evaluators,
+            &definitions,
+            &rollouts,
+            &timers,
+            &security,
+        );
+
         // The history.
         let backups = Backups::new(stores.clone(), &cluster, &router, &surveyor, &archivers);
         let changes = ChangeFeed::new(keys.clone(), &cluster, &reader, &archivers);
@@ -251,6 +264,7 @@ impl ClusterNode {
             databases,
             definitions,
             rollouts,
+            releases,
             calls,
             timers,
             backstop,
@@ -338,6 +352,12 @@ impl ClusterNode {
     #[inline]
     pub fn definitions(&self) -> &Arc<Definitions> {
         &self.definitions
+    }
+
+    /// Returns the part that deploys projects, and rolls them back.
+    #[inline]
+    pub fn releases(&self) -> &Arc<Releases> {
+        &self.releases
     }
 
     /// Returns the part that tries schemas and changes their rollouts.

@@ -9,6 +9,8 @@ const READS_OF_THE_PAST_MAX: usize = 4;
 const MIGRATIONS_MAX: usize = 8;
 /// Each of them makes all nodes work, and may hold a database of results in memory.
 const FLEET_QUERIES_MAX: usize = 8;
+/// The checks of each keep a processor busy.
+const RELEASES_MAX: usize = 4;
 const AUDIT_SUBSCRIBERS_MAX: usize = 16;
 /// Each of them makes all nodes work.
 const READS_OF_METRICS_MAX: usize = 16;
@@ -27,6 +29,7 @@ pub(crate) struct Capacity {
     pub(crate) restores: Limiter,
     pub(crate) verifications: Limiter,
     pub(crate) library_tests: Limiter,
+    pub(crate) releases: Limiter,
     pub(crate) log_subscribers: Limiter,
     pub(crate) audit_subscribers: Limiter,
     pub(crate) metrics: Limiter,
@@ -57,6 +60,7 @@ impl Capacity {
             // More would not be faster, because a node hashes only one replica at a time.
             verifications: Limiter::with_metric("verifications", 1),
             library_tests: Limiter::with_metric("test runs", 1),
+            releases: Limiter::with_metric("deploys and rollbacks", RELEASES_MAX),
             log_subscribers: Limiter::with_metric("log followers", procedures.log_followers),
             audit_subscribers: Limiter::with_metric("audit followers", AUDIT_SUBSCRIBERS_MAX),
             metrics: Limiter::with_metric("reads of metrics", READS_OF_METRICS_MAX),

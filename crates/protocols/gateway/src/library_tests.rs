@@ -1,5 +1,5 @@
-//! `Procedures.TestLibrary`: runs a test file in a child process. A test may fill its shards or
-//! never end, and a process can be killed.
+//! Runs the test files of `Procedures.TestLibrary` and `Projects.Deploy` in a child process. A test
+//! may fill its shards or never end, and a process can be killed.
 
 use std::io;
 use std::process::Stdio;
@@ -11,7 +11,7 @@ use cirrus_proto::internal::v1::{TestJob, TestWorkerMessage};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::name::check_name;
 use cirrus_proto::v1::{
-    GetLibraryResponse, SqlGetSchemaRequest, SqlListSchemasRequest, TestLibraryRequest,
+    GetLibraryResponse, SourceFile, SqlGetSchemaRequest, SqlListSchemasRequest, TestLibraryRequest,
     TestLibraryResponse, TestResult,
 };
 use cirrus_proto::{Failure, Reason};
@@ -39,8 +39,15 @@ pub(crate) async fn run(
     limits.check_source("tests", &request.tests)?;
 
     let mut job = TestJob {
-        request: Some(request),
-        schemas: Vec::new(),
+        tests: vec![SourceFile {
+            name: format!("{}_test.lua", request.name),
+            source: request.tests,
+        }],
+        libraries: vec![SourceFile {
+            name: request.name,
+            source: request.source,
+        }],
+        ..TestJob::default()
     };
     let list = definitions
         .list_schemas(SqlListSchemasRequest {}, deadline)
@@ -53,13 +60,21 @@ pub(crate) async fn run(
             job.schemas.push(schema);
         }
     }
+    run_job(definitions, &job, deadline).await
+}
 
+/// Runs a job's files one after another, with the cluster's other libraries.
+pub(crate) async fn run_job(
+    definitions: &Definitions,
+    job: &TestJob,
+    deadline: Instant,
+) -> Result<TestLibraryResponse, Failure> {
     let mut worker = Worker::start().map_err(broken)?;
     let mut results = Vec::new();
     // The tests end before the deadline, so that the results so far still reach the client.
     let time_left = deadline.saturating_duration_since(Instant::now());
     let timeout = TIME_MAX.min(time_left * 9 / 10);
-    let testing = worker.run(&job, definitions, deadline, &mut results);
+    let testing = worker.run(job, definitions, deadline, &mut results);
     let problem = match tokio::time::timeout(timeout, testing).await {
         Ok(problem) => problem?,
         Err(_) => format!("the tests took more than {} ms", timeout.as_millis()),

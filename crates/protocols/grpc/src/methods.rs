@@ -80,6 +80,8 @@ pub(super) fn all() -> HashMap<String, Method> {
             ListTimerJobsRequest, CancelTimerJobRequest,
             PauseTimersRequest, ResumeTimersRequest, ListTimerPausesRequest, ImportTimersRequest,
             LintLibraryRequest, TestLibraryRequest, ListCallErrorsRequest,
+            // Projects
+            DeployRequest, RollbackRequest, ListReleasesRequest,
             // Sql
             SqlExecuteRequest, SqlQueryRequest, SqlRemoveRequest, SqlDescribeRequest,
             SqlListRequest, SqlPutSchemaRequest, SqlGetSchemaRequest, SqlListSchemasRequest,

@@ -85,6 +85,12 @@ impl AccessControl {
         })
     }
 
+    /// Returns once every shard enforces the rights that a release has stored at this index of the
+    /// catalog. Fails with OUTCOME_UNKNOWN.
+    pub async fn put_into_force(&self, index: u64, deadline: Instant) -> Result<(), Failure> {
+        self.nodes.put_into_force(index, deadline).await
+    }
+
     /// Adds the roles and accounts of a backup.
     pub async fn restore_access(
         &self,

@@ -533,6 +533,12 @@ impl Rule {
         names_users || resource.user().is_none_or(|user| user.starts_with(prefix))
     }
 
+    /// Returns "library.function" if the rule is about one function.
+    pub fn named_function(&self) -> Option<String> {
+        let Procedures { library, function } = self.procedure.as_ref()?;
+        Some(format!("{library}.{}", function.as_ref()?))
+    }
+
     /// Whether the condition `procedure=` holds, or the rule has none.
     fn matches_procedure(&self, procedure: &str) -> bool {
         let Some(Procedures { library, function }) = &self.procedure else {

@@ -30,8 +30,8 @@ const LIBRARY_PREFIX: &[u8] = b"library/";
 pub(super) const VERSION_PREFIX: &[u8] = b"library-version/";
 pub(super) const SOURCE_PREFIX: &[u8] = b"library-source/";
 
-/// The source of the version with which a release removes a library. While it is active, the library
-/// can neither be called nor required, but its other versions stay for a rollback.
+/// The source of the version with which a release removes a library. While it is active, the
+/// library can neither be called nor required, but its other versions stay for a rollback.
 pub const REMOVED_SOURCE: &[u8] = b"-- A release has removed this library.\n";
 
 pub(super) fn library_key(name: &str) -> Bytes {
@@ -70,7 +70,7 @@ pub(crate) fn find(reads: &dyn Reads, name: &str) -> Result<Option<Active>, Fail
 }
 
 /// Returns all that a version requires, and then the version itself. Fails like [`version`].
-pub fn in_load_order(
+pub(crate) fn in_load_order(
     reads: &dyn Reads,
     versioned: Versioned,
 ) -> Result<Vec<LibrarySource>, Failure> {
@@ -236,7 +236,8 @@ impl Versioned {
 pub struct Active {
     /// The version that most calls run.
     pub versioned: Versioned,
-    pub(crate) activation: LibraryActivation,
+    /// Which versions calls get.
+    pub activation: LibraryActivation,
     pub(super) history: pb::LibraryHistory,
     /// Whether the entry was written before Cirrus kept several versions of a library. If so, the
     /// only version is stored in this entry, and not yet under keys of its own.

@@ -537,7 +537,7 @@ impl ShardEvaluator {
         change: &pb::ChangeRelease,
         transaction: &mut Transaction<'_>,
     ) -> Result<reply::Kind, Failure> {
-        let definition = change.encode_to_vec();
+        let definition = change.code();
         let suspect = Suspect::definition(&definition);
         self.quarantine.run(&suspect, || {
             catalog::releases::commit(change, transaction, self.sql.limits())

@@ -9,6 +9,7 @@ mod cluster;
 mod databases;
 mod libraries;
 mod logs;
+mod projects;
 mod security;
 mod timers;
 

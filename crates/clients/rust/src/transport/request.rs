@@ -83,6 +83,11 @@ macro_rules! unary {
     (read $request:ty => $response:ty, $path:literal, $route:expr) => {
         unary!(@ $request, $response, $path, $route, false, |_| None);
     };
+    (release $request:ty => $response:ty, $path:literal) => {
+        unary!(@ $request, $response, $path, |_| Route::Any, true, |request| {
+            (!request.dry_run).then_some(&mut request.request_id)
+        });
+    };
     (slow $request:ty => $response:ty, $path:literal) => {
         unary!(@ $request, $response, $path, |_| Route::Any, true, |_| None);
     };
@@ -177,6 +182,10 @@ unary!(read GetLibraryRequest => GetLibraryResponse,
     "/cirrus.v1.Procedures/GetLibrary", |_| Route::Catalog);
 unary!(read v1::LintLibraryRequest => v1::LintLibraryResponse,
     "/cirrus.v1.Procedures/LintLibrary", |_| Route::Any);
+unary!(release v1::DeployRequest => v1::DeployResponse, "/cirrus.v1.Projects/Deploy");
+unary!(release v1::RollbackRequest => v1::RollbackResponse, "/cirrus.v1.Projects/Rollback");
+unary!(read v1::ListReleasesRequest => v1::ListReleasesResponse,
+    "/cirrus.v1.Projects/ListReleases", |_| Route::Catalog);
 unary!(slow v1::TestLibraryRequest => v1::TestLibraryResponse, "/cirrus.v1.Procedures/TestLibrary");
 unary!(read StatusRequest => StatusResponse, "/cirrus.v1.Cluster/Status", |_| Route::Any);
 unary!(read v1::GetMetricsRequest => v1::GetMetricsResponse,

@@ -41,19 +41,30 @@ impl Router {
         deadline: Instant,
     ) -> Result<Option<reply::Kind>, Failure> {
         let executed = self.change_catalog(kind, deadline).await?;
-
-        // The change is committed, so no failure may claim any more that nothing has happened.
-        if let Err(failure) = self.fence(executed.applied_index, deadline).await {
-            let message = format!(
-                "the catalog has the change, but not every shard requires it yet: {failure}"
-            );
-            return Err(Failure {
-                reason: Reason::OutcomeUnknown,
-                message,
-                ..failure
-            });
-        }
+        self.fence_committed(executed.applied_index, deadline)
+            .await?;
         Ok(executed.reply.kind)
+    }
+
+    /// Like [`Self::fence`], after a request's own change. That is committed, so every failure is
+    /// OUTCOME_UNKNOWN: none may claim any more that nothing has happened.
+    pub async fn fence_committed(
+        &self,
+        catalog_index: u64,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        self.fence(catalog_index, deadline)
+            .await
+            .map_err(|failure| {
+                let message = format!(
+                    "the catalog has the change, but not every shard requires it yet: {failure}"
+                );
+                Failure {
+                    reason: Reason::OutcomeUnknown,
+                    message,
+                    ..failure
+                }
+            })
     }
 
     /// Makes every data shard require the catalog up to `catalog_index`. If the copy on the shard's

@@ -65,7 +65,7 @@ operations! {
 }
 
 /// Refuses to delete a role that `jwt.roles` names. The catalog does not know that it is in use.
-fn check_keeps_roles_of_jwts(gateway: &Gateway, change: &Change) -> Result<(), Failure> {
+pub(super) fn check_keeps_roles_of_jwts(gateway: &Gateway, change: &Change) -> Result<(), Failure> {
     if let Change::DeleteRole(name) = change
         && gateway.authenticator.roles_of_all_jwts().contains(name)
     {

@@ -142,6 +142,7 @@ mod history;
 pub(crate) mod key_value;
 mod live;
 mod procedures;
+mod projects;
 mod redis;
 mod security;
 pub(crate) mod sql;
@@ -157,6 +158,7 @@ pub(crate) fn methods() -> impl Iterator<Item = &'static Method> {
         key_value::METHODS,
         live::METHODS,
         procedures::METHODS,
+        projects::METHODS,
         redis::METHODS,
         security::METHODS,
         sql::METHODS,

@@ -1,0 +1,37 @@
+//! Projects and their releases.
+
+use cirrus_proto::v1::{
+    DeployRequest, ListReleasesRequest, ListReleasesResponse, ReleaseReport, RollbackRequest,
+};
+
+use super::Admin;
+use crate::ClientError;
+
+impl Admin<'_> {
+    /// Checks a project, and applies it as one release. The checks may take up to a minute, so use
+    /// a client with such a timeout.
+    ///
+    /// A check that fails is no error: look at the report's outcome.
+    ///
+    /// # Errors
+    /// INVALID_FIELD; PERMISSION_DENIED; CHANGE_REFUSED if another change came first, or during an
+    /// upgrade from version 0.2.
+    pub async fn deploy(&self, request: DeployRequest) -> Result<ReleaseReport, ClientError> {
+        Ok(self.raw.send(request).await?.report.unwrap_or_default())
+    }
+
+    /// Restores what a project's current release has replaced, if its schemas allow that. Reports
+    /// and fails like [`Self::deploy`].
+    pub async fn rollback(&self, request: RollbackRequest) -> Result<ReleaseReport, ClientError> {
+        Ok(self.raw.send(request).await?.report.unwrap_or_default())
+    }
+
+    /// Returns the names of all projects, and the last 16 releases of this one, if it exists.
+    pub async fn list_releases(
+        &self,
+        project: impl Into<String>,
+    ) -> Result<ListReleasesResponse, ClientError> {
+        let project = project.into();
+        self.raw.send(ListReleasesRequest { project }).await
+    }
+}

@@ -1,0 +1,143 @@
+//! Compiles the libraries' constant statements on new databases with the release's schemas.
+//!
+//! A library that the release leaves alone only stops it with a statement that has compiled before.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use cirrus_catalog::{Reads, schemas};
+use cirrus_kv::MemoryView;
+use cirrus_proto::v1::{DefinitionKind, ReleaseCheck, SqlConnection};
+use cirrus_proto::{Failure, counted};
+use cirrus_sql::text::{only_uses_rows, tokens};
+use cirrus_sql::{DatabaseId, PrivateCopy, Schema, Statement};
+
+use crate::findings::Findings;
+use crate::transition::Transition;
+
+/// A constant statement, and where a library uses it.
+struct Use {
+    sql: Rc<str>,
+    /// "library:line".
+    place: String,
+    /// Whether the release activates the code.
+    is_activated: bool,
+}
+
+pub(crate) fn check(transition: &Transition<'_>, findings: &mut Findings) -> Result<(), Failure> {
+    let mut checked_count: usize = 0;
+    for (dbname, uses) in uses_by_dbname(transition)? {
+        // Without a schema, nothing is known about a dbname's tables.
+        let Some(mut after) = Scratch::create(transition, transition.after, &dbname, &uses)? else {
+            continue;
+        };
+
+        let mut failures = Vec::new();
+        for statement in uses
+            .iter()
+            .filter(|statement| only_uses_rows(&statement.sql))
+        {
+            transition.check_not_cancelled()?;
+            checked_count += 1;
+            if let Err(failure) = after.compile(&statement.sql) {
+                failures.push((statement, failure));
+            }
+        }
+        if failures.is_empty() {
+            continue;
+        }
+
+        let mut before = Scratch::create(transition, transition.before, &dbname, &uses)?;
+        let mut has_compiled = |sql| before.as_mut().is_some_and(|old| old.compile(sql).is_ok());
+        for (statement, failure) in failures {
+            if statement.is_activated || has_compiled(&statement.sql) {
+                findings.refuse_for(ReleaseCheck::Sql, &statement.place, &failure);
+            }
+        }
+    }
+
+    if checked_count > 0 {
+        findings.summarize(format!(
+            "{} checked",
+            counted(checked_count, "SQL statement")
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the statements of the code that the release activates, and those that other code runs on
+/// a schema that it changes.
+fn uses_by_dbname(transition: &Transition<'_>) -> Result<BTreeMap<Rc<str>, Vec<Use>>, Failure> {
+    let altered = transition.plan.altered(DefinitionKind::Schema);
+    let altered_dbnames: Vec<&str> = altered.map(|change| change.name.as_str()).collect();
+
+    let mut uses: BTreeMap<Rc<str>, Vec<Use>> = BTreeMap::new();
+    transition.visit_running_code(&altered_dbnames, &mut |code| {
+        for statement in code.constants.statements {
+            let is_affected = code.is_activated || altered_dbnames.contains(&&*statement.dbname);
+            // A version that was uploaded to Cirrus 0.2 may mean strings by these.
+            let is_ambiguous = !code.header.strict_quotes && statement.sql.contains('"');
+            if is_affected && !is_ambiguous {
+                uses.entry(statement.dbname).or_default().push(Use {
+                    sql: statement.sql,
+                    place: format!("{}:{}", code.header.name, statement.line),
+                    is_activated: code.is_activated,
+                });
+            }
+        }
+        Ok(())
+    })?;
+    Ok(uses)
+}
+
+/// A new database in memory.
+struct Scratch<'a> {
+    database: PrivateCopy,
+    cancelled: &'a AtomicBool,
+}
+
+impl<'a> Scratch<'a> {
+    /// Creates a database with the schema in this catalog, and with the tables that the libraries
+    /// create themselves. Returns `None` if the dbname has no schema.
+    fn create(
+        transition: &Transition<'a>,
+        catalog: &dyn Reads,
+        dbname: &str,
+        uses: &[Use],
+    ) -> Result<Option<Self>, Failure> {
+        let Some(stored) = schemas::current(catalog, dbname)? else {
+            return Ok(None);
+        };
+        let limits = *transition.sql_limits;
+        let now_ms = stored.created_at_ms;
+        let schema = Schema::load(stored, &limits)?;
+
+        let id = DatabaseId::new(0, "user", dbname.to_owned());
+        let mut database = PrivateCopy::open(Arc::new(MemoryView::default()), id, limits, now_ms)?;
+        database.upgrade(&schema)?;
+        database.resume(&SqlConnection::default(), Some(&schema), None)?;
+
+        let cancelled = transition.cancelled;
+        for creation in uses.iter().filter(|statement| is_creation(&statement.sql)) {
+            transition.check_not_cancelled()?;
+            // The object may exist already. If it is still missing, the statements that use it
+            // fail.
+            let read_only = false;
+            let _ = database.run(&Statement::new(&*creation.sql), read_only, cancelled);
+        }
+        Ok(Some(Scratch {
+            database,
+            cancelled,
+        }))
+    }
+
+    fn compile(&mut self, sql: &str) -> Result<(), Failure> {
+        self.database.describe(sql, self.cancelled).map(drop)
+    }
+}
+
+fn is_creation(sql: &str) -> bool {
+    tokens(sql).next().is_some_and(|word| word.is("create"))
+}

@@ -1,0 +1,347 @@
+//! Takes a deploy or a rollback through its steps.
+
+use std::sync::Arc;
+
+use cirrus_catalog::{CATALOG_SHARD, Committed, releases};
+use cirrus_control_plane::{Definitions, Rollouts, Timers};
+use cirrus_evaluator::{Evaluators, KillOnDrop};
+use cirrus_platform::threads;
+use cirrus_proto::internal::v1::change_release::Change;
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{ChangeRelease, Command, RollBackRelease, reply};
+use cirrus_proto::v1::{
+    DefinitionKind, DeployRequest, LintLibraryRequest, ListReleasesResponse, Project, ReleaseCheck,
+    ReleaseOutcome, ReleasePlan, ReleaseReport, RollbackRequest,
+};
+use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_quarantine::Suspect;
+use cirrus_replication::OwnedSnapshot;
+use cirrus_routing::{ClusterView, Router, unexpected};
+use cirrus_security_admin::{AccessControl, Records, Security};
+use tokio::time::Instant;
+
+use crate::findings::Findings;
+use crate::live_data;
+use crate::preview::{Preview, Previewer};
+
+/// A deploy or a rollback.
+#[derive(Clone)]
+pub struct ReleaseRequest {
+    /// Still with its tests, and without an approved plan.
+    pub(crate) command: ChangeRelease,
+    pub(crate) skipped_checks: Vec<ReleaseCheck>,
+    dry_run: bool,
+}
+
+impl ReleaseRequest {
+    /// Fails with INVALID_FIELD for a check that cannot be skipped.
+    pub fn deploy(request: DeployRequest) -> Result<Self, Failure> {
+        Ok(ReleaseRequest {
+            command: ChangeRelease {
+                change: request.project.map(Change::Deploy),
+                author: request.author,
+                approved: None,
+                request_id: request.request_id,
+            },
+            skipped_checks: parse_checks(&request.skip_checks)?,
+            dry_run: request.dry_run,
+        })
+    }
+
+    /// Fails like [`Self::deploy`].
+    pub fn rollback(request: RollbackRequest) -> Result<Self, Failure> {
+        let change = Change::RollBack(RollBackRelease {
+            project: request.project,
+            from_release: request.from_release,
+        });
+        Ok(ReleaseRequest {
+            command: ChangeRelease {
+                change: Some(change),
+                author: request.author,
+                approved: None,
+                request_id: request.request_id,
+            },
+            skipped_checks: parse_checks(&request.skip_checks)?,
+            dry_run: request.dry_run,
+        })
+    }
+
+    /// Returns what a deploy brings; `None` for a rollback.
+    pub fn project(&self) -> Option<&Project> {
+        match &self.command.change {
+            Some(Change::Deploy(project)) => Some(project),
+            _ => None,
+        }
+    }
+}
+
+fn parse_checks(numbers: &[i32]) -> Result<Vec<ReleaseCheck>, Failure> {
+    let parse = |&number| match ReleaseCheck::try_from(number) {
+        Ok(ReleaseCheck::Unspecified | ReleaseCheck::Definitions) | Err(_) => {
+            let problem = format!("{number} is no check that can be skipped");
+            Err(Failure::invalid_field("skip_checks", problem))
+        }
+        Ok(check) => Ok(check),
+    };
+    numbers.iter().map(parse).collect()
+}
+
+/// Serves the requests about projects. Its callers check the clients' rights.
+pub struct Releases {
+    cluster: Arc<ClusterView>,
+    router: Arc<Router>,
+    evaluators: Arc<Evaluators>,
+    definitions: Arc<Definitions>,
+    rollouts: Arc<Rollouts>,
+    timers: Arc<Timers>,
+    records: Arc<Records>,
+    access: Arc<AccessControl>,
+}
+
+impl Releases {
+    /// Creates the service. It has no state of its own, and no task.
+    pub fn new(
+        cluster: &Arc<ClusterView>,
+        router: &Arc<Router>,
+        evaluators: &Arc<Evaluators>,
+        definitions: &Arc<Definitions>,
+        rollouts: &Arc<Rollouts>,
+        timers: &Arc<Timers>,
+        security: &Security,
+    ) -> Arc<Self> {
+        Arc::new(Releases {
+            cluster: cluster.clone(),
+            router: router.clone(),
+            evaluators: evaluators.clone(),
+            definitions: definitions.clone(),
+            rollouts: rollouts.clone(),
+            timers: timers.clone(),
+            records: security.records().clone(),
+            access: security.access().clone(),
+        })
+    }
+
+    /// Returns the projects, and the releases of the one with this name.
+    ///
+    /// # Errors
+    /// NO_LEADER, NOT_READY or DEADLINE_EXCEEDED if this node cannot catch up with the catalog.
+    pub async fn list(
+        &self,
+        project: String,
+        deadline: Instant,
+    ) -> Result<ListReleasesResponse, Failure> {
+        let catalog = self.snapshot(deadline).await?;
+        threads::spawn_blocking(move || releases::list(&Committed(&catalog), &project))
+            .await
+            .map_err(Failure::internal)?
+    }
+
+    /// Returns the catalog, with all changes that have been committed.
+    async fn snapshot(&self, deadline: Instant) -> Result<OwnedSnapshot, Failure> {
+        self.records.learn_rights(deadline).await?;
+        let replica = self.evaluators.catalog().replica(CATALOG_SHARD)?;
+        Ok(OwnedSnapshot::of(replica.state()))
+    }
+
+    /// Finds out what a request would change, and runs the checks that only need the catalog.
+    ///
+    /// # Errors
+    /// INVALID_FIELD, QUARANTINED, CHANGE_REFUSED before feature level 3, and those of
+    /// [`Self::list`].
+    pub async fn preview(
+        &self,
+        request: &ReleaseRequest,
+        deadline: Instant,
+    ) -> Result<Preview, Failure> {
+        let limits = self.cluster.limits();
+        let command = Command::own(Kind::ChangeRelease(Box::new(request.command.clone())));
+        cirrus_kv::validate(&command, &limits)?;
+        self.cluster
+            .check_feature_level(feature_level::TRANSACTIONS)?;
+
+        let catalog = self.snapshot(deadline).await?;
+        let request = request.clone();
+        let now_ms = self.cluster.now_ms();
+        let sql_limits = *self.cluster.sql_limits();
+        let quarantine = self.evaluators.quarantine().clone();
+        let cancellation = KillOnDrop::default();
+        let cancelled = cancellation.flag();
+
+        let task = threads::spawn_blocking(move || {
+            let previewer = Previewer {
+                request: &request,
+                catalog: &catalog,
+                now_ms,
+                limits,
+                sql_limits,
+                cancelled: &cancelled,
+            };
+            let code = request.command.code();
+            quarantine.run(&Suspect::definition(&code), || previewer.run())?
+        });
+        match tokio::time::timeout_at(deadline, task).await {
+            Ok(ended) => ended.map_err(Failure::internal)?,
+            Err(_) => Err(Failure::new(
+                Reason::DeadlineExceeded,
+                "the release was not checked before the deadline",
+            )),
+        }
+    }
+
+    /// Runs the checks that read users' data.
+    ///
+    /// # Errors
+    /// Those of [`Router::query`].
+    pub async fn check_data(
+        &self,
+        preview: &mut Preview,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let findings = &mut preview.findings;
+        if findings.wants(ReleaseCheck::References) {
+            let removed = &preview.removed_functions;
+            live_data::check_timers(&self.timers, removed, findings, deadline).await?;
+        }
+        if !findings.wants(ReleaseCheck::Migrations) {
+            return Ok(());
+        }
+
+        // The schemas share the time that is left.
+        for (done_count, schema) in preview.schemas.iter().enumerate() {
+            let left_count = (preview.schemas.len() - done_count) as u32;
+            let now = Instant::now();
+            let until = now + deadline.saturating_duration_since(now) / left_count;
+            live_data::check_migrations(&self.rollouts, schema, findings, until).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds lint's warnings about the libraries that get a new version.
+    ///
+    /// # Errors
+    /// DEADLINE_EXCEEDED.
+    pub async fn lint(
+        &self,
+        project: &Project,
+        preview: &mut Preview,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let Some(plan) = &preview.plan else {
+            return Ok(());
+        };
+        for file in &project.libraries {
+            if !plan
+                .altered(DefinitionKind::Library)
+                .any(|change| change.name == file.name)
+            {
+                continue;
+            }
+
+            let request = LintLibraryRequest {
+                source: file.source.clone(),
+                is_test: false,
+            };
+            for warning in self
+                .definitions
+                .lint_library(request, deadline)
+                .await?
+                .warnings
+            {
+                let text = format!(
+                    "{}:{}: {} [{}]",
+                    file.name, warning.line, warning.message, warning.code
+                );
+                preview.findings.warn(text);
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies the release if all checks have passed, unless the request is a dry run. Returns once
+    /// every shard requires it.
+    ///
+    /// # Errors
+    /// CHANGE_REFUSED if another change came first, and those of [`Router::change_and_fence`].
+    pub async fn conclude(
+        &self,
+        request: ReleaseRequest,
+        preview: Preview,
+        deadline: Instant,
+    ) -> Result<ReleaseReport, Failure> {
+        let mut report = ReleaseReport {
+            plan: preview.plan,
+            ..preview.findings.report
+        };
+        let mut verdict = report.plan.clone().filter(|_| report.problems.is_empty());
+
+        if !request.dry_run {
+            let committed = self
+                .commit(request.command, verdict.clone(), deadline)
+                .await?;
+            if committed != verdict {
+                report = report_of_earlier_attempt(committed.clone());
+                verdict = committed;
+            }
+        }
+
+        report.set_outcome(match verdict {
+            None => ReleaseOutcome::Refused,
+            Some(plan) if plan.changes_nothing() => ReleaseOutcome::Unchanged,
+            Some(_) if request.dry_run => ReleaseOutcome::Planned,
+            Some(_) => ReleaseOutcome::Applied,
+        });
+        Ok(report)
+    }
+
+    /// Sends the checks' verdict to the catalog, and returns the one that counts for the request.
+    async fn commit(
+        &self,
+        mut command: ChangeRelease,
+        approved: Option<ReleasePlan>,
+        deadline: Instant,
+    ) -> Result<Option<ReleasePlan>, Failure> {
+        command.approved = approved;
+        if let Some(Change::Deploy(project)) = &mut command.change {
+            project.tests.clear();
+        }
+
+        let kind = Kind::ChangeRelease(Box::new(command));
+        let executed = self.router.change_catalog(kind, deadline).await?;
+        let Some(reply::Kind::ReleaseVerdict(verdict)) = executed.reply.kind else {
+            return Err(unexpected(executed.reply.kind));
+        };
+        let Some(plan) = verdict.applied else {
+            return Ok(None);
+        };
+
+        // Even if nothing has changed, since an earlier request may have died before this step.
+        let index = executed.applied_index;
+        if plan
+            .changes
+            .iter()
+            .any(|change| change.kind().is_about_rights())
+        {
+            self.access.put_into_force(index, deadline).await?;
+        } else {
+            self.router.fence_committed(index, deadline).await?;
+        }
+        Ok(Some(plan))
+    }
+}
+
+/// Returns the report for a request that an earlier attempt has decided. What this attempt has
+/// found is about another state of the cluster.
+fn report_of_earlier_attempt(applied: Option<ReleasePlan>) -> ReleaseReport {
+    let mut findings = Findings::default();
+    if applied.is_some() {
+        findings
+            .warn("the first reply was lost, with its warnings and any obstacles to a rollback");
+    } else {
+        let message = "it was refused, but the reply with the reasons was lost; try again";
+        findings.refuse(ReleaseCheck::Definitions, "the release", message);
+    }
+    ReleaseReport {
+        plan: applied,
+        ..findings.report
+    }
+}

@@ -1,0 +1,108 @@
+//! The catalog before and after a release, as the checks see it.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use cirrus_catalog::{Reads, libraries};
+use cirrus_lua_tools::{Constants, constants};
+use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::v1::{DefinitionKind, Library, ReleasePlan};
+use cirrus_proto::{Failure, Reason};
+
+pub(crate) struct Transition<'a> {
+    pub(crate) before: &'a dyn Reads,
+    pub(crate) after: &'a dyn Reads,
+    pub(crate) plan: &'a ReleasePlan,
+    pub(crate) sql_limits: &'a SqlLimits,
+    /// Set once nobody waits for the checks any more.
+    pub(crate) cancelled: &'a AtomicBool,
+}
+
+/// A version of a library that calls run after the release.
+pub(crate) struct RunningCode {
+    pub(crate) header: Library,
+    pub(crate) constants: Constants,
+    /// Whether the release activates it, or a version that requires it.
+    pub(crate) is_activated: bool,
+}
+
+impl Transition<'_> {
+    /// Visits the versions that the release activates, with all that they require. Of the other
+    /// active versions, canaries and their requirements, visits those whose sources have one of the
+    /// words.
+    pub(crate) fn visit_running_code(
+        &self,
+        words: &[&str],
+        visit: &mut dyn FnMut(RunningCode) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let mut seen = BTreeSet::new();
+        let mut unvisited = self.running_versions(!words.is_empty())?;
+        while let Some(version) = unvisited.pop() {
+            self.check_not_cancelled()?;
+            let is_first_visit = seen.insert((version.library.clone(), version.number));
+            if !is_first_visit {
+                continue;
+            }
+
+            let stored = libraries::version(self.after, &version.library, version.number)?;
+            let is_activated = version.is_activated;
+            unvisited.extend(stored.header.requires.iter().map(|pin| RunningVersion {
+                library: pin.name.clone(),
+                number: pin.version,
+                is_activated,
+            }));
+
+            let text = String::from_utf8_lossy(&stored.source);
+            if is_activated || words.iter().any(|word| text.contains(word)) {
+                visit(RunningCode {
+                    constants: constants(&stored.source)?,
+                    header: stored.header,
+                    is_activated,
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the versions that calls can get. Those that the release activates come last.
+    fn running_versions(&self, with_unchanged: bool) -> Result<Vec<RunningVersion>, Failure> {
+        let mut versions = Vec::new();
+        if with_unchanged {
+            for header in libraries::libraries(self.after)?.libraries {
+                let activation = libraries::active(self.after, &header.name)?.activation;
+                for number in [activation.active_version, activation.canary_version] {
+                    versions.push(RunningVersion {
+                        library: header.name.clone(),
+                        number,
+                        is_activated: false,
+                    });
+                }
+            }
+        }
+
+        let altered = self.plan.altered(DefinitionKind::Library);
+        versions.extend(altered.map(|change| RunningVersion {
+            library: change.name.clone(),
+            number: change.version_after,
+            is_activated: true,
+        }));
+        versions.retain(|version| version.number != 0);
+        Ok(versions)
+    }
+
+    pub(crate) fn check_not_cancelled(&self) -> Result<(), Failure> {
+        if self.cancelled.load(Ordering::Relaxed) {
+            return Err(Failure::new(
+                Reason::DeadlineExceeded,
+                "the checks were cancelled",
+            ));
+        }
+        Ok(())
+    }
+}
+
+struct RunningVersion {
+    library: String,
+    number: u64,
+    is_activated: bool,
+}

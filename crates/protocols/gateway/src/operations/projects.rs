@@ -1,0 +1,188 @@
+//! Deploys and rollbacks. `cirrus-releases` has their checks, except for rights and tests.
+
+use cirrus_auth::{Action, Resource};
+use cirrus_kv::schedules;
+use cirrus_proto::internal::v1::{Command, TestJob, command};
+use cirrus_proto::v1::change_access_request::Change;
+use cirrus_proto::v1::{
+    self, DefinitionKind, ReleaseAction, ReleaseCheck, ReleaseReport, TestResult,
+};
+use cirrus_proto::{Failure, counted};
+use cirrus_releases::{Findings, Preview, ReleaseRequest};
+use tokio::time::Instant;
+
+use super::access::check_keeps_roles_of_jwts;
+use crate::authorization::Need;
+use crate::context::RequestContext;
+use crate::gateway::Gateway;
+use crate::library_tests;
+
+operations! {
+    "Projects/Deploy": v1::DeployRequest => one v1::DeployResponse,
+        Need::Right(Action::Upload),
+        |gateway, context, request| {
+            let report = release(gateway, context, ReleaseRequest::deploy(request)?).await?;
+            Ok(v1::DeployResponse { report: Some(report) })
+        };
+    "Projects/Rollback": v1::RollbackRequest => one v1::RollbackResponse,
+        Need::Right(Action::Upload),
+        |gateway, context, request| {
+            let report = release(gateway, context, ReleaseRequest::rollback(request)?).await?;
+            Ok(v1::RollbackResponse { report: Some(report) })
+        };
+    "Projects/ListReleases": v1::ListReleasesRequest => one v1::ListReleasesResponse,
+        Need::RightToLook(Action::Upload),
+        |gateway, context, request| {
+            gateway.node.releases().list(request.project, context.deadline).await
+        };
+}
+
+async fn release(
+    gateway: &Gateway,
+    context: &RequestContext,
+    request: ReleaseRequest,
+) -> Result<ReleaseReport, Failure> {
+    let _permit = gateway.capacity.releases.try_acquire(context.tenant)?;
+    let deadline = context.long_deadline(&gateway.shards.deadlines());
+
+    // The checks change nothing, so a node that stops can leave them to another one.
+    let checks = check(gateway, context, &request, deadline);
+    let preview = gateway.stopping.or(checks).await?;
+    gateway
+        .node
+        .releases()
+        .conclude(request, preview, deadline)
+        .await
+}
+
+async fn check(
+    gateway: &Gateway,
+    context: &RequestContext,
+    request: &ReleaseRequest,
+    deadline: Instant,
+) -> Result<Preview, Failure> {
+    if request
+        .project()
+        .is_some_and(|project| !project.schemas.is_empty())
+    {
+        require(gateway, context, Action::Schema, context.method)?;
+    }
+
+    let releases = gateway.node.releases();
+    let mut preview = releases.preview(request, deadline).await?;
+    if let Some(job) = &preview.tests {
+        run_tests(gateway, context, job, &mut preview.findings, deadline).await?;
+    }
+    releases.check_data(&mut preview, deadline).await?;
+    if let Some(project) = request.project() {
+        releases.lint(project, &mut preview, deadline).await?;
+    }
+
+    // This comes last, since the caller may lose its rights while the other checks run.
+    authorize(gateway, context, &mut preview).await?;
+    Ok(preview)
+}
+
+/// Checks that the caller could also make each change of the plan by itself.
+async fn authorize(
+    gateway: &Gateway,
+    context: &RequestContext,
+    preview: &mut Preview,
+) -> Result<(), Failure> {
+    let Some(plan) = &preview.plan else {
+        return Ok(());
+    };
+    gateway.authorizer.learn_rights(&context.caller).await?;
+
+    for change in plan
+        .changes
+        .iter()
+        .filter(|change| change.action() != ReleaseAction::Unchanged)
+    {
+        let kind = change.kind();
+        let action = match kind {
+            DefinitionKind::Schema => Action::Schema,
+            _ if kind.is_about_rights() => Action::Access,
+            _ => Action::Upload,
+        };
+        let subject = format!("{} {}", kind.name(), change.name);
+        let description = format!("{subject} in a release of {}", plan.project);
+        require(gateway, context, action, &description)?;
+
+        let removes_role =
+            kind == DefinitionKind::Role && change.action() == ReleaseAction::Removed;
+        if removes_role
+            && let Err(failure) =
+                check_keeps_roles_of_jwts(gateway, &Change::DeleteRole(change.name.clone()))
+        {
+            preview
+                .findings
+                .refuse_for(ReleaseCheck::Definitions, subject, &failure);
+        }
+    }
+
+    // Nobody may schedule a call that it could not make itself.
+    for schedule in &preview.schedules {
+        let first_tick = schedules::next(schedule, None, 0).tick();
+        let call = command::Kind::Call(schedules::call_at(schedule, first_tick, None));
+        gateway
+            .shards
+            .check_command(&context.caller, &Command::of(&context.caller, call))?;
+    }
+    Ok(())
+}
+
+fn require(
+    gateway: &Gateway,
+    context: &RequestContext,
+    action: Action,
+    description: &str,
+) -> Result<(), Failure> {
+    let rights = gateway.authorizer.rights();
+    rights.check(&context.caller, |check| {
+        check(action, Resource::Request(description))
+    })
+}
+
+async fn run_tests(
+    gateway: &Gateway,
+    context: &RequestContext,
+    job: &TestJob,
+    findings: &mut Findings,
+    deadline: Instant,
+) -> Result<(), Failure> {
+    let _permit = gateway.capacity.library_tests.try_acquire(context.tenant)?;
+    let run = library_tests::run_job(gateway.node.definitions(), job, deadline).await?;
+
+    for failed in run.results.iter().filter(|result| !result.passed) {
+        let place = match failed.line {
+            0 => failed.file.clone(),
+            line => format!("{}:{line}", failed.file),
+        };
+        findings.refuse(ReleaseCheck::Tests, place, describe_failure(failed));
+    }
+
+    if run.problem.is_empty() {
+        let passed = run.results.iter().filter(|result| result.passed).count();
+        findings.summarize(format!(
+            "{passed} of {} passed",
+            counted(run.results.len(), "test")
+        ));
+    } else {
+        findings.refuse(ReleaseCheck::Tests, "the release", run.problem);
+    }
+    Ok(())
+}
+
+fn describe_failure(result: &TestResult) -> String {
+    let name = if result.name.is_empty() {
+        "the file cannot be run"
+    } else {
+        &result.name
+    };
+    let mut text = format!("{name}: {}", result.message);
+    if let (Some(expected), Some(actual)) = (&result.expected, &result.actual) {
+        text += &format!("\nexpected  {expected}\nactual    {actual}");
+    }
+    text
+}
