@@ -5,6 +5,7 @@ mod history;
 mod import;
 mod kubernetes;
 mod procedures;
+mod projects;
 mod security;
 mod serve;
 mod sql;
@@ -29,9 +30,10 @@ pub(crate) use import::{ImportCommand, ImportOptions, KeyOptions, Notation};
 pub(crate) use kubernetes::{BackupOptions, KubernetesCommand};
 
 pub(crate) use procedures::{
-    Author, CallArguments, DeployArguments, LibraryName, LogsArgs, PinnedLibrary, ProcedureCommand,
-    ScheduleArguments, TestArguments, TimerArguments, TimerVerb,
+    Author, CallArguments, LibraryName, LogsArgs, Missed, PinnedLibrary, ProcedureCommand,
+    ScheduleArguments, TestArguments, TimerArguments, TimerVerb, interval,
 };
+pub(crate) use projects::{Check, DeployArguments, ProjectCommand, RollbackArguments};
 pub(crate) use security::{
     AccountCommand, AuditCommand, AuthCommand, CertCommand, KeyCommand, NodeCommand, QuotaCommand,
     RoleCommand, SecurityCommand, TokenArgs, TokenCommand,
@@ -76,7 +78,7 @@ pub(crate) struct Global {
     #[arg(long, global = true, env = "CIRRUS_CREDENTIALS", value_name = "DIR")]
     credentials: Option<PathBuf>,
     /// Maximum time for each request, including retries. Reads of the past get at least ten
-    /// minutes.
+    /// minutes, and deploys one.
     #[arg(
         long,
         global = true,
@@ -273,6 +275,8 @@ pub(crate) enum Command {
     /// Import data from Tokyo Tyrant, LightCloud, SPHiveDB, SQLite files, text, or another cluster.
     #[command(subcommand)]
     Import(ImportCommand),
+    #[command(flatten)]
+    Project(ProjectCommand),
     /// Write, test, deploy and call Lua procedures.
     #[command(subcommand)]
     Proc(ProcedureCommand),

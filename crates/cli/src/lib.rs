@@ -27,6 +27,7 @@ mod library_directory;
 mod library_tests;
 mod moments;
 mod output;
+mod project;
 mod retry;
 mod scheduling;
 mod schema_directory;

@@ -1,429 +1,418 @@
-//! `cirrus proc deploy` activates all changed libraries together, or changes nothing.
-#![allow(clippy::unwrap_used)]
+//! `cirrus deploy` checks a project, and applies it as one release or not at all. `cirrus rollback`
+//! goes back by one, or says why it cannot.
 
-use std::path::Path;
-use std::process::Stdio;
-use std::time::Duration;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context as _, Result};
-use cirrus_tests::cluster::{ClusterOptions, TestCluster, cirrus_binary};
+use cirrus_client::v1::{ReleaseOutcome, RequestId, RollbackRequest};
+use cirrus_client::{Client, LuaValue, Reason};
+use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
-use serde_json::Value;
-use tokio::process::Command;
+use serde_json::{Value, json};
 
-/// Runs `cirrus`, and returns its exit status, standard output and standard error.
-async fn cirrus(cluster: &TestCluster, arguments: &[&str]) -> Result<(i32, String, String)> {
-    let mut command = Command::new(cirrus_binary()?);
-    command
-        .args(arguments)
-        .env("CIRRUS_ENDPOINTS", cluster.endpoints().join(","));
-    command
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .kill_on_drop(true);
-    let ended = command.spawn()?.wait_with_output();
-    let output = tokio::time::timeout(Duration::from_secs(60), ended)
+const PROJECT_FILE: &str = "cirrus-project.toml";
+const SCHEMA: &str = "schemas/desk.sql";
+const TICKETS: &str = "CREATE TABLE tickets (title TEXT);";
+const OPEN: &str = "function open(key) \
+    return sql.exec('desk', 'INSERT INTO tickets (title) VALUES (1)').affected_rows end\n";
+
+/// A node, and the directory of the project "desk", whose first release is deployed.
+struct Desk {
+    cluster: TestCluster,
+    client: Client,
+    directory: PathBuf,
+}
+
+impl Desk {
+    async fn start() -> Result<Desk> {
+        Desk::start_with(ClusterOptions::default()).await
+    }
+
+    async fn start_secure() -> Result<Desk> {
+        Desk::start_with(ClusterOptions {
+            secure: true,
+            ..ClusterOptions::default()
+        })
         .await
-        .context("it takes over a minute")??;
-    let code = output.status.code().context("it was killed")?;
-    Ok((
-        code,
-        String::from_utf8(output.stdout)?,
-        String::from_utf8(output.stderr)?,
-    ))
-}
-
-async fn deploy(cluster: &TestCluster, directory: &Path, more: &[&str]) -> Result<(i32, Value)> {
-    let directory = directory.to_str().context("a path in UTF-8")?;
-    let arguments = [
-        &["proc", "deploy", directory, "-o", "json", "--author", "ada"],
-        more,
-    ]
-    .concat();
-    let (code, output, errors) = cirrus(cluster, &arguments).await?;
-    let text = if output.is_empty() { &errors } else { &output };
-    Ok((
-        code,
-        serde_json::from_str(text)
-            .with_context(|| format!("it prints {output:?} and {errors:?}"))?,
-    ))
-}
-
-/// Returns each library's name, active version and stored versions.
-async fn state(cluster: &TestCluster) -> Result<Vec<(String, u64, Vec<u64>)>> {
-    let client = cluster.client(true).await?;
-    let mut state = Vec::new();
-    for library in client.admin().list_libraries().await? {
-        let listed = client.admin().list_library_versions(&library.name).await?;
-        let stored = listed
-            .versions
-            .iter()
-            .map(|version| version.version)
-            .collect();
-        state.push((
-            library.name,
-            listed.activation.unwrap().active_version,
-            stored,
-        ));
     }
-    Ok(state)
-}
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deployment_that_fails_midway_leaves_all_as_it_was() -> TestResult {
-    // The cluster's limit on the size of a library is lower than the one that `deploy` checks
-    // before it begins, so the deployment fails midway.
-    let config = "[limits]\nlibrary_bytes = 2048\n".to_owned();
-    let cluster = TestCluster::start(ClusterOptions {
-        nodes: 1,
-        shards: 2,
-        config,
-        ..Default::default()
-    })
-    .await?;
-    let directory = cluster.directory()?.join("shop");
-    std::fs::create_dir(&directory)?;
-    let write = |name: &str, text: &str| std::fs::write(directory.join(name), text).unwrap();
-    let uses =
-        "local text = require('text') function run(key) return text.title() .. kv.incr(key) end\n";
-    write("text.lua", "function title() return 'one ' end\n");
-    write("uses.lua", uses);
-    write(
-        "uses_test.lua",
-        "function test_run() expect.match(call('uses.run', 'k'), '^%a+ 1$') end\n",
-    );
+    async fn start_with(options: ClusterOptions) -> Result<Desk> {
+        let cluster = TestCluster::start(ClusterOptions {
+            nodes: 1,
+            shards: 2,
+            ..options
+        })
+        .await?;
+        let desk = Desk {
+            client: cluster.client(true).await?,
+            directory: cluster.directory()?.join("desk"),
+            cluster,
+        };
 
-    let (code, report) = deploy(&cluster, &directory, &[]).await?;
-    assert_eq!(
-        (code, report["outcome"].as_str()),
-        (0, Some("deployed")),
-        "{report}"
-    );
-    assert_eq!(
-        report["undo"],
-        serde_json::json!(["cirrus proc delete uses", "cirrus proc delete text"])
-    );
-    let call = async || cirrus(&cluster, &["proc", "call", "uses.run", "--key", "k"]).await;
-    assert_eq!(call().await?.1, "one 1\n");
-    let before = state(&cluster).await?;
-
-    // `text` and a new library are stored before `uses`, which is too large.
-    write("text.lua", "function title() return 'two ' end\n");
-    write("added.lua", "function f() return 1 end\n");
-    write(
-        "uses.lua",
-        &format!("require('added') {uses}--{}\n", "x".repeat(3000)),
-    );
-    let (code, report) = deploy(&cluster, &directory, &[]).await?;
-    assert_eq!(code, 2, "{report}");
-    let error = &report["error"];
-    assert_eq!(error["reason"], "LIBRARY_TOO_LARGE", "{report}");
-    assert_eq!(error["metadata"]["step"], "storing uses", "{report}");
-    assert_eq!(error["metadata"]["not_undone"], "", "{report}");
-    assert!(
-        error["message"]
-            .as_str()
-            .unwrap()
-            .contains("undone: added, which is new, was removed"),
-        "{report}"
-    );
-    assert_eq!(state(&cluster).await?, before, "{report}");
-    assert_eq!(call().await?.1, "one 2\n");
-
-    // Once `uses` is small enough, all libraries are deployed together.
-    write("uses.lua", &format!("require('added') {uses}"));
-    let (code, report) = deploy(&cluster, &directory, &["--dry-run"]).await?;
-    assert_eq!(
-        (code, report["outcome"].as_str()),
-        (0, Some("planned")),
-        "{report}"
-    );
-    assert_eq!(state(&cluster).await?, before, "a dry run changes nothing");
-    let (code, report) = deploy(&cluster, &directory, &[]).await?;
-    assert_eq!(
-        (code, report["outcome"].as_str()),
-        (0, Some("deployed")),
-        "{report}"
-    );
-    assert_eq!(call().await?.1, "two 3\n");
-
-    // The printed commands undo the deployment.
-    for command in report["undo"].as_array().context("commands")? {
-        let words: Vec<&str> = command
-            .as_str()
-            .context("a command")?
-            .split(' ')
-            .skip(1)
-            .collect();
-        let (code, output, errors) = cirrus(&cluster, &words).await?;
-        assert_eq!(code, 0, "{command}: {output}{errors}");
+        std::fs::create_dir_all(desk.directory.join("schemas/desk"))?;
+        desk.write_project("")?;
+        desk.write(SCHEMA, TICKETS)?;
+        desk.write("desk.lua", OPEN)?;
+        desk.deploys(&[]).await?;
+        Ok(desk)
     }
-    assert_eq!(call().await?.1, "one 4\n");
-    let names: Vec<String> = state(&cluster)
-        .await?
-        .into_iter()
-        .map(|(name, ..)| name)
-        .collect();
-    assert_eq!(names, ["text", "uses"]);
-    Ok(())
+
+    fn write(&self, file: &str, text: &str) -> Result<()> {
+        Ok(std::fs::write(self.directory.join(file), text)?)
+    }
+
+    fn write_project(&self, settings: &str) -> Result<()> {
+        self.write(PROJECT_FILE, &format!("name = 'desk'\n{settings}"))
+    }
+
+    fn path(&self) -> Result<&str> {
+        self.directory.to_str().context("a path in UTF-8")
+    }
+
+    /// Runs a command that prints a report, and checks that its exit status fits that.
+    async fn report(&self, command: &[&str], flags: &[&str]) -> Result<Value> {
+        let arguments = [command, flags, &["-o", "json"]].concat();
+        let run = self.cluster.command_line().run(&arguments).await?;
+        let report: Value =
+            serde_json::from_str(&run.output).with_context(|| format!("{run:?}"))?;
+        assert_eq!(
+            run.code,
+            i32::from(report["outcome"] == "refused"),
+            "{run:?}"
+        );
+        Ok(report)
+    }
+
+    async fn deploys(&self, flags: &[&str]) -> Result<Value> {
+        let report = self.report(&["deploy", self.path()?], flags).await?;
+        assert_eq!(report["outcome"], "deployed", "{report}");
+        Ok(report)
+    }
+
+    async fn deploy_is_refused(&self, expected: &[&str]) -> Result<()> {
+        self.is_refused(&["deploy", self.path()?], expected).await
+    }
+
+    /// Checks that a command and its dry run have the same problems, and change nothing. Each
+    /// problem is written as "check: subject: message", and must contain its expected text.
+    async fn is_refused(&self, command: &[&str], expected: &[&str]) -> Result<()> {
+        let before = self.cluster.command_line().contents().await?;
+        let report = self.report(command, &[]).await?;
+        assert_eq!(report, self.report(command, &["--dry-run"]).await?);
+        assert_eq!(self.cluster.command_line().contents().await?, before);
+
+        let problems = report["problems"].as_array().context("no problems")?;
+        assert_eq!(problems.len(), expected.len(), "{report}");
+        for (problem, text) in problems.iter().zip(expected) {
+            let parts = ["check", "subject", "message"]
+                .map(|field| problem[field].as_str().unwrap_or_default());
+            assert!(parts.join(": ").contains(text), "{text}: {report}");
+        }
+        Ok(())
+    }
+
+    async fn call(&self, procedure: &str) -> Result<LuaValue> {
+        Ok(self.client.call(procedure, "acme", ()).await?)
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tests_decide_and_libraries_of_the_cluster_are_found() -> TestResult {
-    let cluster = TestCluster::start(ClusterOptions {
-        nodes: 1,
-        shards: 2,
-        ..Default::default()
-    })
-    .await?;
-    let client = cluster.client(true).await?;
-    client
-        .admin()
-        .upload_library("money", "function cents(n) return n * 100 end".as_bytes())
+async fn one_bad_definition_stops_all_others_and_the_printed_undo_takes_all_back() -> TestResult {
+    let desk = Desk::start().await?;
+    desk.write("added.lua", "function f() return 1 end")?;
+    desk.write(SCHEMA, "CREATE TABLE tickets (title TEXT, tag TEXT)")?;
+    desk.write("schemas/other.sql", "CREATE TABLE")?;
+    desk.write_project("schedules.s = { procedure = 'added.f', keys = ['k'], every = '1h' }")?;
+    desk.deploy_is_refused(&["definitions: schema other: "])
         .await?;
-    let directory = cluster.directory()?.join("shop");
-    std::fs::create_dir(&directory)?;
-    let write = |name: &str, text: &str| std::fs::write(directory.join(name), text).unwrap();
-    write(
-        "till.lua",
-        "local money = require('money') function take(key, n) return kv.incr(key, money.cents(n)) \
-         end\n",
-    );
-    write(
-        "tests.lua",
-        "function test_take() expect.equal(call('till.take', 'k', 2), 201) end\n",
-    );
 
-    let (code, report) = deploy(&cluster, &directory, &[]).await?;
-    assert_eq!(
-        (code, report["outcome"].as_str()),
-        (1, Some("tests_failed")),
-        "{report}"
-    );
-    assert_eq!(
-        report["tests"]["files"][0]["tests"][0]["failure"]["actual"], "200",
-        "{report}"
-    );
-    assert_eq!(state(&cluster).await?.len(), 1, "nothing was deployed");
-    let (code, output, errors) = cirrus(
-        &cluster,
-        &[
-            "proc",
-            "deploy",
-            directory.to_str().context("a path in UTF-8")?,
-        ],
-    )
-    .await?;
-    assert_eq!(code, 1, "{output}{errors}");
-    assert!(
-        output.contains("expected  201") && errors.contains("nothing was deployed"),
-        "{output}{errors}"
-    );
-
-    let (code, report) = deploy(&cluster, &directory, &["--skip-tests"]).await?;
-    assert_eq!(
-        (code, report["outcome"].as_str()),
-        (0, Some("deployed")),
-        "{report}"
-    );
-    assert_eq!(report["tests"], Value::Null);
-    let (code, report) = deploy(&cluster, &directory, &["--skip-tests"]).await?;
-    assert_eq!(
-        (code, report["outcome"].as_str()),
-        (0, Some("unchanged")),
-        "{report}"
-    );
-
-    // An unchanged library is deployed again if another version of a library that it requires has
-    // been activated.
-    client
-        .admin()
-        .upload_library("money", "function cents(n) return n * 1000 end".as_bytes())
+    desk.write("schemas/other.sql", "CREATE TABLE t (x)")?;
+    let planned = desk
+        .report(&["proc", "deploy", desk.path()?], &["--dry-run"])
         .await?;
-    let (code, report) = deploy(&cluster, &directory, &["--skip-tests"]).await?;
+    assert_eq!(planned["outcome"], "planned");
+    let deployed = desk.deploys(&[]).await?;
+    assert_eq!(deployed["plan"], planned["plan"]);
+    desk.call("added.f").await?;
+    desk.call("desk.open").await?;
     assert_eq!(
-        (code, &report["libraries"][0]["version"]),
-        (0, &Value::from(2)),
-        "{report}"
-    );
-    let (_, output, _) =
-        cirrus(&cluster, &["proc", "call", "till.take", "--key", "k", "1"]).await?;
-    assert_eq!(output, "1000\n");
-
-    write(
-        "other.lua",
-        "local lost = require('lost') function f() end\n",
-    );
-    let (code, report) = deploy(&cluster, &directory, &["--skip-tests"]).await?;
-    assert_eq!(
-        (code, report["error"]["reason"].as_str()),
-        (2, Some("LIBRARY_INVALID")),
-        "{report}"
-    );
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn schemas_are_tested_and_deployed_with_the_libraries_that_use_them() -> TestResult {
-    let cluster = TestCluster::start(ClusterOptions {
-        nodes: 1,
-        shards: 2,
-        ..Default::default()
-    })
-    .await?;
-    let directory = cluster.directory()?.join("shop");
-    std::fs::create_dir_all(directory.join("schemas/orders"))?;
-    let write = |name: &str, text: &str| std::fs::write(directory.join(name), text).unwrap();
-    write(
-        "schemas/orders.sql",
-        "CREATE TABLE item (name TEXT, pieces INTEGER);",
-    );
-    write(
-        "schemas/orders/1-first.new.sql",
-        "INSERT INTO item (name, pieces) VALUES ('free gift', 1);",
-    );
-    write(
-        "orders.lua",
-        "function count(key) return #sql.query('orders', 'SELECT name, pieces FROM item') end\n",
-    );
-    write(
-        "orders_test.lua",
-        "function test_count() expect.equal(call('orders.count', 'ada'), 1) end\n",
-    );
-
-    let (code, planned) = deploy(&cluster, &directory, &["--dry-run"]).await?;
-    assert_eq!(
-        (code, &planned["schemas"][0]["changed"]),
-        (0, &Value::from(true)),
-        "{planned}"
-    );
-    assert!(
-        cluster
-            .client(true)
-            .await?
-            .admin()
-            .list_schemas()
-            .await?
-            .is_empty(),
-        "a dry run stored a schema"
-    );
-    let (code, report) = deploy(&cluster, &directory, &[]).await?;
-    assert_eq!(
-        (code, report["outcome"].as_str()),
-        (0, Some("deployed")),
-        "{report}"
-    );
-    let counted = cirrus(&cluster, &["proc", "call", "orders.count", "--key", "ada"]).await?;
-    assert_eq!((counted.0, counted.1.trim()), (0, "1"));
-
-    // Deploying the same files again changes nothing. If only a schema has changed, the schema is
-    // deployed.
-    assert_eq!(
-        deploy(&cluster, &directory, &[]).await?.1["outcome"],
+        desk.report(&["deploy", desk.path()?], &[]).await?["outcome"],
         "unchanged"
     );
-    write(
-        "schemas/orders.sql",
-        "CREATE TABLE item (name TEXT, pieces INTEGER, colour TEXT);",
-    );
+
+    assert_eq!(deployed["undo"], json!(["cirrus rollback desk --from 2"]));
+    let undo = ["rollback", "desk", "--from", "2"];
+    assert_eq!(desk.report(&undo, &[]).await?["outcome"], "rolled_back");
+    desk.call("desk.open").await?;
+    let removed = desk.client.call("added@1.f", "k", ()).await;
     assert_eq!(
-        deploy(&cluster, &directory, &[]).await?.1["outcome"],
-        "deployed"
+        removed.err().and_then(|error| error.reason()),
+        Some(Reason::LibraryNotFound)
     );
-    assert_eq!(
-        cluster
-            .client(true)
-            .await?
-            .admin()
-            .get_schema("orders")
-            .await?
-            .version,
-        2
-    );
+    assert_eq!(desk.client.admin().list_schedules().await?.schedules, []);
+    desk.is_refused(&undo, &["the current release of desk is 1, not 2"])
+        .await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deployment_that_fails_stores_no_schema_and_one_of_schemas_can_be_undone() -> TestResult {
-    let cluster = TestCluster::start(ClusterOptions {
-        nodes: 1,
-        shards: 1,
-        config: "[limits]\nlibrary_bytes = 2048\n".to_owned(),
-        ..Default::default()
-    })
+async fn tests_run_with_the_clusters_libraries_and_under_the_projects_roles() -> TestResult {
+    const INVITE: &str = "local money = require('money')
+        ---@procedure invite
+        ---@reach cluster
+        function invite(me) return kv.incr('{bob}.bonus', money.cents(2)) end";
+    let desk = Desk::start_secure().await?;
+    let admin = desk.client.admin();
+    admin
+        .upload_library("money", "function cents(n) return n * 100 end")
+        .await?;
+    desk.write(
+        "tests.lua",
+        "function test_it() expect.equal(call('team.invite', 'ann'), 200) end",
+    )?;
+
+    desk.write("team.lua", &INVITE.replace("---@reach cluster", ""))?;
+    desk.deploy_is_refused(&["unless the function declares \"@reach cluster\""])
+        .await?;
+    desk.write("team.lua", INVITE)?;
+    desk.deploy_is_refused(&["tests: tests.lua:1: test_it: PERMISSION_DENIED"])
+        .await?;
+    desk.write_project("roles.inviter = ['allow read,write']\nlibrary_roles.team = ['inviter']")?;
+    desk.deploys(&[]).await?;
+    assert_eq!(desk.call("team.invite").await?, LuaValue::from(200));
+
+    // An unchanged library follows the active version of what it requires.
+    admin
+        .upload_library("money", "function cents(n) return n end")
+        .await?;
+    desk.deploy_is_refused(&["expected  200\nactual    2"])
+        .await?;
+    desk.deploys(&["--skip-tests"]).await?;
+    assert_eq!(desk.call("team.invite").await?, LuaValue::from(202));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_schema_must_fit_the_real_databases_and_all_constant_sql() -> TestResult {
+    const REPORTS: &str =
+        "function broken_before(key) sql.query('desk', 'SELECT * FROM missing') end
+        function titles(key) return sql.query('desk', 'SELECT title FROM tickets') end";
+    let desk = Desk::start().await?;
+    desk.call("desk.open").await?;
+    desk.call("desk.open").await?;
+    desk.write(
+        SCHEMA,
+        &format!("{TICKETS} CREATE UNIQUE INDEX once ON tickets (title)"),
+    )?;
+    desk.deploy_is_refused(&["migrations: database acme/desk: "])
+        .await?;
+
+    desk.client
+        .admin()
+        .upload_library("reports", REPORTS)
+        .await?;
+    desk.write(SCHEMA, &TICKETS.replace("title", "subject"))?;
+    desk.write(
+        "schemas/desk/1-rename.sql",
+        "ALTER TABLE tickets RENAME title TO subject",
+    )?;
+    desk.deploy_is_refused(&["sql: reports:2: ", "sql: desk:1: "])
+        .await?;
+
+    desk.client.admin().delete_library("reports", 0).await?;
+    let own_table =
+        "function log() sql.exec('desk', { 'CREATE TABLE log (x)', 'DELETE FROM log' }) end";
+    desk.write("desk.lua", &(OPEN.replace("title", "subject") + own_table))?;
+    assert_eq!(desk.deploys(&[]).await?["undo"], json!([]));
+    let reasons = [
+        "no column named title",
+        "ALTER TABLE tickets RENAME title TO subject",
+    ];
+    desk.is_refused(&["rollback", "desk"], &reasons).await?;
+    desk.call("desk.open").await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_function_stays_while_something_refers_to_it() -> TestResult {
+    const SNOOZE: &str = "function snooze(key) timer.set('t', now() + 3600000, 'desk.open') end";
+    let desk = Desk::start().await?;
+    desk.write("desk.lua", &format!("{OPEN}{SNOOZE}"))?;
+    desk.write(
+        "mail.lua",
+        "local desk = require('desk') function f(key) desk.open(key) end",
+    )?;
+    desk.write_project("roles.guest = ['deny call procedure=desk.open']")?;
+    desk.deploys(&[]).await?;
+    desk.call("desk.snooze").await?;
+
+    desk.write("desk.lua", SNOOZE)?;
+    desk.deploy_is_refused(&[
+        "references: mail:1: it uses desk.open",
+        "references: desk:1: it uses desk.open",
+        "references: role guest: ",
+        "references: desk.open: it goes, but timers or messages wait",
+    ])
     .await?;
-    let client = cluster.client(true).await?;
-    let directory = cluster.directory()?.join("shop");
-    std::fs::create_dir_all(directory.join("schemas"))?;
-    let write = |name: &str, text: &str| std::fs::write(directory.join(name), text).unwrap();
-    let library = "function f() return 1 end\n";
-    write("shop.lua", library);
-    write("schemas/a.sql", "CREATE TABLE t (x)");
-    write("schemas/b.sql", "CREATE TABLE t (x)");
-    assert_eq!(deploy(&cluster, &directory, &[]).await?.0, 0);
+    desk.deploys(&["--skip", "references"]).await?;
 
-    // The first schema is valid each time. At first the library is not, and then the second schema.
-    write("schemas/a.sql", "CREATE TABLE t (x, y)");
-    let large_library = format!("{library}--{}", "x".repeat(3000));
-    for (source, second_schema, step) in [
-        (&large_library[..], "CREATE TABLE t (x)", "storing shop"),
-        (library, "CREATE TABLE other (x)", "checking schema b"),
-    ] {
-        write("shop.lua", source);
-        write("schemas/b.sql", second_schema);
-        let (code, report) = deploy(&cluster, &directory, &[]).await?;
-        let failed_step = report["error"]["metadata"]["step"].as_str();
-        assert_eq!((code, failed_step), (2, Some(step)), "{report}");
-        assert_eq!(client.admin().get_schema("a").await?.version, 1);
-    }
-
-    write("schemas/b.sql", "CREATE TABLE t (x)");
-    let (_, report) = deploy(&cluster, &directory, &[]).await?;
-    let undo = "cirrus sql schema withdraw a 2";
-    assert_eq!(report["undo"], serde_json::json!([undo]), "{report}");
-    let words: Vec<&str> = undo.split(' ').skip(1).collect();
-    let (code, output, errors) = cirrus(&cluster, &words).await?;
-    assert_eq!(code, 0, "{output}{errors}");
-    assert_eq!(client.admin().get_schema("a").await?.version, 1);
+    desk.write(PROJECT_FILE, "name = 'other'")?;
+    std::fs::remove_file(desk.directory.join("mail.lua"))?;
+    desk.deploy_is_refused(&["ownership: library desk: it belongs to the project desk"])
+        .await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_library_is_deployed_before_its_schema_applies_to_all_databases() -> TestResult {
-    let (cluster, _) = TestCluster::with_shape(1, 1).await?;
-    let ddl = "CREATE TABLE t (x, y)";
-    let first = ["sql", "schema", "set", "a", "CREATE TABLE t (x)"];
-    let canary = ["sql", "schema", "set", "a", ddl, "--canary", "1"];
-    for words in [&first[..], &canary[..]] {
-        let (code, output, errors) = cirrus(&cluster, words).await?;
-        assert_eq!(code, 0, "{output}{errors}");
-    }
+    let desk = Desk::start().await?;
+    let cirrus = desk.cluster.command_line();
+    let ddl = "CREATE TABLE tickets (title TEXT, x)";
+    cirrus
+        .succeeds(&["sql", "schema", "set", "desk", ddl, "--canary", "1"])
+        .await?;
 
-    let directory = cluster.directory()?.join("shop");
-    std::fs::create_dir_all(directory.join("schemas"))?;
-    std::fs::write(directory.join("shop.lua"), "function f() return 1 end\n")?;
     // The directory has the rollout's version, or a later one that would take it over.
-    for schema in [ddl, "CREATE TABLE t (x, y, z)"] {
-        std::fs::write(directory.join("schemas/a.sql"), schema)?;
-        let (code, report) = deploy(&cluster, &directory, &[]).await?;
-        let failed_step = report["error"]["metadata"]["step"].as_str();
-        assert_eq!(
-            (code, failed_step),
-            (2, Some("checking schema a")),
-            "{report}"
-        );
-        assert!(state(&cluster).await?.is_empty());
+    desk.write("added.lua", "function f() return 1 end")?;
+    for schema in [ddl, "CREATE TABLE tickets (title TEXT, x, y)"] {
+        desk.write(SCHEMA, schema)?;
+        let report = desk.report(&["deploy", desk.path()?], &[]).await?;
+        assert_eq!(report["problems"][0]["check"], "rollouts", "{report}");
     }
+    desk.deploys(&["--mixed-versions"]).await?;
 
-    let (code, report) = deploy(&cluster, &directory, &["--mixed-versions"]).await?;
-    assert_eq!(code, 0, "{report}");
+    cirrus
+        .succeeds(&["sql", "schema", "rollout", "promote", "desk"])
+        .await?;
+    desk.write("added.lua", "function f() return 2 end")?;
+    desk.deploys(&[]).await?;
+    Ok(())
+}
 
-    let (code, output, errors) =
-        cirrus(&cluster, &["sql", "schema", "rollout", "promote", "a"]).await?;
-    assert_eq!(code, 0, "{output}{errors}");
-    std::fs::write(directory.join("shop.lua"), "function f() return 2 end\n")?;
-    let (code, report) = deploy(&cluster, &directory, &[]).await?;
-    assert_eq!(code, 0, "{report}");
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_release_needs_the_right_for_each_of_its_changes() -> TestResult {
+    let desk = Desk::start_secure().await?;
+    let admin = desk.cluster.command_line();
+    desk.write_project("roles.ci = ['allow upload,schema']")?;
+    desk.deploys(&[]).await?;
+    admin
+        .succeeds(&["account", "set", "ci", "--roles", "ci"])
+        .await?;
+    let token = admin
+        .run(&["token", "create", "--account", "ci"])
+        .await?
+        .output;
+    let mut ci = desk.cluster.command_line();
+    ci.environment
+        .push(("CIRRUS_TOKEN".to_owned(), token.trim().to_owned()));
+
+    desk.write("added.lua", "function f() return 1 end")?;
+    ci.succeeds(&["deploy", desk.path()?]).await?;
+    for (settings, refusal) in [
+        ("roles.ci = ['allow all']", "lacks the right \"access\""),
+        (
+            "roles.ci = ['allow upload,schema']\nlibrary_roles.desk = ['admin']",
+            "lacks the right \"access\"",
+        ),
+        (
+            "roles.ci = ['allow upload,schema']
+             schedules.s = { procedure = 'desk.open', keys = ['k'], every = '1h' }",
+            "may not call",
+        ),
+    ] {
+        desk.write_project(settings)?;
+        let error = ci.fails(&["deploy", desk.path()?]).await?;
+        assert!(error.contains(refusal), "{error}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repeated_rollback_goes_back_only_once() -> TestResult {
+    let desk = Desk::start().await?;
+    desk.write("added.lua", "function f() return 1 end")?;
+    desk.deploys(&[]).await?;
+
+    let request = RollbackRequest {
+        project: "desk".to_owned(),
+        request_id: Some(RequestId {
+            client_id: "test".into(),
+            sequence: 1,
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    for _ in 0..2 {
+        let report = desk.client.admin().rollback(request.clone()).await?;
+        assert_eq!(report.outcome(), ReleaseOutcome::Applied);
+        assert_eq!(report.plan.context("no plan")?.release_before, 2);
+    }
+    assert_eq!(
+        desk.client
+            .admin()
+            .list_releases("desk")
+            .await?
+            .current_release,
+        1
+    );
+    Ok(())
+}
+
+/// The simulator cannot show this, since there nothing is applied while a call runs.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_call_that_is_running_when_a_release_arrives_sees_only_one() -> TestResult {
+    const CHECK: &str = "function check(key)
+        _sleep(0.05)
+        assert(sql.query('desk', 'SELECT n FROM marker')[1].n == NUMBER, 'another schema')
+    end";
+    let desk = Desk::start().await?;
+    let deploy = async |number: u32| {
+        desk.write("slow.lua", &CHECK.replace("NUMBER", &number.to_string()))?;
+        desk.write(
+            SCHEMA,
+            &format!("{TICKETS} CREATE VIEW marker AS SELECT {number} AS n"),
+        )?;
+        desk.deploys(&[]).await
+    };
+    deploy(0).await?;
+
+    let is_done = AtomicBool::new(false);
+    let deploying = async {
+        for number in 1..=5 {
+            deploy(number).await?;
+        }
+        is_done.store(true, Ordering::Relaxed);
+        anyhow::Ok(())
+    };
+    let calling = async {
+        while !is_done.load(Ordering::Relaxed) {
+            desk.call("slow.check").await?;
+        }
+        anyhow::Ok(())
+    };
+    tokio::try_join!(deploying, calling)?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removed_library_stays_removed_through_an_export() -> TestResult {
+    let desk = Desk::start().await?;
+    std::fs::remove_file(desk.directory.join("desk.lua"))?;
+    desk.deploys(&[]).await?;
+    desk.write(
+        "export.jsonl",
+        &desk.cluster.command_line().succeeds(&["export"]).await?,
+    )?;
+
+    let (other, client) = TestCluster::with_shape(1, 1).await?;
+    let file = format!("{}/export.jsonl", desk.path()?);
+    let import = other.command_line().run(&["import", "json", &file]).await?;
+    assert_eq!(import.code, 0, "{import:?}");
+    let removed = client.call("desk.open", "k", ()).await;
+    assert_eq!(
+        removed.err().and_then(|error| error.reason()),
+        Some(Reason::LibraryNotFound)
+    );
     Ok(())
 }

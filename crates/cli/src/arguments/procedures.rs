@@ -24,9 +24,8 @@ pub(crate) enum ProcedureCommand {
     },
     /// Run libraries' tests without a server; exit 1 if any fail.
     Test(TestArguments),
-    /// Test the libraries in a directory, then deploy those that changed, and any changed database
-    /// schemas.
-    Deploy(DeployArguments),
+    /// The same as `cirrus deploy`.
+    Deploy(super::DeployArguments),
     /// Upload a version of a library and activate it. The library is named after the file, without
     /// its extension.
     Upload {
@@ -164,24 +163,6 @@ pub(crate) struct TestArguments {
     /// Show the output of all tests, not only of those that fail.
     #[arg(long)]
     pub(crate) show_output: bool,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct DeployArguments {
-    /// The directory with the libraries and their tests.
-    pub(crate) dir: PathBuf,
-    /// Run the tests and show what would be deployed, but deploy nothing.
-    #[arg(long)]
-    pub(crate) dry_run: bool,
-    /// Do not run the tests.
-    #[arg(long)]
-    pub(crate) skip_tests: bool,
-    /// Deploy libraries even during the rollout of one of the directory's schemas. They then meet
-    /// databases at the old version, too.
-    #[arg(long)]
-    pub(crate) mixed_versions: bool,
-    #[command(flatten)]
-    pub(crate) author: Author,
 }
 
 #[derive(Debug, Args)]
@@ -332,7 +313,8 @@ impl From<TimerStateName> for TimerState {
 }
 
 /// How to treat missed calls.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub(crate) enum Missed {
     /// Run only the newest one, and skip the others.
     Skip,
@@ -385,7 +367,8 @@ impl From<Level> for LogLevel {
     }
 }
 
-fn interval(text: &str) -> Result<Duration, String> {
+/// Reads the time between the calls of a schedule.
+pub(crate) fn interval(text: &str) -> Result<Duration, String> {
     const NANOS_PER_MS: u32 = 1_000_000;
 
     let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;

@@ -12,6 +12,7 @@ mod keys;
 mod kubernetes;
 mod manual;
 mod procedures;
+mod projects;
 mod recover;
 mod security;
 mod serve;
@@ -64,6 +65,7 @@ pub(crate) fn run(cli: Cli) -> Outcome {
         Command::Incr(arguments) => on_one_thread(keys::increment::run(&global, arguments)),
         Command::Scan(arguments) => on_one_thread(keys::scan::run(&global, arguments)),
         Command::Import(command) => on_one_thread(import::run(&global, command)),
+        Command::Project(command) => on_one_thread(projects::run(&global, command)),
         Command::Proc(command) => on_one_thread(procedures::run(&global, command)),
         Command::Sql(command) => on_one_thread(sql::run(&global, command)),
         Command::Security(command) => on_one_thread(security::run(&global, command)),

@@ -7,8 +7,9 @@ use clap::{Command, CommandFactory as _, FromArgMatches as _, Parser as _};
 use crate::arguments::Cli;
 
 /// The commands by task, the everyday ones first.
-const GROUPS: [(&str, &[&str]); 7] = [
+const GROUPS: [(&str, &[&str]); 8] = [
     ("Keys", &["get", "put", "delete", "incr", "scan", "watch"]),
+    ("Projects", &["init", "deploy", "releases", "rollback"]),
     ("Procedures and SQL", &["proc", "sql"]),
     (
         "Running a cluster",

@@ -9,14 +9,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cirrus_evaluator::databases::databases_in_memory;
+use cirrus_evaluator::test_roles;
+use cirrus_lua_tools::Linker;
 use cirrus_lua_tools::testing::{
     MakeDatabases, TestFailure, TestFile, TestReport, TestSettings, run_tests,
 };
-use cirrus_lua_tools::{LibrarySources, Linker};
 use serde_json::Value;
 
 use crate::failure::CommandError;
+use crate::library_directory::LibraryDirectory;
 use crate::output::at;
+use crate::project::Manifest;
 use crate::schema_directory;
 
 /// The results of a test run.
@@ -51,21 +54,19 @@ pub(crate) struct TestOptions<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Progress {
     Every,
-    FailuresOnly,
     None,
 }
 
-/// Runs test files. `sources` returns the libraries for each file. `print` prints the progress.
-pub(crate) fn run<'s>(
+/// Runs test files, each with the libraries beside it. `print` prints the progress.
+pub(crate) fn run(
     files: &[PathBuf],
-    sources: impl Fn(&Path) -> &'s dyn LibrarySources,
     options: TestOptions<'_>,
     print: &mut dyn FnMut(String) -> std::io::Result<()>,
 ) -> Result<TestRun, CommandError> {
     let began = Instant::now();
     let mut reports = Vec::new();
     for path in files {
-        reports.push(run_file(path, sources(path), options, print)?);
+        reports.push(run_file(path, options, print)?);
     }
 
     Ok(TestRun {
@@ -77,7 +78,6 @@ pub(crate) fn run<'s>(
 
 fn run_file(
     path: &Path,
-    libraries: &dyn LibrarySources,
     options: TestOptions<'_>,
     print: &mut dyn FnMut(String) -> std::io::Result<()>,
 ) -> Result<FileReport, CommandError> {
@@ -88,7 +88,8 @@ fn run_file(
         source: &source,
     };
     let settings = settings(path, options.seed)?;
-    let linker = Linker::new(libraries, &settings.limits);
+    let libraries = LibraryDirectory::of_file(path);
+    let linker = Linker::new(&libraries, &settings.limits);
 
     let mut report = FileReport {
         path: path.to_owned(),
@@ -120,12 +121,23 @@ fn run_file(
     Ok(report)
 }
 
-/// Returns the settings for a test file. Its databases have the schemas that lie beside it.
+/// Returns the settings for a test file. Its databases have the schemas that lie beside it. In a
+/// project, its calls run under the project's roles.
 fn settings(test_file: &Path, seed: u64) -> Result<TestSettings, CommandError> {
     let schemas = schema_directory::beside(test_file)?;
     let make_databases: MakeDatabases = Arc::new(move || databases_in_memory(Arc::clone(&schemas)));
+
+    let mut roles = None;
+    if let Some(Manifest { project, .. }) =
+        Manifest::read(LibraryDirectory::of_file(test_file).path())?
+    {
+        let defined = test_roles(&project.roles, &project.library_roles);
+        roles = Some(defined.map_err(|failure| CommandError::local(failure.message))?);
+    }
+
     Ok(TestSettings {
         seed,
+        roles,
         databases: Some(make_databases),
         ..TestSettings::default()
     })

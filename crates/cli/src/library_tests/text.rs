@@ -30,12 +30,7 @@ pub(super) fn progress(
     test: &TestReport,
     options: TestOptions<'_>,
 ) -> Option<String> {
-    let is_shown = match options.progress {
-        Progress::Every => true,
-        Progress::FailuresOnly => test.failure.is_some(),
-        Progress::None => false,
-    };
-    if !is_shown {
+    if options.progress == Progress::None {
         return None;
     }
 

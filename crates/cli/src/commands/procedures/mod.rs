@@ -1,12 +1,11 @@
 //! `cirrus proc`: the commands for procedures and their libraries.
 
 mod call;
-mod deploy;
 mod errors;
 mod limits;
 mod lint;
 mod logs;
-mod new;
+pub(super) mod new;
 mod running;
 mod schedules;
 mod test;
@@ -57,7 +56,7 @@ pub(crate) async fn run(global: &Global, command: ProcedureCommand) -> Outcome {
         ProcedureCommand::Types { typescript } => types::typescript(&typescript),
         ProcedureCommand::New { name, dir } => new::run(global, &name, &dir),
         ProcedureCommand::Test(arguments) => test::run(global, &arguments),
-        ProcedureCommand::Deploy(arguments) => deploy::run(global, arguments).await,
+        ProcedureCommand::Deploy(arguments) => super::projects::deploy(global, arguments).await,
         ProcedureCommand::List => list(global).await,
         ProcedureCommand::Versions { library } => versions::list(global, library).await,
         ProcedureCommand::Activate {

@@ -65,7 +65,7 @@ pub(super) fn run(global: &Global, name: &str, directory: &Path) -> Outcome {
 }
 
 /// Writes a new file. Fails if it exists already.
-fn write_new(file: &Path, text: &str) -> Result<(), CommandError> {
+pub(crate) fn write_new(file: &Path, text: &str) -> Result<(), CommandError> {
     let written = OpenOptions::new()
         .write(true)
         .create_new(true)

@@ -1,11 +1,8 @@
 //! `cirrus proc test`: runs the tests of libraries.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-
-use cirrus_lua_tools::LibrarySources;
 
 use crate::arguments::{Format, Global, TestArguments};
 use crate::failure::{CommandError, Outcome};
@@ -16,12 +13,6 @@ use crate::output::{self, at};
 /// Runs tests. The exit status is 1 if one fails.
 pub(super) fn run(global: &Global, arguments: &TestArguments) -> Outcome {
     let files = files(&arguments.paths)?;
-    let directories: BTreeMap<&Path, LibraryDirectory> = files
-        .iter()
-        .map(|file| (file.as_path(), LibraryDirectory::of_file(file)))
-        .collect();
-    let sources = |file: &Path| -> &dyn LibrarySources { &directories[file] };
-
     let options = TestOptions {
         filter: arguments.filter.as_deref().unwrap_or(""),
         seed: arguments.seed,
@@ -32,7 +23,7 @@ pub(super) fn run(global: &Global, arguments: &TestArguments) -> Outcome {
         show_output: arguments.show_output,
         coloured: output::is_coloured(&io::stdout()),
     };
-    let run = library_tests::run(&files, sources, options, &mut |text| output::line(text))?;
+    let run = library_tests::run(&files, options, &mut |text| output::line(text))?;
 
     if run.passed() + run.failed() == 0 {
         let problem = match &arguments.filter {

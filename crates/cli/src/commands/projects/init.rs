@@ -1,0 +1,107 @@
+//! `cirrus init`: writes a new project from templates.
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use serde_json::json;
+
+use crate::arguments::Format;
+use crate::commands::procedures::new::write_new;
+use crate::failure::{CommandError, Outcome};
+use crate::library_directory::is_test;
+use crate::output::{self, at};
+use crate::project::{PROJECT_FILE, check_project_name};
+
+/// Stands for the project's name in the templates, and in their paths.
+const PLACEHOLDER: &str = "PROJECT";
+/// The names of the role and the schedule are longer, and may have 64 bytes.
+const NAME_BYTES_MAX: usize = 56;
+
+struct Template {
+    path: &'static str,
+    text: &'static str,
+}
+
+const TEMPLATES: [Template; 4] = [
+    Template {
+        path: PROJECT_FILE,
+        text: include_str!("init/project.toml"),
+    },
+    Template {
+        path: "PROJECT.lua",
+        text: include_str!("init/library.lua"),
+    },
+    Template {
+        path: "PROJECT_test.lua",
+        text: include_str!("init/library_test.lua"),
+    },
+    Template {
+        path: "schemas/PROJECT.sql",
+        text: include_str!("init/schema.sql"),
+    },
+];
+
+pub(super) fn run(format: Format, directory: &Path, name: Option<String>) -> Outcome {
+    let name = match name {
+        Some(name) => name,
+        None => name_of(directory)?,
+    };
+    check_name(&name)
+        .map_err(|problem| CommandError::local(format!("{problem}; choose another with --name")))?;
+
+    let files = TEMPLATES.map(|template| template.path.replace(PLACEHOLDER, &name));
+    for file in &files {
+        let path = directory.join(file);
+        if path.symlink_metadata().is_ok() {
+            return Err(CommandError::local(at(
+                &path,
+                "is there already; nothing was written",
+            )));
+        }
+    }
+
+    let schemas = directory.join("schemas");
+    std::fs::create_dir_all(&schemas).map_err(|error| CommandError::local(at(&schemas, error)))?;
+    for (file, template) in files.iter().zip(TEMPLATES) {
+        write_new(
+            &directory.join(file),
+            &template.text.replace(PLACEHOLDER, &name),
+        )?;
+    }
+
+    match format {
+        Format::Json => output::json(&json!({ "project": name, "files": files }))?,
+        Format::Table => {
+            output::line(format!("wrote {}", files.join(", ")))?;
+            output::line("to run it, in its directory: cirrus dev")?;
+            output::line(format!(
+                "to call it: cirrus proc call {name}.add --key ada hello"
+            ))?;
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Returns a directory's name, with a dash for each character that a project's name cannot have.
+fn name_of(directory: &Path) -> std::io::Result<String> {
+    let absolute = std::path::absolute(directory)?;
+    let name = absolute.file_name().unwrap_or_default().to_string_lossy();
+    let is_allowed = |character: char| character.is_ascii_alphanumeric() || character == '_';
+    let dashed = name.replace(|character| !is_allowed(character), "-");
+    Ok(dashed.trim_matches('-').to_owned())
+}
+
+fn check_name(name: &str) -> Result<(), String> {
+    check_project_name(name)?;
+    cirrus_lua::check_library_name(name).map_err(|failure| failure.message)?;
+    if name.len() > NAME_BYTES_MAX {
+        return Err(format!(
+            "name: is {} bytes, above the limit of {NAME_BYTES_MAX}",
+            name.len()
+        ));
+    }
+    if is_test(name) {
+        return Err(format!("{name}.lua would be a test file, not a library"));
+    }
+    Ok(())
+}

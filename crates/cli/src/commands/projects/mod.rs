@@ -1,0 +1,148 @@
+//! `cirrus init`, `deploy`, `rollback` and `releases`. The cluster checks and applies a release, so
+//! these only read files and print reports.
+
+mod init;
+mod releases;
+pub(super) mod report;
+
+use std::path::Path;
+use std::time::Duration;
+
+use cirrus_client::v1::{DefinitionKind, ReleasePlan, RollbackRequest, SourceFile};
+use cirrus_client::{Client, ClientError};
+use similar::{ChangeTag, TextDiff};
+
+use self::report::Direction;
+use crate::arguments::{Check, DeployArguments, Global, ProjectCommand, RollbackArguments};
+use crate::failure::{CommandError, Outcome};
+use crate::project::{self, Manifest, PROJECT_FILE};
+
+/// The tests and the trials of migrations take longer than other requests.
+pub(super) const RELEASE_TIMEOUT_MIN: Duration = Duration::from_secs(60);
+
+pub(crate) async fn run(global: &Global, command: ProjectCommand) -> Outcome {
+    match command {
+        ProjectCommand::Init { dir, name } => init::run(global.output, &dir, name),
+        ProjectCommand::Deploy(arguments) => deploy(global, arguments).await,
+        ProjectCommand::Rollback(arguments) => roll_back(global, arguments).await,
+        ProjectCommand::Releases { project } => releases::list(global, project).await,
+    }
+}
+
+pub(super) async fn deploy(global: &Global, arguments: DeployArguments) -> Outcome {
+    let options = arguments.options;
+    let mut skipped = options.skip;
+    skipped.extend(arguments.skip_tests.then_some(Check::Tests));
+    skipped.extend(arguments.mixed_versions.then_some(Check::Rollouts));
+
+    let mut request = project::deploy_request(&arguments.dir, options.author.name())?;
+    request.dry_run = options.dry_run;
+    request
+        .skip_checks
+        .extend(skipped.into_iter().map(Check::number));
+    let project = request.project.clone().unwrap_or_default();
+
+    let client = connect(global).await?;
+    let outcome = with_spinner(client.admin().deploy(request)).await;
+    let mut report = outcome.map_err(|error| with_advice(error, &project.name))?;
+    if options.dry_run
+        && let Some(plan) = &mut report.plan
+    {
+        add_line_counts(&client, plan, &project.libraries).await?;
+    }
+    report::print(&report, Direction::Deploy, global.output)
+}
+
+async fn roll_back(global: &Global, arguments: RollbackArguments) -> Outcome {
+    let Some(project) = named_or_local(arguments.project)? else {
+        let problem = format!("there is no {PROJECT_FILE} here, so name the project");
+        return Err(CommandError::local(problem));
+    };
+    let options = arguments.options;
+    let request = RollbackRequest {
+        project: project.clone(),
+        from_release: arguments.from.unwrap_or(0),
+        dry_run: options.dry_run,
+        skip_checks: options.skip.into_iter().map(Check::number).collect(),
+        author: options.author.name(),
+        request_id: None,
+    };
+
+    let client = connect(global).await?;
+    let outcome = with_spinner(client.admin().rollback(request)).await;
+    let report = outcome.map_err(|error| with_advice(error, &project))?;
+    report::print(&report, Direction::Rollback, global.output)
+}
+
+/// Returns the project that the user has named, or else the one in the working directory.
+fn named_or_local(named: Option<String>) -> Result<Option<String>, CommandError> {
+    if named.is_some() {
+        return Ok(named);
+    }
+    Ok(Manifest::read(Path::new("."))?.map(|manifest| manifest.project.name))
+}
+
+async fn connect(global: &Global) -> Result<Client, ClientError> {
+    let client = global.client().await?;
+    Ok(client.with_timeout(client.timeout().max(RELEASE_TIMEOUT_MIN)))
+}
+
+async fn with_spinner<T>(request: impl Future<Output = T>) -> T {
+    let spinner =
+        indicatif::ProgressBar::new_spinner().with_message("the cluster checks the release");
+    spinner.enable_steady_tick(Duration::from_millis(100));
+    let outcome = request.await;
+    spinner.finish_and_clear();
+    outcome
+}
+
+fn with_advice(error: ClientError, project: &str) -> CommandError {
+    let error = CommandError::from(error);
+    if !error.is_outcome_unknown() {
+        return error;
+    }
+    error.map_message(|message| format!("{message}; see `cirrus releases {project}`"))
+}
+
+/// Notes in a plan how many lines each changed library gains and loses.
+async fn add_line_counts(
+    client: &Client,
+    plan: &mut ReleasePlan,
+    files: &[SourceFile],
+) -> Result<(), ClientError> {
+    for change in &mut plan.changes {
+        let replaces_version = change.kind() == DefinitionKind::Library
+            && ![0, change.version_after].contains(&change.version_before);
+        let file = files.iter().find(|file| file.name == change.name);
+        let Some(file) = file.filter(|_| replaces_version) else {
+            continue;
+        };
+
+        let old = client
+            .admin()
+            .get_library(&change.name, change.version_before)
+            .await?;
+        if old.source != file.source {
+            let separator = if change.detail.is_empty() { "" } else { "; " };
+            let counts = line_counts(&old.source, &file.source);
+            change.detail = format!("{counts}{separator}{}", change.detail);
+        }
+    }
+    Ok(())
+}
+
+fn line_counts(old: &[u8], new: &[u8]) -> String {
+    let old = String::from_utf8_lossy(old);
+    let new = String::from_utf8_lossy(new);
+    let diff = TextDiff::from_lines(&*old, &*new);
+    let count = |tag| {
+        diff.iter_all_changes()
+            .filter(|change| change.tag() == tag)
+            .count()
+    };
+    format!(
+        "+{} -{} lines",
+        count(ChangeTag::Insert),
+        count(ChangeTag::Delete)
+    )
+}

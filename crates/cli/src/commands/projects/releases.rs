@@ -1,0 +1,81 @@
+//! `cirrus releases`: lists a project's latest releases.
+
+use std::process::ExitCode;
+
+use cirrus_client::v1::{ListReleasesResponse, Release};
+use serde_json::{Value, json};
+
+use super::named_or_local;
+use super::report::{plan_object, summary};
+use crate::arguments::{Format, Global};
+use crate::failure::{CommandError, Outcome};
+use crate::output;
+
+pub(super) async fn list(global: &Global, project: Option<String>) -> Outcome {
+    let client = global.client().await?;
+    let project = match named_or_local(project)? {
+        Some(project) => project,
+        None => match &client.admin().list_releases("").await?.projects[..] {
+            [only] => only.clone(),
+            others => return Err(with_projects("name a project", others)),
+        },
+    };
+
+    let listing = client.admin().list_releases(&project).await?;
+    if listing.releases.is_empty() {
+        let problem = format!("project {project} has no releases");
+        return Err(with_projects(&problem, &listing.projects).into_answer());
+    }
+
+    match global.output {
+        Format::Table => print_table(&listing)?,
+        Format::Json => output::json(&json!({
+            "project": project,
+            "current_release": listing.current_release,
+            "releases": Value::from_iter(listing.releases.iter().map(object)),
+        }))?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn with_projects(problem: &str, projects: &[String]) -> CommandError {
+    if projects.is_empty() {
+        return CommandError::local("nothing has been deployed to this cluster");
+    }
+    CommandError::local(format!(
+        "{problem}; the cluster has {}",
+        projects.join(", ")
+    ))
+}
+
+fn print_table(listing: &ListReleasesResponse) -> std::io::Result<()> {
+    let mut table = output::table(["RELEASE", "STATE", "DEPLOYED", "BY", "CHANGES"]);
+    for release in &listing.releases {
+        let plan = release.plan.clone().unwrap_or_default();
+        let state = if plan.release_after == listing.current_release {
+            "current"
+        } else if release.rolled_back_at_ms != 0 {
+            "rolled back"
+        } else {
+            "replaced"
+        };
+        table.add_row([
+            plan.release_after.to_string(),
+            state.to_owned(),
+            output::time(release.created_at_ms),
+            output::on_one_line(&release.created_by),
+            summary(&plan),
+        ]);
+    }
+    output::print_table(&table)
+}
+
+fn object(release: &Release) -> Value {
+    json!({
+        "plan": release.plan.as_ref().map(plan_object),
+        "created_at_ms": release.created_at_ms,
+        "created_by": release.created_by,
+        "rolled_back_at_ms": release.rolled_back_at_ms,
+        "rolled_back_by": release.rolled_back_by,
+    })
+}

@@ -1,0 +1,218 @@
+//! Prints the report of a deploy or a rollback.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::process::ExitCode;
+
+use cirrus_client::v1::{
+    ReleaseAction, ReleaseChange, ReleaseCheck, ReleaseOutcome, ReleasePlan, ReleaseProblem,
+    ReleaseReport,
+};
+use serde_json::{Value, json};
+
+use crate::arguments::Format;
+use crate::failure::Outcome;
+use crate::output;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Direction {
+    Deploy,
+    Rollback,
+}
+
+/// Returns the exit status, which is 1 if the request was refused.
+pub(super) fn print(report: &ReleaseReport, direction: Direction, format: Format) -> Outcome {
+    match format {
+        Format::Json => output::json(&object(report, direction))?,
+        Format::Table => print_for_people(report, direction)?,
+    }
+    Ok(match report.outcome() {
+        ReleaseOutcome::Refused | ReleaseOutcome::Unspecified => ExitCode::FAILURE,
+        ReleaseOutcome::Applied | ReleaseOutcome::Planned | ReleaseOutcome::Unchanged => {
+            ExitCode::SUCCESS
+        }
+    })
+}
+
+fn print_for_people(report: &ReleaseReport, direction: Direction) -> io::Result<()> {
+    if !report.summaries.is_empty() {
+        output::line(report.summaries.join("; "))?;
+    }
+    for warning in &report.warnings {
+        output::explain(format!("warning: {warning}"));
+    }
+
+    let plan = match &report.plan {
+        Some(plan) if report.problems.is_empty() => plan,
+        _ => return print_refusal(&report.problems, direction),
+    };
+    if plan.changes_nothing() {
+        return output::line("nothing to deploy: all of it is active already");
+    }
+
+    print_plan(plan)?;
+    output::line(conclusion(plan, report.outcome(), direction))?;
+    if let Some(command) = undo(report, direction) {
+        output::line(format!("to undo: {command}"))?;
+    }
+    if !report.rollback_problems.is_empty() {
+        output::explain("warning: a rollback of this release would be refused:");
+    }
+    for problem in &report.rollback_problems {
+        output::explain(problem_text(problem));
+    }
+    Ok(())
+}
+
+fn print_refusal(problems: &[ReleaseProblem], direction: Direction) -> io::Result<()> {
+    for problem in problems {
+        output::line(problem_text(problem))?;
+    }
+
+    let mut text = match direction {
+        Direction::Deploy => "nothing was deployed".to_owned(),
+        Direction::Rollback => "nothing was rolled back".to_owned(),
+    };
+    let failed: BTreeSet<ReleaseCheck> = problems.iter().map(ReleaseProblem::check).collect();
+    if !failed.contains(&ReleaseCheck::Definitions) {
+        let names: Vec<String> = failed.into_iter().map(ReleaseCheck::name).collect();
+        text += &format!("; to do it anyway, add --skip {}", names.join(","));
+    }
+    output::explain(text);
+    Ok(())
+}
+
+/// Formats a problem as an indented entry of a list.
+pub(crate) fn problem_text(problem: &ReleaseProblem) -> String {
+    let lines: Vec<String> = problem.message.lines().map(output::on_one_line).collect();
+    format!(
+        "  {}: {}",
+        output::on_one_line(&problem.subject),
+        lines.join("\n      ")
+    )
+}
+
+fn print_plan(plan: &ReleasePlan) -> io::Result<()> {
+    let version = |number| match number {
+        0 => "-".to_owned(),
+        number => format!("{number}"),
+    };
+
+    let mut table = output::table(["KIND", "NAME", "BEFORE", "AFTER", "CHANGE"]);
+    for change in &plan.changes {
+        table.add_row([
+            change.kind().name().to_owned(),
+            output::on_one_line(&change.name),
+            version(change.version_before),
+            version(change.version_after),
+            change_text(change),
+        ]);
+    }
+    output::print_table(&table)
+}
+
+fn change_text(change: &ReleaseChange) -> String {
+    let mut text = match change.action() {
+        ReleaseAction::Moved => "only its project".to_owned(),
+        action => action.name(),
+    };
+    if !change.detail.is_empty() {
+        text += &format!(": {}", change.detail);
+    }
+    if !change.taken_from.is_empty() {
+        text += &format!("; it belonged to {}", change.taken_from);
+    }
+    text
+}
+
+/// Lists what a plan changes on one line, such as "library desk changed, role agent added".
+pub(crate) fn summary(plan: &ReleasePlan) -> String {
+    let changed = plan
+        .changes
+        .iter()
+        .filter(|change| change.action() != ReleaseAction::Unchanged);
+    let parts: Vec<String> = changed
+        .map(|change| {
+            format!(
+                "{} {} {}",
+                change.kind().name(),
+                change.name,
+                change.action().name()
+            )
+        })
+        .collect();
+    output::on_one_line(&parts.join(", "))
+}
+
+fn conclusion(plan: &ReleasePlan, outcome: ReleaseOutcome, direction: Direction) -> String {
+    let is_applied = outcome == ReleaseOutcome::Applied;
+    let (verb, number) = match direction {
+        Direction::Deploy if is_applied => ("deployed", plan.release_after),
+        Direction::Deploy => ("would deploy", plan.release_after),
+        Direction::Rollback if is_applied => ("rolled back", plan.release_before),
+        Direction::Rollback => ("would roll back", plan.release_before),
+    };
+    format!("{verb} release {number} of {}", plan.project)
+}
+
+/// Returns the command that undoes a deploy, if it is not known to be refused.
+fn undo(report: &ReleaseReport, direction: Direction) -> Option<String> {
+    let plan = report.plan.as_ref()?;
+    let is_deployed = direction == Direction::Deploy && report.outcome() == ReleaseOutcome::Applied;
+    (is_deployed && report.rollback_problems.is_empty()).then(|| {
+        format!(
+            "cirrus rollback {} --from {}",
+            plan.project, plan.release_after
+        )
+    })
+}
+
+fn object(report: &ReleaseReport, direction: Direction) -> Value {
+    let outcome = match report.outcome() {
+        ReleaseOutcome::Applied if direction == Direction::Deploy => "deployed",
+        ReleaseOutcome::Applied => "rolled_back",
+        ReleaseOutcome::Planned => "planned",
+        ReleaseOutcome::Unchanged => "unchanged",
+        ReleaseOutcome::Refused | ReleaseOutcome::Unspecified => "refused",
+    };
+    let objects =
+        |problems: &[ReleaseProblem]| Value::from_iter(problems.iter().map(problem_object));
+    json!({
+        "outcome": outcome,
+        "plan": report.plan.as_ref().map(plan_object),
+        "summaries": report.summaries,
+        "problems": objects(&report.problems),
+        "warnings": report.warnings,
+        "rollback_problems": objects(&report.rollback_problems),
+        "undo": Vec::from_iter(undo(report, direction)),
+    })
+}
+
+pub(super) fn plan_object(plan: &ReleasePlan) -> Value {
+    let change_object = |change: &ReleaseChange| {
+        json!({
+            "kind": change.kind().name(),
+            "name": change.name,
+            "action": change.action().name(),
+            "version_before": change.version_before,
+            "version_after": change.version_after,
+            "detail": change.detail,
+            "taken_from": change.taken_from,
+        })
+    };
+    json!({
+        "project": plan.project,
+        "release_before": plan.release_before,
+        "release_after": plan.release_after,
+        "changes": Value::from_iter(plan.changes.iter().map(change_object)),
+    })
+}
+
+fn problem_object(problem: &ReleaseProblem) -> Value {
+    json!({
+        "check": problem.check().name(),
+        "subject": problem.subject,
+        "message": problem.message,
+        "reason": problem.reason,
+    })
+}
