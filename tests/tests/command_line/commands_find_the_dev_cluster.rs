@@ -127,3 +127,25 @@ async fn without_an_export_and_without_guessing() -> TestResult {
     );
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_project_runs_after_three_commands_and_follows_its_files() -> TestResult {
+    let directory = tempfile::tempdir()?;
+    let home = directory.path();
+    run(home, "init --name notes").await?;
+    let _dev = dev(home, "").await?;
+    let added = run(home, "proc call notes.add --key ada hello").await?;
+    assert_eq!(added.output, "1\n", "{added:?}");
+
+    std::fs::write(home.join("more.lua"), "function f() return 'saved' end")?;
+    eventually("the new file is deployed", async || {
+        let called = run(home, "proc call more.f --key ada").await?;
+        ensure!(called.output == "saved\n", "{called:?}");
+        Ok(())
+    })
+    .await?;
+
+    let again = run(home, "init --name other").await?;
+    assert!(again.errors.contains("nothing was written"), "{again:?}");
+    Ok(())
+}

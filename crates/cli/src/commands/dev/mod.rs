@@ -8,6 +8,7 @@
 mod layout;
 mod processes;
 mod readiness;
+mod reload;
 mod requests;
 mod start_node;
 
@@ -28,6 +29,7 @@ use tokio::time::timeout;
 use self::layout::NodePlan;
 use self::processes::{Exit, Processes};
 use self::readiness::ReadyCluster;
+use self::reload::Reloader;
 use self::requests::StartRequest;
 use super::signals::StopSignals;
 use crate::arguments::{DevArgs, DevCommand, Format};
@@ -59,8 +61,15 @@ pub(crate) async fn run(mut arguments: DevArgs, format: Format) -> Outcome {
         pids.push(pid);
     }
 
+    // Whoever waits for the word "ready" expects to find the project deployed.
+    let mut reloader = Reloader::new(&plans, &credentials);
+    let starting = async {
+        let ready = wait_until_ready(&arguments, &plans, &credentials).await?;
+        reloader.deploy().await;
+        Ok(ready)
+    };
     let startup = tokio::select! {
-        startup = wait_until_ready(&arguments, &plans, &credentials) => startup,
+        startup = starting => startup,
         Some(exit) = processes.next_exit() => Err(early_exit_error(&exit)),
         () = signals.next() => {
             processes.stop(signals.next()).await;
@@ -95,6 +104,7 @@ pub(crate) async fn run(mut arguments: DevArgs, format: Format) -> Outcome {
     };
     announcement.print(format)?;
 
+    tokio::spawn(reloader.watch());
     supervise(&plans, processes, signals, socket, start_requests).await
 }
 

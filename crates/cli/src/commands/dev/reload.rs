@@ -1,0 +1,150 @@
+//! Deploys the project in the working directory, at first and whenever one of its files is saved.
+//!
+//! It polls the files' times. A project has few files, and unlike inotify, that also works on the
+//! shared folders of containers and virtual machines.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use cirrus_client::v1::{ReleaseOutcome, ReleaseReport};
+use cirrus_client::{Client, ClientConfig, Credentials};
+use tokio::time::{Instant, sleep};
+
+use super::layout::NodePlan;
+use super::report;
+use crate::commands::projects::RELEASE_TIMEOUT_MIN;
+use crate::commands::projects::report::{problem_text, summary};
+use crate::failure::CommandError;
+use crate::output;
+use crate::project::{self, PROJECT_FILE};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The files of migrations lie up to this many folders below `schemas`.
+const SCHEMA_DEPTH_MAX: usize = 2;
+
+pub(super) struct Reloader {
+    endpoints: Vec<String>,
+    credentials: Credentials,
+    /// The files as they were just before the last deploy has read them.
+    deployed: FileStamps,
+}
+
+type FileStamps = BTreeMap<PathBuf, FileStamp>;
+
+#[derive(PartialEq)]
+struct FileStamp {
+    modified: Option<SystemTime>,
+    size_bytes: u64,
+}
+
+impl Reloader {
+    pub(super) fn new(plans: &[NodePlan], credentials: &Credentials) -> Reloader {
+        Reloader {
+            endpoints: plans.iter().map(|plan| plan.address.clone()).collect(),
+            credentials: credentials.clone(),
+            deployed: FileStamps::new(),
+        }
+    }
+
+    /// Never returns.
+    pub(super) async fn watch(mut self) {
+        let mut previous = FileStamps::new();
+        loop {
+            sleep(POLL_INTERVAL).await;
+            // An editor may write a file in several steps, or several files at once.
+            let current = stamps();
+            if current == previous && current != self.deployed {
+                self.deploy().await;
+            }
+            previous = current;
+        }
+    }
+
+    /// Deploys the project, if there is one, and says how that went.
+    pub(super) async fn deploy(&mut self) {
+        self.deployed = stamps();
+        if self.deployed.is_empty() {
+            return;
+        }
+
+        let began = Instant::now();
+        match self.send().await {
+            Ok(outcome) => print(&outcome, began.elapsed()),
+            Err(error) => report(&error.for_people(output::is_coloured(&std::io::stderr()))),
+        }
+    }
+
+    async fn send(&self) -> Result<ReleaseReport, CommandError> {
+        let request = project::deploy_request(Path::new("."), "cirrus dev".to_owned())?;
+        let config = ClientConfig {
+            timeout: RELEASE_TIMEOUT_MIN,
+            ..ClientConfig::new(&self.endpoints)
+        };
+        let client = Client::connect(config.with_credentials(&self.credentials)?).await?;
+        Ok(client.admin().deploy(request).await?)
+    }
+}
+
+fn print(outcome: &ReleaseReport, took: Duration) {
+    let plan = outcome.plan.clone().unwrap_or_default();
+    let project = &plan.project;
+    let mut parts = vec![match outcome.outcome() {
+        ReleaseOutcome::Applied => format!(
+            "deployed release {} of {project} in {} ms: {}",
+            plan.release_after,
+            took.as_millis(),
+            summary(&plan)
+        ),
+        ReleaseOutcome::Unchanged => format!("{project} is up to date"),
+        _ => "nothing was deployed".to_owned(),
+    }];
+    parts.extend(outcome.summaries.iter().cloned());
+    report(&parts.join("; "));
+
+    for problem in &outcome.problems {
+        report(&problem_text(problem));
+    }
+    for warning in &outcome.warnings {
+        report(&format!("  warning: {warning}"));
+    }
+}
+
+/// Returns the files of the project in the working directory; none if there is no project.
+fn stamps() -> FileStamps {
+    let mut stamps = FileStamps::new();
+    if Path::new(PROJECT_FILE).is_file() {
+        collect(Path::new("."), 0, &mut stamps);
+        collect(Path::new("schemas"), SCHEMA_DEPTH_MAX, &mut stamps);
+    }
+    stamps
+}
+
+/// A file that cannot be read counts as missing. The deploy reports it, if it matters.
+fn collect(directory: &Path, depth: usize, stamps: &mut FileStamps) {
+    for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
+        let path = entry.path();
+        let Ok(metadata) = path.metadata() else {
+            continue;
+        };
+
+        if metadata.is_dir() && depth > 0 {
+            collect(&path, depth - 1, stamps);
+        } else if is_project_file(&path) {
+            let stamp = FileStamp {
+                modified: metadata.modified().ok(),
+                size_bytes: metadata.len(),
+            };
+            stamps.insert(path, stamp);
+        }
+    }
+}
+
+/// This command's own output may go to a file in the same directory, which must not count.
+fn is_project_file(path: &Path) -> bool {
+    match path.extension().and_then(|extension| extension.to_str()) {
+        Some("lua" | "luau" | "toml") => true,
+        Some("sql" | "json") => path.starts_with("schemas"),
+        _ => false,
+    }
+}
