@@ -39,7 +39,7 @@ const COVERING_SEEDS_MIN: u64 = 50;
 /// Counters of rare events. Each should be reached by some seed. `cirrus_proposals_skipped_total`
 /// is not among them: openraft already refuses the proposals of a deposed leader, so that its fence
 /// is only a second barrier.
-const RARE_PATHS: [(&str, &str); 46] = [
+const RARE_PATHS: [(&str, &str); 48] = [
     ("serving_majorities", "majorities that served during faults"),
     ("bank_transfers", "transfers in the bank"),
     ("bank_totals", "readings of the bank's total"),
@@ -68,6 +68,14 @@ const RARE_PATHS: [(&str, &str); 46] = [
     ),
     ("live_results", "results of live queries"),
     ("removed_members", "members who lost their live queries"),
+    (
+        "checked_releases",
+        "deploys and rollbacks that a call confirmed",
+    ),
+    (
+        "interrupted_releases",
+        "deploys and rollbacks without a verdict",
+    ),
     ("watched_changes", "changes that watchers saw"),
     (
         "cirrus_watcher_log_reads_total",

@@ -299,3 +299,8 @@ fn a_call_across_shards_finishes_beyond_its_budget_and_pays_for_all_runs() {
 fn reads_across_shards_write_no_entries_see_one_moment_and_do_not_starve() {
     holds("reads-across-shards");
 }
+
+#[test]
+fn whoever_dies_during_a_deploy_no_call_sees_a_part_of_it() {
+    holds("interrupted-deploys");
+}

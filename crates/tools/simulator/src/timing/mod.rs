@@ -10,6 +10,7 @@ mod cluster;
 mod contention;
 pub(crate) mod cost;
 mod damage;
+mod deploys;
 mod drain;
 mod growth;
 mod lock_free_reads;
@@ -170,6 +171,8 @@ pub(crate) enum Scenario {
     BudgetAcrossShards,
     /// Calls, `Transact` and Redis's commands read several shards, alone and beside writers.
     ReadsAcrossShards,
+    /// The client and each node are killed at various moments of a deploy, while calls run.
+    InterruptedDeploys,
 }
 
 impl Scenario {
@@ -280,6 +283,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::TimeAfterJump => across_shards::time_after_a_jump(cluster),
             Scenario::BudgetAcrossShards => across_shards::budget(cluster),
             Scenario::ReadsAcrossShards => lock_free_reads::run(cluster),
+            Scenario::InterruptedDeploys => deploys::run(cluster),
         }
     });
     Outcome {

@@ -9,6 +9,7 @@
 //! | `key_ring` | copies the key ring, rotates keys, erases users | that only these destroy the copy's key |
 //! | `roles` | grants and revokes | that an acknowledged change is in force |
 //! | `members` | lets end users join and leave a workspace | that each gets her own results, and none after her removal |
+//! | `releases` | deploys a project, rolls it back, and abandons some requests | that no call sees a part of a release, and that each report is true |
 //! | `watchers` | watches counters | that each change arrives once, in order |
 //! | `live` | keeps live queries open | that their results are whole, never go back, and end up current |
 //! | `connections` | runs transactions that span requests, rollouts, and queries over all users | that each takes effect once, or not at all |
@@ -36,6 +37,7 @@ mod overload;
 pub(crate) mod poison;
 mod post;
 mod redis;
+pub(crate) mod releases;
 mod roles;
 mod spare;
 pub(crate) mod user_restores;
@@ -131,6 +133,7 @@ impl Workloads {
                 config.connector.clone(),
                 site.clone(),
             )));
+            others.push(spawn_local(releases::run(client.clone(), site.clone())));
             others.push(post::start(client, site).await?);
             others.push(spawn_local(overload::run(
                 client.clone(),
