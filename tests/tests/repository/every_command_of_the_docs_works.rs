@@ -188,6 +188,11 @@ const SHARED_DATA: Page = Page {
     varying: &[],
 };
 
+const PROJECTS: Page = Page {
+    name: "docs/projects.md",
+    ..SHARED_DATA
+};
+
 const CONTAINERS: Page = Page {
     name: "docs/containers.md",
     nodes: 0,
@@ -206,7 +211,8 @@ const CONTAINERS: Page = Page {
     varying: &[],
 };
 
-const PAGES: [Page; 20] = [
+const PAGES: [Page; 21] = [
+    PROJECTS,
     SHARED_DATA,
     SCHEMAS,
     CONTAINERS,
@@ -357,6 +363,12 @@ async fn about_backups_and_the_past() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn about_security() -> TestResult {
     SECURITY.type_all().await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn about_projects() -> TestResult {
+    PROJECTS.type_all().await?;
     Ok(())
 }
 
