@@ -38,7 +38,7 @@ pub(crate) use security::{
     AccountCommand, AuditCommand, AuthCommand, CertCommand, KeyCommand, NodeCommand, QuotaCommand,
     RoleCommand, SecurityCommand, TokenArgs, TokenCommand,
 };
-pub(crate) use serve::{DevArgs, DevCommand, ServeArgs};
+pub(crate) use serve::{DevArgs, DevCommand, DevTokenArgs, ServeArgs};
 pub(crate) use sql::{
     ParameterArguments, QueryArguments, RolloutAction, RolloutArguments, SchemaCommand,
     SetSchemaArguments, SqlCommand,

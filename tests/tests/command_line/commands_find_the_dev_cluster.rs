@@ -149,3 +149,28 @@ async fn a_new_project_runs_after_three_commands_and_follows_its_files() -> Test
     assert!(again.errors.contains("nothing was written"), "{again:?}");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_test_token_stands_for_an_end_user_with_roles_and_claims() -> TestResult {
+    for flags in ["", "--secure"] {
+        let directory = tempfile::tempdir()?;
+        let home = directory.path();
+        let project = "name = 'who'\nroles.member = ['allow call user=$self']";
+        std::fs::write(home.join("cirrus-project.toml"), project)?;
+        let library = "function f() return caller().user .. caller().claims.plan end";
+        std::fs::write(home.join("who.lua"), library)?;
+        let _dev = dev(home, flags).await?;
+
+        let token = run(home, r#"dev token ada --roles member --claims {"plan":7}"#).await?;
+        let call_for = async |user: &str| {
+            let mut command = cirrus(home, &format!("proc call who.f --key {user}"))?;
+            command.env("CIRRUS_TOKEN", token.output.trim());
+            finish(command, "").await
+        };
+        let own = call_for("ada").await?;
+        assert_eq!(own.output, "ada7\n", "{token:?} {own:?}");
+        let is_denied = call_for("bob").await?.errors.contains("PERMISSION_DENIED");
+        assert_eq!(is_denied, flags == "--secure");
+    }
+    Ok(())
+}

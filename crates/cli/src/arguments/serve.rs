@@ -1,6 +1,7 @@
 //! The arguments of `cirrus serve` and `cirrus dev`.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 
@@ -127,6 +128,28 @@ pub(crate) enum DevCommand {
         #[arg(long, value_name = "DIR")]
         data_dir: Option<PathBuf>,
     },
+    /// Print a JWT for an end user, as an identity provider would. Only this local cluster accepts
+    /// it.
+    Token(DevTokenArgs),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct DevTokenArgs {
+    /// The end user's name, which becomes the claim `sub`.
+    pub(crate) user: String,
+    /// The end user's roles. They only matter with `cirrus dev --secure`.
+    #[arg(long, value_delimiter = ',', value_name = "ROLE,…")]
+    pub(crate) roles: Vec<String>,
+    /// Further claims, for `caller().claims`.
+    #[arg(long, value_name = "JSON", default_value = "{}")]
+    pub(crate) claims: String,
+    /// How long the token is valid.
+    #[arg(long, value_name = "DURATION", default_value = "1day")]
+    #[arg(value_parser = humantime::parse_duration)]
+    pub(crate) ttl: Duration,
+    /// The cluster's directory, if several run.
+    #[arg(long, value_name = "DIR")]
+    pub(crate) data_dir: Option<PathBuf>,
 }
 
 /// How the kernel schedules a node.

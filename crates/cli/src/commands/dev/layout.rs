@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use super::identity;
 use crate::arguments::DevArgs;
 use crate::scheduling::worker_threads;
 
@@ -25,6 +26,8 @@ pub(crate) struct NodePlan {
     pub(crate) redis_address: Option<String>,
     pub(crate) memcached_address: Option<String>,
     pub(crate) log: PathBuf,
+    /// The public key of the cluster's own identity provider, if it has one.
+    pub(crate) jwt_keys: PathBuf,
     directory: PathBuf,
     /// The addresses of all nodes, which create the cluster together.
     join: Vec<String>,
@@ -67,6 +70,7 @@ impl NodePlan {
                 redis_address: has_all_ports.then(|| address(number + REDIS_PORT_OFFSET)),
                 memcached_address: has_all_ports.then(|| address(number + MEMCACHED_PORT_OFFSET)),
                 log: directory.join("node.log"),
+                jwt_keys: identity::public_keys(&arguments.data_dir),
                 directory,
                 join: join.clone(),
                 tls_dir: arguments

@@ -5,6 +5,7 @@
 //! itself is reported, but not restarted, so that you can observe how the cluster copes.
 //! `cirrus dev start-node` starts it again.
 
+mod identity;
 mod layout;
 mod processes;
 mod readiness;
@@ -45,13 +46,19 @@ const EXIT_WAIT: Duration = Duration::from_secs(3);
 
 /// Starts a cluster, says how to use it once it is ready, and runs it until a signal arrives.
 pub(crate) async fn run(mut arguments: DevArgs, format: Format) -> Outcome {
-    if let Some(DevCommand::StartNode { node, data_dir }) = &arguments.command {
-        let ready_timeout = Duration::from_millis(arguments.ready_timeout_ms);
-        return start_node::run(*node, data_dir.as_deref(), ready_timeout, format).await;
+    match &arguments.command {
+        Some(DevCommand::StartNode { node, data_dir }) => {
+            let ready_timeout = Duration::from_millis(arguments.ready_timeout_ms);
+            return start_node::run(*node, data_dir.as_deref(), ready_timeout, format).await;
+        }
+        Some(DevCommand::Token(token)) => return identity::print_token(token, format),
+        None => {}
     }
 
     let credentials = prepare_security(&mut arguments)?;
     let plans = plan_nodes(&arguments)?;
+    identity::prepare(&arguments.data_dir)
+        .map_err(|error| CommandError::local(output::at(&arguments.data_dir, error)))?;
 
     let mut signals = StopSignals::listen()?;
     let mut processes = Processes::default();

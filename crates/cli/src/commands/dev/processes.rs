@@ -12,6 +12,7 @@ use nix::unistd::Pid;
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::task::JoinSet;
 
+use super::identity;
 use super::layout::NodePlan;
 
 /// How long a stopping node may take to hand over the leadership of its shards and flush its data.
@@ -79,6 +80,8 @@ fn set_environment(command: &mut Command, plan: &NodePlan) {
     command
         .env("CIRRUS_REDIS_LISTEN", redis_address)
         .env("CIRRUS_MEMCACHED_LISTEN", memcached_address);
+
+    identity::configure(command, &plan.jwt_keys);
 
     if std::env::var_os("CIRRUS_MEMCACHED_ALLOW_FLUSH").is_none() {
         command.env("CIRRUS_MEMCACHED_ALLOW_FLUSH", "true");

@@ -64,7 +64,7 @@ fn start_error(node_id: u64, state: &str, log: &Path) -> CommandError {
 }
 
 /// Connects to the `cirrus dev` that runs in a directory, or else to the only one that runs.
-fn find_dev(data_dir: Option<&Path>) -> Result<DevConnection, String> {
+pub(super) fn find_dev(data_dir: Option<&Path>) -> Result<DevConnection, String> {
     let mut running = DevConnection::all()?;
     if let Some(directory) = data_dir {
         let directory = directory
