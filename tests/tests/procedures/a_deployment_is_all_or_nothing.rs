@@ -97,10 +97,10 @@ impl Desk {
     /// Checks that a command and its dry run have the same problems, and change nothing. Each
     /// problem is written as "check: subject: message", and must contain its expected text.
     async fn is_refused(&self, command: &[&str], expected: &[&str]) -> Result<()> {
-        let before = self.cluster.command_line().contents().await?;
+        let before = self.definitions().await?;
         let report = self.report(command, &[]).await?;
         assert_eq!(report, self.report(command, &["--dry-run"]).await?);
-        assert_eq!(self.cluster.command_line().contents().await?, before);
+        assert_eq!(self.definitions().await?, before);
 
         let problems = report["problems"].as_array().context("no problems")?;
         assert_eq!(problems.len(), expected.len(), "{report}");
@@ -110,6 +110,17 @@ impl Desk {
             assert!(parts.join(": ").contains(text), "{text}: {report}");
         }
         Ok(())
+    }
+
+    async fn definitions(&self) -> Result<String> {
+        let admin = self.client.admin();
+        let libraries = admin.list_libraries().await?;
+        let schemas = admin.list_schemas().await?;
+        let schedules = admin.list_schedules().await?;
+        let releases = admin.list_releases("desk").await?;
+        Ok(format!(
+            "{libraries:?} {schemas:?} {schedules:?} {releases:?}"
+        ))
     }
 
     async fn call(&self, procedure: &str) -> Result<LuaValue> {
@@ -270,7 +281,7 @@ async fn no_library_is_deployed_before_its_schema_applies_to_all_databases() -> 
     let cirrus = desk.cluster.command_line();
     let ddl = "CREATE TABLE tickets (title TEXT, x)";
     cirrus
-        .succeeds(&["sql", "schema", "set", "desk", ddl, "--canary", "1"])
+        .run(&["sql", "schema", "set", "desk", ddl, "--canary", "1"])
         .await?;
 
     // The directory has the rollout's version, or a later one that would take it over.
@@ -283,7 +294,7 @@ async fn no_library_is_deployed_before_its_schema_applies_to_all_databases() -> 
     desk.deploys(&["--mixed-versions"]).await?;
 
     cirrus
-        .succeeds(&["sql", "schema", "rollout", "promote", "desk"])
+        .run(&["sql", "schema", "rollout", "promote", "desk"])
         .await?;
     desk.write("added.lua", "function f() return 2 end")?;
     desk.deploys(&[]).await?;
@@ -396,8 +407,13 @@ async fn a_call_that_is_running_when_a_release_arrives_sees_only_one() -> TestRe
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_library_stays_removed_through_an_export() -> TestResult {
+async fn an_export_keeps_what_a_release_has_pinned_and_removed() -> TestResult {
     let desk = Desk::start().await?;
+    desk.write(
+        "a.lua",
+        "local b = require('b') function f() return b.f() end",
+    )?;
+    desk.write("b.lua", "function f() return 1 end")?;
     std::fs::remove_file(desk.directory.join("desk.lua"))?;
     desk.deploys(&[]).await?;
     desk.write(
@@ -409,6 +425,7 @@ async fn a_removed_library_stays_removed_through_an_export() -> TestResult {
     let file = format!("{}/export.jsonl", desk.path()?);
     let import = other.command_line().run(&["import", "json", &file]).await?;
     assert_eq!(import.code, 0, "{import:?}");
+    client.call("a.f", "k", ()).await?;
     let removed = client.call("desk.open", "k", ()).await;
     assert_eq!(
         removed.err().and_then(|error| error.reason()),

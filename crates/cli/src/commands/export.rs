@@ -128,9 +128,7 @@ impl Export {
             });
         }
 
-        // An import needs each version after those that it requires, which were uploaded earlier.
-        versions.sort_by_key(|library| (library.uploaded_at_ms, library.version));
-        for version in versions {
+        for version in in_upload_order(versions) {
             let line = version_line(&self.client, version).await?;
             self.write(&line)?;
         }
@@ -253,6 +251,31 @@ impl Export {
         }
         Ok(())
     }
+}
+
+/// Sorts versions as an import needs them: each after those that it requires, and after its library's
+/// earlier ones. Their times are not enough, since all versions of a release have the same.
+fn in_upload_order(mut versions: Vec<Library>) -> Vec<Library> {
+    let waits_for = |later: &Library, earlier: &Library| {
+        let mut required = later.requires.iter();
+        (later.name == earlier.name && later.version > earlier.version)
+            || required.any(|pin| pin.name == earlier.name && pin.version == earlier.version)
+    };
+
+    versions.sort_by_key(|library| library.uploaded_at_ms);
+    let mut ordered = Vec::with_capacity(versions.len());
+    for simultaneous in versions.chunk_by(|one, other| one.uploaded_at_ms == other.uploaded_at_ms) {
+        let mut waiting = simultaneous.to_vec();
+        while !waiting.is_empty() {
+            let is_ready = |one| !waiting.iter().any(|other| waits_for(one, other));
+            let next = waiting
+                .iter()
+                .position(is_ready)
+                .expect("they were stored in some order");
+            ordered.push(waiting.remove(next));
+        }
+    }
+    ordered
 }
 
 /// Warns if a schema's version does not apply to all databases yet, since it will after an import.
