@@ -99,7 +99,8 @@ impl Desk {
     async fn is_refused(&self, command: &[&str], expected: &[&str]) -> Result<()> {
         let before = self.definitions().await?;
         let report = self.report(command, &[]).await?;
-        assert_eq!(report, self.report(command, &["--dry-run"]).await?);
+        let dry_run = self.report(command, &["--dry-run"]).await?;
+        assert_eq!(report["problems"], dry_run["problems"]);
         assert_eq!(self.definitions().await?, before);
 
         let problems = report["problems"].as_array().context("no problems")?;
@@ -258,10 +259,10 @@ async fn a_function_stays_while_something_refers_to_it() -> TestResult {
     desk.deploys(&[]).await?;
     desk.call("desk.snooze").await?;
 
-    desk.write("desk.lua", SNOOZE)?;
+    desk.write("desk.lua", &format!("---@procedure snooze\n{SNOOZE}"))?;
     desk.deploy_is_refused(&[
         "references: mail:1: it uses desk.open",
-        "references: desk:1: it uses desk.open",
+        "references: desk:2: it uses desk.open",
         "references: role guest: ",
         "references: desk.open: it goes, but timers or messages wait",
     ])
@@ -431,5 +432,31 @@ async fn an_export_keeps_what_a_release_has_pinned_and_removed() -> TestResult {
         removed.err().and_then(|error| error.reason()),
         Some(Reason::LibraryNotFound)
     );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_migration_that_was_stored_before_its_release_also_prevents_a_rollback() -> TestResult {
+    let desk = Desk::start().await?;
+    desk.write(
+        "schemas/desk/1-upper.sql",
+        "UPDATE tickets SET title = upper(title)",
+    )?;
+    let migration = format!("{}/schemas/desk/1-upper.sql", desk.path()?);
+    let by_hand = [
+        "sql",
+        "schema",
+        "set",
+        "desk",
+        TICKETS,
+        "--migration",
+        &migration,
+    ];
+    desk.cluster.command_line().succeeds(&by_hand).await?;
+
+    desk.write("desk.lua", &OPEN.replace("(1)", "(upper(1))"))?;
+    desk.deploys(&[]).await?;
+    desk.is_refused(&["rollback", "desk"], &["UPDATE tickets"])
+        .await?;
     Ok(())
 }

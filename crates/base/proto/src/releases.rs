@@ -1,5 +1,7 @@
 //! Describes projects and the plans of their releases.
 
+use std::fmt;
+
 use crate::internal::v1::ChangeRelease;
 use crate::v1::{DefinitionKind, ReleaseAction, ReleaseChange, ReleaseCheck, ReleasePlan};
 
@@ -36,9 +38,22 @@ impl ReleasePlan {
         self.of_kind(kind).filter(|change| {
             !matches!(
                 change.action(),
-                ReleaseAction::Unchanged | ReleaseAction::Moved
+                ReleaseAction::Unchanged | ReleaseAction::Reassigned
             )
         })
+    }
+}
+
+/// For example "library desk changed".
+impl fmt::Display for ReleaseChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} {} {}",
+            self.kind().name(),
+            self.name,
+            self.action().name()
+        )
     }
 }
 

@@ -253,8 +253,9 @@ impl Export {
     }
 }
 
-/// Sorts versions as an import needs them: each after those that it requires, and after its library's
-/// earlier ones. Their times are not enough, since all versions of a release have the same.
+/// Sorts versions as an import needs them: each after those that it requires, and after its
+/// library's earlier ones. Their times are not enough, since all versions of a release have the
+/// same.
 fn in_upload_order(mut versions: Vec<Library>) -> Vec<Library> {
     let waits_for = |later: &Library, earlier: &Library| {
         let mut required = later.requires.iter();

@@ -7,8 +7,8 @@ use cirrus_control_plane::{
     Backstop, CatalogWatcher, Definitions, ExpirySweep, ForwardedCommands, HealthSource,
     LayoutEditor, LeftoverSweep, LocalStatus, Membership, Placement, Planner, QuarantineFile,
     Reconciler, Reconciliation, Recovery, RecoveryPeers, Registrar, ReplicaCreator, ReplicaRemoval,
-    RestoreLock, RolloutRunner, Rollouts, ScheduleRunner, SplitReasons, StatusMetrics, Surveyor,
-    TimerMonitor, TimerRunner, TimerUpkeep, Timers, TrendSampler, Trends, UnknownVersions,
+    RestoreLock, RolloutRunner, Rollouts, ScheduleRunner, SchemaCatchUp, SplitReasons,
+    StatusMetrics, Surveyor, TimerMonitor, TimerRunner, TimerUpkeep, Timers, TrendSampler, Trends,
     Verifier,
 };
 use cirrus_evaluator::Evaluators;
@@ -243,7 +243,7 @@ impl ClusterNode {
         tasks.start(StatusMetrics::new(&cluster, &router, &replication));
         tasks.start(ScheduleRunner::new(&cluster, &router, &replication));
         tasks.start(RolloutRunner::new(&router, &databases, &replication));
-        tasks.start(UnknownVersions::new(&evaluators, &reader));
+        tasks.start(SchemaCatchUp::new(&evaluators, &reader));
         tasks.start(TimerRunner::new(&cluster, &router, &replication));
         tasks.start(TimerUpkeep::new(&timers));
         timer_monitor.start(&tasks);

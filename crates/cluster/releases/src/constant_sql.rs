@@ -2,7 +2,7 @@
 //!
 //! A library that the release leaves alone only stops it with a statement that has compiled before.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -11,7 +11,7 @@ use cirrus_catalog::{Reads, schemas};
 use cirrus_kv::MemoryView;
 use cirrus_proto::v1::{DefinitionKind, ReleaseCheck, SqlConnection};
 use cirrus_proto::{Failure, counted};
-use cirrus_sql::text::{only_uses_rows, tokens};
+use cirrus_sql::text::{is_creation, only_uses_rows};
 use cirrus_sql::{DatabaseId, PrivateCopy, Schema, Statement};
 
 use crate::findings::Findings;
@@ -39,7 +39,7 @@ pub(crate) fn check(transition: &Transition<'_>, findings: &mut Findings) -> Res
             .iter()
             .filter(|statement| only_uses_rows(&statement.sql))
         {
-            transition.check_not_cancelled()?;
+            transition.check_may_continue()?;
             checked_count += 1;
             if let Err(failure) = after.compile(&statement.sql) {
                 failures.push((statement, failure));
@@ -68,18 +68,38 @@ pub(crate) fn check(transition: &Transition<'_>, findings: &mut Findings) -> Res
 }
 
 /// Returns the statements of the code that the release activates, and those that other code runs on
-/// a schema that it changes.
+/// a schema that it changes. Also returns all that create something in these databases.
 fn uses_by_dbname(transition: &Transition<'_>) -> Result<BTreeMap<Rc<str>, Vec<Use>>, Failure> {
     let altered = transition.plan.altered(DefinitionKind::Schema);
     let altered_dbnames: Vec<&str> = altered.map(|change| change.name.as_str()).collect();
 
+    let mut dbnames: BTreeSet<Rc<str>> = altered_dbnames
+        .iter()
+        .map(|&dbname| dbname.into())
+        .collect();
+    transition.visit_running_code(&[], &mut |code| {
+        dbnames.extend(
+            code.constants
+                .statements
+                .into_iter()
+                .map(|statement| statement.dbname),
+        );
+        Ok(())
+    })?;
+    let with_schema = schemas::all(transition.after)?;
+    let mut words: Vec<&str> = with_schema
+        .iter()
+        .map(|schema| schema.dbname.as_str())
+        .collect();
+    words.retain(|dbname| dbnames.contains(*dbname));
+
     let mut uses: BTreeMap<Rc<str>, Vec<Use>> = BTreeMap::new();
-    transition.visit_running_code(&altered_dbnames, &mut |code| {
+    transition.visit_running_code(&words, &mut |code| {
         for statement in code.constants.statements {
             let is_affected = code.is_activated || altered_dbnames.contains(&&*statement.dbname);
             // A version that was uploaded to Cirrus 0.2 may mean strings by these.
             let is_ambiguous = !code.header.strict_quotes && statement.sql.contains('"');
-            if is_affected && !is_ambiguous {
+            if (is_affected || is_creation(&statement.sql)) && !is_ambiguous {
                 uses.entry(statement.dbname).or_default().push(Use {
                     sql: statement.sql,
                     place: format!("{}:{}", code.header.name, statement.line),
@@ -121,7 +141,7 @@ impl<'a> Scratch<'a> {
 
         let cancelled = transition.cancelled;
         for creation in uses.iter().filter(|statement| is_creation(&statement.sql)) {
-            transition.check_not_cancelled()?;
+            transition.check_may_continue()?;
             // The object may exist already. If it is still missing, the statements that use it
             // fail.
             let read_only = false;
@@ -136,8 +156,4 @@ impl<'a> Scratch<'a> {
     fn compile(&mut self, sql: &str) -> Result<(), Failure> {
         self.database.describe(sql, self.cancelled).map(drop)
     }
-}
-
-fn is_creation(sql: &str) -> bool {
-    tokens(sql).next().is_some_and(|word| word.is("create"))
 }

@@ -7,7 +7,7 @@ use cirrus_proto::v1::{ReleaseCheck, ReleaseProblem, ReleaseReport};
 
 /// Maximum number of problems, and also of warnings.
 const ENTRIES_MAX: usize = 100;
-const TEXT_CHARACTERS_MAX: usize = 2000;
+const TEXT_BYTES_MAX: usize = 2000;
 
 /// Which checks a request wants, and what they have found so far.
 #[derive(Default)]
@@ -27,6 +27,11 @@ impl Findings {
     /// Whether a check is to run.
     pub fn wants(&self, check: ReleaseCheck) -> bool {
         !self.skipped.contains(&check)
+    }
+
+    /// Whether no check has failed so far.
+    pub fn have_passed(&self) -> bool {
+        self.report.problems.is_empty()
     }
 
     /// Adds a problem, which stops the release.
@@ -71,5 +76,10 @@ fn problem(check: ReleaseCheck, subject: impl Display, message: impl Display) ->
 }
 
 fn shortened(text: impl Display) -> String {
-    text.to_string().chars().take(TEXT_CHARACTERS_MAX).collect()
+    let mut text = text.to_string();
+    if text.len() > TEXT_BYTES_MAX {
+        text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
+        text.push('…');
+    }
+    text
 }

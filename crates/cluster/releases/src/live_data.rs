@@ -22,11 +22,12 @@ pub(crate) async fn check_migrations(
     rollouts: &Rollouts,
     schema: &StoredSchema,
     findings: &mut Findings,
+    last_start: Instant,
     deadline: Instant,
 ) -> Result<(), Failure> {
     let dbname = &schema.dbname;
     let outcome = rollouts
-        .try_upgrades(schema, TRIALS_MAX, COUNTED_MAX, deadline)
+        .try_upgrades(schema, TRIALS_MAX, COUNTED_MAX, last_start, deadline)
         .await?;
     let total = outcome.databases as usize;
     let tried = outcome.trials.len();

@@ -7,25 +7,10 @@
 use cirrus_catalog::{releases, schemas};
 use cirrus_proto::Failure;
 use cirrus_proto::v1::{ReleaseCheck, SqlMigration};
-use cirrus_sql::text::{Token, behind_comments, statements, tokens};
+use cirrus_sql::text::{behind_comments, only_adds, statements};
 
 use crate::findings::Findings;
 use crate::transition::Transition;
-
-/// The first words of the statements that leave existing tables and rows as they are.
-const HARMLESS_WORDS: &[&str] = &[
-    "analyze",
-    "begin",
-    "commit",
-    "create",
-    "end",
-    "pragma",
-    "reindex",
-    "release",
-    "savepoint",
-    "select",
-    "vacuum",
-];
 
 /// `transition` must be that of a rollback.
 pub(crate) fn check_rollback(
@@ -35,7 +20,7 @@ pub(crate) fn check_rollback(
     let plan = transition.plan;
     let undone = releases::release(transition.after, &plan.project, plan.release_before)?;
 
-    for earlier in undone.schemas {
+    for earlier in undone.schemas_before {
         let dbname = &earlier.dbname;
         let current = schemas::current(transition.after, dbname)?.unwrap_or_default();
         if current.version <= earlier.version {
@@ -46,8 +31,9 @@ pub(crate) fn check_rollback(
             current.version
         ));
 
-        // The earlier libraries expect nothing of a schema that did not exist.
-        if earlier.version == 0 || !findings.wants(ReleaseCheck::Migrations) {
+        // Tables can be older than their first schema, but only if some library has used them.
+        let is_expected = earlier.version > 0 || is_used(transition, dbname)?;
+        if !is_expected || !findings.wants(ReleaseCheck::Migrations) {
             continue;
         }
         for migration in &current.migrations {
@@ -57,6 +43,17 @@ pub(crate) fn check_rollback(
         }
     }
     Ok(())
+}
+
+/// Whether any code that runs after the rollback has the dbname as a string.
+fn is_used(transition: &Transition<'_>, dbname: &str) -> Result<bool, Failure> {
+    let spellings = [format!("\"{dbname}\""), format!("'{dbname}'")];
+    let mut is_used = false;
+    transition.visit_running_code(&spellings.each_ref().map(String::as_str), &mut |code| {
+        is_used |= code.has_word;
+        Ok(())
+    })?;
+    Ok(is_used)
 }
 
 fn check_migration(dbname: &str, migration: &SqlMigration, findings: &mut Findings) {
@@ -82,52 +79,4 @@ fn check_migration(dbname: &str, migration: &SqlMigration, findings: &mut Findin
         format!("schema {dbname}"),
         message,
     );
-}
-
-/// Whether a statement is known to keep all tables, columns and rows.
-fn only_adds(sql: &str) -> bool {
-    let words: Vec<Token<'_>> = tokens(sql).collect();
-    let has_pair = |first, second| {
-        words
-            .windows(2)
-            .any(|pair| pair[0].is(first) && pair[1].is(second))
-    };
-
-    match words[..] {
-        [] => true,
-        [first, ..] if first.is("insert") => {
-            !has_pair("or", "replace") && !has_pair("do", "update")
-        }
-        [first, _table, _name, action, ..] if first.is("alter") => action.is("add"),
-        [first, kind, ..] if first.is("drop") => kind.is("index"),
-        [first, ..] => first.is_any(HARMLESS_WORDS),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::only_adds;
-
-    #[test]
-    fn only_what_keeps_all_tables_columns_and_rows_allows_a_rollback() {
-        for sql in [
-            "-- a comment\nCREATE TABLE t (a)",
-            "ALTER TABLE \"my table\" ADD COLUMN b",
-            "INSERT INTO t SELECT replace(a, 'x', 'y') FROM u",
-            "DROP INDEX i",
-        ] {
-            assert!(only_adds(sql), "{sql}");
-        }
-        for sql in [
-            "ALTER TABLE t RENAME COLUMN a TO b",
-            "ALTER TABLE t DROP COLUMN a",
-            "DROP TABLE t",
-            "UPDATE t SET cents = cents * 100",
-            "INSERT OR REPLACE INTO t VALUES (1)",
-            "INSERT INTO t VALUES (1) ON CONFLICT DO UPDATE SET a = 2",
-            "WITH old AS (SELECT 1) DELETE FROM t",
-        ] {
-            assert!(!only_adds(sql), "{sql}");
-        }
-    }
 }

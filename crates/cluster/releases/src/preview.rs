@@ -2,24 +2,30 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 use cirrus_auth::Policy;
 use cirrus_catalog::libraries::REMOVED_SOURCE;
+use cirrus_catalog::releases::{Budget, ReleaseEpoch};
 use cirrus_catalog::{Committed, Reads, access, releases, schedules, schemas};
 use cirrus_kv::{Savepoint, ShardHead, Transaction, View};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{RollBackRelease, StoredSchema, Table, TestJob, TestRights};
 use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_proto::releases::DEFAULT_PROJECT;
+use cirrus_proto::v1::change_access_request::Change;
 use cirrus_proto::v1::{
-    DefinitionKind, Project, ReleaseAction, ReleaseCheck, ReleasePlan, ReleaseProblem, Schedule,
-    SourceFile, SqlRolloutState,
+    DefinitionKind, LibraryRoles, Project, ReleaseAction, ReleaseCheck, ReleasePlan,
+    ReleaseProblem, Schedule, SourceFile, SqlRolloutState,
 };
 
 use crate::findings::Findings;
 use crate::service::ReleaseRequest;
 use crate::transition::Transition;
 use crate::{constant_sql, migrations, references};
+
+/// The processor time for the checks of one plan.
+const CHECKS_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// What a release would do, and what the further checks need to know.
 #[derive(Default)]
@@ -30,6 +36,10 @@ pub struct Preview {
     pub findings: Findings,
     /// The schedules that it adds or changes.
     pub schedules: Vec<Schedule>,
+    /// What it does to roles, as single requests would.
+    pub access_changes: Vec<Change>,
+    /// That of the catalog on which it was checked.
+    pub(crate) epoch: ReleaseEpoch,
     /// The tests that must pass, with all that they run on.
     pub tests: Option<TestJob>,
     /// The versions that it stores.
@@ -53,21 +63,25 @@ impl Previewer<'_> {
     pub(crate) fn run(&self) -> Result<Preview, Failure> {
         let mut preview = Preview {
             findings: Findings::skipping(&self.request.skipped_checks),
+            epoch: ReleaseEpoch::read(&Committed(self.catalog))?,
             ..Preview::default()
         };
         let mut after = self.begin(&self.limits)?;
         let start = after.savepoint();
-        let plan = match releases::apply(&self.request.command, &mut after, &self.sql_limits) {
-            Ok(plan) => plan,
-            Err(failure) => {
-                refuse_definition(failure, &mut preview.findings)?;
-                return Ok(preview);
-            }
-        };
+        let budget = Budget::begin(Budget::CHANGES);
+        let plan =
+            match releases::apply(&self.request.command, &mut after, &self.sql_limits, budget) {
+                Ok(plan) => plan,
+                Err(failure) => {
+                    refuse_definition(failure, &mut preview.findings)?;
+                    return Ok(preview);
+                }
+            };
 
         let before = Committed(self.catalog);
         let transition = self.transition(&before, &after, &plan);
         preview.removed_functions = check_catalog(&transition, &mut preview.findings)?;
+        preview.access_changes = access_changes(&transition)?;
         for change in plan.altered(DefinitionKind::Schedule) {
             preview
                 .schedules
@@ -104,6 +118,8 @@ impl Previewer<'_> {
             before,
             after,
             plan,
+            limits: &self.limits,
+            budget: Budget::begin(CHECKS_TIME_MAX),
             sql_limits: &self.sql_limits,
             cancelled: self.cancelled,
         }
@@ -134,8 +150,11 @@ impl Previewer<'_> {
             project: plan.project.clone(),
             from_release: plan.release_after,
         };
-        let mut findings = Findings::default();
-        match releases::roll_back(&request, "", &mut undone) {
+        // A project whose SQL cannot be checked must skip that in a rollback, too.
+        let mut skipped = self.request.skipped_checks.clone();
+        skipped.retain(|check| *check == ReleaseCheck::Sql);
+        let mut findings = Findings::skipping(&skipped);
+        match releases::roll_back(&request, "", &mut undone, Budget::begin(Budget::CHANGES)) {
             Ok(rollback) => {
                 let transition = self.transition(deployed, &undone, &rollback);
                 check_catalog(&transition, &mut findings)?;
@@ -184,6 +203,28 @@ fn check_catalog(
         references::check(transition, &removed, findings)?;
     }
     Ok(removed)
+}
+
+fn access_changes(transition: &Transition<'_>) -> Result<Vec<Change>, Failure> {
+    let after = access(transition.after)?;
+    let mut changes = Vec::new();
+    for change in transition.plan.altered(DefinitionKind::Role) {
+        changes.push(match after.roles.get(&change.name) {
+            Some(role) => Change::SetRole(role.clone()),
+            None => Change::DeleteRole(change.name.clone()),
+        });
+    }
+    for change in transition.plan.altered(DefinitionKind::LibraryRoles) {
+        changes.push(Change::SetLibrary(LibraryRoles {
+            library: change.name.clone(),
+            ..after
+                .libraries
+                .get(&change.name)
+                .cloned()
+                .unwrap_or_default()
+        }));
+    }
+    Ok(changes)
 }
 
 fn check_ownership(plan: &ReleasePlan, findings: &mut Findings) {

@@ -2,12 +2,12 @@
 //!
 //! The catalog itself checks the schedules, and `live_data` looks for timers and messages.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cirrus_auth::Rule;
 use cirrus_catalog::{Reads, access, libraries};
 use cirrus_proto::Failure;
-use cirrus_proto::v1::{DefinitionKind, ReleaseCheck};
+use cirrus_proto::v1::{DefinitionKind, ReleaseChange, ReleaseCheck};
 
 use crate::findings::Findings;
 use crate::transition::{RunningCode, Transition};
@@ -18,13 +18,29 @@ pub(crate) fn removed_functions(transition: &Transition<'_>) -> Result<BTreeSet<
     for change in transition.plan.altered(DefinitionKind::Library) {
         let library = &change.name;
         let remaining = functions(transition.after, library, change.version_after)?;
-        for function in functions(transition.before, library, change.version_before)? {
+        for function in functions_before(transition, change)? {
             if !remaining.contains(&function) {
                 removed.insert(format!("{library}.{function}"));
             }
         }
     }
     Ok(removed)
+}
+
+/// Includes those of the library's canary, which a new version ends.
+fn functions_before(
+    transition: &Transition<'_>,
+    change: &ReleaseChange,
+) -> Result<Vec<String>, Failure> {
+    let catalog = transition.before;
+    let mut callable = functions(catalog, &change.name, change.version_before)?;
+    if change.version_before != 0 {
+        let canary_version = libraries::active(catalog, &change.name)?
+            .activation
+            .canary_version;
+        callable.extend(functions(catalog, &change.name, canary_version)?);
+    }
+    Ok(callable)
 }
 
 fn functions(catalog: &dyn Reads, library: &str, version: u64) -> Result<Vec<String>, Failure> {
@@ -47,13 +63,16 @@ pub(crate) fn check(
     removed: &BTreeSet<String>,
     findings: &mut Findings,
 ) -> Result<(), Failure> {
+    let mut lost_exports = LostExports {
+        transition,
+        by_library: BTreeMap::new(),
+    };
+    transition.visit_running_code(&libraries_of(removed), &mut |code| {
+        check_code(&code, removed, &mut lost_exports, findings)
+    })?;
     if removed.is_empty() {
         return Ok(());
     }
-
-    transition.visit_running_code(&libraries_of(removed), &mut |code| {
-        check_code(transition.after, &code, removed, findings)
-    })?;
 
     for role in access(transition.after)?.roles.values() {
         for text in &role.rules {
@@ -72,15 +91,15 @@ pub(crate) fn check(
 }
 
 fn check_code(
-    catalog: &dyn Reads,
     code: &RunningCode,
     removed: &BTreeSet<String>,
+    lost_exports: &mut LostExports<'_>,
     findings: &mut Findings,
 ) -> Result<(), Failure> {
     let mut dangling = Vec::from_iter(&code.constants.procedures);
     dangling.retain(|mention| removed.contains(&mention.name));
     for import in &code.constants.imports {
-        if removed.contains(&import.name) && lacks_import(catalog, code, &import.name)? {
+        if lost_exports.has(code, &import.name)? {
             dangling.push(import);
         }
     }
@@ -93,29 +112,47 @@ fn check_code(
     Ok(())
 }
 
-/// Whether the version to which the code is pinned is known to lack "library.function".
-fn lacks_import(catalog: &dyn Reads, code: &RunningCode, import: &str) -> Result<bool, Failure> {
-    let Some((library, function)) = import.split_once('.') else {
-        return Ok(false);
-    };
-    let Some(pin) = code
-        .header
-        .requires
-        .iter()
-        .find(|pin| pin.written == library)
-    else {
-        return Ok(false);
-    };
+/// The functions that `require` has given before the release, and no longer does.
+struct LostExports<'a> {
+    transition: &'a Transition<'a>,
+    /// Only for the libraries that were asked for, since finding out runs their code.
+    by_library: BTreeMap<String, Vec<String>>,
+}
 
-    // With declarations, a header lists only those, but `require` also returns the other functions.
-    let required = libraries::version(catalog, library, pin.version)?;
-    if required.header.declarations.is_empty() {
-        Ok(!required
+impl LostExports<'_> {
+    /// Whether the code is pinned to a version that has lost this "library.function".
+    fn has(&mut self, code: &RunningCode, import: &str) -> Result<bool, Failure> {
+        let Some((library, function)) = import.split_once('.') else {
+            return Ok(false);
+        };
+        let Transition {
+            before,
+            after,
+            plan,
+            limits,
+            ..
+        } = *self.transition;
+        let pin = code
             .header
-            .functions
+            .requires
             .iter()
-            .any(|name| name == function))
-    } else {
-        Ok(!String::from_utf8_lossy(&required.source).contains(function))
+            .find(|pin| pin.written == library);
+        let change = plan
+            .altered(DefinitionKind::Library)
+            .find(|change| change.name == library);
+        let (Some(pin), Some(change)) = (pin, change) else {
+            return Ok(false);
+        };
+        if pin.version != change.version_after || change.version_before == 0 {
+            return Ok(false);
+        }
+
+        if !self.by_library.contains_key(library) {
+            let remaining = libraries::exports(after, library, change.version_after, limits)?;
+            let mut lost = libraries::exports(before, library, change.version_before, limits)?;
+            lost.retain(|name| !remaining.contains(name));
+            self.by_library.insert(library.to_owned(), lost);
+        }
+        Ok(self.by_library[library].iter().any(|name| name == function))
     }
 }

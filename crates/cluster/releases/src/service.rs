@@ -1,5 +1,6 @@
 //! Takes a deploy or a rollback through its steps.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cirrus_catalog::{CATALOG_SHARD, Committed, releases};
@@ -8,10 +9,10 @@ use cirrus_evaluator::{Evaluators, KillOnDrop};
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::change_release::Change;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{ChangeRelease, Command, RollBackRelease, reply};
+use cirrus_proto::internal::v1::{ChangeRelease, Command, ReleaseVerdict, RollBackRelease, reply};
 use cirrus_proto::v1::{
     DefinitionKind, DeployRequest, LintLibraryRequest, ListReleasesResponse, Project, ReleaseCheck,
-    ReleaseOutcome, ReleasePlan, ReleaseReport, RollbackRequest,
+    ReleaseOutcome, ReleaseReport, RollbackRequest,
 };
 use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_quarantine::Suspect;
@@ -27,10 +28,11 @@ use crate::preview::{Preview, Previewer};
 /// A deploy or a rollback.
 #[derive(Clone)]
 pub struct ReleaseRequest {
-    /// Still with its tests, and without an approved plan.
+    /// Still with its tests, and without a verdict.
     pub(crate) command: ChangeRelease,
     pub(crate) skipped_checks: Vec<ReleaseCheck>,
-    dry_run: bool,
+    /// Whether it ends with its checks.
+    pub dry_run: bool,
 }
 
 impl ReleaseRequest {
@@ -40,7 +42,7 @@ impl ReleaseRequest {
             command: ChangeRelease {
                 change: request.project.map(Change::Deploy),
                 author: request.author,
-                approved: None,
+                verdict: None,
                 request_id: request.request_id,
             },
             skipped_checks: parse_checks(&request.skip_checks)?,
@@ -58,7 +60,7 @@ impl ReleaseRequest {
             command: ChangeRelease {
                 change: Some(change),
                 author: request.author,
-                approved: None,
+                verdict: None,
                 request_id: request.request_id,
             },
             skipped_checks: parse_checks(&request.skip_checks)?,
@@ -206,12 +208,12 @@ impl Releases {
             return Ok(());
         }
 
-        // The schemas share the time that is left.
+        // The schemas and the commit share the time that is left.
         for (done_count, schema) in preview.schemas.iter().enumerate() {
-            let left_count = (preview.schemas.len() - done_count) as u32;
+            let left_count = (preview.schemas.len() - done_count + 1) as u32;
             let now = Instant::now();
             let until = now + deadline.saturating_duration_since(now) / left_count;
-            live_data::check_migrations(&self.rollouts, schema, findings, until).await?;
+            live_data::check_migrations(&self.rollouts, schema, findings, until, deadline).await?;
         }
         Ok(())
     }
@@ -272,19 +274,29 @@ impl Releases {
             plan: preview.plan,
             ..preview.findings.report
         };
-        let mut verdict = report.plan.clone().filter(|_| report.problems.is_empty());
+        let failed_checks: BTreeSet<i32> = report
+            .problems
+            .iter()
+            .map(|problem| problem.check)
+            .collect();
+        let mut verdict = ReleaseVerdict {
+            approved: report.plan.clone().filter(|_| failed_checks.is_empty()),
+            epoch: preview.epoch.0,
+            failed_checks: Vec::from_iter(failed_checks),
+            rollback_problems: report.rollback_problems.clone(),
+        };
 
         if !request.dry_run {
             let committed = self
                 .commit(request.command, verdict.clone(), deadline)
                 .await?;
-            if committed != verdict {
-                report = report_of_earlier_attempt(committed.clone());
-                verdict = committed;
+            if committed.approved != verdict.approved {
+                report = report_of_earlier_attempt(&committed);
             }
+            verdict = committed;
         }
 
-        report.set_outcome(match verdict {
+        report.set_outcome(match verdict.approved {
             None => ReleaseOutcome::Refused,
             Some(plan) if plan.changes_nothing() => ReleaseOutcome::Unchanged,
             Some(_) if request.dry_run => ReleaseOutcome::Planned,
@@ -297,10 +309,10 @@ impl Releases {
     async fn commit(
         &self,
         mut command: ChangeRelease,
-        approved: Option<ReleasePlan>,
+        verdict: ReleaseVerdict,
         deadline: Instant,
-    ) -> Result<Option<ReleasePlan>, Failure> {
-        command.approved = approved;
+    ) -> Result<ReleaseVerdict, Failure> {
+        command.verdict = Some(verdict);
         if let Some(Change::Deploy(project)) = &mut command.change {
             project.tests.clear();
         }
@@ -310,8 +322,8 @@ impl Releases {
         let Some(reply::Kind::ReleaseVerdict(verdict)) = executed.reply.kind else {
             return Err(unexpected(executed.reply.kind));
         };
-        let Some(plan) = verdict.applied else {
-            return Ok(None);
+        let Some(plan) = &verdict.approved else {
+            return Ok(*verdict);
         };
 
         // Even if nothing has changed, since an earlier request may have died before this step.
@@ -325,23 +337,25 @@ impl Releases {
         } else {
             self.router.fence_committed(index, deadline).await?;
         }
-        Ok(Some(plan))
+        Ok(*verdict)
     }
 }
 
 /// Returns the report for a request that an earlier attempt has decided. What this attempt has
 /// found is about another state of the cluster.
-fn report_of_earlier_attempt(applied: Option<ReleasePlan>) -> ReleaseReport {
+fn report_of_earlier_attempt(verdict: &ReleaseVerdict) -> ReleaseReport {
     let mut findings = Findings::default();
-    if applied.is_some() {
-        findings
-            .warn("the first reply was lost, with its warnings and any obstacles to a rollback");
-    } else {
-        let message = "it was refused, but the reply with the reasons was lost; try again";
-        findings.refuse(ReleaseCheck::Definitions, "the release", message);
+    findings.warn("the first reply to this request was lost, and so are the details of its checks");
+    for check in verdict.failed_checks() {
+        findings.refuse(
+            check,
+            "the release",
+            format!("the check {} has failed", check.name()),
+        );
     }
     ReleaseReport {
-        plan: applied,
+        plan: verdict.approved.clone(),
+        rollback_problems: verdict.rollback_problems.clone(),
         ..findings.report
     }
 }

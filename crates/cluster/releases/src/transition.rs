@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use cirrus_catalog::releases::Budget;
 use cirrus_catalog::{Reads, libraries};
 use cirrus_lua_tools::{Constants, constants};
-use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_proto::v1::{DefinitionKind, Library, ReleasePlan};
 use cirrus_proto::{Failure, Reason};
 
@@ -13,6 +14,8 @@ pub(crate) struct Transition<'a> {
     pub(crate) before: &'a dyn Reads,
     pub(crate) after: &'a dyn Reads,
     pub(crate) plan: &'a ReleasePlan,
+    pub(crate) limits: &'a Limits,
+    pub(crate) budget: Budget,
     pub(crate) sql_limits: &'a SqlLimits,
     /// Set once nobody waits for the checks any more.
     pub(crate) cancelled: &'a AtomicBool,
@@ -24,6 +27,8 @@ pub(crate) struct RunningCode {
     pub(crate) constants: Constants,
     /// Whether the release activates it, or a version that requires it.
     pub(crate) is_activated: bool,
+    /// Whether its source has one of the words that were searched for.
+    pub(crate) has_word: bool,
 }
 
 impl Transition<'_> {
@@ -38,7 +43,7 @@ impl Transition<'_> {
         let mut seen = BTreeSet::new();
         let mut unvisited = self.running_versions(!words.is_empty())?;
         while let Some(version) = unvisited.pop() {
-            self.check_not_cancelled()?;
+            self.check_may_continue()?;
             let is_first_visit = seen.insert((version.library.clone(), version.number));
             if !is_first_visit {
                 continue;
@@ -53,10 +58,12 @@ impl Transition<'_> {
             }));
 
             let text = String::from_utf8_lossy(&stored.source);
-            if is_activated || words.iter().any(|word| text.contains(word)) {
+            let has_word = words.iter().any(|word| text.contains(word));
+            if is_activated || has_word {
                 visit(RunningCode {
                     constants: constants(&stored.source)?,
                     header: stored.header,
+                    has_word,
                     is_activated,
                 })?;
             }
@@ -90,14 +97,15 @@ impl Transition<'_> {
         Ok(versions)
     }
 
-    pub(crate) fn check_not_cancelled(&self) -> Result<(), Failure> {
+    /// Must be called before each step of a check. Fails if the checks must end.
+    pub(crate) fn check_may_continue(&self) -> Result<(), Failure> {
         if self.cancelled.load(Ordering::Relaxed) {
             return Err(Failure::new(
                 Reason::DeadlineExceeded,
                 "the checks were cancelled",
             ));
         }
-        Ok(())
+        self.budget.check()
     }
 }
 

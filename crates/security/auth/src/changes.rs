@@ -32,6 +32,13 @@ fn refused(text: impl Into<String>) -> Failure {
 /// INVALID_FIELD; CHANGE_REFUSED, for example if no administrator would be left.
 pub fn apply(before: &Policy, change: &Change, now_ms: u64) -> Result<StoredAccess, Failure> {
     let mut access = before.stored().clone();
+    edit(&mut access, change, now_ms)?;
+    check_result(before, &access)?;
+    Ok(access)
+}
+
+/// The first half of [`apply`]. Several changes need only one [`check_result`].
+pub fn edit(access: &mut StoredAccess, change: &Change, now_ms: u64) -> Result<(), Failure> {
     access.version = access.version.max(FIRST_EPOCH) + 1;
     access
         .revoked_tokens
@@ -40,8 +47,8 @@ pub fn apply(before: &Policy, change: &Change, now_ms: u64) -> Result<StoredAcce
         Change::SetRole(role) => {
             access.roles.insert(role.name.clone(), checked_role(role)?);
         }
-        Change::DeleteRole(name) => delete_role(&mut access, name)?,
-        Change::SetAccount(account) => set_account(&mut access, account)?,
+        Change::DeleteRole(name) => delete_role(access, name)?,
+        Change::SetAccount(account) => set_account(access, account)?,
         Change::DeleteAccount(name) => {
             if access.accounts.remove(name).is_none() {
                 return Err(no_account(name));
@@ -66,14 +73,19 @@ pub fn apply(before: &Policy, change: &Change, now_ms: u64) -> Result<StoredAcce
             access.libraries.remove(&library.library);
         }
         Change::SetLibrary(library) => {
-            check_roles(&access, &library.roles)?;
+            check_roles(access, &library.roles)?;
             access
                 .libraries
                 .insert(library.library.clone(), library.clone());
         }
-        Change::SetQuota(quota) => set_quota(&mut access, quota)?,
+        Change::SetQuota(quota) => set_quota(access, quota)?,
     }
+    Ok(())
+}
 
+/// The second half of [`apply`]: checks that the record is not too large, and keeps an
+/// administrator.
+pub fn check_result(before: &Policy, access: &StoredAccess) -> Result<(), Failure> {
     // A record above the limit may still shrink. The new version alone may take one more byte.
     let bytes = access.encoded_len();
     if bytes > RECORD_BYTES_MAX && bytes > before.stored().encoded_len() + 1 {
@@ -90,7 +102,7 @@ pub fn apply(before: &Policy, change: &Change, now_ms: u64) -> Result<StoredAcce
              \"access\"",
         ));
     }
-    Ok(access)
+    Ok(())
 }
 
 /// Describes a change for the audit log, without any password.

@@ -21,14 +21,14 @@ pub type VersionsByDbname = BTreeMap<String, u64>;
 
 /// The schema versions that calls on this node may meet in databases.
 #[derive(Default)]
-pub struct KnownVersions {
+pub struct KnownSchemaVersions {
     /// Up to these, no version is a sign of a lagging catalog.
     accepted: Mutex<VersionsByDbname>,
     /// The highest versions that calls have met, and the catalog did not have.
     unknown: Mutex<VersionsByDbname>,
 }
 
-impl KnownVersions {
+impl KnownSchemaVersions {
     /// Whether a call may use a database with this version. If not, notes it as unknown.
     pub(crate) fn admit(
         &self,
@@ -79,7 +79,7 @@ mod tests {
     #[test]
     fn a_version_that_the_catalog_has_lost_is_only_refused_until_the_node_has_caught_up() {
         let shard = MemoryShard::default();
-        let known = KnownVersions::default();
+        let known = KnownSchemaVersions::default();
         let admit = |version| known.admit(&Committed(&shard.view), "desk", version);
         assert_eq!(admit(5), Ok(false));
 

@@ -43,7 +43,7 @@ pub use cirrus_proto::CATALOG_SHARD;
 pub use cluster::{KnownNode, cluster, nodes};
 pub use cluster::{check_level_has_timers, create_cluster, register_node};
 pub use events::events;
-pub use known_versions::{KnownVersions, VersionsByDbname};
+pub use known_versions::{KnownSchemaVersions, VersionsByDbname};
 pub use layout::change_layout;
 pub use layout::layout;
 pub use reads::{Committed, Reads};

@@ -17,8 +17,9 @@
 //! nothing else.
 
 use bytes::Bytes;
-use cirrus_lua::{LibrarySource, Requirement};
+use cirrus_lua::{LibrarySource, Requirement, inspect};
 use cirrus_proto::internal::v1 as pb;
+use cirrus_proto::limits::Limits;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{self, LibraryActivation};
 use cirrus_proto::{Failure, Reason};
@@ -44,7 +45,7 @@ pub(super) fn version_key(prefix: &[u8], name: &str, version: u64) -> Bytes {
         .into()
 }
 
-/// Returns a library's entry, which includes the active version.
+/// Returns a library's entry, which includes the active version, even if a release has removed it.
 ///
 /// # Errors
 /// LIBRARY_NOT_FOUND; INTERNAL if the stored data is unreadable.
@@ -104,6 +105,39 @@ pub fn version(reads: &dyn Reads, name: &str, version: u64) -> Result<Versioned,
     } else {
         Err(version_not_found(name, version))
     }
+}
+
+/// Returns the functions that `require` gives of a version, sorted. This may run its top level.
+///
+/// # Errors
+/// Those of [`version`] and [`inspect`].
+pub fn exports(
+    reads: &dyn Reads,
+    name: &str,
+    number: u64,
+    limits: &Limits,
+) -> Result<Vec<String>, Failure> {
+    // With declarations, the header lists only those.
+    let Versioned { header, source } = version(reads, name, number)?;
+    if header.declarations.is_empty() {
+        return Ok(header.functions);
+    }
+
+    let resolve = |required: &str, named: Option<u64>| {
+        let pin = header.requires.iter().find(|pin| pin.written == required);
+        let pinned = named
+            .or(pin.map(|pin| pin.version))
+            .ok_or_else(|| library_not_found(required))?;
+        in_load_order(reads, version(reads, required, pinned)?)
+    };
+    Ok(inspect(
+        name,
+        &source,
+        limits,
+        &cirrus_lua_tyrant::EXTENSION,
+        &resolve,
+    )?
+    .functions)
 }
 
 /// Returns the version that a call with this routing key runs, unless the call names a version.

@@ -17,6 +17,7 @@ use super::libraries::{
     library_key, library_not_found, usable, version, version_key,
 };
 use super::reads::{Reads, decode, read_number};
+use super::releases::owners;
 use super::schedules;
 
 /// Maximum number of versions of one library.
@@ -39,7 +40,7 @@ pub fn upload(
 ) -> Result<reply::Kind, Failure> {
     let inspected = inspect_source(request, transaction)?;
     check_pins_are_required(request, &inspected)?;
-    check_room(&request.name, 1, transaction)?;
+    check_version_count(&request.name, 1, transaction)?;
 
     let response = store_version(request, inspected, transaction)?;
     Ok(reply::Kind::UploadLibrary(Box::new(response)))
@@ -415,6 +416,7 @@ fn delete_all_versions(
 ) -> Result<(), Failure> {
     check_not_required(name, None, transaction)?;
     check_not_scheduled(name, None, transaction)?;
+    owners::disown(v1::DefinitionKind::Library, name, transaction)?;
     remove_library(name, library, versions, transaction)
 }
 
@@ -519,8 +521,8 @@ fn check_not_scheduled(
     }
 }
 
-/// Checks that a library may have this many further versions.
-pub(super) fn check_room(
+/// Checks that a library is within its limit of versions, even with `added` further ones.
+pub(super) fn check_version_count(
     name: &str,
     added: usize,
     transaction: &Transaction<'_>,

@@ -15,8 +15,8 @@ use cirrus_lua::{Arguments, check_arguments, check_trigger};
 use cirrus_proto::internal::v1::{Table, reply};
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::{
-    DeleteScheduleRequest, DeleteScheduleResponse, MissedTicks, ProcedureDeclaration, Schedule,
-    ScheduleProcedureRequest, ScheduleProcedureResponse, Trigger,
+    DefinitionKind, DeleteScheduleRequest, DeleteScheduleResponse, MissedTicks,
+    ProcedureDeclaration, Schedule, ScheduleProcedureRequest, ScheduleProcedureResponse, Trigger,
 };
 use cirrus_proto::{Failure, Reason};
 use prost::Message;
@@ -24,6 +24,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::libraries;
 use super::reads::{Committed, Reads, decode, read_number};
+use super::releases::owners;
 
 /// Maximum number of schedules in a cluster. A list of them fits in one message even if each has
 /// the maximum size.
@@ -106,11 +107,33 @@ pub fn create(
     )))
 }
 
-/// Stores a schedule whose name is free, and returns it with its id.
-pub(super) fn insert(
+/// Whether two schedules have their ticks at the same times, and their progress in the same shard.
+pub(super) fn has_same_ticks(one: &Schedule, other: &Schedule) -> bool {
+    one.key == other.key && one.every_ms == other.every_ms
+}
+
+/// Creates a schedule, or replaces the one with its name. If both have the same ticks, the new one
+/// goes on where the old one is.
+pub(super) fn put(
     mut schedule: Schedule,
     transaction: &mut Transaction<'_>,
-) -> Result<Schedule, Failure> {
+) -> Result<(), Failure> {
+    let key = schedule_key(&schedule.name);
+    match find(transaction, &schedule.name)? {
+        Some(old) if has_same_ticks(&old, &schedule) => {
+            schedule.id = old.id;
+            schedule.created_at_ms = old.created_at_ms;
+            transaction.write(Table::Catalog, key, schedule.encode_to_vec().into())
+        }
+        _ => {
+            transaction.remove(Table::Catalog, key)?;
+            insert(schedule, transaction).map(drop)
+        }
+    }
+}
+
+/// Stores a schedule whose name is free, and returns it with its id.
+fn insert(mut schedule: Schedule, transaction: &mut Transaction<'_>) -> Result<Schedule, Failure> {
     check_schedule_count(transaction)?;
     schedule.id = allocate_id(transaction)?;
     transaction.write(
@@ -189,6 +212,7 @@ pub fn delete(
     let schedule = find(transaction, &request.name)?;
     if schedule.is_some() {
         transaction.remove(Table::Catalog, schedule_key(&request.name))?;
+        owners::disown(DefinitionKind::Schedule, &request.name, transaction)?;
     }
     let response = DeleteScheduleResponse {
         deleted: schedule.is_some(),

@@ -5,11 +5,11 @@ use bytes::Bytes;
 use cirrus_auth::{Policy, changes, sha256};
 use cirrus_kv::{Transaction, View};
 use cirrus_proto::internal::v1::{self as pb, ReplaceRecord, SecurityRecord, Table, reply};
-use cirrus_proto::v1::change_access_request::Change;
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
 use super::reads::Reads;
+use super::releases::owners;
 
 /// The type of a record.
 pub trait Record: prost::Message + Default + Clone + PartialEq {
@@ -45,13 +45,16 @@ pub fn access(reads: &dyn Reads) -> Result<pb::StoredAccess, Failure> {
     super::reads::decode("security record", stored.unwrap_or_default())
 }
 
-/// Changes the roles as a part of a release. Fails like [`changes::apply`].
-pub(crate) fn change_access(
-    change: &Change,
+/// Stores the record with a release's changes, if it has any. Fails like [`changes::check_result`].
+pub(crate) fn write_access(
+    after: &pb::StoredAccess,
     transaction: &mut Transaction<'_>,
 ) -> Result<(), Failure> {
-    let before = Policy::new(access(transaction)?)?;
-    let after = changes::apply(&before, change, transaction.now_ms())?;
+    let before = access(transaction)?;
+    if before.version == after.version {
+        return Ok(());
+    }
+    changes::check_result(&Policy::new(before)?, after)?;
 
     let key = Bytes::from_static(SecurityRecord::Access.key());
     transaction.write(Table::Catalog, key, after.encode_to_vec().into())
@@ -77,5 +80,8 @@ pub fn replace_record(
     }
 
     transaction.write(Table::Catalog, key, command.value.clone())?;
+    if command.record() == SecurityRecord::Access {
+        owners::disown_deleted_rights(transaction)?;
+    }
     Ok(reply::Kind::Done(pb::Done {}))
 }

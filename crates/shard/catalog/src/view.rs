@@ -18,7 +18,7 @@ use cirrus_storage::ShardState;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::known_versions::KnownVersions;
+use super::known_versions::KnownSchemaVersions;
 use super::library_cache::{LibraryCache, Runnable};
 use super::reads::{Committed, Reads};
 use super::releases::{ReleaseEpoch, Stamped};
@@ -46,7 +46,7 @@ pub struct CatalogHandle {
     membership: OnceLock<Membership>,
     libraries: LibraryCache,
     schemas: SchemaCache,
-    known_versions: KnownVersions,
+    known_versions: KnownSchemaVersions,
     timer_controls: Mutex<Option<CachedTimerControls>>,
     /// Whether the cluster is known to be at the highest feature level that this program supports.
     has_newest_level: AtomicBool,
@@ -108,7 +108,7 @@ impl CatalogHandle {
             membership: OnceLock::new(),
             libraries: LibraryCache::default(),
             schemas: SchemaCache::new(quarantine),
-            known_versions: KnownVersions::default(),
+            known_versions: KnownSchemaVersions::default(),
             timer_controls: Mutex::new(None),
             has_newest_level: AtomicBool::new(false),
         }
@@ -377,7 +377,7 @@ impl CatalogHandle {
     }
 
     /// Returns the record of the schema versions that calls have met.
-    pub fn known_versions(&self) -> &KnownVersions {
+    pub fn known_versions(&self) -> &KnownSchemaVersions {
         &self.known_versions
     }
 

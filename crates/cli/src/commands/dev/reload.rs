@@ -71,7 +71,11 @@ impl Reloader {
         let began = Instant::now();
         match self.send().await {
             Ok(outcome) => print(&outcome, began.elapsed()),
-            Err(error) => report(&error.for_people(output::is_coloured(&std::io::stderr()))),
+            Err(error) => {
+                let error =
+                    error.map_message(|message| format!("deploying the project: {message}"));
+                report(&error.for_people(output::is_coloured(&std::io::stderr())));
+            }
         }
     }
 

@@ -40,6 +40,7 @@ pub(super) async fn deploy(global: &Global, arguments: DeployArguments) -> Outco
     request
         .skip_checks
         .extend(skipped.into_iter().map(Check::number));
+    let skips_sql = request.skip_checks.contains(&Check::Sql.number());
     let project = request.project.clone().unwrap_or_default();
 
     let client = connect(global).await?;
@@ -50,7 +51,7 @@ pub(super) async fn deploy(global: &Global, arguments: DeployArguments) -> Outco
     {
         add_line_counts(&client, plan, &project.libraries).await?;
     }
-    report::print(&report, Direction::Deploy, global.output)
+    report::print(&report, Direction::Deploy { skips_sql }, global.output)
 }
 
 async fn roll_back(global: &Global, arguments: RollbackArguments) -> Outcome {

@@ -16,7 +16,10 @@ use crate::output;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Direction {
-    Deploy,
+    Deploy {
+        /// Whether its rollback must skip the check of SQL, as it has itself.
+        skips_sql: bool,
+    },
     Rollback,
 }
 
@@ -70,7 +73,7 @@ fn print_refusal(problems: &[ReleaseProblem], direction: Direction) -> io::Resul
     }
 
     let mut text = match direction {
-        Direction::Deploy => "nothing was deployed".to_owned(),
+        Direction::Deploy { .. } => "nothing was deployed".to_owned(),
         Direction::Rollback => "nothing was rolled back".to_owned(),
     };
     let failed: BTreeSet<ReleaseCheck> = problems.iter().map(ReleaseProblem::check).collect();
@@ -112,10 +115,7 @@ fn print_plan(plan: &ReleasePlan) -> io::Result<()> {
 }
 
 fn change_text(change: &ReleaseChange) -> String {
-    let mut text = match change.action() {
-        ReleaseAction::Moved => "only its project".to_owned(),
-        action => action.name(),
-    };
+    let mut text = change.action().name();
     if !change.detail.is_empty() {
         text += &format!(": {}", change.detail);
     }
@@ -131,24 +131,15 @@ pub(crate) fn summary(plan: &ReleasePlan) -> String {
         .changes
         .iter()
         .filter(|change| change.action() != ReleaseAction::Unchanged);
-    let parts: Vec<String> = changed
-        .map(|change| {
-            format!(
-                "{} {} {}",
-                change.kind().name(),
-                change.name,
-                change.action().name()
-            )
-        })
-        .collect();
+    let parts: Vec<String> = changed.map(ToString::to_string).collect();
     output::on_one_line(&parts.join(", "))
 }
 
 fn conclusion(plan: &ReleasePlan, outcome: ReleaseOutcome, direction: Direction) -> String {
     let is_applied = outcome == ReleaseOutcome::Applied;
     let (verb, number) = match direction {
-        Direction::Deploy if is_applied => ("deployed", plan.release_after),
-        Direction::Deploy => ("would deploy", plan.release_after),
+        Direction::Deploy { .. } if is_applied => ("deployed", plan.release_after),
+        Direction::Deploy { .. } => ("would deploy", plan.release_after),
         Direction::Rollback if is_applied => ("rolled back", plan.release_before),
         Direction::Rollback => ("would roll back", plan.release_before),
     };
@@ -158,18 +149,23 @@ fn conclusion(plan: &ReleasePlan, outcome: ReleaseOutcome, direction: Direction)
 /// Returns the command that undoes a deploy, if it is not known to be refused.
 fn undo(report: &ReleaseReport, direction: Direction) -> Option<String> {
     let plan = report.plan.as_ref()?;
-    let is_deployed = direction == Direction::Deploy && report.outcome() == ReleaseOutcome::Applied;
-    (is_deployed && report.rollback_problems.is_empty()).then(|| {
-        format!(
-            "cirrus rollback {} --from {}",
-            plan.project, plan.release_after
-        )
-    })
+    let Direction::Deploy { skips_sql } = direction else {
+        return None;
+    };
+    if report.outcome() != ReleaseOutcome::Applied || !report.rollback_problems.is_empty() {
+        return None;
+    }
+
+    let flag = if skips_sql { " --skip sql" } else { "" };
+    Some(format!(
+        "cirrus rollback {} --from {}{flag}",
+        plan.project, plan.release_after
+    ))
 }
 
 fn object(report: &ReleaseReport, direction: Direction) -> Value {
     let outcome = match report.outcome() {
-        ReleaseOutcome::Applied if direction == Direction::Deploy => "deployed",
+        ReleaseOutcome::Applied if direction != Direction::Rollback => "deployed",
         ReleaseOutcome::Applied => "rolled_back",
         ReleaseOutcome::Planned => "planned",
         ReleaseOutcome::Unchanged => "unchanged",

@@ -5,8 +5,8 @@ mod libraries;
 mod schedule_metrics;
 pub(crate) mod schedule_runner;
 mod schedules;
+pub(crate) mod schema_catch_up;
 pub(crate) mod schemas;
-pub(crate) mod unknown_versions;
 
 use std::sync::Arc;
 

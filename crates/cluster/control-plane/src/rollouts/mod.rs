@@ -88,25 +88,28 @@ impl Rollouts {
         self.cluster
             .check_feature_level(feature_level::TRANSACTIONS)?;
         let size = sample_size(request.sample)?;
+        let last_start = deadline - deadline.saturating_duration_since(Instant::now()) / 4;
         let Some(change) = request.schema else {
             return Err(Failure::invalid_field("schema", "must be set"));
         };
 
         let schema = self.candidate(change, deadline).await?;
-        self.try_upgrades(&schema, size, usize::MAX, deadline).await
+        self.try_upgrades(&schema, size, usize::MAX, last_start, deadline)
+            .await
     }
 
     /// Like [`Self::try_schema`], for a version that is planned already. The sample has up to
     /// `size` databases. The search for them ends after `counted_max`, so there may be more than
     /// that.
+    /// Only the first upgrade may begin after `last_start`.
     pub async fn try_upgrades(
         &self,
         schema: &StoredSchema,
         size: usize,
         counted_max: usize,
+        last_start: Instant,
         deadline: Instant,
     ) -> Result<SqlTrySchemaResponse, Failure> {
-        let last_start = deadline - deadline.saturating_duration_since(Instant::now()) / 4;
         let sample = self.sample(schema, size, counted_max, deadline).await?;
         let encoded_schema = Bytes::from(schema.encode_to_vec());
 

@@ -29,7 +29,7 @@ impl Description for ChangeRelease {
     fn without_request_id(&self) -> Option<Kind> {
         Some(Kind::ChangeRelease(Box::new(ChangeRelease {
             request_id: None,
-            approved: None,
+            verdict: None,
             ..self.clone()
         })))
     }

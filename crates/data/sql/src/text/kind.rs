@@ -1,12 +1,27 @@
 //! Tells from its first words what a statement needs of a connection.
 
-use super::tokens::{Token, leading_tokens};
+use super::tokens::{Token, leading_tokens, tokens};
 
 /// The words with which a statement that modifies rows begins, apart from a WITH clause.
 const MODIFYING_WORDS: &[&str] = &["insert", "update", "delete", "replace"];
 
 /// The same for a query.
 const QUERYING_WORDS: &[&str] = &["select", "values"];
+
+/// The first words of the statements that leave existing tables and rows as they are.
+const HARMLESS_WORDS: &[&str] = &[
+    "analyze",
+    "begin",
+    "commit",
+    "create",
+    "end",
+    "pragma",
+    "reindex",
+    "release",
+    "savepoint",
+    "select",
+    "vacuum",
+];
 
 /// What a statement does, if it is valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,9 +110,38 @@ pub fn is_query(sql: &str) -> bool {
         .is_some_and(|word| word.is_any(QUERYING_WORDS))
 }
 
+/// Whether a statement begins with CREATE.
+pub fn is_creation(sql: &str) -> bool {
+    leading_tokens(sql)
+        .next()
+        .is_some_and(|word| word.is("create"))
+}
+
+/// Whether a statement is known to keep all tables, columns and rows.
+pub fn only_adds(sql: &str) -> bool {
+    let words: Vec<Token<'_>> = tokens(sql).collect();
+    let has_pair = |first, second| {
+        words
+            .windows(2)
+            .any(|pair| pair[0].is(first) && pair[1].is(second))
+    };
+
+    match words[..] {
+        [] => true,
+        [first, ..] if first.is("insert") => {
+            !has_pair("or", "replace") && !has_pair("do", "update")
+        }
+        // ADD is a reserved word, so no name looks like it.
+        [first, ..] if first.is("alter") => words.iter().any(|word| word.is("add")),
+        [first, kind, ..] if first.is("drop") => kind.is("index"),
+        [first, ..] => first.is_any(HARMLESS_WORDS),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::StatementKind::{self, *};
+    use super::only_adds;
 
     #[test]
     fn statements_that_begin_alike_are_told_apart() {
@@ -113,6 +157,29 @@ mod tests {
             ("\u{feff}end", Commit),
         ] {
             assert_eq!(StatementKind::of(sql), kind, "{sql}");
+        }
+    }
+
+    #[test]
+    fn only_what_keeps_all_tables_columns_and_rows_counts_as_adding() {
+        for sql in [
+            "-- a comment\nCREATE TABLE t (a)",
+            "ALTER TABLE main.\"my table\" ADD COLUMN b",
+            "INSERT INTO t SELECT replace(a, 'x', 'y') FROM u",
+            "DROP INDEX i",
+        ] {
+            assert!(only_adds(sql), "{sql}");
+        }
+        for sql in [
+            "ALTER TABLE t RENAME COLUMN a TO b",
+            "ALTER TABLE t DROP COLUMN a",
+            "DROP TABLE t",
+            "UPDATE t SET cents = cents * 100",
+            "INSERT OR REPLACE INTO t VALUES (1)",
+            "INSERT INTO t VALUES (1) ON CONFLICT DO UPDATE SET a = 2",
+            "WITH old AS (SELECT 1) DELETE FROM t",
+        ] {
+            assert!(!only_adds(sql), "{sql}");
         }
     }
 }

@@ -1,9 +1,9 @@
 //! Deploys and rollbacks. `cirrus-releases` has their checks, except for rights and tests.
 
-use cirrus_auth::{Action, Resource};
+use cirrus_auth::needs::Check;
+use cirrus_auth::{Action, Resource, changes};
 use cirrus_kv::schedules;
 use cirrus_proto::internal::v1::{Command, TestJob, command};
-use cirrus_proto::v1::change_access_request::Change;
 use cirrus_proto::v1::{
     self, DefinitionKind, ReleaseAction, ReleaseCheck, ReleaseReport, TestResult,
 };
@@ -65,7 +65,11 @@ async fn check(
         .project()
         .is_some_and(|project| !project.schemas.is_empty())
     {
-        require(gateway, context, Action::Schema, context.method)?;
+        let resource = Resource::Request(context.method);
+        gateway
+            .authorizer
+            .rights()
+            .check(&context.caller, |check| check(Action::Schema, resource))?;
     }
 
     let releases = gateway.node.releases();
@@ -77,9 +81,16 @@ async fn check(
     if let Some(project) = request.project() {
         releases.lint(project, &mut preview, deadline).await?;
     }
+    for change in &preview.access_changes {
+        if let Err(failure) = check_keeps_roles_of_jwts(gateway, change) {
+            preview
+                .findings
+                .refuse_for(ReleaseCheck::Definitions, "the release", &failure);
+        }
+    }
 
     // This comes last, since the caller may lose its rights while the other checks run.
-    authorize(gateway, context, &mut preview).await?;
+    authorize(gateway, context, request, &preview).await?;
     Ok(preview)
 }
 
@@ -87,39 +98,13 @@ async fn check(
 async fn authorize(
     gateway: &Gateway,
     context: &RequestContext,
-    preview: &mut Preview,
+    request: &ReleaseRequest,
+    preview: &Preview,
 ) -> Result<(), Failure> {
-    let Some(plan) = &preview.plan else {
-        return Ok(());
-    };
-    gateway.authorizer.learn_rights(&context.caller).await?;
-
-    for change in plan
-        .changes
-        .iter()
-        .filter(|change| change.action() != ReleaseAction::Unchanged)
-    {
-        let kind = change.kind();
-        let action = match kind {
-            DefinitionKind::Schema => Action::Schema,
-            _ if kind.is_about_rights() => Action::Access,
-            _ => Action::Upload,
-        };
-        let subject = format!("{} {}", kind.name(), change.name);
-        let description = format!("{subject} in a release of {}", plan.project);
-        require(gateway, context, action, &description)?;
-
-        let removes_role =
-            kind == DefinitionKind::Role && change.action() == ReleaseAction::Removed;
-        if removes_role
-            && let Err(failure) =
-                check_keeps_roles_of_jwts(gateway, &Change::DeleteRole(change.name.clone()))
-        {
-            preview
-                .findings
-                .refuse_for(ReleaseCheck::Definitions, subject, &failure);
-        }
-    }
+    let caller = &context.caller;
+    let rights = gateway.authorizer.rights();
+    gateway.authorizer.learn_rights(caller).await?;
+    rights.check_quietly(&rights.policy(), caller, |check| needs_of(preview, check))?;
 
     // Nobody may schedule a call that it could not make itself.
     for schedule in &preview.schedules {
@@ -127,21 +112,42 @@ async fn authorize(
         let call = command::Kind::Call(schedules::call_at(schedule, first_tick, None));
         gateway
             .shards
-            .check_command(&context.caller, &Command::of(&context.caller, call))?;
+            .check_command(caller, &Command::of(caller, call))?;
+    }
+
+    // The audit log only gets the changes that are about to be made.
+    if preview.findings.have_passed() && !request.dry_run {
+        rights.check(caller, |check| needs_of(preview, check))?;
     }
     Ok(())
 }
 
-fn require(
-    gateway: &Gateway,
-    context: &RequestContext,
-    action: Action,
-    description: &str,
-) -> Result<(), Failure> {
-    let rights = gateway.authorizer.rights();
-    rights.check(&context.caller, |check| {
-        check(action, Resource::Request(description))
-    })
+/// Asks for the right to each change, and describes it.
+fn needs_of(preview: &Preview, check: Check<'_>) -> Result<(), Failure> {
+    let Some(plan) = &preview.plan else {
+        return Ok(());
+    };
+    for change in &preview.access_changes {
+        check(
+            Action::Access,
+            Resource::Request(&changes::describe(change)),
+        )?;
+    }
+
+    for change in plan
+        .changes
+        .iter()
+        .filter(|change| change.action() != ReleaseAction::Unchanged)
+    {
+        let action = match change.kind() {
+            DefinitionKind::Schema => Action::Schema,
+            kind if kind.is_about_rights() => Action::Access,
+            _ => Action::Upload,
+        };
+        let description = format!("project {}: {change}", plan.project);
+        check(action, Resource::Request(&description))?;
+    }
+    Ok(())
 }
 
 async fn run_tests(

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use cirrus_kv::Transaction;
 use cirrus_proto::internal::v1::definition::Value;
-use cirrus_proto::internal::v1::{Definition, SchemaPosition, StoredRelease};
+use cirrus_proto::internal::v1::{Definition, SchemaPosition, StoredAccess, StoredRelease};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::releases::DEFAULT_PROJECT;
 use cirrus_proto::v1::{
@@ -13,8 +13,9 @@ use cirrus_proto::v1::{
 use cirrus_proto::{Failure, feature_level};
 
 use super::definitions::{self, blame};
-use super::uploads;
+use super::{Budget, owners, uploads};
 use crate::reads::Reads;
+use crate::security::{access, write_access};
 use crate::{schedules, schemas};
 
 /// A release that is being made.
@@ -22,6 +23,9 @@ pub(super) struct Draft<'a, 'v> {
     project: &'a str,
     author: &'a str,
     transaction: &'a mut Transaction<'v>,
+    /// The roles, with the changes so far.
+    rights: StoredAccess,
+    budget: Budget,
     /// The ids of the schedules that could not run before. They do not stop the release.
     broken_schedules: BTreeSet<u64>,
     changes: Changes,
@@ -34,18 +38,21 @@ pub(super) struct Changes {
     pub(super) described: Vec<ReleaseChange>,
     /// The earlier state of each definition that has changed.
     pub(super) replaced: Vec<Definition>,
-    /// The earlier state of each of the project's schemas.
-    pub(super) schemas: Vec<SchemaPosition>,
+    /// The project's schemas, before and after it.
+    pub(super) schemas_before: Vec<SchemaPosition>,
+    pub(super) schemas_after: Vec<SchemaPosition>,
 }
 
 impl<'a, 'v> Draft<'a, 'v> {
     pub(super) fn begin(
         project: &'a str,
         author: &'a str,
+        budget: Budget,
         transaction: &'a mut Transaction<'v>,
     ) -> Result<Self, Failure> {
         let mut broken_schedules = BTreeSet::new();
         for schedule in schedules::all(transaction)? {
+            budget.check()?;
             if schedules::check_callable(&schedule, transaction).is_err() {
                 broken_schedules.insert(schedule.id);
             }
@@ -54,6 +61,8 @@ impl<'a, 'v> Draft<'a, 'v> {
         Ok(Draft {
             project,
             author,
+            rights: access(transaction)?,
+            budget,
             transaction,
             broken_schedules,
             changes: Changes::default(),
@@ -63,7 +72,8 @@ impl<'a, 'v> Draft<'a, 'v> {
     /// Stores what a project lists, and removes what it no longer does.
     pub(super) fn deploy(&mut self, project: &Project, limits: &SqlLimits) -> Result<(), Failure> {
         let mut targets = definitions::listed_in(project)?;
-        let mut removals = definitions::owned_by(self.transaction, self.project)?;
+        let mut removals = owners::all(self.transaction)?;
+        removals.retain(|owned| owned.owner == self.project);
         removals.retain(|owned| !is_listed(owned, &targets, &project.libraries));
         targets.extend(removals);
 
@@ -71,6 +81,7 @@ impl<'a, 'v> Draft<'a, 'v> {
         self.set_all(targets)?;
         self.upload_all(&project.libraries)?;
         for schema in &project.schemas {
+            self.budget.check()?;
             self.put_schema(schema, limits)
                 .map_err(|failure| blame(Kind::Schema, &schema.dbname, failure))?;
         }
@@ -80,7 +91,7 @@ impl<'a, 'v> Draft<'a, 'v> {
     /// Restores what a release has replaced, except for its schemas.
     pub(super) fn restore(&mut self, undone: &StoredRelease) -> Result<(), Failure> {
         self.set_all(undone.replaced.clone())?;
-        for schema in &undone.schemas {
+        for schema in &undone.schemas_before {
             let current = schema_position(self.transaction, &schema.dbname)?;
             self.changes
                 .described
@@ -91,7 +102,9 @@ impl<'a, 'v> Draft<'a, 'v> {
 
     /// Checks that the cluster's schedules can still run, and returns the changes.
     pub(super) fn finish(mut self) -> Result<Changes, Failure> {
+        write_access(&self.rights, self.transaction)?;
         for schedule in schedules::all(self.transaction)? {
+            self.budget.check()?;
             if !self.broken_schedules.contains(&schedule.id) {
                 schedules::check_callable(&schedule, self.transaction)
                     .map_err(|failure| blame(Kind::Schedule, &schedule.name, failure))?;
@@ -103,15 +116,21 @@ impl<'a, 'v> Draft<'a, 'v> {
         Ok(self.changes)
     }
 
+    fn read(&self, kind: Kind, name: &str) -> Result<Definition, Failure> {
+        definitions::read(self.transaction, &self.rights, kind, name)
+    }
+
     fn set_all(&mut self, mut targets: Vec<Definition>) -> Result<(), Failure> {
         targets.sort_by_key(Phase::of);
         for target in targets {
-            let before = definitions::read(self.transaction, target.kind(), &target.name)?;
+            self.budget.check()?;
+            let before = self.read(target.kind(), &target.name)?;
             if before.value != target.value {
-                definitions::write_value(&target, self.author, self.transaction)
+                definitions::write_value(&target, self.author, &mut self.rights, self.transaction)
                     .map_err(|failure| blame(target.kind(), &target.name, failure))?;
             }
-            self.record(before, target, String::new())?;
+            let detail = remark(&before, &target);
+            self.record(before, target, detail)?;
         }
         Ok(())
     }
@@ -119,18 +138,15 @@ impl<'a, 'v> Draft<'a, 'v> {
     fn upload_all(&mut self, files: &[SourceFile]) -> Result<(), Failure> {
         let mut earlier = Vec::new();
         for file in files {
-            earlier.push(definitions::read(
-                self.transaction,
-                Kind::Library,
-                &file.name,
-            )?);
+            earlier.push(self.read(Kind::Library, &file.name)?);
         }
 
-        let mut details = uploads::upload_changed(files, self.author, self.transaction)?;
+        let mut details =
+            uploads::upload_changed(files, self.author, self.budget, self.transaction)?;
         for before in earlier {
             let after = Definition {
                 owner: self.project.to_owned(),
-                ..definitions::read(self.transaction, Kind::Library, &before.name)?
+                ..self.read(Kind::Library, &before.name)?
             };
             let detail = details.remove(&before.name).unwrap_or_default();
             self.record(before, after, detail)?;
@@ -150,14 +166,14 @@ impl<'a, 'v> Draft<'a, 'v> {
         } else if self.project == DEFAULT_PROJECT {
             after.owner.clone_from(&before.owner);
         }
-        definitions::write_owner(&after, self.transaction)?;
+        owners::set(after.kind(), &after.name, &after.owner, self.transaction)?;
 
         let action = match (&before.value, &after.value) {
             (None, None) => return Ok(()),
             (None, Some(_)) => ReleaseAction::Added,
             (Some(_), None) => ReleaseAction::Removed,
             (Some(old), Some(new)) if old != new => ReleaseAction::Changed,
-            _ if before.owner != after.owner => ReleaseAction::Moved,
+            _ if before.owner != after.owner => ReleaseAction::Reassigned,
             _ => ReleaseAction::Unchanged,
         };
         let mut change = ReleaseChange {
@@ -198,7 +214,8 @@ impl<'a, 'v> Draft<'a, 'v> {
         self.changes
             .described
             .push(describe_schema(&before, &after));
-        self.changes.schemas.push(before);
+        self.changes.schemas_before.push(before);
+        self.changes.schemas_after.push(after);
         Ok(())
     }
 }
@@ -218,6 +235,18 @@ impl Phase {
             Kind::Role => Phase::RemoveRoles,
             _ => Phase::Others,
         }
+    }
+}
+
+/// Returns what people may not expect of a change, if anything.
+fn remark(before: &Definition, after: &Definition) -> String {
+    match (&before.value, &after.value) {
+        (Some(Value::Schedule(old)), Some(Value::Schedule(new)))
+            if !schedules::has_same_ticks(old, new) =>
+        {
+            "it begins again with tick 1".to_owned()
+        }
+        _ => String::new(),
     }
 }
 

@@ -20,7 +20,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// The number of deploys and rollbacks that a catalog has applied, of all projects together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ReleaseEpoch(u64);
+pub struct ReleaseEpoch(pub u64);
 
 /// Something from the catalog, with the epoch in which it was read.
 #[derive(Clone, Debug, Default)]
@@ -75,7 +75,7 @@ impl ReleaseEpoch {
     fn interruption(self) -> Failure {
         Failure::new(
             Reason::NotReady,
-            "a release has come into force during the call",
+            "a release has come into force during the request",
         )
         .with(MARK, self.0)
         .retry_after(RETRY_DELAY)

@@ -11,9 +11,11 @@
 //! [`apply`] runs twice for each request: on a snapshot, where its result is checked and dropped,
 //! and then in the catalog's executor, where [`commit`] accepts only the same plan.
 
+mod budget;
 mod definitions;
 mod draft;
 mod epoch;
+pub(crate) mod owners;
 mod pruning;
 mod records;
 mod uploads;
@@ -21,12 +23,13 @@ mod uploads;
 use cirrus_kv::Transaction;
 use cirrus_proto::internal::v1::change_release::Change;
 use cirrus_proto::internal::v1::{
-    ChangeRelease, ReleaseVerdict, RollBackRelease, StoredProject, StoredRelease, reply,
+    ChangeRelease, RollBackRelease, SchemaPosition, StoredProject, StoredRelease, reply,
 };
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{Project, Release, ReleaseAction, ReleaseChange, ReleasePlan};
 use cirrus_proto::{Failure, Reason};
 
+pub use self::budget::Budget;
 use self::draft::Draft;
 pub use self::epoch::{ReleaseEpoch, Stamped};
 pub use self::records::{list, release};
@@ -34,24 +37,25 @@ pub use self::records::{list, release};
 /// Applies a deploy or a rollback if it was approved, and still has the approved effect.
 ///
 /// # Errors
-/// CHANGE_REFUSED if another change came first; those of [`apply`].
+/// CHANGE_REFUSED if another change to the project came first; NOT_READY after another project's
+/// release, which the checks have not seen; those of [`apply`].
 pub fn commit(
     command: &ChangeRelease,
     transaction: &mut Transaction<'_>,
     limits: &SqlLimits,
 ) -> Result<reply::Kind, Failure> {
-    if let Some(approved) = &command.approved {
-        let plan = apply(command, transaction, limits)?;
-        if plan != *approved {
+    let verdict = command.verdict.clone().unwrap_or_default();
+    if let Some(approved) = &verdict.approved {
+        let epoch = ReleaseEpoch::read(transaction)?;
+        // This node may be slower than the one that has checked the release.
+        let budget = Budget::begin(2 * Budget::CHANGES);
+        if apply(command, transaction, limits, budget)? != *approved {
             let problem = "the project's definitions were changed during its checks; try again";
             return Err(Failure::new(Reason::ChangeRefused, problem));
         }
+        ReleaseEpoch(verdict.epoch).check_same(epoch)?;
     }
-
-    let applied = command.approved.clone();
-    Ok(reply::Kind::ReleaseVerdict(Box::new(ReleaseVerdict {
-        applied,
-    })))
+    Ok(reply::Kind::ReleaseVerdict(Box::new(verdict)))
 }
 
 /// Makes the changes of a deploy or a rollback, and describes them. This runs users' code.
@@ -63,10 +67,13 @@ pub fn apply(
     command: &ChangeRelease,
     transaction: &mut Transaction<'_>,
     limits: &SqlLimits,
+    budget: Budget,
 ) -> Result<ReleasePlan, Failure> {
     match &command.change {
-        Some(Change::Deploy(project)) => deploy(project, &command.author, transaction, limits),
-        Some(Change::RollBack(request)) => roll_back(request, &command.author, transaction),
+        Some(Change::Deploy(project)) => {
+            deploy(project, &command.author, transaction, limits, budget)
+        }
+        Some(Change::RollBack(request)) => roll_back(request, &command.author, transaction, budget),
         None => Err(Failure::invalid_field("project", "must be set")),
     }
 }
@@ -76,9 +83,10 @@ fn deploy(
     author: &str,
     transaction: &mut Transaction<'_>,
     limits: &SqlLimits,
+    budget: Budget,
 ) -> Result<ReleasePlan, Failure> {
     let mut record = records::project(transaction, &project.name)?;
-    let mut draft = Draft::begin(&project.name, author, transaction)?;
+    let mut draft = Draft::begin(&project.name, author, budget, transaction)?;
     draft.deploy(project, limits)?;
     let changes = draft.finish()?;
 
@@ -105,12 +113,33 @@ fn deploy(
             ..Release::default()
         }),
         replaced: changes.replaced,
-        schemas: changes.schemas,
+        schemas_before: expected_schemas(&plan, changes.schemas_before, transaction)?,
+        schemas_after: changes.schemas_after,
     };
     records::add_release(&project.name, plan.release_after, &stored, transaction)?;
 
-    conclude(&plan, record, transaction)?;
+    make_current(&plan, record, transaction)?;
     Ok(plan)
+}
+
+/// Returns the schemas for which the libraries before a plan were written. Those that it has
+/// `found` may be newer: a rollout or a release that was rolled back may have changed them.
+fn expected_schemas(
+    plan: &ReleasePlan,
+    mut found: Vec<SchemaPosition>,
+    transaction: &Transaction<'_>,
+) -> Result<Vec<SchemaPosition>, Failure> {
+    let previous = records::find_release(transaction, &plan.project, plan.release_before)?;
+    for left in previous.unwrap_or_default().schemas_after {
+        if let Some(position) = found
+            .iter_mut()
+            .find(|position| position.dbname == left.dbname)
+            && left.last_migration < position.last_migration
+        {
+            *position = left;
+        }
+    }
+    Ok(found)
 }
 
 /// Like [`apply`], for a rollback.
@@ -118,6 +147,7 @@ pub fn roll_back(
     request: &RollBackRelease,
     author: &str,
     transaction: &mut Transaction<'_>,
+    budget: Budget,
 ) -> Result<ReleasePlan, Failure> {
     let project = &request.project;
     let record = records::project(transaction, project)?;
@@ -125,7 +155,7 @@ pub fn roll_back(
     check_is_current(request, number)?;
     let mut stored = release(transaction, project, number)?;
 
-    let mut draft = Draft::begin(project, author, transaction)?;
+    let mut draft = Draft::begin(project, author, budget, transaction)?;
     draft.restore(&stored)?;
     let changes = draft.finish()?;
 
@@ -140,7 +170,7 @@ pub fn roll_back(
     };
     records::write_release(project, number, &stored, transaction)?;
 
-    conclude(&plan, record, transaction)?;
+    make_current(&plan, record, transaction)?;
     Ok(plan)
 }
 
@@ -160,7 +190,7 @@ fn check_is_current(request: &RollBackRelease, current: u64) -> Result<(), Failu
 }
 
 /// Makes a plan's release the current one, and removes the versions that are no longer needed.
-fn conclude(
+fn make_current(
     plan: &ReleasePlan,
     mut record: StoredProject,
     transaction: &mut Transaction<'_>,

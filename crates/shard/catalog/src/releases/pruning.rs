@@ -2,8 +2,8 @@
 //!
 //! A version stays if it is among its library's latest, is active or the canary, is pinned by a
 //! schedule, or would be restored by a rollback of the project. So does all that such a version
-//! requires, or that any version of another library does. A removed library has no latest or active
-//! versions in this sense, and is deleted once none of its others is needed.
+//! requires, or that any version of another library does. A removed library is deleted
+//! once no kept release has changed it, and none of its versions is required.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ use cirrus_proto::v1::{DefinitionKind, Library, ReleasePlan};
 use super::draft::version_of;
 use super::records;
 use crate::libraries::{self, Active, VERSION_PREFIX};
-use crate::library_changes::{check_room, remove_library, remove_versions};
+use crate::library_changes::{check_version_count, remove_library, remove_versions};
 use crate::reads::{Reads, decode};
 use crate::schedules;
 
@@ -70,7 +70,7 @@ pub(super) fn prune(
         if !unneeded.is_empty() {
             remove_versions(&name, entry, &unneeded, transaction)?;
         }
-        check_room(&name, 0, transaction)?;
+        check_version_count(&name, 0, transaction)?;
     }
     Ok(())
 }
@@ -133,9 +133,19 @@ fn versions_in_use(
     candidates: &BTreeMap<String, Candidate>,
     reads: &dyn Reads,
 ) -> Result<Vec<VersionId>, Failure> {
+    let releases = records::releases(reads, project)?;
+    let mut restorable: Vec<_> = releases
+        .into_iter()
+        .flat_map(|release| release.replaced)
+        .collect();
+    restorable.retain(|replaced| replaced.kind() == DefinitionKind::Library);
+
     let mut in_use = Vec::new();
+    for replaced in &restorable {
+        in_use.push(VersionId::new(&replaced.name, version_of(replaced)));
+    }
     for (name, Candidate { entry, versions }) in candidates {
-        if !entry.is_removed() {
+        if !entry.is_removed() || restorable.iter().any(|replaced| replaced.name == *name) {
             let latest = versions.iter().rev().take(VERSIONS_KEPT);
             in_use.extend(latest.map(|number| VersionId::new(name, *number)));
             in_use.push(VersionId::new(name, entry.activation.active_version));
@@ -149,13 +159,6 @@ fn versions_in_use(
             let active_version = candidate.entry.activation.active_version;
             let number = procedure.version.unwrap_or(active_version);
             in_use.push(VersionId::new(procedure.library, number));
-        }
-    }
-
-    // Other kinds of definitions have the version 0, which no library has.
-    for release in records::releases(reads, project)? {
-        for replaced in &release.replaced {
-            in_use.push(VersionId::new(&replaced.name, version_of(replaced)));
         }
     }
     Ok(in_use)

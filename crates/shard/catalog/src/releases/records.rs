@@ -43,13 +43,22 @@ pub(super) fn project(reads: &dyn Reads, name: &str) -> Result<StoredProject, Fa
 /// # Errors
 /// NOTHING_TO_ROLL_BACK if it is not kept.
 pub fn release(reads: &dyn Reads, project: &str, number: u64) -> Result<StoredRelease, Failure> {
-    let Some(stored) = reads.get(&release_key(project, number))? else {
+    let Some(stored) = find_release(reads, project, number)? else {
         let problem = format!(
             "release {number} of {project} is too old: only the last {RELEASES_KEPT} are kept"
         );
         return Err(Failure::new(Reason::NothingToRollBack, problem));
     };
-    decode("release", stored)
+    Ok(stored)
+}
+
+pub(super) fn find_release(
+    reads: &dyn Reads,
+    project: &str,
+    number: u64,
+) -> Result<Option<StoredRelease>, Failure> {
+    let stored = reads.get(&release_key(project, number))?;
+    stored.map(|stored| decode("release", stored)).transpose()
 }
 
 /// Returns the kept releases of a project, the oldest first.

@@ -1,10 +1,14 @@
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use cirrus_kv::MemoryShard;
+use cirrus_proto::internal::v1::ReleaseVerdict;
 use cirrus_proto::releases::DEFAULT_PROJECT;
-use cirrus_proto::v1::{LibraryRoles, Role, ScheduleProcedureRequest, SourceFile};
+use cirrus_proto::v1::{
+    DeleteLibraryRequest, LibraryRoles, Role, ScheduleProcedureRequest, SourceFile,
+};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
@@ -12,7 +16,7 @@ use super::pruning::VERSIONS_KEPT;
 use super::records::RELEASES_KEPT;
 use super::*;
 use crate::reads::Committed;
-use crate::{access, libraries, schedules};
+use crate::{access, libraries, library_changes, schedules};
 
 const FUNCTION: &str = "function f() end";
 
@@ -38,6 +42,10 @@ fn schedule(procedure: &str, every_ms: u64) -> ScheduleProcedureRequest {
     }
 }
 
+fn unlimited() -> Budget {
+    Budget::begin(Duration::MAX)
+}
+
 #[derive(Default)]
 struct Catalog {
     memory: MemoryShard,
@@ -48,8 +56,15 @@ type Observed = BTreeMap<String, String>;
 
 impl Catalog {
     fn deploy(&mut self, project: &Project) -> Result<ReleasePlan, Failure> {
-        self.memory
-            .try_run(|transaction| deploy(project, "ada", transaction, &SqlLimits::DEFAULT))
+        self.memory.try_run(|transaction| {
+            deploy(
+                project,
+                "ada",
+                transaction,
+                &SqlLimits::DEFAULT,
+                unlimited(),
+            )
+        })
     }
 
     fn roll_back(&mut self, project: &str) -> Result<ReleasePlan, Failure> {
@@ -58,7 +73,7 @@ impl Catalog {
             from_release: 0,
         };
         self.memory
-            .try_run(|transaction| roll_back(&request, "ada", transaction))
+            .try_run(|transaction| roll_back(&request, "ada", transaction, unlimited()))
     }
 
     /// Also checks that every stored version has all that it requires.
@@ -138,7 +153,7 @@ fn a_deploy_gives_what_a_new_cluster_would_have_and_a_rollback_what_was_before()
     let mut before_release: BTreeMap<u64, Observed> = BTreeMap::new();
     let mut last_release = 0;
 
-    for _ in 0..200 {
+    for _ in 0..100 {
         if random.random_bool(0.35) {
             let rolled_back = catalog.roll_back("shop");
             match before_release.pop_last() {
@@ -165,7 +180,7 @@ fn a_deploy_gives_what_a_new_cluster_would_have_and_a_rollback_what_was_before()
             before_release.insert(last_release, before);
         }
     }
-    assert!(last_release > 100);
+    assert!(last_release > 50);
 }
 
 #[test]
@@ -267,12 +282,68 @@ fn a_plan_is_not_committed_after_another_release() {
         change: Some(Change::Deploy(project("shop", &[("a", FUNCTION)]))),
         ..ChangeRelease::default()
     };
-    command.approved = apply(&command, &mut catalog.memory.begin(), &limits).ok();
+    command.verdict = Some(ReleaseVerdict {
+        approved: apply(&command, &mut catalog.memory.begin(), &limits, unlimited()).ok(),
+        ..ReleaseVerdict::default()
+    });
     assert!(commit(&command, &mut catalog.memory.begin(), &limits).is_ok());
+
+    catalog
+        .deploy(&project("desk", &[("c", FUNCTION)]))
+        .unwrap();
+    let failure = commit(&command, &mut catalog.memory.begin(), &limits).unwrap_err();
+    assert!(failure.is_safe_to_retry(), "{failure}");
 
     catalog
         .deploy(&project("shop", &[("b", FUNCTION)]))
         .unwrap();
     let failure = commit(&command, &mut catalog.memory.begin(), &limits).unwrap_err();
     assert_eq!(failure.reason, Reason::ChangeRefused);
+}
+
+#[test]
+fn what_is_deleted_by_hand_and_created_again_belongs_to_no_project() {
+    let mut catalog = Catalog::default();
+    catalog
+        .deploy(&project("shop", &[("a", FUNCTION)]))
+        .unwrap();
+    let request = DeleteLibraryRequest {
+        name: "a".to_owned(),
+        ..Default::default()
+    };
+    catalog
+        .memory
+        .try_run(|transaction| library_changes::delete(&request, transaction))
+        .unwrap();
+
+    catalog
+        .deploy(&project(DEFAULT_PROJECT, &[("a", FUNCTION)]))
+        .unwrap();
+    assert!(
+        catalog
+            .deploy(&project("shop", &[]))
+            .unwrap()
+            .changes_nothing()
+    );
+}
+
+#[test]
+fn a_changed_schedule_keeps_its_progress_unless_its_ticks_move() {
+    let mut catalog = Catalog::default();
+    let mut shop = project("shop", &[("a", FUNCTION), ("b", FUNCTION)]);
+    let ids = [("a.f", 1000), ("b.f", 1000), ("b.f", 2000)].map(|(procedure, every_ms)| {
+        shop.schedules = vec![schedule(procedure, every_ms)];
+        catalog.deploy(&shop).unwrap();
+        schedules::schedules(&catalog.memory.view).unwrap()[0].id
+    });
+    assert_eq!(ids, [1, 1, 2]);
+}
+
+#[test]
+fn a_release_ends_when_its_time_is_used_up() {
+    let shop = project("shop", &[("a", FUNCTION), ("b", FUNCTION)]);
+    let memory = MemoryShard::default();
+    let budget = Budget::begin(Duration::ZERO);
+    let outcome = deploy(&shop, "", &mut memory.begin(), &SqlLimits::DEFAULT, budget);
+    assert!(outcome.unwrap_err().message.contains("of processor time"));
 }

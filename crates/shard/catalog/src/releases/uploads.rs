@@ -12,6 +12,7 @@ use cirrus_lua::sandbox::library_invalid;
 use cirrus_proto::Failure;
 use cirrus_proto::v1::{DefinitionKind, Library, SourceFile, UploadLibraryRequest};
 
+use super::Budget;
 use super::definitions::blame;
 use crate::libraries::{self, library_not_found};
 use crate::library_changes::{resolve_requirement, store_version};
@@ -21,6 +22,7 @@ use crate::library_changes::{resolve_requirement, store_version};
 pub(super) fn upload_changed(
     files: &[SourceFile],
     author: &str,
+    budget: Budget,
     transaction: &mut Transaction<'_>,
 ) -> Result<BTreeMap<String, String>, Failure> {
     let mut uploads = Uploads {
@@ -36,6 +38,7 @@ pub(super) fn upload_changed(
     // Each library here waits for the next one.
     let mut waiting: Vec<&SourceFile> = Vec::new();
     while let Some(file) = waiting.pop().or_else(|| uploads.any_pending()) {
+        budget.check()?;
         let in_library = |failure| blame(DefinitionKind::Library, &file.name, failure);
         match uploads.attempt(file).map_err(in_library)? {
             Attempt::Done { detail } => {

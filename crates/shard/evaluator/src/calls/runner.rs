@@ -400,6 +400,7 @@ impl CallRunner {
                 ..caller.clone()
             });
         }
+        // Only a release changes a library and its callers' roles together.
         if callee.found.epoch != ReleaseEpoch::FIRST {
             return check(caller);
         }

@@ -1,5 +1,5 @@
 //! Finds out whether the schema versions that calls have met in databases are only unknown because
-//! this node's catalog lags ([`KnownVersions`](cirrus_catalog::KnownVersions)).
+//! this node's catalog lags ([`KnownSchemaVersions`](cirrus_catalog::KnownSchemaVersions)).
 
 use std::sync::Arc;
 
@@ -10,22 +10,22 @@ use cirrus_routing::ReplicaReader;
 use tokio::time::Instant;
 
 /// The task that accepts such versions once the node has caught up with the catalog's leader.
-pub struct UnknownVersions {
+pub struct SchemaCatchUp {
     evaluators: Arc<Evaluators>,
     reader: Arc<ReplicaReader>,
 }
 
-impl UnknownVersions {
+impl SchemaCatchUp {
     /// Creates the task. It does nothing until it is started.
     pub fn new(evaluators: &Arc<Evaluators>, reader: &Arc<ReplicaReader>) -> Self {
-        UnknownVersions {
+        SchemaCatchUp {
             evaluators: evaluators.clone(),
             reader: reader.clone(),
         }
     }
 }
 
-impl Task for UnknownVersions {
+impl Task for SchemaCatchUp {
     const NAME: &str = "looking for unknown schema versions";
     const CADENCE: Cadence = Cadence::every_ms(1000);
 
