@@ -1,6 +1,7 @@
 //! Runs procedure calls. Keeps track of running calls, of their log lines, and of the procedures
 //! that are quick.
 
+mod callee;
 mod controls;
 mod error_groups;
 mod handler_seeds;

@@ -7,21 +7,20 @@ use std::time::Duration;
 
 use cirrus_auth::{Policy, needs};
 use cirrus_catalog::releases::ReleaseEpoch;
-use cirrus_catalog::{ANY_INDEX, CATALOG_WAIT, CatalogHandle, Found};
+use cirrus_catalog::{ANY_INDEX, CATALOG_WAIT, CatalogHandle};
 use cirrus_kv::schedules::{Tick, call_at};
 use cirrus_kv::timers::{self, Timer};
 use cirrus_kv::{Savepoint, Transaction};
 use cirrus_lua::{
-    AnyKey, Arguments, CallControl, CallOutcome, CallResult, Frame, Invocation, KeyScope, Runtime,
-    Trace, check_trigger, fit_arguments,
+    AnyKey, CallControl, CallOutcome, CallResult, Frame, KeyScope, Runtime, Trace, check_trigger,
+    fit_arguments,
 };
 use cirrus_proto::internal::v1::{Caller, ReadSet};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{
-    CallEffect, CallRequest, CallResponse, CallStep, DatabaseEffect, DryRun, ProcedureDeclaration,
-    Schedule, Trigger,
+    CallEffect, CallRequest, CallResponse, CallStep, DatabaseEffect, DryRun, Schedule, Trigger,
 };
 use cirrus_proto::{Advice, Failure, Principal, Reason};
 use cirrus_quarantine::{Leak, Quarantine};
@@ -30,23 +29,19 @@ use cirrus_sql::changed_databases;
 use prost::Message as _;
 use tokio::time::Instant;
 
+use super::callee::{Callee, not_read_only};
 use super::error_groups::FailedCall;
 use super::handler_seeds::HandlerSeeds;
 use super::handlers::CatalogHandlers;
-use super::library_scope::{LibraryScope, users_of};
 use super::log_book::{LogBook, RunnerLines};
 use super::quick_procedures::QuickProcedures;
-use super::read_recorder::{ReadRecorder, Reads};
+use super::read_recorder::ReadRecorder;
 use super::version_counts::{RunnerCounts, VersionCounts};
 use crate::call_metrics::{CallMetrics, KnownProcedures};
 use crate::databases::{CallDatabases, SqlCommands, database_message};
 use crate::governor::{Governor, is_refusal};
 use crate::quotas::{Shares, StoredBytes};
 use crate::rights::Rights;
-
-/// A call that was expected to be quick, and therefore runs on a shared thread, is stopped after
-/// this much processor time.
-const SHARED_THREAD_TIME_MAX: Duration = Duration::from_millis(2);
 
 /// A call that has begun may finish although its library's budget is used up, until the library
 /// owes this many times a call's limit on processor time. That is more than all runs of one call
@@ -388,12 +383,7 @@ impl CallRunner {
             })
         };
 
-        let is_shared = || {
-            callee
-                .declaration()
-                .is_some_and(|declaration| declaration.shared)
-        };
-        if caller.is_guest && !is_shared() {
+        if caller.is_guest && !callee.is_shared() {
             // The caller then needs the ordinary right to the call's keys.
             return check(&Caller {
                 is_guest: false,
@@ -469,15 +459,7 @@ impl CallRunner {
             return Err(self.move_to_own_thread(request));
         }
 
-        // In a cluster that checks rights, the call may only do what its library may.
-        let library_scope = callee.policy.as_deref().map(|policy| LibraryScope {
-            rights: Some(&self.rights),
-            policy,
-            library: callee.procedure.library,
-            declaration: callee.declaration(),
-            users: users_of(request),
-            feature_level: self.catalog.feature_level(),
-        });
+        let library_scope = callee.library_scope(request, Some(&self.rights), &self.catalog);
         let mut scope: &dyn KeyScope = match &library_scope {
             Some(library_scope) => library_scope,
             None => &AnyKey,
@@ -613,79 +595,6 @@ impl Leak for CallRunner {
     fn leak(&mut self) {
         self.runtime.reset_after_abort();
     }
-}
-
-/// The procedure that a call runs, as found in the catalog.
-struct Callee<'r> {
-    procedure: ProcedureName<'r>,
-    found: Found,
-    /// The rights of the same release; `None` if the cluster checks none.
-    policy: Option<Arc<Policy>>,
-    principal: Principal<'r>,
-    /// Who is to blame if it is killed. For a message that is the sender, who chooses the
-    /// receivers.
-    user: &'r [u8],
-    /// Set if a live query wants to know what the call reads.
-    reads: Option<RefCell<Reads>>,
-}
-
-impl Callee<'_> {
-    fn declaration(&self) -> Option<&ProcedureDeclaration> {
-        self.found.runnable.declaration(self.procedure.function)
-    }
-
-    fn is_read_only(&self) -> bool {
-        self.declaration()
-            .is_some_and(|declaration| declaration.read_only)
-    }
-
-    fn library_version(&self) -> u64 {
-        self.found.runnable.source.version
-    }
-
-    /// Describes the call for the runtime.
-    #[inline]
-    fn invocation<'a>(
-        &'a self,
-        request: &'a CallRequest,
-        handlers: &'a CatalogHandlers<'a>,
-        trace: Option<&'a Trace>,
-        thread: ThreadKind,
-    ) -> Invocation<'a> {
-        let arguments = if request.values.is_empty() {
-            Arguments::Strings(&request.args)
-        } else {
-            Arguments::Values(&request.values)
-        };
-        let patience = match thread {
-            ThreadKind::Shared => Some(SHARED_THREAD_TIME_MAX),
-            ThreadKind::Own => None,
-        };
-
-        Invocation {
-            library: &self.found.runnable.source,
-            required: &self.found.runnable.required,
-            function: self.procedure.function,
-            declaration: self.declaration(),
-            principal: self.principal,
-            key: &request.key,
-            more_keys: &request.more_keys,
-            arguments,
-            typed_result: request.typed_result,
-            handlers: Some(handlers),
-            trace,
-            dry_run: request.dry_run,
-            patience,
-        }
-    }
-}
-
-fn not_read_only(request: &CallRequest) -> Failure {
-    let problem = format!(
-        "{} is not declared read-only, and runs on the shard's leader",
-        request.procedure
-    );
-    Failure::new(Reason::NotReadOnly, problem).with("field", "consistency")
 }
 
 /// Returns how much processor time a library may owe before a repeated run is refused, too.

@@ -1,0 +1,119 @@
+//! What the catalog says about a call's procedure.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_auth::Policy;
+use cirrus_catalog::{CatalogHandle, Found};
+use cirrus_lua::{Arguments, Invocation, Trace};
+use cirrus_proto::name::ProcedureName;
+use cirrus_proto::v1::{CallRequest, ProcedureDeclaration};
+use cirrus_proto::{Failure, Principal, Reason};
+use cirrus_replication::ThreadKind;
+
+use super::handlers::CatalogHandlers;
+use super::library_scope::{LibraryScope, users_of};
+use super::read_recorder::Reads;
+use crate::rights::Rights;
+
+/// A call that was expected to be quick, and therefore runs on a shared thread, is stopped after
+/// this much processor time.
+const SHARED_THREAD_TIME_MAX: Duration = Duration::from_millis(2);
+
+/// The procedure that a call runs, as found in the catalog.
+pub(super) struct Callee<'r> {
+    pub(super) procedure: ProcedureName<'r>,
+    pub(super) found: Found,
+    /// The rights of the same release; `None` if the cluster checks none.
+    pub(super) policy: Option<Arc<Policy>>,
+    pub(super) principal: Principal<'r>,
+    /// Who is to blame if it is killed. For a message that is the sender, who chooses the
+    /// receivers.
+    pub(super) user: &'r [u8],
+    /// Set if a live query wants to know what the call reads.
+    pub(super) reads: Option<RefCell<Reads>>,
+}
+
+impl Callee<'_> {
+    pub(super) fn declaration(&self) -> Option<&ProcedureDeclaration> {
+        self.found.runnable.declaration(self.procedure.function)
+    }
+
+    pub(super) fn is_read_only(&self) -> bool {
+        self.declaration()
+            .is_some_and(|declaration| declaration.read_only)
+    }
+
+    pub(super) fn is_shared(&self) -> bool {
+        self.declaration()
+            .is_some_and(|declaration| declaration.shared)
+    }
+
+    /// Returns what the call's library may do, if the cluster checks rights. `rights` gets the
+    /// denials for the audit log.
+    #[inline]
+    pub(super) fn library_scope<'a>(
+        &'a self,
+        request: &'a CallRequest,
+        rights: Option<&'a Rights>,
+        catalog: &CatalogHandle,
+    ) -> Option<LibraryScope<'a>> {
+        self.policy.as_deref().map(|policy| LibraryScope {
+            rights,
+            policy,
+            library: self.procedure.library,
+            declaration: self.declaration(),
+            users: users_of(request),
+            feature_level: catalog.feature_level(),
+        })
+    }
+
+    pub(super) fn library_version(&self) -> u64 {
+        self.found.runnable.source.version
+    }
+
+    /// Describes the call for the runtime.
+    #[inline]
+    pub(super) fn invocation<'a>(
+        &'a self,
+        request: &'a CallRequest,
+        handlers: &'a CatalogHandlers<'a>,
+        trace: Option<&'a Trace>,
+        thread: ThreadKind,
+    ) -> Invocation<'a> {
+        let arguments = if request.values.is_empty() {
+            Arguments::Strings(&request.args)
+        } else {
+            Arguments::Values(&request.values)
+        };
+        let patience = match thread {
+            ThreadKind::Shared => Some(SHARED_THREAD_TIME_MAX),
+            ThreadKind::Own => None,
+        };
+
+        Invocation {
+            library: &self.found.runnable.source,
+            required: &self.found.runnable.required,
+            function: self.procedure.function,
+            declaration: self.declaration(),
+            principal: self.principal,
+            key: &request.key,
+            more_keys: &request.more_keys,
+            arguments,
+            typed_result: request.typed_result,
+            handlers: Some(handlers),
+            trace,
+            dry_run: request.dry_run,
+            patience,
+        }
+    }
+}
+
+pub(super) fn not_read_only(request: &CallRequest) -> Failure {
+    let problem = format!(
+        "{} is not declared read-only, and runs on the shard's leader",
+        request.procedure
+    );
+    Failure::new(Reason::NotReadOnly, problem).with("field", "consistency")
+}
