@@ -348,6 +348,12 @@ async fn a_request_that_is_too_large_names_the_limit_and_changes_nothing() -> Te
             && refused.to_string().contains("limit of 20 runs"),
         "{refused}"
     );
+    let listed = client.admin().list_call_errors("").await?.groups;
+    assert_eq!(listed.len(), 2, "{listed:?}");
+    for group in listed {
+        assert_eq!((&*group.reason, group.count), ("TRANSACTION_TOO_LARGE", 1));
+    }
+
     let traced = client
         .raw()
         .send(CallRequest {

@@ -47,6 +47,34 @@ async fn the_failures_of_all_nodes_are_grouped_by_their_causes() -> TestResult {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_read_that_meets_an_expired_value_counts_once() -> TestResult {
+    const LOGIN: &str = "---@procedure begin
+function begin(key) kv.put(key, 'yes', { ttl_ms = 20 }) end
+---@procedure check
+---@read_only
+function check(key) return assert(kv.get(key)) end";
+    let options = ClusterOptions {
+        nodes: 1,
+        ..ClusterOptions::default()
+    };
+    let cluster = TestCluster::start(options).await?;
+    let client = cluster.client(true).await?;
+    client.admin().upload_library("login", LOGIN).await?;
+
+    client.call("login.begin", "ada", ()).await?;
+    eventually("the value has expired", async || {
+        ensure!(client.call("login.check", "ada", ()).await.is_err());
+        Ok(())
+    })
+    .await?;
+    assert_eq!(
+        client.admin().list_call_errors("").await?.groups[0].count,
+        1
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_erasure_drops_them() -> TestResult {
     let options = ClusterOptions {
         nodes: 1,

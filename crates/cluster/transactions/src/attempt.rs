@@ -254,15 +254,13 @@ impl<'a> Attempt<'a> {
     /// Handles an exceeded limit. For a client's request, returns `Err`, which ends the attempt
     /// with the failure. For the cluster's own commands, such as a schedule's, that would only
     /// cause a retry. So this stores the failure and returns `Ok`, and the next run makes the
-    /// procedure fail with it. A dry run and a call with `failure_in_response` are treated the same
-    /// way, so that they still get their trace.
+    /// procedure fail with it. A client's call is treated the same way, so that it still gets its
+    /// trace, and is listed among the failed calls.
     fn refuse(&mut self, exceeded: ExceededLimit) -> Result<(), Ending> {
         let failure = exceeded.into_failure();
         let command = self.handover.command();
         let is_from_client = matches!(command.principal(), Principal::Client(_));
-        let wants_trace =
-            call_of(command).is_some_and(|call| call.failure_in_response || call.dry_run);
-        if is_from_client && !wants_trace {
+        if is_from_client && call_of(command).is_none() {
             return Err(Ending::failed(failure));
         }
 

@@ -50,6 +50,8 @@ pub struct Transaction<'v> {
     read_only: bool,
     is_discarded: bool,
     is_repeated: bool,
+    /// An expiry after this time may not count yet: see [`Self::set_durable_clock`].
+    durable_clock_ms: u64,
     seed: Option<Seed>,
     /// How many generators each source of chance has taken. A rollback does not lower them.
     generator_counts: [Cell<u32>; Source::COUNT],
@@ -90,6 +92,7 @@ impl<'v> Transaction<'v> {
             read_only: false,
             is_discarded: false,
             is_repeated: false,
+            durable_clock_ms: u64::MAX,
             seed: None,
             generator_counts: Default::default(),
             read_bytes: Cell::new(0),
@@ -132,6 +135,19 @@ impl<'v> Transaction<'v> {
     #[inline]
     pub fn is_repeated(&self) -> bool {
         self.is_repeated
+    }
+
+    /// Sets the latest time that all shards of a read have stored, in Unix milliseconds. A command
+    /// needs no such limit, since it stores its own time.
+    pub fn set_durable_clock(&mut self, clock_ms: u64) {
+        self.durable_clock_ms = clock_ms;
+    }
+
+    /// Whether a value has counted as expired after the durable clock. A later leader could bring
+    /// it back, so the read must run again once its time is stored.
+    #[inline]
+    pub fn relies_on_clock(&self) -> bool {
+        self.expiry.latest_ms() > self.durable_clock_ms
     }
 
     /// Whether this run belongs to a transaction across shards. A request's first run never does.

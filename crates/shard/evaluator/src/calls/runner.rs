@@ -24,7 +24,7 @@ use cirrus_proto::v1::{
 };
 use cirrus_proto::{Advice, Failure, Principal, Reason};
 use cirrus_quarantine::{Leak, Quarantine};
-use cirrus_replication::{Deferral, Outcome, Stopped, ThreadKind};
+use cirrus_replication::{Deferral, Outcome, Stopped, ThreadKind, is_final};
 use cirrus_sql::changed_databases;
 use prost::Message as _;
 use tokio::time::Instant;
@@ -451,6 +451,9 @@ impl CallRunner {
         sql: &mut SqlCommands,
     ) -> Result<CallOutcome, Stopped> {
         if let Some(refusal) = transaction.refusal() {
+            if !transaction.is_discarded() {
+                self.record_failure(request, callee, refusal, &[]);
+            }
             return Err(refusal.clone().into());
         }
         // If this version is not loaded yet, the call may be slow, even if calls to earlier
@@ -521,7 +524,14 @@ impl CallRunner {
             };
             self.quick.record(&request.procedure, Some(duration));
         }
-        self.count_call(request, callee, &outcome, took, transaction);
+
+        let runs_again = transaction.relies_on_clock()
+            && !outcome
+                .as_ref()
+                .is_err_and(|failure| is_final(failure.reason));
+        if !runs_again {
+            self.count_call(request, callee, &outcome, took, transaction);
+        }
         Ok(outcome?)
     }
 
@@ -575,7 +585,8 @@ impl CallRunner {
         // Clients could make up any number of other names. A timer's handler once existed.
         let function = callee.procedure.function;
         let is_from_client = matches!(callee.principal, Principal::Client(_));
-        if is_from_client && !callee.found.runnable.exports(function) {
+        let is_made_up = is_from_client && !callee.found.runnable.exports(function);
+        if is_made_up || request.dry_run {
             return;
         }
 

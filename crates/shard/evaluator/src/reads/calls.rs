@@ -268,15 +268,19 @@ impl ReadCall {
         }
         let boundary = self.catalog.boundary(self.shard_id, &head)?;
 
-        // A stale read ignores locks.
+        // A stale read ignores locks, and need not agree with a later leader.
+        let is_stale = request.consistency() == ReadConsistency::Stale;
         let mut head_for_locks = head;
-        if request.consistency() == ReadConsistency::Stale {
+        if is_stale {
             head_for_locks.lock_buckets = 0;
         }
         let scope = Scope::Keys(&request.key, &request.more_keys);
         let isolation = Isolation::new(view, &head_for_locks, boundary, scope);
         let mut transaction = Transaction::isolated(&isolation, head, &self.limits);
         transaction.set_seed(Some(self.seed));
+        if !is_stale {
+            transaction.set_durable_clock(stored_clock_ms);
+        }
         if let Some(brief) = brief {
             transaction.set_scheduling(brief);
         }
@@ -303,13 +307,7 @@ impl ReadCall {
         }
 
         let answer = query_answer(outcome);
-        Ok(conclude(
-            answer,
-            &isolation,
-            &transaction,
-            self.seed,
-            stored_clock_ms,
-        ))
+        Ok(conclude(answer, &isolation, &transaction, self.seed))
     }
 }
 
@@ -337,7 +335,6 @@ fn conclude(
     isolation: &Isolation<'_>,
     transaction: &Transaction<'_>,
     seed: Seed,
-    stored_clock_ms: u64,
 ) -> Timed<Result<ReadOutcome, Failure>> {
     let reason = answer.as_ref().err().map(|failure| failure.reason);
 
@@ -357,6 +354,6 @@ fn conclude(
     let has_failed_finally = reason.is_some_and(is_final);
     Timed {
         answer: answer.map(ReadOutcome::from),
-        relies_on_clock: !has_failed_finally && transaction.expiry().latest_ms() > stored_clock_ms,
+        relies_on_clock: !has_failed_finally && transaction.relies_on_clock(),
     }
 }

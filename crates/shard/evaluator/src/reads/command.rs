@@ -87,6 +87,8 @@ impl CommandRead<'_> {
         let mut transaction = Transaction::isolated(&isolation, head, self.limits);
         transaction.set_read_only(true);
         transaction.set_seed(self.seed);
+        let remote_clock_ms = self.remote_clock_ms.unwrap_or(u64::MAX);
+        transaction.set_durable_clock(self.head.clock_ms.min(remote_clock_ms));
         if self.remote.is_some() {
             transaction.mark_repeated();
         }
@@ -110,7 +112,7 @@ impl CommandRead<'_> {
             }
         }
 
-        if self.relies_on_clock(&transaction) && !reason.is_some_and(is_final) {
+        if transaction.relies_on_clock() && !reason.is_some_and(is_final) {
             return Ok(ReadRun::NeedsExecutor);
         }
         Ok(ReadRun::Done(answer?))
@@ -143,12 +145,5 @@ impl CommandRead<'_> {
             // whether the failure is real.
             Err(_) => ReadRun::NeedsExecutor,
         }
-    }
-
-    /// Whether a value has counted as expired at a time that not all shards have stored. A later
-    /// leader could then bring it back. A transaction stores its time in all its shards.
-    fn relies_on_clock(&self, transaction: &Transaction<'_>) -> bool {
-        let remote_clock_ms = self.remote_clock_ms.unwrap_or(u64::MAX);
-        transaction.expiry().latest_ms() > self.head.clock_ms.min(remote_clock_ms)
     }
 }
