@@ -3,7 +3,10 @@
 use std::fmt;
 
 use crate::internal::v1::ChangeRelease;
-use crate::v1::{DefinitionKind, ReleaseAction, ReleaseChange, ReleaseCheck, ReleasePlan};
+use crate::v1::{
+    DefinitionKind, ReleaseAction, ReleaseChange, ReleaseCheck, ReleasePlan, Shadow,
+    ShadowFunctionReport,
+};
 
 /// The project of the libraries that are deployed without one. Nothing belongs to it, so its
 /// releases never remove what they do not list.
@@ -41,6 +44,20 @@ impl ReleasePlan {
                 ReleaseAction::Unchanged | ReleaseAction::Reassigned
             )
         })
+    }
+}
+
+impl Shadow {
+    /// Whether it compares calls at this time.
+    pub fn runs_at(&self, now_ms: u64) -> bool {
+        self.running && now_ms < self.ends_at_ms
+    }
+}
+
+impl ShadowFunctionReport {
+    /// Returns the number of calls that both versions have run.
+    pub fn compared(&self) -> u64 {
+        self.equal + self.different + self.failed
     }
 }
 

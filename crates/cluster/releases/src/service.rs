@@ -12,7 +12,7 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{ChangeRelease, Command, ReleaseVerdict, RollBackRelease, reply};
 use cirrus_proto::v1::{
     DefinitionKind, DeployRequest, LintLibraryRequest, ListReleasesResponse, Project, ReleaseCheck,
-    ReleaseOutcome, ReleaseReport, RollbackRequest,
+    ReleaseOutcome, ReleaseReport, RollbackRequest, Shadow, StopShadowRequest,
 };
 use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_quarantine::Suspect;
@@ -32,7 +32,7 @@ pub struct ReleaseRequest {
     pub(crate) command: ChangeRelease,
     pub(crate) skipped_checks: Vec<ReleaseCheck>,
     /// Whether it ends with its checks.
-    pub dry_run: bool,
+    dry_run: bool,
 }
 
 impl ReleaseRequest {
@@ -44,6 +44,7 @@ impl ReleaseRequest {
                 author: request.author,
                 verdict: None,
                 request_id: request.request_id,
+                shadow: request.shadow,
             },
             skipped_checks: parse_checks(&request.skip_checks)?,
             dry_run: request.dry_run,
@@ -62,10 +63,16 @@ impl ReleaseRequest {
                 author: request.author,
                 verdict: None,
                 request_id: request.request_id,
+                shadow: None,
             },
             skipped_checks: parse_checks(&request.skip_checks)?,
             dry_run: request.dry_run,
         })
+    }
+
+    /// Whether its changes come into force if it passes its checks.
+    pub fn takes_effect(&self) -> bool {
+        !self.dry_run && self.command.shadow.is_none()
     }
 
     /// Returns what a deploy brings; `None` for a rollback.
@@ -136,6 +143,43 @@ impl Releases {
         threads::spawn_blocking(move || releases::list(&Committed(&catalog), &project))
             .await
             .map_err(Failure::internal)?
+    }
+
+    /// Returns a project's latest shadow. Fails like [`Self::list`].
+    pub async fn shadow(
+        &self,
+        project: String,
+        deadline: Instant,
+    ) -> Result<Option<Shadow>, Failure> {
+        let catalog = self.snapshot(deadline).await?;
+        let find = move || releases::shadows::find(&Committed(&catalog), &project);
+        let stored = threads::spawn_blocking(find)
+            .await
+            .map_err(Failure::internal)??;
+        Ok(stored.map(|shadow| Shadow {
+            running: shadow.runs_at(self.cluster.now_ms()),
+            ..shadow
+        }))
+    }
+
+    /// Ends a shadow. The nodes notice that a moment later.
+    ///
+    /// # Errors
+    /// INVALID_FIELD, CHANGE_REFUSED before feature level 3, and those of [`Router::command`].
+    pub async fn stop_shadow(
+        &self,
+        request: StopShadowRequest,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        if request.shadow_id == 0 {
+            return Err(Failure::invalid_field("shadow_id", "must be set"));
+        }
+        self.cluster
+            .check_feature_level(feature_level::TRANSACTIONS)?;
+        self.router
+            .change_catalog(Kind::StopShadow(request), deadline)
+            .await?;
+        Ok(())
     }
 
     /// Returns the catalog, with all changes that have been committed.
@@ -260,7 +304,7 @@ impl Releases {
     }
 
     /// Applies the release if all checks have passed, unless the request is a dry run. Returns once
-    /// every shard requires it.
+    /// every shard requires it. If the request asks for a shadow, starts that instead.
     ///
     /// # Errors
     /// CHANGE_REFUSED if another change came first, and those of [`Router::change_and_fence`].
@@ -284,6 +328,7 @@ impl Releases {
             epoch: preview.epoch.0,
             failed_checks: Vec::from_iter(failed_checks),
             rollback_problems: report.rollback_problems.clone(),
+            shadow_id: 0,
         };
 
         if !request.dry_run {
@@ -296,10 +341,12 @@ impl Releases {
             verdict = committed;
         }
 
+        report.shadow_id = verdict.shadow_id;
         report.set_outcome(match verdict.approved {
             None => ReleaseOutcome::Refused,
             Some(plan) if plan.changes_nothing() => ReleaseOutcome::Unchanged,
             Some(_) if request.dry_run => ReleaseOutcome::Planned,
+            Some(_) if verdict.shadow_id != 0 => ReleaseOutcome::Shadowing,
             Some(_) => ReleaseOutcome::Applied,
         });
         Ok(report)
@@ -322,7 +369,8 @@ impl Releases {
         let Some(reply::Kind::ReleaseVerdict(verdict)) = executed.reply.kind else {
             return Err(unexpected(executed.reply.kind));
         };
-        let Some(plan) = &verdict.approved else {
+        let is_shadow = verdict.shadow_id != 0;
+        let Some(plan) = verdict.approved.as_ref().filter(|_| !is_shadow) else {
             return Ok(*verdict);
         };
 

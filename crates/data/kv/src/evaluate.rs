@@ -88,6 +88,7 @@ fn run(command: &Command, transaction: &mut Transaction<'_>) -> Result<reply::Ki
             | Kind::SqlPutSchema(_)
             | Kind::SqlWithdrawSchema(_)
             | Kind::ChangeRelease(_)
+            | Kind::StopShadow(_)
             | Kind::SqlPutSphivedbSettings(_)
             | Kind::SqlUpgrade(_)
             | Kind::SqlRun(_)

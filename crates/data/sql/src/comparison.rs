@@ -1,4 +1,4 @@
-//! Compares the rows of two states of a database, for the dry run of a restore.
+//! Compares the rows of two states of a database, for the dry run of a restore and for shadows.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -10,6 +10,13 @@ use cirrus_proto::v1::TableDifference;
 
 use crate::text::ddl::quoted;
 use crate::{Cell, DatabaseId, Databases, Part, Request, Statement};
+
+/// The inner tables of a search index are left out, since the same texts can be indexed in many
+/// ways.
+const SELECT_TABLES: &str = r"SELECT name FROM sqlite_schema AS t
+    WHERE type = 'table' AND name NOT LIKE 'sqlite\_%' ESCAPE '\' AND NOT EXISTS (
+        SELECT 1 FROM sqlite_schema AS v WHERE v.type = 'table' AND v.rootpage = 0
+        AND t.name IN (v.name || '_data', v.name || '_idx'))";
 
 impl Databases {
     /// Returns the tables whose rows differ. A side without a database has no rows. Fails like
@@ -29,7 +36,7 @@ impl Databases {
         Ok(tally.into_differences())
     }
 
-    /// Adds `gain` to the tally for each row of a database, except in SQLite's own tables.
+    /// Adds `gain` to the tally for each row of a database.
     fn tally_rows(
         &mut self,
         view: &dyn View,
@@ -38,25 +45,46 @@ impl Databases {
         tally: &mut RowTally,
     ) -> Result<(), Failure> {
         let now_ms = 0;
-        let select_tables = [Statement::new(
-            "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE 'sqlite\\_%' \
-             ESCAPE '\\'",
-        )];
-        let results = self.query(view, now_ms, Request::new(id, &select_tables))?;
+        self.visit_rows(view, now_ms, Request::new(id, &[]), &mut |table, cells| {
+            // Cells cannot be hashed, since they may be floating-point numbers.
+            let hash = tally.hasher.hash_one(format!("{cells:?}"));
+            let gains = tally.tables.entry(table.to_owned()).or_default();
+            *gains.entry(hash).or_default() += gain;
+            ControlFlow::Continue(())
+        })
+    }
+
+    /// Visits each row of a request's database with its table's name, except in SQLite's own
+    /// tables. Ignores the request's statements. Fails like [`Databases::stream`].
+    pub fn visit_rows(
+        &mut self,
+        view: &dyn View,
+        now_ms: u64,
+        request: Request<'_>,
+        visit: &mut impl FnMut(&str, &[Cell]) -> ControlFlow<()>,
+    ) -> Result<(), Failure> {
+        let statements = &[Statement::new(SELECT_TABLES)];
+        let results = self.query(
+            view,
+            now_ms,
+            Request {
+                statements,
+                ..request
+            },
+        )?;
 
         for row in results.into_iter().flat_map(|result| result.rows) {
             let [Cell::Text(table)] = &row[..] else {
                 continue;
             };
-            let gains = tally.tables.entry(table.clone()).or_default();
-            let select_rows = [Statement::new(format!("SELECT * FROM {}", quoted(table)))];
-            self.stream(view, now_ms, Request::new(id, &select_rows), &mut |part| {
-                if let Part::Row(cells) = part {
-                    // Cells cannot be hashed, since they may be floating-point numbers.
-                    let hash = tally.hasher.hash_one(format!("{cells:?}"));
-                    *gains.entry(hash).or_default() += gain;
-                }
-                ControlFlow::Continue(())
+            let statements = &[Statement::new(format!("SELECT * FROM {}", quoted(table)))];
+            let select_rows = Request {
+                statements,
+                ..request
+            };
+            self.stream(view, now_ms, select_rows, &mut |part| match part {
+                Part::Row(cells) => visit(table, &cells),
+                Part::Columns(_) | Part::End => ControlFlow::Continue(()),
             })?;
         }
         Ok(())

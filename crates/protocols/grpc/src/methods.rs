@@ -81,7 +81,8 @@ pub(super) fn all() -> HashMap<String, Method> {
             PauseTimersRequest, ResumeTimersRequest, ListTimerPausesRequest, ImportTimersRequest,
             LintLibraryRequest, TestLibraryRequest, ListCallErrorsRequest,
             // Projects
-            DeployRequest, RollbackRequest, ListReleasesRequest,
+            DeployRequest, RollbackRequest, ListReleasesRequest, GetShadowRequest,
+            StopShadowRequest,
             // Sql
             SqlExecuteRequest, SqlQueryRequest, SqlRemoveRequest, SqlDescribeRequest,
             SqlListRequest, SqlPutSchemaRequest, SqlGetSchemaRequest, SqlListSchemasRequest,

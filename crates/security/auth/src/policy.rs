@@ -287,6 +287,18 @@ impl Policy {
             })
     }
 
+    /// Whether a caller may read all keys and databases, without any exception.
+    pub fn may_read_everything(&self, caller: &Caller) -> bool {
+        let roles = self.roles_of(caller).iter();
+        let mut rules = roles.filter_map(|role| self.roles.get(role)).flatten();
+        if rules.any(|rule| rule.may_deny(Action::Read)) {
+            return false;
+        }
+        [Resource::Prefix(b""), Resource::Databases(None)]
+            .iter()
+            .all(|resource| self.decide(caller, Action::Read, resource).allowed)
+    }
+
     /// Decides for a caller that [`Policy::check_caller`] has accepted.
     pub fn decide<'p>(
         &'p self,

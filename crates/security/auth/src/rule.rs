@@ -398,6 +398,11 @@ impl Rule {
         Ok(())
     }
 
+    /// Whether the rule denies this action on any resource.
+    pub(crate) fn may_deny(&self, action: Action) -> bool {
+        self.denies && self.actions & action.bit() != 0
+    }
+
     /// Whether the rule decides about this action on this resource.
     pub(crate) fn applies(
         &self,

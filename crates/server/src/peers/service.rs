@@ -140,6 +140,10 @@ impl NodeService {
                 let errors = node.evaluators().call_errors(&request.library);
                 execute_response::Kind::ListCallErrors(errors)
             }
+            Some(execute_request::Kind::ShadowFindings(shadow_id)) => {
+                let findings = node.evaluators().shadows().findings(shadow_id);
+                execute_response::Kind::ShadowFindings(findings)
+            }
             Some(execute_request::Kind::ListRunningCalls(_)) => {
                 execute_response::Kind::ListRunningCalls(node.calls().local_running_calls())
             }

@@ -53,7 +53,7 @@ const FOR_NO_SINGLE_USER: &str = "Sql/List,Access/GetAccess,Access/ChangeAccess,
      Security/RotateClusterKeys,Security/ForgetClusterKey,Security/EraseUsers,Sql/PutSchema,Sql/\
      GetSchema,Sql/ListSchemas,Sql/SchemaStatus,Sql/MigrateDatabases,Sql/PutSphivedbSettings,Sql/\
      QueryAll,Sql/TrySchema,Sql/ChangeRollout,Sql/WithdrawSchema,Projects/Deploy,\
-     Projects/Rollback,Projects/ListReleases";
+     Projects/Rollback,Projects/ListReleases,Projects/GetShadow,Projects/StopShadow";
 
 fn is_in(list: &str, method: &str) -> bool {
     list.split(',').any(|listed| listed == method)

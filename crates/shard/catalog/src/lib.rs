@@ -8,7 +8,7 @@
 //! | where backups go | `backups` |
 //! | past events | `events` |
 //! | libraries and their versions | `libraries`, `library_changes` |
-//! | projects and their releases | `releases` |
+//! | projects, their releases and shadows | `releases` |
 //! | schedules | `schedules` |
 //! | pauses of timers, and the jobs that retry or drop them | `timer_controls` |
 //! | schemas of databases, SPHiveDB's settings | `schemas` |
@@ -46,6 +46,7 @@ pub use events::events;
 pub use known_versions::{KnownSchemaVersions, VersionsByDbname};
 pub use layout::change_layout;
 pub use layout::layout;
+pub use library_cache::Runnable;
 pub use reads::{Committed, Reads};
 pub use rollouts::running_rollouts;
 pub use schedules::schedules;

@@ -32,6 +32,7 @@ const VERSIONS_MAX: usize = 1024;
 /// A version of a library that is ready to be called.
 #[derive(Debug)]
 pub struct Runnable {
+    /// The version itself.
     pub source: LibrarySource,
     /// The libraries that this version requires, each after its own requirements.
     pub required: Vec<LibrarySource>,
@@ -44,7 +45,7 @@ pub struct Runnable {
 }
 
 impl Runnable {
-    fn new(reads: &dyn Reads, versioned: Versioned) -> Result<Arc<Self>, Failure> {
+    pub(crate) fn new(reads: &dyn Reads, versioned: Versioned) -> Result<Arc<Self>, Failure> {
         let declarations = versioned.header.declarations.clone();
         let functions = versioned.header.functions.clone();
         let double_quotes = DoubleQuotes::with_strings_if(!versioned.header.strict_quotes);

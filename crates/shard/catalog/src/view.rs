@@ -67,6 +67,7 @@ struct Membership {
 }
 
 /// The library version that a call runs, according to this node's catalog.
+#[derive(Clone)]
 pub struct Found {
     /// The library's version, with all that it requires.
     pub runnable: Arc<Runnable>,

@@ -336,6 +336,7 @@ impl ShardEvaluator {
             Kind::SqlPutSchema(request) => self.put_schema(request, transaction)?,
             Kind::SqlWithdrawSchema(request) => self.withdraw_schema(request, transaction)?,
             Kind::ChangeRelease(change) => self.change_release(change, transaction)?,
+            Kind::StopShadow(request) => catalog::releases::shadows::stop(request, transaction)?,
             Kind::SqlChangeRollout(request) => rollouts::change(request, transaction)?,
             Kind::SqlAdvanceRollout(page) => rollouts::advance(page, transaction)?,
             Kind::SqlPutSphivedbSettings(request) => {

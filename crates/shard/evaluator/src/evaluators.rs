@@ -30,7 +30,9 @@ use futures::stream::{self, Stream, StreamExt as _};
 use tokio::time::Instant;
 
 use crate::call_metrics::{self, KnownProcedures};
-use crate::calls::{self, CallContext, CallControls, CallId, LogBook, RuntimeId};
+use crate::calls::{
+    self, CallContext, CallControls, CallId, LogBook, RuntimeId, ShadowContext, Shadows,
+};
 use crate::databases;
 use crate::erasures::Erasures;
 use crate::evaluator::ShardEvaluator;
@@ -338,6 +340,11 @@ impl Evaluators {
         self.context.log_book.errors(library)
     }
 
+    /// Returns this node's part in the shadows.
+    pub fn shadows(&self) -> &Arc<Shadows> {
+        &self.context.shadows
+    }
+
     /// Returns the caller as a guest, if it is an end user who calls a shared function with another
     /// user's key. This goes by this node's catalog, so the node that runs the call checks again.
     ///
@@ -512,8 +519,17 @@ fn new_call_context(
     let log_book = LogBook::new(
         settings.node_id,
         settings.procedures,
-        Box::new(move || key_ring_version(&rights_for_log)),
+        Box::new(move || rights_for_log.key_ring_version()),
     );
+
+    let shadows = Shadows::new(ShadowContext {
+        node_id: settings.node_id,
+        limits,
+        sql_limits: settings.sql,
+        catalog: catalog.clone(),
+        rights: rights.clone(),
+        quarantine: quarantine.clone(),
+    });
 
     CallContext {
         limits,
@@ -522,19 +538,10 @@ fn new_call_context(
         versions: Arc::default(),
         governor,
         log_book,
+        shadows,
         rights,
         shares: Arc::new(Shares::new(limits.fair_shares, limits.mailbox_commands)),
         stored: Arc::default(),
         quarantine,
     }
-}
-
-/// Returns the version of the node's key ring: `None` if the node does not encrypt, and 0 while it
-/// has no key ring yet.
-fn key_ring_version(rights: &Rights) -> Option<u64> {
-    let keys = rights.keys();
-    if !keys.encrypts() {
-        return None;
-    }
-    Some(keys.held().map_or(0, |ring| ring.version()))
 }

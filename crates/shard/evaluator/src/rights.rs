@@ -106,6 +106,16 @@ impl Rights {
         &self.settings.keys
     }
 
+    /// Returns the version of the node's key ring, which each erasure changes: `None` if the node
+    /// does not encrypt, and 0 while it has no key ring yet.
+    pub(crate) fn key_ring_version(&self) -> Option<u64> {
+        let keys = self.keys();
+        if !keys.encrypts() {
+            return None;
+        }
+        Some(keys.held().map_or(0, |ring| ring.version()))
+    }
+
     /// Reloads the access policy and the encryption keys from this node's replica of the catalog.
     /// First blocks, for at most `wait`, until the replica has applied `index`.
     ///

@@ -30,7 +30,9 @@ pub(super) fn print(report: &ReleaseReport, direction: Direction, format: Format
         Format::Table => print_for_people(report, direction)?,
     }
     Ok(match report.outcome() {
-        ReleaseOutcome::Refused | ReleaseOutcome::Unspecified => ExitCode::FAILURE,
+        ReleaseOutcome::Refused | ReleaseOutcome::Shadowing | ReleaseOutcome::Unspecified => {
+            ExitCode::FAILURE
+        }
         ReleaseOutcome::Applied | ReleaseOutcome::Planned | ReleaseOutcome::Unchanged => {
             ExitCode::SUCCESS
         }
@@ -169,6 +171,8 @@ fn object(report: &ReleaseReport, direction: Direction) -> Value {
         ReleaseOutcome::Applied => "rolled_back",
         ReleaseOutcome::Planned => "planned",
         ReleaseOutcome::Unchanged => "unchanged",
+        // A command only ends with a shadow's report if that shadow has stopped it.
+        ReleaseOutcome::Shadowing => "stopped",
         ReleaseOutcome::Refused | ReleaseOutcome::Unspecified => "refused",
     };
     let objects =

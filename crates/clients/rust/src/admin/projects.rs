@@ -1,7 +1,8 @@
 //! Projects and their releases.
 
 use cirrus_proto::v1::{
-    DeployRequest, ListReleasesRequest, ListReleasesResponse, ReleaseReport, RollbackRequest,
+    DeployRequest, GetShadowRequest, GetShadowResponse, ListReleasesRequest, ListReleasesResponse,
+    ReleaseReport, RollbackRequest, StopShadowRequest,
 };
 
 use super::Admin;
@@ -24,6 +25,28 @@ impl Admin<'_> {
     /// and fails like [`Self::deploy`].
     pub async fn rollback(&self, request: RollbackRequest) -> Result<ReleaseReport, ClientError> {
         Ok(self.raw.send(request).await?.report.unwrap_or_default())
+    }
+
+    /// Returns a project's latest shadow, if it has one, with what all nodes have found so far.
+    pub async fn get_shadow(
+        &self,
+        project: impl Into<String>,
+    ) -> Result<GetShadowResponse, ClientError> {
+        let project = project.into();
+        self.raw.send(GetShadowRequest { project }).await
+    }
+
+    /// Ends the shadow with this id, if it still runs. Its report stays.
+    pub async fn stop_shadow(
+        &self,
+        project: impl Into<String>,
+        shadow_id: u64,
+    ) -> Result<(), ClientError> {
+        let project = project.into();
+        self.raw
+            .send(StopShadowRequest { project, shadow_id })
+            .await?;
+        Ok(())
     }
 
     /// Returns the names of all projects, and the last 16 releases of this one, if it exists.

@@ -186,6 +186,10 @@ unary!(release v1::DeployRequest => v1::DeployResponse, "/cirrus.v1.Projects/Dep
 unary!(release v1::RollbackRequest => v1::RollbackResponse, "/cirrus.v1.Projects/Rollback");
 unary!(read v1::ListReleasesRequest => v1::ListReleasesResponse,
     "/cirrus.v1.Projects/ListReleases", |_| Route::Catalog);
+unary!(read v1::GetShadowRequest => v1::GetShadowResponse,
+    "/cirrus.v1.Projects/GetShadow", |_| Route::Catalog);
+idempotent!(v1::StopShadowRequest => v1::StopShadowResponse, "/cirrus.v1.Projects/StopShadow",
+    route: Route::Catalog, is_slow: false, writes: |_| true);
 unary!(slow v1::TestLibraryRequest => v1::TestLibraryResponse, "/cirrus.v1.Procedures/TestLibrary");
 unary!(read StatusRequest => StatusResponse, "/cirrus.v1.Cluster/Status", |_| Route::Any);
 unary!(read v1::GetMetricsRequest => v1::GetMetricsResponse,

@@ -1,15 +1,18 @@
-//! Lists the running and failed calls of all nodes, and kills calls. `logs` streams their lines.
+//! Lists the running, failed and compared calls of all nodes, and kills calls. `logs` streams
+//! their lines.
 
 mod logs;
 
 use std::sync::Arc;
 
-use cirrus_evaluator::{CallId, ErrorGroups, Evaluators};
+use cirrus_evaluator::{CallId, ErrorGroups, Evaluators, ShadowTally};
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{ExecuteRequest, execute_request, execute_response};
+use cirrus_proto::internal::v1::{
+    ExecuteRequest, ShadowFindings, execute_request, execute_response,
+};
 use cirrus_proto::v1::{
-    KillCallRequest, KillCallResponse, ListCallErrorsRequest, ListCallErrorsResponse,
-    ListRunningCallsRequest, ListRunningCallsResponse,
+    GetShadowResponse, KillCallRequest, KillCallResponse, ListCallErrorsRequest,
+    ListCallErrorsResponse, ListRunningCallsRequest, ListRunningCallsResponse, Shadow,
 };
 use cirrus_replication::{Node, Recipient};
 use tokio::time::Instant;
@@ -146,6 +149,53 @@ impl Calls {
         let kind = execute_request::Kind::ListCallErrors(request.clone());
         match self.ask(node, kind, deadline).await? {
             execute_response::Kind::ListCallErrors(response) => Some(response),
+            _ => None,
+        }
+    }
+
+    /// Adds up what the nodes that answer before the deadline have found for a shadow.
+    pub async fn shadow_report(&self, shadow: Shadow, deadline: Instant) -> GetShadowResponse {
+        let members = self.cluster.members();
+        let mut requests = Vec::new();
+        for node in members.values() {
+            requests.push(self.shadow_findings_of(node, shadow.id, deadline));
+        }
+        let responses = futures::future::join_all(requests).await;
+
+        let mut tally = ShadowTally::default();
+        let mut report = GetShadowResponse::default();
+        for (node_id, findings) in members.keys().zip(responses) {
+            let Some(findings) = findings else {
+                report.unreachable_node_ids.push(*node_id);
+                report.gaps.push(format!("node {node_id} does not answer"));
+                continue;
+            };
+            report.gaps.extend(findings.gaps);
+            for function in findings.functions {
+                tally.add(function);
+            }
+        }
+        GetShadowResponse {
+            shadow: Some(shadow),
+            functions: tally.functions(),
+            ..report
+        }
+    }
+
+    /// Like [`Self::running_calls_of`], for a shadow.
+    async fn shadow_findings_of(
+        &self,
+        node: &Node,
+        shadow_id: u64,
+        deadline: Instant,
+    ) -> Option<ShadowFindings> {
+        if node.node_id == self.cluster.node_id() {
+            return Some(self.evaluators.shadows().findings(shadow_id));
+        }
+
+        let kind = execute_request::Kind::ShadowFindings(shadow_id);
+        match self.ask(node, kind, deadline).await? {
+            execute_response::Kind::ShadowFindings(findings) => Some(findings),
             _ => None,
         }
     }

@@ -72,6 +72,7 @@ pub fn describe(command: &Command) -> &dyn Description {
         Some(Kind::SqlPutSchema(command)) => command,
         Some(Kind::SqlWithdrawSchema(command)) => command,
         Some(Kind::ChangeRelease(command)) => &**command,
+        Some(Kind::StopShadow(command)) => command,
         Some(Kind::SqlPutSphivedbSettings(command)) => command,
         Some(Kind::SqlUpgrade(command)) => command,
         Some(Kind::SqlRun(command)) => &**command,

@@ -1,6 +1,8 @@
-//! Describes the command that deploys a project, or rolls it back. `cirrus-catalog` evaluates it.
+//! Describes the commands that deploy a project, try it, or roll it back. `cirrus-catalog`
+//! evaluates them.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::ChangeRelease;
@@ -8,7 +10,7 @@ use cirrus_proto::internal::v1::change_release::Change;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::name::check_name;
-use cirrus_proto::v1::{Cause, Project, RequestId};
+use cirrus_proto::v1::{Cause, Project, RequestId, ShadowSettings, StopShadowRequest};
 
 use super::definitions::{check_author, check_limit, check_schedule, check_schema};
 use super::description::{Cost, Description, INTERNAL, Properties, Require, Shards, Space};
@@ -18,6 +20,8 @@ use super::scope::Scope;
 const ENTRIES_MAX: usize = 256;
 /// No entry's name is longer. Most kinds have a lower limit.
 const NAME_BYTES_MAX: usize = 255;
+const SHADOW_PERCENT: RangeInclusive<u64> = 1..=100;
+const SHADOW_DURATION_MS: RangeInclusive<u64> = 1000..=24 * 3_600_000;
 
 impl Description for ChangeRelease {
     fn request_id(&self) -> Option<&RequestId> {
@@ -49,6 +53,9 @@ impl Description for ChangeRelease {
 
     fn validate(&self, limits: &Limits) -> Result<(), Failure> {
         check_author("author", &self.author)?;
+        if let Some(settings) = &self.shadow {
+            check_shadow(settings)?;
+        }
         match &self.change {
             Some(Change::Deploy(project)) => check_project(project, limits),
             Some(Change::RollBack(rollback)) => check_name("project", &rollback.project),
@@ -59,6 +66,57 @@ impl Description for ChangeRelease {
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
         require(INTERNAL)
     }
+}
+
+impl Description for StopShadowRequest {
+    fn request_id(&self) -> Option<&RequestId> {
+        None
+    }
+
+    fn without_request_id(&self) -> Option<Kind> {
+        None
+    }
+
+    fn properties(&self) -> Properties {
+        Properties::new(
+            Cause::Definition,
+            Shards::Catalog,
+            Cost::Small,
+            Space::NotNeeded,
+        )
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard
+    }
+
+    fn validate(&self, _: &Limits) -> Result<(), Failure> {
+        check_name("project", &self.project)
+    }
+
+    fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
+        require(INTERNAL)
+    }
+}
+
+fn check_shadow(settings: &ShadowSettings) -> Result<(), Failure> {
+    let check = |field, actual: u64, allowed: RangeInclusive<u64>| {
+        if allowed.contains(&actual) {
+            return Ok(());
+        }
+        let problem = format!(
+            "must be {} to {}, not {actual}",
+            allowed.start(),
+            allowed.end()
+        );
+        Err(Failure::invalid_field(field, problem))
+    };
+    check("shadow.percent", settings.percent.into(), SHADOW_PERCENT)?;
+    check(
+        "shadow.duration_ms",
+        settings.duration_ms,
+        SHADOW_DURATION_MS,
+    )
 }
 
 fn check_project(project: &Project, limits: &Limits) -> Result<(), Failure> {

@@ -6,6 +6,7 @@ use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Table;
 use cirrus_proto::v1::SlotRange;
 
+use crate::transactions::RemoteData;
 use crate::{View, ViewError, Visit};
 
 /// Whose keys a scan must see. It may see others, too.
@@ -37,6 +38,9 @@ pub trait IsolatedView: View {
 
     /// Whether the run belongs to a transaction across shards.
     fn is_across_shards(&self) -> bool;
+
+    /// Returns what that transaction has read in other shards.
+    fn remote_data(&self) -> Option<&RemoteData>;
 
     /// Returns the time that users' code must see instead of the shard's, in Unix milliseconds.
     fn fixed_time_ms(&self) -> Option<u64>;

@@ -20,6 +20,7 @@ use crate::state::write_set::{TooLarge, WriteSet};
 use crate::tables::collection_keys::PageSet;
 use crate::tables::timer_keys::{NOT_DUE, due_time};
 use crate::timers::Fullness;
+use crate::transactions::RemoteData;
 use crate::{ExpiryCheck, ShardHead, View, Visit, page_sets};
 
 /// A batch or a transaction may read this many times as much as it may write.
@@ -53,6 +54,8 @@ pub struct Transaction<'v> {
     /// An expiry after this time may not count yet: see [`Self::set_durable_clock`].
     durable_clock_ms: u64,
     seed: Option<Seed>,
+    /// See [`Self::fix_time`].
+    fixed_time_ms: Option<u64>,
     /// How many generators each source of chance has taken. A rollback does not lower them.
     generator_counts: [Cell<u32>; Source::COUNT],
     /// The total size of the values that were looked up.
@@ -94,6 +97,7 @@ impl<'v> Transaction<'v> {
             is_repeated: false,
             durable_clock_ms: u64::MAX,
             seed: None,
+            fixed_time_ms: None,
             generator_counts: Default::default(),
             read_bytes: Cell::new(0),
             scheduling: &Unscheduled,
@@ -156,6 +160,11 @@ impl<'v> Transaction<'v> {
         self.isolation.is_some_and(IsolatedView::is_across_shards)
     }
 
+    /// Returns what such a transaction has read in other shards.
+    pub fn remote_data(&self) -> Option<&'v RemoteData> {
+        self.isolation?.remote_data()
+    }
+
     /// Sets the seed of the request's random numbers. All its runs must get the same one, before
     /// they draw any.
     #[inline]
@@ -183,7 +192,13 @@ impl<'v> Transaction<'v> {
     /// again: see [`Settling`](crate::transactions::Settling).
     #[inline]
     pub fn fixed_time_ms(&self) -> Option<u64> {
-        self.isolation?.fixed_time_ms()
+        self.fixed_time_ms
+            .or_else(|| self.isolation?.fixed_time_ms())
+    }
+
+    /// Makes all clocks that users' code can read stand still at this time, in Unix milliseconds.
+    pub fn fix_time(&mut self, time_ms: u64) {
+        self.fixed_time_ms = Some(time_ms);
     }
 
     /// Returns the time that users' code sees, in Unix milliseconds. Expiry never uses it, since it

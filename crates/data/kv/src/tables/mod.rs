@@ -6,7 +6,7 @@
 pub mod collection_keys;
 mod database_id;
 pub mod database_keys;
-pub(crate) mod stash_keys;
+pub mod stash_keys;
 pub mod timer_keys;
 
 use std::borrow::Cow;

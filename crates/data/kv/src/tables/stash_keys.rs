@@ -19,7 +19,8 @@ pub(crate) fn size_key() -> Bytes {
     [&user_prefix(USER)[..], &[SIZE]].concat().into()
 }
 
-pub(crate) fn entries_prefix() -> Vec<u8> {
+/// Returns what comes before the key of each value.
+pub fn entries_prefix() -> Vec<u8> {
     [&user_prefix(USER)[..], &[ENTRIES]].concat()
 }
 

@@ -752,6 +752,10 @@ impl IsolatedView for Isolation<'_> {
         self.remote.is_some()
     }
 
+    fn remote_data(&self) -> Option<&RemoteData> {
+        self.remote
+    }
+
     fn fixed_time_ms(&self) -> Option<u64> {
         self.remote?.fixed_time_ms
     }

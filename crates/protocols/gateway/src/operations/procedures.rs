@@ -123,7 +123,7 @@ operations! {
 }
 
 /// A node that does not answer must not use up the request's whole deadline.
-fn deadline_for_nodes(context: &RequestContext) -> Instant {
+pub(super) fn deadline_for_nodes(context: &RequestContext) -> Instant {
     let now = Instant::now();
     let time_left = context.deadline.saturating_duration_since(now);
     now + NODE_TIMEOUT.min(time_left / 2)

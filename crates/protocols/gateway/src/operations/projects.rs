@@ -1,4 +1,4 @@
-//! Deploys and rollbacks. `cirrus-releases` has their checks, except for rights and tests.
+//! Deploys, shadows and rollbacks. `cirrus-releases` has their checks, except for rights and tests.
 
 use cirrus_auth::needs::Check;
 use cirrus_auth::{Action, Resource, changes};
@@ -12,6 +12,7 @@ use cirrus_releases::{Findings, Preview, ReleaseRequest};
 use tokio::time::Instant;
 
 use super::access::check_keeps_roles_of_jwts;
+use super::procedures::deadline_for_nodes;
 use crate::authorization::Need;
 use crate::context::RequestContext;
 use crate::gateway::Gateway;
@@ -35,6 +36,45 @@ operations! {
         |gateway, context, request| {
             gateway.node.releases().list(request.project, context.deadline).await
         };
+    "Projects/GetShadow": v1::GetShadowRequest => one v1::GetShadowResponse,
+        Need::RightToLook(Action::Upload),
+        |gateway, context, request| {
+            shadow_report(gateway, context, request.project).await
+        };
+    "Projects/StopShadow": v1::StopShadowRequest => one v1::StopShadowResponse,
+        Need::Right(Action::Upload),
+        |gateway, context, request| {
+            gateway.node.releases().stop_shadow(request, context.deadline).await?;
+            Ok(v1::StopShadowResponse {})
+        };
+}
+
+async fn shadow_report(
+    gateway: &Gateway,
+    context: &RequestContext,
+    project: String,
+) -> Result<v1::GetShadowResponse, Failure> {
+    let node = &gateway.node;
+    let Some(shadow) = node.releases().shadow(project, context.deadline).await? else {
+        return Ok(v1::GetShadowResponse::default());
+    };
+    let mut report = node
+        .calls()
+        .shadow_report(shadow, deadline_for_nodes(context))
+        .await;
+
+    // A result can be made from anything that its library may read.
+    if !gateway
+        .authorizer
+        .rights()
+        .policy()
+        .may_read_everything(&context.caller)
+    {
+        for function in &mut report.functions {
+            function.examples.clear();
+        }
+    }
+    Ok(report)
 }
 
 async fn release(
@@ -116,7 +156,7 @@ async fn authorize(
     }
 
     // The audit log only gets the changes that are about to be made.
-    if preview.findings.have_passed() && !request.dry_run {
+    if preview.findings.have_passed() && request.takes_effect() {
         rights.check(caller, |check| needs_of(preview, check))?;
     }
     Ok(())

@@ -12,12 +12,14 @@
 //! and then in the catalog's executor, where [`commit`] accepts only the same plan.
 
 mod budget;
+mod candidate;
 mod definitions;
 mod draft;
 mod epoch;
 pub(crate) mod owners;
 mod pruning;
 mod records;
+pub mod shadows;
 mod uploads;
 
 use cirrus_kv::Transaction;
@@ -30,11 +32,13 @@ use cirrus_proto::v1::{Project, Release, ReleaseAction, ReleaseChange, ReleasePl
 use cirrus_proto::{Failure, Reason};
 
 pub use self::budget::Budget;
+pub use self::candidate::Candidate;
 use self::draft::Draft;
 pub use self::epoch::{ReleaseEpoch, Stamped};
 pub use self::records::{list, release};
 
-/// Applies a deploy or a rollback if it was approved, and still has the approved effect.
+/// Applies a deploy or a rollback if it was approved, and still has the approved effect. If the
+/// command asks for a shadow, starts that instead.
 ///
 /// # Errors
 /// CHANGE_REFUSED if another change to the project came first; NOT_READY after another project's
@@ -44,9 +48,10 @@ pub fn commit(
     transaction: &mut Transaction<'_>,
     limits: &SqlLimits,
 ) -> Result<reply::Kind, Failure> {
-    let verdict = command.verdict.clone().unwrap_or_default();
+    let mut verdict = command.verdict.clone().unwrap_or_default();
     if let Some(approved) = &verdict.approved {
         let epoch = ReleaseEpoch::read(transaction)?;
+        let before = transaction.savepoint();
         // This node may be slower than the one that has checked the release.
         let budget = Budget::begin(2 * Budget::CHANGES);
         if apply(command, transaction, limits, budget)? != *approved {
@@ -54,6 +59,13 @@ pub fn commit(
             return Err(Failure::new(Reason::ChangeRefused, problem));
         }
         ReleaseEpoch(verdict.epoch).check_same(epoch)?;
+
+        if let Some(settings) = command.shadow
+            && !approved.changes_nothing()
+        {
+            verdict.shadow_id =
+                shadows::start(approved, settings, &command.author, transaction, before)?;
+        }
     }
     Ok(reply::Kind::ReleaseVerdict(Box::new(verdict)))
 }
@@ -197,6 +209,7 @@ fn make_current(
 ) -> Result<(), Failure> {
     record.current_release = plan.release_after;
     ReleaseEpoch::advance(transaction)?;
+    shadows::end(&plan.project, transaction)?;
     pruning::prune(plan, &mut record, transaction)?;
     records::write_project(&plan.project, &record, transaction)
 }

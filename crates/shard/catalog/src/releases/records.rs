@@ -1,5 +1,7 @@
 //! Reads and writes the records of projects and releases.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use cirrus_kv::Transaction;
 use cirrus_proto::internal::v1::{StoredProject, StoredRelease, Table};
@@ -7,6 +9,7 @@ use cirrus_proto::v1::ListReleasesResponse;
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
+use super::shadows;
 use crate::reads::{Reads, decode};
 
 const PROJECTS_MAX: usize = 1024;
@@ -74,14 +77,14 @@ pub(super) fn releases(reads: &dyn Reads, project: &str) -> Result<Vec<StoredRel
 /// # Errors
 /// INTERNAL if the stored data is unreadable.
 pub fn list(reads: &dyn Reads, name: &str) -> Result<ListReleasesResponse, Failure> {
-    let mut projects = Vec::new();
+    let mut projects: BTreeSet<String> = shadows::all(reads)?.into_keys().collect();
     for (project, _) in reads.entries(PROJECT_PREFIX)? {
-        projects.push(String::from_utf8_lossy(&project).into_owned());
+        projects.insert(String::from_utf8_lossy(&project).into_owned());
     }
 
     let latest_first = releases(reads, name)?.into_iter().rev();
     Ok(ListReleasesResponse {
-        projects,
+        projects: Vec::from_iter(projects),
         releases: latest_first.filter_map(|stored| stored.release).collect(),
         current_release: project(reads, name)?.current_release,
     })

@@ -347,3 +347,64 @@ fn a_release_ends_when_its_time_is_used_up() {
     let outcome = deploy(&shop, "", &mut memory.begin(), &SqlLimits::DEFAULT, budget);
     assert!(outcome.unwrap_err().message.contains("of processor time"));
 }
+
+/// Starts a project as a shadow, and returns its id.
+fn start_shadow(catalog: &mut Catalog, project: Project) -> Result<u64, Failure> {
+    let limits = SqlLimits::DEFAULT;
+    let settings = cirrus_proto::v1::ShadowSettings {
+        percent: 100,
+        duration_ms: 60_000,
+    };
+    catalog.memory.try_run(|transaction| {
+        let before = transaction.savepoint();
+        let plan = deploy(&project, "", transaction, &limits, unlimited())?;
+        shadows::start(&plan, settings, "", transaction, before)
+    })
+}
+
+#[test]
+fn a_shadow_deploys_nothing_and_the_next_release_ends_it() {
+    let mut catalog = Catalog::default();
+    start_shadow(&mut catalog, project("shop", &[("a", FUNCTION)])).unwrap();
+    let reads = Committed(&catalog.memory.view);
+    assert!(crate::libraries::find(&reads, "a").unwrap().is_none());
+    assert_eq!(ReleaseEpoch::read(&reads), Ok(ReleaseEpoch::FIRST));
+
+    let plan = shadows::find(&reads, "shop")
+        .unwrap()
+        .unwrap()
+        .plan
+        .unwrap();
+    let candidate = Candidate::load(reads.0, &plan, &SqlLimits::DEFAULT).unwrap();
+    assert_eq!(candidate.runnable("a").unwrap().source.source, FUNCTION);
+
+    catalog
+        .deploy(&project("shop", &[("b", FUNCTION)]))
+        .unwrap();
+    let reads = Committed(&catalog.memory.view);
+    assert!(!shadows::find(&reads, "shop").unwrap().unwrap().running);
+}
+
+#[test]
+fn only_a_shadow_that_has_ended_makes_room_for_another() {
+    let mut catalog = Catalog::default();
+    let numbered = |number| project(&format!("p{number}"), &[("a", FUNCTION)]);
+    let mut last_id = 0;
+    for number in 1..=shadows::SHADOWS_MAX {
+        let id = start_shadow(&mut catalog, numbered(number)).unwrap();
+        assert!(id > last_id);
+        last_id = id;
+    }
+    let refusal = start_shadow(&mut catalog, numbered(0)).unwrap_err();
+    assert_eq!(refusal.reason, Reason::ChangeRefused);
+
+    catalog
+        .memory
+        .try_run(|transaction| shadows::end("p3", transaction))
+        .unwrap();
+    start_shadow(&mut catalog, numbered(0)).unwrap();
+    assert_eq!(
+        shadows::find(&Committed(&catalog.memory.view), "p3"),
+        Ok(None)
+    );
+}

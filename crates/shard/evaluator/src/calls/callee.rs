@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use cirrus_auth::Policy;
 use cirrus_catalog::{CatalogHandle, Found};
-use cirrus_lua::{Arguments, Invocation, Trace};
+use cirrus_kv::schedules::{Tick, call_at};
+use cirrus_kv::timers::Timer;
+use cirrus_lua::{Arguments, Invocation, Trace, fit_arguments};
 use cirrus_proto::name::ProcedureName;
-use cirrus_proto::v1::{CallRequest, ProcedureDeclaration};
+use cirrus_proto::v1::{CallRequest, ProcedureDeclaration, Schedule, Trigger};
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_replication::ThreadKind;
 
@@ -21,6 +23,43 @@ use crate::rights::Rights;
 /// this much processor time.
 const SHARED_THREAD_TIME_MAX: Duration = Duration::from_millis(2);
 
+/// What has caused a call.
+#[derive(Clone, Copy)]
+pub(super) enum Origin<'r> {
+    Request,
+    /// A timer or a message.
+    Timer(&'r Timer),
+    Tick(&'r Schedule, Tick),
+}
+
+impl Origin<'_> {
+    #[inline]
+    pub(super) fn trigger(self) -> Trigger {
+        match self {
+            Origin::Timer(timer) => timer.trigger(),
+            Origin::Request | Origin::Tick(..) => Trigger::Unspecified,
+        }
+    }
+
+    /// Returns a call as a function with this declaration gets it. A handler only gets the
+    /// arguments that it declares.
+    pub(super) fn request_for(
+        self,
+        request: &CallRequest,
+        declaration: Option<&ProcedureDeclaration>,
+    ) -> Result<CallRequest, Failure> {
+        match self {
+            Origin::Request => Ok(request.clone()),
+            Origin::Tick(schedule, tick) => Ok(call_at(schedule, tick, declaration)),
+            Origin::Timer(timer) => {
+                let mut request = timer.call()?;
+                fit_arguments(&mut request, declaration);
+                Ok(request)
+            }
+        }
+    }
+}
+
 /// The procedure that a call runs, as found in the catalog.
 pub(super) struct Callee<'r> {
     pub(super) procedure: ProcedureName<'r>,
@@ -28,6 +67,7 @@ pub(super) struct Callee<'r> {
     /// The rights of the same release; `None` if the cluster checks none.
     pub(super) policy: Option<Arc<Policy>>,
     pub(super) principal: Principal<'r>,
+    pub(super) origin: Origin<'r>,
     /// Who is to blame if it is killed. For a message that is the sender, who chooses the
     /// receivers.
     pub(super) user: &'r [u8],

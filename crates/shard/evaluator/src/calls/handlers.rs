@@ -1,10 +1,11 @@
 //! Checks the handlers that a call names when it sets a timer or sends a message.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_catalog::releases::ReleaseEpoch;
-use cirrus_catalog::{self as catalog, ANY_INDEX, CatalogHandle};
+use cirrus_catalog::releases::{Candidate, ReleaseEpoch};
+use cirrus_catalog::{self as catalog, ANY_INDEX, CatalogHandle, Runnable};
 use cirrus_lua::{CallScope as _, Handlers, check_trigger};
 use cirrus_proto::Failure;
 use cirrus_proto::name::ProcedureName;
@@ -19,6 +20,29 @@ pub(super) struct CatalogHandlers<'a> {
     pub(super) epoch: ReleaseEpoch,
     /// `None` if the cluster checks no rights.
     pub(super) scope: Option<&'a LibraryScope<'a>>,
+    /// In a shadow: the release whose libraries replace the active ones.
+    pub(super) candidate: Option<&'a Candidate>,
+}
+
+impl CatalogHandlers<'_> {
+    fn runnable(&self, name: &ProcedureName<'_>, key: &[u8]) -> Result<Arc<Runnable>, Failure> {
+        if let Some(candidate) = self.candidate
+            && name.version.is_none()
+            && candidate.concerns(name.library)
+        {
+            return candidate.runnable(name.library);
+        }
+
+        // The running call has already waited for the catalog that its shard requires.
+        let found = self.catalog.runnable(name, key, ANY_INDEX, Duration::ZERO);
+        let epoch = match &found {
+            Ok(found) => found.epoch,
+            // A later release may have removed the library.
+            Err(_) => self.catalog.read(ReleaseEpoch::read)?,
+        };
+        self.epoch.check_same(epoch)?;
+        Ok(found?.runnable)
+    }
 }
 
 impl fmt::Debug for CatalogHandlers<'_> {
@@ -45,16 +69,7 @@ impl Handlers for CatalogHandlers<'_> {
         }
 
         let name = ProcedureName::parse(procedure)?;
-        // The running call has already waited for the catalog that its shard requires.
-        let found = self.catalog.runnable(&name, key, ANY_INDEX, Duration::ZERO);
-        let epoch = match &found {
-            Ok(found) => found.epoch,
-            // A later release may have removed the library.
-            Err(_) => self.catalog.read(ReleaseEpoch::read)?,
-        };
-        self.epoch.check_same(epoch)?;
-
-        let runnable = found?.runnable;
+        let runnable = self.runnable(&name, key)?;
         runnable.check_callable(name.function)?;
         check_trigger(procedure, runnable.declaration(name.function), trigger)
     }

@@ -11,6 +11,7 @@ mod log_book;
 mod quick_procedures;
 pub(crate) mod read_recorder;
 mod runner;
+mod shadows;
 pub(crate) mod test_roles;
 mod version_counts;
 
@@ -20,3 +21,5 @@ pub use self::error_groups::ErrorGroups;
 pub use self::log_book::last_of;
 pub(crate) use self::log_book::{LogBook, describe, kept_messages};
 pub(crate) use self::runner::{CallContext, CallRunner};
+pub(crate) use self::shadows::ShadowContext;
+pub use self::shadows::{ShadowTally, Shadows};

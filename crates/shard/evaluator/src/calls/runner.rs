@@ -20,7 +20,7 @@ use cirrus_proto::limits::Limits;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{
-    CallEffect, CallRequest, CallResponse, CallStep, DatabaseEffect, DryRun, Schedule, Trigger,
+    CallEffect, CallRequest, CallResponse, CallStep, DatabaseEffect, DryRun, Schedule,
 };
 use cirrus_proto::{Advice, Failure, Principal, Reason};
 use cirrus_quarantine::{Leak, Quarantine};
@@ -29,13 +29,14 @@ use cirrus_sql::changed_databases;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::callee::{Callee, not_read_only};
+use super::callee::{Callee, Origin, not_read_only};
 use super::error_groups::FailedCall;
 use super::handler_seeds::HandlerSeeds;
 use super::handlers::CatalogHandlers;
 use super::log_book::{LogBook, RunnerLines};
 use super::quick_procedures::QuickProcedures;
 use super::read_recorder::ReadRecorder;
+use super::shadows::Shadows;
 use super::version_counts::{RunnerCounts, VersionCounts};
 use crate::call_metrics::{CallMetrics, KnownProcedures};
 use crate::databases::{CallDatabases, SqlCommands, database_message};
@@ -57,6 +58,7 @@ pub(crate) struct CallContext {
     pub(crate) versions: Arc<VersionCounts>,
     pub(crate) governor: Arc<Governor>,
     pub(crate) log_book: Arc<LogBook>,
+    pub(crate) shadows: Arc<Shadows>,
     pub(crate) rights: Arc<Rights>,
     pub(crate) shares: Arc<Shares>,
     pub(crate) stored: Arc<StoredBytes>,
@@ -72,6 +74,7 @@ pub(crate) struct CallRunner {
     catalog: Arc<CatalogHandle>,
     governor: Arc<Governor>,
     rights: Arc<Rights>,
+    shadows: Arc<Shadows>,
     metrics: CallMetrics,
     versions: Arc<RunnerCounts>,
     quick: QuickProcedures,
@@ -93,6 +96,7 @@ impl CallRunner {
             catalog: context.catalog.clone(),
             governor: context.governor.clone(),
             rights: context.rights.clone(),
+            shadows: context.shadows.clone(),
             metrics: CallMetrics::new(context.procedures.clone()),
             versions: context.versions.register(),
             quick: QuickProcedures::of_executor(),
@@ -209,7 +213,13 @@ impl CallRunner {
     ) -> Result<(u64, Result<CallResponse, Failure>), Stopped> {
         // The arguments depend on the procedure's declaration, so a first request only finds that.
         let lookup = call_at(schedule, tick, None);
-        let callee = self.resolve(Principal::Cluster, &lookup, transaction, ThreadKind::Own)?;
+        let callee = self.resolve_for(
+            Origin::Tick(schedule, tick),
+            Principal::Cluster,
+            &lookup,
+            transaction,
+            ThreadKind::Own,
+        )?;
         let request = call_at(schedule, tick, callee.declaration());
 
         self.handler_seeds
@@ -236,7 +246,7 @@ impl CallRunner {
         // The arguments depend on the procedure's declaration, so a first request only finds that.
         let lookup = timer.call()?;
         let mut callee = self.resolve_for(
-            timer.trigger(),
+            Origin::Timer(timer),
             Principal::Cluster,
             &lookup,
             transaction,
@@ -300,7 +310,7 @@ impl CallRunner {
         Ok(response)
     }
 
-    /// Finds the procedure for a call that no timer or message has triggered.
+    /// Finds the procedure for a call that a request has made.
     fn resolve<'r>(
         &mut self,
         principal: Principal<'r>,
@@ -308,20 +318,14 @@ impl CallRunner {
         transaction: &Transaction<'_>,
         thread: ThreadKind,
     ) -> Result<Callee<'r>, Stopped> {
-        self.resolve_for(
-            Trigger::Unspecified,
-            principal,
-            request,
-            transaction,
-            thread,
-        )
+        self.resolve_for(Origin::Request, principal, request, transaction, thread)
     }
 
     /// Finds the procedure in a catalog that is as new as the shard's log requires, and checks that
-    /// it accepts the trigger.
+    /// it accepts calls of this origin.
     fn resolve_for<'r>(
         &mut self,
-        trigger: Trigger,
+        origin: Origin<'r>,
         principal: Principal<'r>,
         request: &'r CallRequest,
         transaction: &Transaction<'_>,
@@ -348,6 +352,7 @@ impl CallRunner {
             policy: self.rights.for_call(found.epoch)?,
             found,
             principal,
+            origin,
             user: routing_key(&request.key),
             reads: None,
         };
@@ -359,7 +364,7 @@ impl CallRunner {
                 .check_callable(callee.procedure.function)
                 .inspect_err(|failure| self.record_failure(request, &callee, failure, &[]))?;
         }
-        check_trigger(&request.procedure, declaration, trigger)?;
+        check_trigger(&request.procedure, declaration, origin.trigger())?;
         if let Principal::Client(caller) = principal
             && let Some(policy) = &callee.policy
         {
@@ -476,6 +481,7 @@ impl CallRunner {
             catalog: &self.catalog,
             epoch: callee.found.epoch,
             scope: library_scope.as_ref(),
+            candidate: None,
         };
         let invocation = callee.invocation(request, &handlers, trace, thread);
 
@@ -550,6 +556,7 @@ impl CallRunner {
     }
 
     /// Adds a call that has ended to the metrics, its version's counts, and the failed calls.
+    /// Offers it to the shadows.
     #[inline]
     fn count_call(
         &mut self,
@@ -570,6 +577,10 @@ impl CallRunner {
                 .record(library, callee.library_version(), outcome.is_err());
             if let Err(failure) = outcome {
                 self.record_failure(request, callee, failure, self.runtime.stack_of_last_call());
+            }
+            if self.shadows.is_any_running() {
+                self.shadows
+                    .offer(self.shard_id, request, callee, transaction);
             }
         }
     }

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use cirrus_catalog::releases::ReleaseEpoch;
-use cirrus_catalog::{CATALOG_WAIT, CatalogHandle};
+use cirrus_catalog::{ANY_INDEX, CATALOG_WAIT, CatalogHandle};
 use cirrus_kv::{Transaction, evaluate_batch, named_database};
 use cirrus_proto::internal::v1::sql_commit::Step;
 use cirrus_proto::internal::v1::{self as pb, reply};
@@ -33,6 +33,11 @@ pub(crate) enum Schemas {
     Catalog(Arc<CatalogHandle>),
     /// A fixed set of schemas, for library tests, which run without a cluster.
     Fixed(SchemasByDbname),
+    /// For a shadow's run: those of the catalog, except for the ones that its release changes.
+    Shadow {
+        catalog: Arc<CatalogHandle>,
+        changed: SchemasByDbname,
+    },
 }
 
 /// Schemas that do not change.
@@ -152,7 +157,8 @@ impl SqlCommands {
         }
     }
 
-    /// Creates the databases on which one slow command is prepared.
+    /// Creates databases for one run that does not count: the preparation of a slow command, or a
+    /// shadow's.
     pub(crate) fn for_preparation(limits: SqlLimits, schemas: Schemas) -> Self {
         SqlCommands {
             limits,
@@ -185,10 +191,14 @@ impl SqlCommands {
         }
     }
 
+    fn is_shadow(&self) -> bool {
+        matches!(self.schemas, Schemas::Shadow { .. })
+    }
+
     /// Returns how much of a request may move to a private copy if it is too large. A batch or a
     /// call also changes keys, and so must fit into one entry: only its upgrade may move.
     fn staging(&self, kind: RequestKind) -> Staging {
-        let is_allowed = self.gate.as_ref().is_some_and(Gate::allows_staging);
+        let is_allowed = self.gate.as_ref().is_some_and(Gate::allows_staging) || self.is_shadow();
         if !is_allowed {
             Staging::Nothing
         } else if kind == RequestKind::Execute {
@@ -212,6 +222,10 @@ impl SqlCommands {
             .databases
             .as_mut()
             .map_or(Staging::Nothing, Databases::take_needed_staging);
+        // A real call would wait for its large upgrade, and then succeed. A shadow cannot.
+        if needed != Staging::Nothing && self.is_shadow() {
+            transaction.discard();
+        }
         match (&mut self.gate, needed) {
             (Some(gate), Staging::Upgrade) => {
                 return gate.require_upgrade(id, is_rollout, transaction);
@@ -278,6 +292,10 @@ impl SqlCommands {
                 &self.limits,
             ),
             Schemas::Fixed(schemas) => Ok(schemas.get(dbname).cloned()),
+            Schemas::Shadow { catalog, changed } => match changed.get(dbname) {
+                Some(schema) => Ok(Some(schema.clone())),
+                None => catalog.schema(dbname, ANY_INDEX, Duration::ZERO, &self.limits),
+            },
         }
     }
 

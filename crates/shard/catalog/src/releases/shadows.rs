@@ -1,0 +1,199 @@
+//! Stores the releases that are tried on live calls
+//! ([decision 124](../../../../../docs/decisions/0124-a-shadow-runs-both-versions-again.md)).
+//!
+//! | key | value |
+//! | --- | --- |
+//! | `shadow/` + project | the project's latest `Shadow` |
+//! | `shadow-candidate/` + project | its `StoredCandidate`, until it is stopped |
+//!
+//! Neither is a definition, so a restore starts no shadow.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use cirrus_kv::{Savepoint, Transaction, effect, tables};
+use cirrus_proto::internal::v1::definition::Value;
+use cirrus_proto::internal::v1::{Definition, Done, StoredCandidate, Table, reply};
+use cirrus_proto::v1::{
+    DefinitionKind, ReleaseAction, ReleasePlan, Shadow, ShadowSettings, StopShadowRequest,
+};
+use cirrus_proto::{Failure, Reason};
+use prost::Message as _;
+
+use crate::reads::{Reads, decode};
+use crate::security::access;
+
+/// Maximum number of stored shadows, including those that have ended.
+pub(super) const SHADOWS_MAX: usize = 16;
+
+const SHADOW_PREFIX: &[u8] = b"shadow/";
+const CANDIDATE_PREFIX: &[u8] = b"shadow-candidate/";
+
+fn shadow_key(project: &str) -> Bytes {
+    [SHADOW_PREFIX, project.as_bytes()].concat().into()
+}
+
+pub(super) fn candidate_key(project: &str) -> Bytes {
+    [CANDIDATE_PREFIX, project.as_bytes()].concat().into()
+}
+
+/// Returns all shadows, by their projects. Fails with INTERNAL if one is unreadable.
+pub fn all(reads: &dyn Reads) -> Result<BTreeMap<String, Shadow>, Failure> {
+    let mut shadows = BTreeMap::new();
+    for (project, stored) in reads.entries(SHADOW_PREFIX)? {
+        let project = String::from_utf8_lossy(&project).into_owned();
+        shadows.insert(project, decode("shadow", stored)?);
+    }
+    Ok(shadows)
+}
+
+/// Returns a project's latest shadow. Fails with INTERNAL if it is unreadable.
+pub fn find(reads: &dyn Reads, project: &str) -> Result<Option<Shadow>, Failure> {
+    let stored = reads.get(&shadow_key(project))?;
+    stored.map(|stored| decode("shadow", stored)).transpose()
+}
+
+/// Takes back the release that the transaction has applied since a savepoint, and stores it as a
+/// shadow instead. Returns the shadow's id.
+pub(super) fn start(
+    plan: &ReleasePlan,
+    settings: ShadowSettings,
+    author: &str,
+    transaction: &mut Transaction<'_>,
+    since: Savepoint,
+) -> Result<u64, Failure> {
+    let candidate = describe_candidate(plan, transaction, since)?;
+    transaction.rollback_to(since);
+
+    let project = &plan.project;
+    let others = all(transaction)?;
+    if !others.contains_key(project) && others.len() >= SHADOWS_MAX {
+        remove_oldest_ended(&others, transaction)?;
+    }
+
+    // With the time in it, an id is not used again even if a recovery loses its shadow.
+    let now_ms = transaction.now_ms();
+    let id = others
+        .values()
+        .map(|other| other.id + 1)
+        .fold(now_ms.max(1), u64::max);
+    let mut stored_plan = plan.clone();
+    stored_plan
+        .changes
+        .retain(|change| change.action() != ReleaseAction::Unchanged);
+    let shadow = Shadow {
+        id,
+        plan: Some(stored_plan),
+        percent: settings.percent,
+        started_at_ms: now_ms,
+        started_by: author.to_owned(),
+        ends_at_ms: now_ms + settings.duration_ms,
+        running: true,
+    };
+
+    transaction.write(
+        Table::Catalog,
+        shadow_key(project),
+        shadow.encode_to_vec().into(),
+    )?;
+    transaction.write(
+        Table::Catalog,
+        candidate_key(project),
+        candidate.encode_to_vec().into(),
+    )?;
+    Ok(id)
+}
+
+fn describe_candidate(
+    plan: &ReleasePlan,
+    applied: &Transaction<'_>,
+    since: Savepoint,
+) -> Result<StoredCandidate, Failure> {
+    // The record of rights is left out: its accounts go on changing while the shadow runs.
+    let written = applied.written_after(since, Table::Catalog);
+    let mut effects = Vec::new();
+    for (key, value) in written.filter(|(key, _)| tables::is_definition(key)) {
+        effects.push(match value {
+            Some(value) => effect::put(Table::Catalog, key.clone(), value.clone()),
+            None => effect::delete(Table::Catalog, key.clone()),
+        });
+    }
+
+    // A new schema or role can also break a library that stays as it is.
+    let rights = changed_rights(plan, applied)?;
+    let concerns_all = !rights.is_empty() || plan.altered(DefinitionKind::Schema).next().is_some();
+    let libraries = plan
+        .of_kind(DefinitionKind::Library)
+        .filter(|change| concerns_all || change.action() != ReleaseAction::Unchanged)
+        .map(|change| change.name.clone())
+        .collect();
+    Ok(StoredCandidate {
+        effects,
+        libraries,
+        rights,
+    })
+}
+
+fn changed_rights(plan: &ReleasePlan, applied: &dyn Reads) -> Result<Vec<Definition>, Failure> {
+    let after = access(applied)?;
+    let changes = plan
+        .altered(DefinitionKind::Role)
+        .chain(plan.altered(DefinitionKind::LibraryRoles));
+
+    let mut rights = Vec::new();
+    for change in changes {
+        let name = change.name.clone();
+        let value = if change.kind() == DefinitionKind::Role {
+            after.roles.get(&name).cloned().map(Value::Role)
+        } else {
+            after.libraries.get(&name).cloned().map(Value::LibraryRoles)
+        };
+        rights.push(Definition {
+            kind: change.kind,
+            name,
+            value,
+            ..Definition::default()
+        });
+    }
+    Ok(rights)
+}
+
+fn remove_oldest_ended(
+    shadows: &BTreeMap<String, Shadow>,
+    transaction: &mut Transaction<'_>,
+) -> Result<(), Failure> {
+    let now_ms = transaction.now_ms();
+    let ended = shadows.iter().filter(|(_, shadow)| !shadow.runs_at(now_ms));
+    let Some((project, _)) = ended.min_by_key(|(_, shadow)| shadow.ends_at_ms) else {
+        let problem = format!("{SHADOWS_MAX} shadows are running, which is the limit");
+        return Err(Failure::new(Reason::ChangeRefused, problem).with("limit", SHADOWS_MAX));
+    };
+    transaction.remove(Table::Catalog, shadow_key(project))?;
+    transaction.remove(Table::Catalog, candidate_key(project))
+}
+
+/// Ends a shadow, unless another one has replaced it. Fails like [`find`].
+pub fn stop(
+    request: &StopShadowRequest,
+    transaction: &mut Transaction<'_>,
+) -> Result<reply::Kind, Failure> {
+    if find(transaction, &request.project)?.is_some_and(|shadow| shadow.id == request.shadow_id) {
+        end(&request.project, transaction)?;
+    }
+    Ok(reply::Kind::Done(Done {}))
+}
+
+/// Ends a project's shadow, if it has one.
+pub(super) fn end(project: &str, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
+    let Some(mut shadow) = find(transaction, project)?.filter(|shadow| shadow.running) else {
+        return Ok(());
+    };
+    shadow.running = false;
+    shadow.ends_at_ms = shadow.ends_at_ms.min(transaction.now_ms());
+    transaction.write(
+        Table::Catalog,
+        shadow_key(project),
+        shadow.encode_to_vec().into(),
+    )?;
+    transaction.remove(Table::Catalog, candidate_key(project))
+}

@@ -1,0 +1,312 @@
+//! Runs the queued calls with both versions, one at a time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_auth::{Policy, needs};
+use cirrus_catalog::releases::Candidate;
+use cirrus_kv::Transaction;
+use cirrus_lua::{
+    AnyKey, CallOutcome, Invocation, KeyScope, LogLine, LogSink, Runtime, check_trigger,
+};
+use cirrus_platform::threads;
+use cirrus_proto::internal::v1::Caller;
+use cirrus_proto::name::ProcedureName;
+use cirrus_proto::routing::routing_key;
+use cirrus_proto::v1::{CallRequest, ShadowFunctionReport};
+use cirrus_proto::{Failure, Principal};
+use cirrus_quarantine::{Leak, Suspect};
+use cirrus_replication::ThreadKind;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use super::ShadowContext;
+use super::comparison::{Comparison, Run, report_crash};
+use super::job::Job;
+use super::tally::Skip;
+use crate::calls::callee::{Callee, Origin, not_read_only};
+use crate::calls::handlers::CatalogHandlers;
+use crate::databases::{CallDatabases, Schemas, SqlCommands};
+use crate::token_bucket::TokenBucket;
+
+/// The share of the time in which the worker may be busy. Waiting for a processor or the disk
+/// counts, too, so a node under load compares fewer calls.
+const DUTY_CYCLE: f64 = 0.25;
+/// An older job is skipped, since its snapshot keeps old data from being freed.
+const JOB_AGE_MAX: Duration = Duration::from_secs(2);
+/// After this time without a job, the virtual machines are dropped, with all data in their heaps.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// Compares the jobs until the node stops.
+pub(super) async fn run(context: Arc<ShadowContext>, mut jobs: mpsc::Receiver<Job>) {
+    let mut budget = TokenBucket::new(DUTY_CYCLE, Instant::now());
+    let mut runners = None;
+    loop {
+        let job = tokio::select! {
+            biased;
+            job = jobs.recv() => job,
+            () = tokio::time::sleep(IDLE_TIME_MAX), if runners.is_some() => {
+                runners = None;
+                continue;
+            }
+        };
+        let Some(job) = job else {
+            return;
+        };
+
+        let pause = budget.wait(Instant::now());
+        if job.captured_at.elapsed() + pause > JOB_AGE_MAX {
+            job.shadow
+                .tally(&context.rights)
+                .add(Skip::Load.report(&job.request.procedure));
+            continue;
+        }
+        if !pause.is_zero() {
+            tokio::time::sleep(pause).await;
+        }
+
+        let began = Instant::now();
+        runners = process(context.clone(), job, runners).await;
+        budget.take(began.elapsed().as_secs_f64(), Instant::now());
+    }
+}
+
+/// Compares a job on another thread, and records that. Returns the runners for the next one.
+async fn process(
+    context: Arc<ShadowContext>,
+    job: Job,
+    idle: Option<Box<Runners>>,
+) -> Option<Box<Runners>> {
+    let task = threads::spawn_blocking(move || {
+        // The candidates of two shadows may have the same version numbers.
+        let shadow_id = job.shadow.id;
+        let mut runners = match idle {
+            Some(runners) if runners.shadow_id == shadow_id => runners,
+            _ => Box::new(Runners::new(&context, shadow_id)),
+        };
+
+        // If the candidate crashes, only this shadow is blocked, and none of the caller's calls.
+        let identity = format!("shadow {shadow_id}");
+        let suspect = Suspect::definition(identity.as_bytes());
+        let compare = |runners: &mut Runners| runners.compare(&context, &job);
+        let report = match context
+            .quarantine
+            .run_with(&suspect, &mut *runners, compare)
+        {
+            Ok(Ok(report)) => report,
+            Ok(Err(skip)) => skip.report(&job.request.procedure),
+            Err(failure) => report_crash(&job, &failure),
+        };
+        job.shadow
+            .record(report, job.key_ring_version, &context.rights);
+        runners
+    });
+    task.await
+        .inspect_err(|error| tracing::error!(%error, "a shadow call was lost"))
+        .ok()
+}
+
+/// What one shadow reuses from call to call.
+struct Runners {
+    shadow_id: u64,
+    active: Runtime,
+    candidate: Runtime,
+    /// The rights after the release. They have the version of those from which they were made.
+    candidate_policy: Option<Arc<Policy>>,
+}
+
+impl Leak for Runners {
+    fn leak(&mut self) {
+        self.active.reset_after_abort();
+        self.candidate.reset_after_abort();
+    }
+}
+
+impl Runners {
+    fn new(context: &ShadowContext, shadow_id: u64) -> Self {
+        let runtime = || {
+            Runtime::new(context.limits, &cirrus_lua_tyrant::EXTENSION, 0).with_log(Arc::new(NoLog))
+        };
+        Runners {
+            shadow_id,
+            active: runtime(),
+            candidate: runtime(),
+            candidate_policy: None,
+        }
+    }
+
+    fn compare(
+        &mut self,
+        context: &ShadowContext,
+        job: &Job,
+    ) -> Result<ShadowFunctionReport, Skip> {
+        let head = job.head()?;
+        let boundary = context.catalog.boundary(job.shard_id, &head)?;
+        let active_view = job.isolation(&head, boundary);
+        let candidate_view = job.isolation(&head, boundary);
+
+        let active = Version {
+            context,
+            job,
+            request: &job.request,
+            policy: job.policy.clone(),
+            candidate: None,
+        };
+        let candidate = Version {
+            context,
+            job,
+            request: &job.candidate_request,
+            policy: self.policy_after_release(job)?,
+            candidate: Some(&job.candidate),
+        };
+        let comparison = Comparison {
+            context,
+            job,
+            active: active.run(&mut self.active, job.begin(&active_view, head))?,
+            candidate: candidate.run(&mut self.candidate, job.begin(&candidate_view, head))?,
+        };
+        comparison.report()
+    }
+
+    fn policy_after_release(&mut self, job: &Job) -> Result<Option<Arc<Policy>>, Failure> {
+        let Some(before) = job.policy.as_deref().map(Policy::stored) else {
+            return Ok(None);
+        };
+        let cached = self.candidate_policy.as_ref();
+        if cached.is_none_or(|policy| policy.stored().version != before.version) {
+            let after = Policy::new(job.candidate.rights_after(before.clone()))?;
+            self.candidate_policy = Some(Arc::new(after));
+        }
+        Ok(self.candidate_policy.clone())
+    }
+}
+
+/// A job as the active version or the candidate sees it.
+struct Version<'j> {
+    context: &'j ShadowContext,
+    job: &'j Job,
+    request: &'j CallRequest,
+    policy: Option<Arc<Policy>>,
+    /// `None` for the active version.
+    candidate: Option<&'j Candidate>,
+}
+
+impl Version<'_> {
+    fn run<'v>(
+        &self,
+        runtime: &mut Runtime,
+        mut transaction: Transaction<'v>,
+    ) -> Result<Run<'v>, Skip> {
+        let start = transaction.savepoint();
+        let (outcome, cpu) = match self.resolve() {
+            Ok(callee) => {
+                let outcome = self.call(runtime, &callee, &mut transaction);
+                (outcome, runtime.cpu_of_last_call())
+            }
+            Err(refusal) => (Err(refusal), Duration::ZERO),
+        };
+
+        if transaction.is_discarded() || outcome.as_ref().is_err_and(Failure::is_node_fault) {
+            return Err(Skip::Incomparable);
+        }
+        Ok(Run {
+            result: outcome.map(|outcome| outcome.result),
+            cpu,
+            transaction,
+            start,
+        })
+    }
+
+    /// Finds the procedure, and refuses the call wherever a live one would be refused.
+    fn resolve(&self) -> Result<Callee<'_>, Failure> {
+        let Version { job, request, .. } = *self;
+        let procedure = ProcedureName::parse(&request.procedure)?;
+        let mut found = job.active.clone();
+        if let Some(candidate) = self.candidate {
+            found.runnable = candidate.runnable(procedure.library)?;
+        }
+        found.runnable.check_callable(procedure.function)?;
+
+        let callee = Callee {
+            procedure,
+            found,
+            policy: self.policy.clone(),
+            principal: job.principal.as_principal(),
+            origin: Origin::Request,
+            user: routing_key(&request.key),
+            reads: None,
+        };
+        check_trigger(&request.procedure, callee.declaration(), job.trigger)?;
+        if job.must_be_read_only && !callee.is_read_only() {
+            return Err(not_read_only(request));
+        }
+        check_caller(request, &callee)?;
+        Ok(callee)
+    }
+
+    fn call(
+        &self,
+        runtime: &mut Runtime,
+        callee: &Callee<'_>,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<CallOutcome, Failure> {
+        let catalog = &self.context.catalog;
+        let found = &callee.found;
+        let library_scope = callee.library_scope(self.request, None, catalog);
+        let scope: &dyn KeyScope = match &library_scope {
+            Some(library_scope) => library_scope,
+            None => &AnyKey,
+        };
+        let handlers = CatalogHandlers {
+            catalog,
+            epoch: found.epoch,
+            scope: library_scope.as_ref(),
+            candidate: self.candidate,
+        };
+        let invocation = Invocation {
+            dry_run: true,
+            ..callee.invocation(self.request, &handlers, None, ThreadKind::Own)
+        };
+
+        // Each run opens its own databases, since their caches keep pages that are never committed.
+        let schemas = Schemas::Shadow {
+            catalog: catalog.clone(),
+            changed: self
+                .candidate
+                .map(|candidate| candidate.schemas.clone())
+                .unwrap_or_default(),
+        };
+        let mut sql = SqlCommands::for_preparation(self.context.sql_limits, schemas);
+        let mut databases = CallDatabases::new(&mut sql, found.runnable.double_quotes, found.epoch);
+        runtime.call(invocation, transaction, scope, Some(&mut databases))
+    }
+}
+
+/// Checks the caller's right to the call, and leaves nothing in the audit log.
+fn check_caller(request: &CallRequest, callee: &Callee<'_>) -> Result<(), Failure> {
+    let (Principal::Client(caller), Some(policy)) = (callee.principal, &callee.policy) else {
+        return Ok(());
+    };
+    let caller = Caller {
+        is_guest: caller.is_guest && callee.is_shared(),
+        ..caller.clone()
+    };
+    needs::of_call(request, callee.is_read_only(), &mut |action, resource| {
+        let decision = policy.decide(&caller, action, &resource);
+        if decision.allowed {
+            return Ok(());
+        }
+        Err(decision.refusal(&caller.label(), action, &resource))
+    })
+}
+
+/// Drops a shadow's log lines, which would tell of things that have not happened.
+struct NoLog;
+
+impl LogSink for NoLog {
+    fn write(&self, _: LogLine<'_>) {}
+
+    fn is_exclusive(&self) -> bool {
+        true
+    }
+}
