@@ -1,6 +1,7 @@
-//! The arguments of `cirrus init`, `deploy`, `rollback` and `releases`.
+//! The arguments of `cirrus init`, `deploy`, `rollback`, `releases` and `shadow`.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use cirrus_client::v1::ReleaseCheck;
 use clap::{Args, Subcommand, ValueEnum};
@@ -30,6 +31,14 @@ pub(crate) enum ProjectCommand {
         /// [default: the project in this directory, or else the cluster's only one]
         project: Option<String>,
     },
+    /// Show what a project's latest shadow has found. `deploy --shadow` starts one.
+    Shadow {
+        /// [default: the project in this directory, or else the cluster's only one]
+        project: Option<String>,
+        /// End it first.
+        #[arg(long)]
+        stop: bool,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -44,7 +53,37 @@ pub(crate) struct DeployArguments {
     #[arg(long, hide = true)]
     pub(crate) mixed_versions: bool,
     #[command(flatten)]
+    pub(crate) shadow: ShadowOptions,
+    #[command(flatten)]
     pub(crate) options: ReleaseOptions,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ShadowOptions {
+    /// First try the release on this many live calls, and stop if one of them differs or fails.
+    ///
+    /// That has no effect on the calls. With --dry-run, the release is tried, but not deployed.
+    #[arg(long = "shadow", value_name = "CALLS")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) shadow_calls: Option<u64>,
+    /// The share of the live calls on which it is tried.
+    #[arg(
+        long,
+        value_name = "PERCENT",
+        default_value_t = 100,
+        requires = "shadow_calls"
+    )]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub(crate) shadow_percent: u32,
+    /// Stop if there have not been enough calls after this time; up to 24h.
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "10min",
+        requires = "shadow_calls"
+    )]
+    #[arg(value_parser = humantime::parse_duration)]
+    pub(crate) shadow_timeout: Duration,
 }
 
 #[derive(Debug, Args)]

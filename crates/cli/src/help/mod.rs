@@ -9,7 +9,10 @@ use crate::arguments::Cli;
 /// The commands by task, the everyday ones first.
 const GROUPS: [(&str, &[&str]); 8] = [
     ("Keys", &["get", "put", "delete", "incr", "scan", "watch"]),
-    ("Projects", &["init", "deploy", "releases", "rollback"]),
+    (
+        "Projects",
+        &["init", "deploy", "shadow", "releases", "rollback"],
+    ),
     ("Procedures and SQL", &["proc", "sql"]),
     (
         "Running a cluster",

@@ -1,14 +1,15 @@
-//! `cirrus init`, `deploy`, `rollback` and `releases`. The cluster checks and applies a release, so
-//! these only read files and print reports.
+//! `cirrus init`, `deploy`, `rollback`, `releases` and `shadow`. The cluster checks and applies a
+//! release, so these only read files and print reports.
 
 mod init;
 mod releases;
 pub(super) mod report;
+mod shadow;
 
 use std::path::Path;
 use std::time::Duration;
 
-use cirrus_client::v1::{DefinitionKind, ReleasePlan, RollbackRequest, SourceFile};
+use cirrus_client::v1::{DefinitionKind, ReleasePlan, RollbackRequest, ShadowSettings, SourceFile};
 use cirrus_client::{Client, ClientError};
 use similar::{ChangeTag, TextDiff};
 
@@ -26,6 +27,7 @@ pub(crate) async fn run(global: &Global, command: ProjectCommand) -> Outcome {
         ProjectCommand::Deploy(arguments) => deploy(global, arguments).await,
         ProjectCommand::Rollback(arguments) => roll_back(global, arguments).await,
         ProjectCommand::Releases { project } => releases::list(global, project).await,
+        ProjectCommand::Shadow { project, stop } => shadow::show(global, project, stop).await,
     }
 }
 
@@ -44,6 +46,23 @@ pub(super) async fn deploy(global: &Global, arguments: DeployArguments) -> Outco
     let project = request.project.clone().unwrap_or_default();
 
     let client = connect(global).await?;
+    let direction = Direction::Deploy { skips_sql };
+    if let Some(wanted_calls) = arguments.shadow.shadow_calls {
+        let timeout_ms = arguments.shadow.shadow_timeout.as_millis();
+        request.shadow = Some(ShadowSettings {
+            percent: arguments.shadow.shadow_percent,
+            duration_ms: u64::try_from(timeout_ms).unwrap_or(u64::MAX),
+        });
+        let deploy = shadow::ShadowedDeploy {
+            client: &client,
+            project: &project.name,
+            wanted_calls,
+            direction,
+            format: global.output,
+        };
+        return deploy.run(request).await;
+    }
+
     let outcome = with_spinner(client.admin().deploy(request)).await;
     let mut report = outcome.map_err(|error| with_advice(error, &project.name))?;
     if options.dry_run
@@ -51,7 +70,7 @@ pub(super) async fn deploy(global: &Global, arguments: DeployArguments) -> Outco
     {
         add_line_counts(&client, plan, &project.libraries).await?;
     }
-    report::print(&report, Direction::Deploy { skips_sql }, global.output)
+    report::print(&report, direction, global.output)
 }
 
 async fn roll_back(global: &Global, arguments: RollbackArguments) -> Outcome {

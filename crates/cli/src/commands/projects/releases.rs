@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use cirrus_client::Client;
 use cirrus_client::v1::{ListReleasesResponse, Release};
 use serde_json::{Value, json};
 
@@ -13,13 +14,7 @@ use crate::output;
 
 pub(super) async fn list(global: &Global, project: Option<String>) -> Outcome {
     let client = global.client().await?;
-    let project = match named_or_local(project)? {
-        Some(project) => project,
-        None => match &client.admin().list_releases("").await?.projects[..] {
-            [only] => only.clone(),
-            others => return Err(with_projects("name a project", others)),
-        },
-    };
+    let project = choose_project(&client, project).await?;
 
     let listing = client.admin().list_releases(&project).await?;
     if listing.releases.is_empty() {
@@ -36,6 +31,20 @@ pub(super) async fn list(global: &Global, project: Option<String>) -> Outcome {
         }))?,
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the named project, or else the working directory's, or else the cluster's only one.
+pub(super) async fn choose_project(
+    client: &Client,
+    named: Option<String>,
+) -> Result<String, CommandError> {
+    if let Some(project) = named_or_local(named)? {
+        return Ok(project);
+    }
+    match &client.admin().list_releases("").await?.projects[..] {
+        [only] => Ok(only.clone()),
+        others => Err(with_projects("name a project", others)),
+    }
 }
 
 fn with_projects(problem: &str, projects: &[String]) -> CommandError {

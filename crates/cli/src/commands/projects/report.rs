@@ -29,17 +29,21 @@ pub(super) fn print(report: &ReleaseReport, direction: Direction, format: Format
         Format::Json => output::json(&object(report, direction))?,
         Format::Table => print_for_people(report, direction)?,
     }
-    Ok(match report.outcome() {
+    Ok(exit_status(report))
+}
+
+pub(super) fn exit_status(report: &ReleaseReport) -> ExitCode {
+    match report.outcome() {
         ReleaseOutcome::Refused | ReleaseOutcome::Shadowing | ReleaseOutcome::Unspecified => {
             ExitCode::FAILURE
         }
         ReleaseOutcome::Applied | ReleaseOutcome::Planned | ReleaseOutcome::Unchanged => {
             ExitCode::SUCCESS
         }
-    })
+    }
 }
 
-fn print_for_people(report: &ReleaseReport, direction: Direction) -> io::Result<()> {
+pub(super) fn print_for_people(report: &ReleaseReport, direction: Direction) -> io::Result<()> {
     if !report.summaries.is_empty() {
         output::line(report.summaries.join("; "))?;
     }
@@ -165,7 +169,7 @@ fn undo(report: &ReleaseReport, direction: Direction) -> Option<String> {
     ))
 }
 
-fn object(report: &ReleaseReport, direction: Direction) -> Value {
+pub(super) fn object(report: &ReleaseReport, direction: Direction) -> Value {
     let outcome = match report.outcome() {
         ReleaseOutcome::Applied if direction != Direction::Rollback => "deployed",
         ReleaseOutcome::Applied => "rolled_back",

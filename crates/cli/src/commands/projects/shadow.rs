@@ -1,0 +1,304 @@
+//! `cirrus deploy --shadow` and `cirrus shadow`.
+
+use std::io;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use cirrus_client::Client;
+use cirrus_client::v1::{
+    DeployRequest, GetShadowResponse, ReleaseOutcome, ShadowDifference, ShadowExample,
+    ShadowFunctionReport,
+};
+use serde_json::{Value, json};
+
+use super::releases::choose_project;
+use super::report::{self, Direction};
+use super::{with_advice, with_spinner};
+use crate::arguments::{Format, Global};
+use crate::failure::{CommandError, Outcome};
+use crate::output;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A deploy that waits for its shadow.
+pub(super) struct ShadowedDeploy<'d> {
+    pub(super) client: &'d Client,
+    pub(super) project: &'d str,
+    pub(super) wanted_calls: u64,
+    pub(super) direction: Direction,
+    pub(super) format: Format,
+}
+
+/// What a shadow's report means for its deploy.
+#[derive(Debug, PartialEq, Eq)]
+enum Verdict {
+    Passed,
+    Differs,
+    /// With what is missing.
+    Incomplete(String),
+}
+
+impl ShadowedDeploy<'_> {
+    /// Starts the request's shadow. If that passes, sends the request again without one.
+    pub(super) async fn run(&self, request: DeployRequest) -> Outcome {
+        let admin = self.client.admin();
+        let trial = DeployRequest {
+            dry_run: false,
+            ..request.clone()
+        };
+        let mut release = with_spinner(admin.deploy(trial)).await?;
+        if release.outcome() != ReleaseOutcome::Shadowing {
+            return report::print(&release, self.direction, self.format);
+        }
+
+        let mut findings = self.await_findings(release.shadow_id).await?;
+        if self.format == Format::Table {
+            print_findings(&findings)?;
+        }
+        admin.stop_shadow(self.project, release.shadow_id).await?;
+        if let Some(shadow) = &mut findings.shadow {
+            shadow.running = false;
+        }
+
+        let objection = match judge(&findings, self.wanted_calls) {
+            Verdict::Passed => None,
+            Verdict::Differs => Some("the release behaves differently".to_owned()),
+            Verdict::Incomplete(missing) => Some(format!("the shadow has ended, and {missing}")),
+        };
+        if objection.is_none() {
+            let outcome = with_spinner(admin.deploy(DeployRequest {
+                shadow: None,
+                ..request
+            }))
+            .await;
+            release = outcome.map_err(|error| with_advice(error, self.project))?;
+        }
+
+        match (self.format, objection) {
+            (Format::Json, objection) => {
+                let mut object = report::object(&release, self.direction);
+                object["shadow"] = findings_object(&findings);
+                object["stopped_because"] = json!(objection);
+                output::json(&object)?;
+            }
+            (Format::Table, Some(objection)) => output::explain(format!(
+                "nothing was deployed: {objection}; to do it anyway, leave out --shadow"
+            )),
+            (Format::Table, None) => report::print_for_people(&release, self.direction)?,
+        }
+        Ok(report::exit_status(&release))
+    }
+
+    /// Waits until the shadow has a verdict, or has ended.
+    async fn await_findings(&self, shadow_id: u64) -> Result<GetShadowResponse, CommandError> {
+        let spinner = indicatif::ProgressBar::new_spinner();
+        loop {
+            let findings = self.client.admin().get_shadow(self.project).await?;
+            let Some(shadow) = findings
+                .shadow
+                .as_ref()
+                .filter(|shadow| shadow.id == shadow_id)
+            else {
+                let problem = "nothing was deployed: another shadow has replaced this one";
+                return Err(CommandError::local(problem).into_answer());
+            };
+
+            match judge(&findings, self.wanted_calls) {
+                Verdict::Incomplete(missing) if shadow.running => {
+                    spinner.set_message(format!("the shadow runs: {missing}"));
+                    spinner.tick();
+                }
+                _ => return Ok(findings),
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+fn has_differences(findings: &GetShadowResponse) -> bool {
+    let mut functions = findings.functions.iter();
+    functions.any(|function| function.different > 0 || function.failed > 0)
+}
+
+fn judge(findings: &GetShadowResponse, wanted_calls: u64) -> Verdict {
+    let functions = &findings.functions;
+    if has_differences(findings) {
+        return Verdict::Differs;
+    }
+
+    let compared: u64 = functions.iter().map(ShadowFunctionReport::compared).sum();
+    if compared < wanted_calls {
+        return Verdict::Incomplete(format!("{compared} of {wanted_calls} calls were compared"));
+    }
+    // The other functions' calls say nothing about it.
+    if let Some(skipped) = functions.iter().find(|function| function.compared() == 0) {
+        let procedure = output::on_one_line(&skipped.procedure);
+        return Verdict::Incomplete(format!("all calls of {procedure} were skipped"));
+    }
+    // It may have found a difference.
+    if let Some(node_id) = findings.unreachable_node_ids.first() {
+        return Verdict::Incomplete(format!("node {node_id} does not answer"));
+    }
+    Verdict::Passed
+}
+
+pub(super) async fn show(global: &Global, project: Option<String>, stop: bool) -> Outcome {
+    let client = global.client().await?;
+    let project = choose_project(&client, project).await?;
+    let mut findings = client.admin().get_shadow(&project).await?;
+    if stop && let Some(shadow) = &findings.shadow {
+        client.admin().stop_shadow(&project, shadow.id).await?;
+        findings = client.admin().get_shadow(&project).await?;
+    }
+
+    let Some(shadow) = &findings.shadow else {
+        return Err(CommandError::local(format!("project {project} has no shadow")).into_answer());
+    };
+    if global.output == Format::Json {
+        output::json(&findings_object(&findings))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+
+    output::line(format!(
+        "{}: on {} % of the calls, {} {}",
+        shadow
+            .plan
+            .as_ref()
+            .map(report::summary)
+            .unwrap_or_default(),
+        shadow.percent,
+        if shadow.running {
+            "runs until"
+        } else {
+            "ended at"
+        },
+        output::time(shadow.ends_at_ms)
+    ))?;
+    print_findings(&findings)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn print_findings(findings: &GetShadowResponse) -> io::Result<()> {
+    for gap in &findings.gaps {
+        output::explain(format!("warning: {gap}"));
+    }
+    if findings.functions.is_empty() {
+        return output::line("the shadow has seen no calls");
+    }
+
+    let mut table = output::table([
+        "FUNCTION",
+        "EQUAL",
+        "DIFFERENT",
+        "FAILED",
+        "SLOWER",
+        "SKIPPED FOR LOAD",
+        "INCOMPARABLE",
+    ]);
+    for function in &findings.functions {
+        table.add_row([
+            output::on_one_line(&function.procedure),
+            function.equal.to_string(),
+            function.different.to_string(),
+            function.failed.to_string(),
+            function.slower.to_string(),
+            function.skipped_for_load.to_string(),
+            function.skipped_incomparable.to_string(),
+        ]);
+    }
+    output::print_table(&table)?;
+
+    let mut has_examples = false;
+    for function in &findings.functions {
+        for example in &function.examples {
+            print_example(&function.procedure, example)?;
+            has_examples = true;
+        }
+    }
+    if !has_examples && has_differences(findings) {
+        output::explain("examples need the right to read all data, and an erasure drops them");
+    }
+    Ok(())
+}
+
+fn print_example(procedure: &str, example: &ShadowExample) -> io::Result<()> {
+    let line = |text: String| output::line(output::on_one_line(&text));
+    line(format!("{procedure}{}", example.call))?;
+    for difference in &example.differences {
+        line(format!("  {}", difference.subject))?;
+        line(format!("    active     {}", difference.active))?;
+        line(format!("    candidate  {}", difference.candidate))?;
+    }
+    Ok(())
+}
+
+fn findings_object(findings: &GetShadowResponse) -> Value {
+    let shadow = findings.shadow.clone().unwrap_or_default();
+    json!({
+        "id": shadow.id,
+        "plan": shadow.plan.as_ref().map(report::plan_object),
+        "percent": shadow.percent,
+        "started_at_ms": shadow.started_at_ms,
+        "started_by": shadow.started_by,
+        "ends_at_ms": shadow.ends_at_ms,
+        "running": shadow.running,
+        "functions": Value::from_iter(findings.functions.iter().map(function_object)),
+        "gaps": findings.gaps,
+    })
+}
+
+fn function_object(function: &ShadowFunctionReport) -> Value {
+    let difference_object = |difference: &ShadowDifference| {
+        json!({
+            "subject": difference.subject,
+            "active": difference.active,
+            "candidate": difference.candidate,
+        })
+    };
+    let example_object = |example: &ShadowExample| {
+        json!({
+            "call": example.call,
+            "at_ms": example.at_ms,
+            "differences": Value::from_iter(example.differences.iter().map(difference_object)),
+        })
+    };
+    json!({
+        "procedure": function.procedure,
+        "equal": function.equal,
+        "different": function.different,
+        "failed": function.failed,
+        "slower": function.slower,
+        "skipped_for_load": function.skipped_for_load,
+        "skipped_incomparable": function.skipped_incomparable,
+        "active_cpu_us": function.active_cpu_us,
+        "candidate_cpu_us": function.candidate_cpu_us,
+        "examples": Value::from_iter(function.examples.iter().map(example_object)),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shadow_only_passes_on_what_it_has_seen() {
+        let mut findings = GetShadowResponse::default();
+        let is_incomplete =
+            |findings: &GetShadowResponse| matches!(judge(findings, 10), Verdict::Incomplete(_));
+        assert!(is_incomplete(&findings));
+
+        findings.functions.resize_with(2, Default::default);
+        findings.functions[0].equal = 10;
+        findings.functions[1].skipped_incomparable = 5;
+        assert!(is_incomplete(&findings));
+
+        findings.functions[1].equal = 1;
+        assert_eq!(judge(&findings, 10), Verdict::Passed);
+
+        findings.unreachable_node_ids.push(2);
+        assert!(is_incomplete(&findings));
+
+        findings.functions[1].failed = 1;
+        assert_eq!(judge(&findings, 1000), Verdict::Differs);
+    }
+}
