@@ -7,6 +7,7 @@ mod a_failed_call_can_be_found;
 mod a_library_is_held_to_its_limits;
 mod a_read_only_procedure_runs_on_any_replica;
 mod a_schedule_runs_exactly_once;
+mod a_shadow_harms_nobody;
 mod a_suspended_procedure_holds_nobody_up;
 mod activations_hold_across_failovers;
 mod an_upload_is_visible_everywhere;

@@ -193,6 +193,13 @@ const PROJECTS: Page = Page {
     ..SHARED_DATA
 };
 
+const SHADOW_CALLS: Page = Page {
+    name: "docs/shadow-calls.md",
+    // These need two terminals. `a_shadow_harms_nobody` takes the same steps.
+    untyped: &["while", "cirrus deploy"],
+    ..SHARED_DATA
+};
+
 const CONTAINERS: Page = Page {
     name: "docs/containers.md",
     nodes: 0,
@@ -211,7 +218,8 @@ const CONTAINERS: Page = Page {
     varying: &[],
 };
 
-const PAGES: [Page; 21] = [
+const PAGES: [Page; 22] = [
+    SHADOW_CALLS,
     PROJECTS,
     SHARED_DATA,
     SCHEMAS,
@@ -363,6 +371,12 @@ async fn about_backups_and_the_past() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn about_security() -> TestResult {
     SECURITY.type_all().await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn about_shadow_calls() -> TestResult {
+    SHADOW_CALLS.type_all().await?;
     Ok(())
 }
 
