@@ -4,6 +4,7 @@ mod a_call_that_crashes_is_quarantined;
 mod a_deployment_is_all_or_nothing;
 mod a_dry_run_writes_nothing;
 mod a_failed_call_can_be_found;
+mod a_failing_canary_is_rolled_back;
 mod a_library_is_held_to_its_limits;
 mod a_read_only_procedure_runs_on_any_replica;
 mod a_schedule_runs_exactly_once;

@@ -50,6 +50,7 @@ pub use backstop::{Backstop, QuarantineFile};
 pub use catalog_watcher::CatalogWatcher;
 pub use cirrus_replication::Timing;
 pub use definitions::Definitions;
+pub use definitions::canary_rollback::CanaryRollback;
 pub use definitions::schedule_runner::ScheduleRunner;
 pub use definitions::schema_catch_up::SchemaCatchUp;
 pub use definitions::schemas::MigrationProgress;

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_control_plane::{
-    Backstop, CatalogWatcher, Definitions, ExpirySweep, ForwardedCommands, HealthSource,
-    LayoutEditor, LeftoverSweep, LocalStatus, Membership, Placement, Planner, QuarantineFile,
-    Reconciler, Reconciliation, Recovery, RecoveryPeers, Registrar, ReplicaCreator, ReplicaRemoval,
-    RestoreLock, RolloutRunner, Rollouts, ScheduleRunner, SchemaCatchUp, SplitReasons,
-    StatusMetrics, Surveyor, TimerMonitor, TimerRunner, TimerUpkeep, Timers, TrendSampler, Trends,
-    Verifier,
+    Backstop, CanaryRollback, CatalogWatcher, Definitions, ExpirySweep, ForwardedCommands,
+    HealthSource, LayoutEditor, LeftoverSweep, LocalStatus, Membership, Placement, Planner,
+    QuarantineFile, Reconciler, Reconciliation, Recovery, RecoveryPeers, Registrar, ReplicaCreator,
+    ReplicaRemoval, RestoreLock, RolloutRunner, Rollouts, ScheduleRunner, SchemaCatchUp,
+    SplitReasons, StatusMetrics, Surveyor, TimerMonitor, TimerRunner, TimerUpkeep, Timers,
+    TrendSampler, Trends, Verifier,
 };
 use cirrus_evaluator::Evaluators;
 use cirrus_history::{
@@ -244,6 +244,7 @@ impl ClusterNode {
         tasks.start(ScheduleRunner::new(&cluster, &router, &replication));
         tasks.start(RolloutRunner::new(&router, &databases, &replication));
         tasks.start(SchemaCatchUp::new(&evaluators, &reader));
+        tasks.start(CanaryRollback::new(&evaluators, &router));
         tasks.start(TimerRunner::new(&cluster, &router, &replication));
         tasks.start(TimerUpkeep::new(&timers));
         timer_monitor.start(&tasks);

@@ -89,6 +89,7 @@ fn run(command: &Command, transaction: &mut Transaction<'_>) -> Result<reply::Ki
             | Kind::SqlWithdrawSchema(_)
             | Kind::ChangeRelease(_)
             | Kind::StopShadow(_)
+            | Kind::EndCanary(_)
             | Kind::SqlPutSphivedbSettings(_)
             | Kind::SqlUpgrade(_)
             | Kind::SqlRun(_)

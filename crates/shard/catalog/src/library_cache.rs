@@ -138,6 +138,7 @@ impl LibrarySettings {
     fn found(&self, runnable: Arc<Runnable>) -> Found {
         Found {
             runnable,
+            canary_version: self.activation.canary_version,
             terms: self.terms,
             epoch: self.epoch,
         }

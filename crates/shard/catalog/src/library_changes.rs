@@ -18,7 +18,7 @@ use super::libraries::{
 };
 use super::reads::{Reads, decode, read_number};
 use super::releases::owners;
-use super::schedules;
+use super::{events, schedules};
 
 /// Maximum number of versions of one library.
 const VERSIONS_MAX: usize = 256;
@@ -346,6 +346,37 @@ pub fn rollback(
         undone: Some(undone),
     };
     Ok(reply::Kind::RollbackLibrary(response))
+}
+
+/// Rolls back a canary whose calls fail. Several nodes may ask for that, and late, so this does
+/// nothing after any other activation.
+pub fn end_canary(
+    request: &pb::EndCanary,
+    transaction: &mut Transaction<'_>,
+) -> Result<reply::Kind, Failure> {
+    let pb::EndCanary {
+        library,
+        canary_version,
+        activated_at_ms,
+        evidence,
+    } = request;
+    let is_running = find(transaction, library)?.is_some_and(|Active { activation, .. }| {
+        activation.canary_version != 0
+            && activation.canary_version == *canary_version
+            && activation.activated_at_ms == *activated_at_ms
+    });
+
+    if is_running {
+        let undo = v1::RollbackLibraryRequest {
+            name: library.clone(),
+            activated_by: format!("automatic rollback of version {canary_version}"),
+            request_id: None,
+        };
+        rollback(&undo, transaction)?;
+        let event = format!("the canary {library}@{canary_version} is rolled back: {evidence}");
+        events::record(&[event], transaction)?;
+    }
+    Ok(reply::Kind::Done(pb::Done {}))
 }
 
 /// Removes earlier activations, back to the latest one with a different active version, and returns

@@ -73,7 +73,10 @@ pub struct Found {
     pub runnable: Arc<Runnable>,
     /// The epoch in which it was chosen. All else that the call uses must have the same.
     pub epoch: ReleaseEpoch,
-    pub(crate) terms: Terms,
+    /// The library's canary, whichever version this call runs. 0: it has none.
+    pub canary_version: u64,
+    /// The library's limits, and when it was activated.
+    pub terms: Terms,
 }
 
 impl Found {

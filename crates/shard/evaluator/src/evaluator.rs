@@ -329,6 +329,7 @@ impl ShardEvaluator {
             Kind::DeleteLibrary(request) => library_changes::delete(request, transaction)?,
             Kind::ActivateLibrary(request) => library_changes::activate(request, transaction)?,
             Kind::RollbackLibrary(request) => library_changes::rollback(request, transaction)?,
+            Kind::EndCanary(request) => library_changes::end_canary(request, transaction)?,
             Kind::SetLibraryLimits(request) => library_changes::set_limits(request, transaction)?,
             Kind::ScheduleProcedure(request) => schedules::create(request, transaction)?,
             Kind::DeleteSchedule(request) => schedules::delete(request, transaction)?,

@@ -13,7 +13,9 @@ use cirrus_kv::Transaction;
 use cirrus_kv::sessions::{self, Admission};
 use cirrus_platform::chance::Seed;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Caller, Command, FollowLocalLogsResponse, Query, RedisExecute};
+use cirrus_proto::internal::v1::{
+    Caller, Command, EndCanary, FollowLocalLogsResponse, Query, RedisExecute,
+};
 use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::routing::routing_key;
@@ -340,6 +342,11 @@ impl Evaluators {
         self.context.log_book.errors(library)
     }
 
+    /// Returns the canaries that this node's calls have found failing since this was last called.
+    pub fn take_failing_canaries(&self) -> Vec<EndCanary> {
+        self.context.canaries.take_failing()
+    }
+
     /// Returns this node's part in the shadows.
     pub fn shadows(&self) -> &Arc<Shadows> {
         &self.context.shadows
@@ -538,6 +545,7 @@ fn new_call_context(
         versions: Arc::default(),
         governor,
         log_book,
+        canaries: Arc::default(),
         shadows,
         rights,
         shares: Arc::new(Shares::new(limits.fair_shares, limits.mailbox_commands)),

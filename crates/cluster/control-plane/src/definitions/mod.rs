@@ -1,6 +1,7 @@
 //! Changes and lists what users define in the catalog: procedure libraries, schemas and schedules.
 //! Also runs the schedules.
 
+pub(crate) mod canary_rollback;
 mod libraries;
 mod schedule_metrics;
 pub(crate) mod schedule_runner;

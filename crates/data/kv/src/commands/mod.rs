@@ -73,6 +73,7 @@ pub fn describe(command: &Command) -> &dyn Description {
         Some(Kind::SqlWithdrawSchema(command)) => command,
         Some(Kind::ChangeRelease(command)) => &**command,
         Some(Kind::StopShadow(command)) => command,
+        Some(Kind::EndCanary(command)) => command,
         Some(Kind::SqlPutSphivedbSettings(command)) => command,
         Some(Kind::SqlUpgrade(command)) => command,
         Some(Kind::SqlRun(command)) => &**command,

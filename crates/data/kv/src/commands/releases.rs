@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::ChangeRelease;
 use cirrus_proto::internal::v1::change_release::Change;
 use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{ChangeRelease, EndCanary};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::name::check_name;
 use cirrus_proto::v1::{Cause, Project, RequestId, ShadowSettings, StopShadowRequest};
@@ -92,6 +92,37 @@ impl Description for StopShadowRequest {
 
     fn validate(&self, _: &Limits) -> Result<(), Failure> {
         check_name("project", &self.project)
+    }
+
+    fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
+        require(INTERNAL)
+    }
+}
+
+impl Description for EndCanary {
+    fn request_id(&self) -> Option<&RequestId> {
+        None
+    }
+
+    fn without_request_id(&self) -> Option<Kind> {
+        None
+    }
+
+    fn properties(&self) -> Properties {
+        Properties::new(
+            Cause::Definition,
+            Shards::Catalog,
+            Cost::Small,
+            Space::NotNeeded,
+        )
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard
+    }
+
+    fn validate(&self, _: &Limits) -> Result<(), Failure> {
+        check_name("library", &self.library)
     }
 
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {

@@ -2,6 +2,7 @@
 //! that are quick.
 
 mod callee;
+mod canaries;
 mod controls;
 mod error_groups;
 mod handler_seeds;

@@ -30,6 +30,7 @@ use prost::Message as _;
 use tokio::time::Instant;
 
 use super::callee::{Callee, Origin, not_read_only};
+use super::canaries::Canaries;
 use super::error_groups::FailedCall;
 use super::handler_seeds::HandlerSeeds;
 use super::handlers::CatalogHandlers;
@@ -58,6 +59,7 @@ pub(crate) struct CallContext {
     pub(crate) versions: Arc<VersionCounts>,
     pub(crate) governor: Arc<Governor>,
     pub(crate) log_book: Arc<LogBook>,
+    pub(crate) canaries: Arc<Canaries>,
     pub(crate) shadows: Arc<Shadows>,
     pub(crate) rights: Arc<Rights>,
     pub(crate) shares: Arc<Shares>,
@@ -74,6 +76,7 @@ pub(crate) struct CallRunner {
     catalog: Arc<CatalogHandle>,
     governor: Arc<Governor>,
     rights: Arc<Rights>,
+    canaries: Arc<Canaries>,
     shadows: Arc<Shadows>,
     metrics: CallMetrics,
     versions: Arc<RunnerCounts>,
@@ -96,6 +99,7 @@ impl CallRunner {
             catalog: context.catalog.clone(),
             governor: context.governor.clone(),
             rights: context.rights.clone(),
+            canaries: context.canaries.clone(),
             shadows: context.shadows.clone(),
             metrics: CallMetrics::new(context.procedures.clone()),
             versions: context.versions.register(),
@@ -575,8 +579,11 @@ impl CallRunner {
         if !request.dry_run {
             self.versions
                 .record(library, callee.library_version(), outcome.is_err());
-            if let Err(failure) = outcome {
-                self.record_failure(request, callee, failure, self.runtime.stack_of_last_call());
+            match outcome {
+                Ok(_) => self.canaries.record(callee, None),
+                Err(failure) => {
+                    self.record_failure(request, callee, failure, self.runtime.stack_of_last_call())
+                }
             }
             if self.shadows.is_any_running() {
                 self.shadows
@@ -593,11 +600,16 @@ impl CallRunner {
         failure: &Failure,
         stack: &[Frame],
     ) {
+        if request.dry_run {
+            return;
+        }
+        self.canaries.record(callee, Some(failure));
+
         // Clients could make up any number of other names. A timer's handler once existed.
         let function = callee.procedure.function;
         let is_from_client = matches!(callee.principal, Principal::Client(_));
         let is_made_up = is_from_client && !callee.found.runnable.exports(function);
-        if is_made_up || request.dry_run {
+        if is_made_up {
             return;
         }
 

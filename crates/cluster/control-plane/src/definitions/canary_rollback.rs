@@ -1,0 +1,56 @@
+//! Rolls back the canaries whose calls fail on this node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_evaluator::Evaluators;
+use cirrus_platform::tasks::{Cadence, Next, Task};
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::{Failure, feature_level};
+use cirrus_routing::Router;
+use tokio::time::Instant;
+
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The task that tells the catalog of failing canaries.
+pub struct CanaryRollback {
+    evaluators: Arc<Evaluators>,
+    router: Arc<Router>,
+}
+
+impl CanaryRollback {
+    /// Creates the task. It does nothing until it is started.
+    pub fn new(evaluators: &Arc<Evaluators>, router: &Arc<Router>) -> Self {
+        CanaryRollback {
+            evaluators: evaluators.clone(),
+            router: router.clone(),
+        }
+    }
+}
+
+impl Task for CanaryRollback {
+    const NAME: &str = "rolling back a canary";
+    const CADENCE: Cadence = Cadence::every_ms(1000);
+
+    async fn run(&mut self) -> Result<Next, Failure> {
+        // A node of version 0.2 may lead the catalog, and would not know the command.
+        if self.evaluators.catalog().feature_level() < feature_level::TRANSACTIONS {
+            return Ok(Next::Period);
+        }
+
+        // If this run fails, the function's next call finds the canary failing again.
+        for canary in self.evaluators.take_failing_canaries() {
+            tracing::warn!(
+                library = canary.library,
+                version = canary.canary_version,
+                "rolling back a canary: {}",
+                canary.evidence
+            );
+            let deadline = Instant::now() + ROLLBACK_TIMEOUT;
+            self.router
+                .change_and_fence(Kind::EndCanary(canary), deadline)
+                .await?;
+        }
+        Ok(Next::Period)
+    }
+}

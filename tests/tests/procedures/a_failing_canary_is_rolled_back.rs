@@ -1,0 +1,64 @@
+//! A canary whose calls crash is rolled back by itself, once, however many nodes notice it.
+
+use anyhow::ensure;
+use cirrus_tests::cluster::{ClusterOptions, TestCluster};
+use cirrus_tests::outcome::TestResult;
+use cirrus_tests::wait::eventually;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn but_not_one_that_refuses_calls_on_purpose() -> TestResult {
+    let cluster = TestCluster::start(ClusterOptions {
+        nodes: 3,
+        shards: 4,
+        ..ClusterOptions::default()
+    })
+    .await?;
+    let client = cluster.client(true).await?;
+    let command_line = cluster.command_line();
+    for (library, canary) in [
+        ("strict", "error('ABORTED', 'no')"),
+        ("wrong", "assert(false)"),
+    ] {
+        // A second rollback would go back to version 1.
+        for body in [canary, "return 1"] {
+            client
+                .admin()
+                .upload_library(library, format!("function f() {body} end"))
+                .await?;
+        }
+        command_line
+            .succeeds(&[
+                "proc",
+                "activate",
+                &format!("{library}@1"),
+                "--canary",
+                "50",
+            ])
+            .await?;
+    }
+
+    let failures_of = async |procedure: &'static str| {
+        let calls = (0..100).map(|user| client.call(procedure, format!("user{user}"), ()));
+        let outcomes = futures::future::join_all(calls).await;
+        outcomes.iter().filter(|outcome| outcome.is_err()).count()
+    };
+    eventually("no call of the wrong library fails", async || {
+        failures_of("strict.f").await;
+        ensure!(failures_of("wrong.f").await == 0);
+        Ok(())
+    })
+    .await?;
+
+    let events = eventually("the node that is asked knows of it", async || {
+        let events = command_line.run(&["cluster", "events"]).await?.output;
+        ensure!(
+            events.contains("wrong@1 is rolled back: f has failed in "),
+            "{events}"
+        );
+        Ok(events)
+    })
+    .await?;
+    assert_eq!(events.matches("is rolled back").count(), 1, "{events}");
+    assert!(failures_of("strict.f").await > 0);
+    Ok(())
+}
