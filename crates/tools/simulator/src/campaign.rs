@@ -39,7 +39,7 @@ const COVERING_SEEDS_MIN: u64 = 50;
 /// Counters of rare events. Each should be reached by some seed. `cirrus_proposals_skipped_total`
 /// is not among them: openraft already refuses the proposals of a deposed leader, so that its fence
 /// is only a second barrier.
-const RARE_PATHS: [(&str, &str); 48] = [
+const RARE_PATHS: [(&str, &str); 49] = [
     ("serving_majorities", "majorities that served during faults"),
     ("bank_transfers", "transfers in the bank"),
     ("bank_totals", "readings of the bank's total"),
@@ -68,6 +68,7 @@ const RARE_PATHS: [(&str, &str); 48] = [
     ),
     ("live_results", "results of live queries"),
     ("removed_members", "members who lost their live queries"),
+    ("checked_shadows", "reports of shadows that were checked"),
     (
         "checked_releases",
         "deploys and rollbacks that a call confirmed",

@@ -10,6 +10,7 @@
 //! | `roles` | grants and revokes | that an acknowledged change is in force |
 //! | `members` | lets end users join and leave a workspace | that each gets her own results, and none after her removal |
 //! | `releases` | deploys a project, rolls it back, and abandons some requests | that no call sees a part of a release, and that each report is true |
+//! | `shadows` | calls a library that has a shadow, and then one with a bad canary | that the shadow finds only what differs and leaves nothing, and that the canary ends |
 //! | `watchers` | watches counters | that each change arrives once, in order |
 //! | `live` | keeps live queries open | that their results are whole, never go back, and end up current |
 //! | `connections` | runs transactions that span requests, rollouts, and queries over all users | that each takes effect once, or not at all |
@@ -39,6 +40,7 @@ mod post;
 mod redis;
 pub(crate) mod releases;
 mod roles;
+mod shadows;
 mod spare;
 pub(crate) mod user_restores;
 mod watchers;
@@ -134,6 +136,7 @@ impl Workloads {
                 site.clone(),
             )));
             others.push(spawn_local(releases::run(client.clone(), site.clone())));
+            others.push(spawn_local(shadows::run(client.clone(), site.clone())));
             others.push(post::start(client, site).await?);
             others.push(spawn_local(overload::run(
                 client.clone(),
