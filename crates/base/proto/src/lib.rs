@@ -23,6 +23,7 @@ pub mod feature_level;
 mod hex;
 pub mod history;
 pub mod json;
+pub mod latency_counts;
 pub mod limits;
 pub mod merge;
 pub mod name;

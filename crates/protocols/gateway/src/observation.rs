@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use cirrus_proto::Failure;
+use cirrus_proto::latency_counts::LatencyCounts;
 use cirrus_proto::v1::MetricsSample;
 use metrics::{Counter, Histogram};
 use tokio::time::Instant;
@@ -17,8 +18,6 @@ const CANCELLED: i32 = 1;
 const UNKNOWN: usize = 2;
 /// UNKNOWN, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE and DATA_LOSS.
 const SERVER_ERRORS: [usize; 5] = [UNKNOWN, 4, 13, 14, 15];
-/// The last one begins at 2^26 microseconds, which is above the longest deadline.
-const LATENCY_BUCKETS: usize = 27;
 
 /// The metrics of one method.
 pub struct MethodMetrics {
@@ -26,7 +25,7 @@ pub struct MethodMetrics {
     seconds: OnceLock<Histogram>,
     codes: [OnceLock<Counter>; CODE_NAMES.len()],
     // The fields of the next `MetricsSample`. The handles above cannot be read.
-    latency_counts: [AtomicU64; LATENCY_BUCKETS],
+    latency_counts: LatencyCounts,
     server_errors: AtomicU64,
     client_errors: AtomicU64,
 }
@@ -39,7 +38,7 @@ impl MethodMetrics {
             name,
             seconds: OnceLock::new(),
             codes: [const { OnceLock::new() }; CODE_NAMES.len()],
-            latency_counts: [const { AtomicU64::new(0) }; LATENCY_BUCKETS],
+            latency_counts: LatencyCounts::new(),
             server_errors: AtomicU64::new(0),
             client_errors: AtomicU64::new(0),
         }
@@ -81,9 +80,7 @@ impl MethodMetrics {
         requests.increment(1);
 
         self.seconds().record(took.as_secs_f64());
-        // Bucket n begins at 2^n microseconds. Setting the lowest bit puts 0 into the first one.
-        let power_of_two = (took.as_micros() | 1).ilog2() as usize;
-        self.latency_counts[power_of_two.min(LATENCY_BUCKETS - 1)].fetch_add(1, Relaxed);
+        self.latency_counts.record(took);
 
         if code != OK && code != CANCELLED {
             let errors = if SERVER_ERRORS.contains(&index) {
@@ -98,17 +95,12 @@ impl MethodMetrics {
     /// Returns what was recorded since this was last called.
     pub(crate) fn take_sample(&self) -> MetricsSample {
         let take = |count: &AtomicU64| count.swap(0, Relaxed);
-        let counts = self.latency_counts.each_ref().map(take);
-        // The empty buckets at the end are left out.
-        let used = counts
-            .iter()
-            .rposition(|count| *count > 0)
-            .map_or(0, |last| last + 1);
+        let counts = self.latency_counts.take();
         MetricsSample {
             requests: counts.iter().sum(),
             server_errors: take(&self.server_errors),
             client_errors: take(&self.client_errors),
-            latency_counts: counts[..used].to_vec(),
+            latency_counts: counts,
             ..MetricsSample::default()
         }
     }

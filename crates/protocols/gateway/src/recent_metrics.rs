@@ -9,7 +9,7 @@ use cirrus_control_plane::Surveyor;
 use cirrus_evaluator::Evaluators;
 use cirrus_proto::Failure;
 use cirrus_proto::name::check_name;
-use cirrus_proto::v1::{GetMetricsRequest, GetMetricsResponse, MetricsSample};
+use cirrus_proto::v1::{FunctionCount, GetMetricsRequest, GetMetricsResponse, MetricsSample};
 use cirrus_routing::ClusterView;
 use parking_lot::Mutex;
 
@@ -18,6 +18,11 @@ use crate::observation::MethodMetrics;
 
 const INTERVAL_MS: u64 = 2000;
 const KEPT_MS: u64 = 15 * 60 * 1000;
+
+/// How far back the counts of functions are listed. They are much larger than the rest of a sample.
+const FUNCTIONS_LISTED_MS: u64 = 60 * 1000;
+/// They are kept a little longer, so that the oldest sample is still whole when another node asks.
+const FUNCTIONS_KEPT_MS: u64 = FUNCTIONS_LISTED_MS + 5 * INTERVAL_MS;
 
 /// Samples by their time.
 #[derive(Default)]
@@ -31,11 +36,10 @@ impl Series {
         sum.requests += sample.requests;
         sum.server_errors += sample.server_errors;
         sum.client_errors += sample.client_errors;
+        add_buckets(&mut sum.latency_counts, &sample.latency_counts);
 
-        let buckets = sum.latency_counts.len().max(sample.latency_counts.len());
-        sum.latency_counts.resize(buckets, 0);
-        for (total, count) in sum.latency_counts.iter_mut().zip(sample.latency_counts) {
-            *total += count;
+        for count in sample.functions {
+            add_function(&mut sum.functions, count);
         }
 
         // The counts of calls are sorted by library and version.
@@ -60,9 +64,14 @@ impl Series {
                 .checked_sub(*at_ms)
                 .is_some_and(|age_ms| age_ms < KEPT_MS)
         });
+
+        let functions_since_ms = now_ms.saturating_sub(FUNCTIONS_KEPT_MS);
+        for (_, sample) in self.0.range_mut(..functions_since_ms) {
+            sample.functions = Vec::new();
+        }
     }
 
-    /// Returns the samples since the request's time, with only the calls of its library.
+    /// Returns the samples since the request's time, with only the calls that it asks for.
     fn select(&self, request: &GetMetricsRequest) -> Series {
         let copy = |sample: &MetricsSample| MetricsSample {
             calls: sample
@@ -72,6 +81,11 @@ impl Series {
                 .cloned()
                 .collect(),
             latency_counts: sample.latency_counts.clone(),
+            functions: if request.with_functions {
+                sample.functions.clone()
+            } else {
+                Vec::new()
+            },
             ..*sample
         };
         Series(
@@ -80,6 +94,29 @@ impl Series {
                 .map(|(at_ms, sample)| (*at_ms, copy(sample)))
                 .collect(),
         )
+    }
+}
+
+/// Adds one histogram to another.
+fn add_buckets(totals: &mut Vec<u64>, counts: &[u64]) {
+    let buckets = totals.len().max(counts.len());
+    totals.resize(buckets, 0);
+    for (total, count) in totals.iter_mut().zip(counts) {
+        *total += count;
+    }
+}
+
+/// Adds a function's calls to totals that are ordered by library and function.
+fn add_function(totals: &mut Vec<FunctionCount>, count: FunctionCount) {
+    let place = totals.binary_search_by(|total| {
+        (&total.library, &total.function).cmp(&(&count.library, &count.function))
+    });
+    match place {
+        Ok(index) => {
+            totals[index].failures += count.failures;
+            add_buckets(&mut totals[index].latency_counts, &count.latency_counts);
+        }
+        Err(index) => totals.insert(index, count),
     }
 }
 
@@ -117,6 +154,7 @@ impl RecentMetrics {
             series.add(MetricsSample {
                 at_ms,
                 calls: self.evaluators.take_call_counts(),
+                functions: self.evaluators.take_function_counts(),
                 ..MetricsSample::default()
             });
             for method in &methods {
@@ -133,10 +171,16 @@ impl RecentMetrics {
     pub(crate) async fn get(
         &self,
         context: &RequestContext,
-        request: GetMetricsRequest,
+        mut request: GetMetricsRequest,
     ) -> Result<GetMetricsResponse, Failure> {
         if !request.library.is_empty() {
             check_name("library", &request.library)?;
+        }
+
+        // The node that collects the samples chooses the minute for all.
+        if request.with_functions && !context.is_forwarded {
+            let earliest_ms = self.cluster.now_ms().saturating_sub(FUNCTIONS_LISTED_MS);
+            request.since_ms = request.since_ms.max(earliest_ms);
         }
 
         let others = if context.is_forwarded {
@@ -200,12 +244,50 @@ mod tests {
             client_errors: 1,
             latency_counts: vec![1, 1, 0, 2],
             calls: vec![count("shop", 1, 2), count("shop", 2, 6)],
+            functions: Vec::new(),
         };
         let selected = series.select(&GetMetricsRequest {
             library: "shop".into(),
             ..Default::default()
         });
         assert_eq!(Vec::from_iter(selected.0.into_values()), [expected]);
+    }
+
+    #[test]
+    fn the_counts_of_functions_add_up_and_are_dropped_before_their_sample() {
+        let count = |function: &str, failures, latency_counts: &[u64]| FunctionCount {
+            library: "shop".into(),
+            function: function.into(),
+            failures,
+            latency_counts: latency_counts.to_vec(),
+        };
+        let listed = |series: &Series, with_functions| {
+            let request = GetMetricsRequest {
+                with_functions,
+                ..Default::default()
+            };
+            series.select(&request).0[&2000].functions.clone()
+        };
+        let mut series = Series::default();
+        for function in [
+            count("sell", 1, &[2]),
+            count("buy", 0, &[1]),
+            count("sell", 2, &[1, 4]),
+        ] {
+            series.add(MetricsSample {
+                at_ms: 2000,
+                functions: vec![function],
+                ..Default::default()
+            });
+        }
+
+        series.prune(2000 + FUNCTIONS_LISTED_MS);
+        let expected = [count("buy", 0, &[1]), count("sell", 3, &[3, 4])];
+        assert_eq!(listed(&series, true), expected);
+        assert!(listed(&series, false).is_empty());
+
+        series.prune(2001 + FUNCTIONS_KEPT_MS);
+        assert!(listed(&series, true).is_empty());
     }
 
     #[test]

@@ -1,12 +1,14 @@
 //! Records the cost of calls by library and procedure: as metrics, and as a log line for each slow
 //! call.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use cirrus_lua::CallOutcome;
-use cirrus_proto::v1::CallRequest;
+use cirrus_proto::latency_counts::LatencyCounts;
+use cirrus_proto::v1::{CallRequest, FunctionCount};
 use cirrus_proto::{Failure, Reason};
 use metrics::{Counter, Histogram, Unit};
 use parking_lot::Mutex;
@@ -23,13 +25,33 @@ const SLOW: Duration = Duration::from_millis(20);
 
 /// The node's procedures that have separate metrics.
 #[derive(Default)]
-pub(crate) struct KnownProcedures(Mutex<HashSet<(String, String)>>);
+pub(crate) struct KnownProcedures {
+    admitted: Mutex<HashSet<(String, String)>>,
+    /// By library and function, for the admitted procedures that have run, and for all others.
+    recent: Mutex<BTreeMap<(String, String), Arc<RecentCalls>>>,
+}
+
+/// A procedure's calls since the last sample. The handles of its metrics cannot be read.
+#[derive(Default)]
+struct RecentCalls {
+    latency_counts: LatencyCounts,
+    failures: AtomicU64,
+}
+
+impl RecentCalls {
+    fn record(&self, took: Duration, has_failed: bool) {
+        self.latency_counts.record(took);
+        if has_failed {
+            self.failures.fetch_add(1, Relaxed);
+        }
+    }
+}
 
 impl KnownProcedures {
     /// Gives the procedure separate metrics if it has none and the limit allows it. Returns whether
     /// it has them now.
     fn admit(&self, library: &str, function: &str) -> bool {
-        let mut known = self.0.lock();
+        let mut known = self.admitted.lock();
         let procedure = (library.to_owned(), function.to_owned());
         if known.len() < PROCEDURES_MAX {
             known.insert(procedure);
@@ -49,6 +71,30 @@ impl KnownProcedures {
             ("library", library.to_owned()),
             ("procedure", function.to_owned()),
         ]
+    }
+
+    /// Returns the counts that all shards share for the procedure with these labels.
+    fn recent_calls(&self, library: &str, function: &str) -> Arc<RecentCalls> {
+        let procedure = (library.to_owned(), function.to_owned());
+        self.recent.lock().entry(procedure).or_default().clone()
+    }
+
+    /// Returns the counts of the procedures that have run, and begins anew.
+    pub(crate) fn take_counts(&self) -> Vec<FunctionCount> {
+        let mut counts = Vec::new();
+        for ((library, function), recent) in self.recent.lock().iter() {
+            let failures = recent.failures.swap(0, Relaxed);
+            let latency_counts = recent.latency_counts.take();
+            if failures > 0 || !latency_counts.is_empty() {
+                counts.push(FunctionCount {
+                    library: library.clone(),
+                    function: function.clone(),
+                    failures,
+                    latency_counts,
+                });
+            }
+        }
+        counts
     }
 
     /// Counts a call that was refused before it ran.
@@ -107,8 +153,10 @@ pub(crate) fn describe() {
 /// The metrics of one shard's calls.
 pub(crate) struct CallMetrics {
     known: Arc<KnownProcedures>,
-    /// The metrics of each function, by library and function.
-    meters: HashMap<String, HashMap<String, Meters>>,
+    /// Indexes into `meters`, by library and function. If the map held the metrics themselves, the
+    /// borrow checker would make each call look them up twice.
+    indexes: HashMap<String, HashMap<String, usize>>,
+    meters: Vec<Meters>,
 }
 
 struct Meters {
@@ -119,10 +167,11 @@ struct Meters {
     cpu_seconds: Histogram,
     write_bytes: Counter,
     top_level_runs: Counter,
+    recent: Arc<RecentCalls>,
 }
 
 impl Meters {
-    fn new(library: &str, function: &str) -> Self {
+    fn new(library: &str, function: &str, recent: Arc<RecentCalls>) -> Self {
         let labels = [
             ("library", library.to_owned()),
             ("procedure", function.to_owned()),
@@ -135,6 +184,7 @@ impl Meters {
             cpu_seconds: metrics::histogram!("cirrus_call_cpu_seconds", &labels),
             write_bytes: metrics::counter!("cirrus_call_write_bytes_total", &labels),
             top_level_runs: metrics::counter!("cirrus_call_top_level_runs_total", &labels),
+            recent,
         }
     }
 }
@@ -143,7 +193,8 @@ impl CallMetrics {
     pub(crate) fn new(known: Arc<KnownProcedures>) -> Self {
         CallMetrics {
             known,
-            meters: HashMap::new(),
+            indexes: HashMap::new(),
+            meters: Vec::new(),
         }
     }
 
@@ -164,6 +215,9 @@ impl CallMetrics {
         let meters = self.meters_of(library, function);
         meters.calls.increment(1);
         meters.seconds.record(took);
+        if !request.dry_run {
+            meters.recent.record(took, outcome.is_err());
+        }
         match outcome {
             Ok(outcome) => {
                 meters.cpu_seconds.record(outcome.cpu);
@@ -206,12 +260,9 @@ impl CallMetrics {
     /// returns those that all other procedures share.
     fn meters_of(&mut self, library: &str, function: &str) -> &Meters {
         // Do not begin with `entry`, since it would copy the names even if the procedure is known.
-        let is_known = self
-            .meters
-            .get(library)
-            .is_some_and(|functions| functions.contains_key(function));
-        if is_known {
-            return &self.meters[library][function];
+        let functions = self.indexes.get(library);
+        if let Some(&index) = functions.and_then(|functions| functions.get(function)) {
+            return &self.meters[index];
         }
 
         let (library, function) = if self.known.admit(library, function) {
@@ -219,10 +270,13 @@ impl CallMetrics {
         } else {
             (OTHER, OTHER)
         };
-        let functions = self.meters.entry(library.to_owned()).or_default();
-        functions
-            .entry(function.to_owned())
-            .or_insert_with(|| Meters::new(library, function))
+        let functions = self.indexes.entry(library.to_owned()).or_default();
+        let index = *functions.entry(function.to_owned()).or_insert_with(|| {
+            let recent = self.known.recent_calls(library, function);
+            self.meters.push(Meters::new(library, function, recent));
+            self.meters.len() - 1
+        });
+        &self.meters[index]
     }
 }
 
@@ -231,16 +285,37 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_sample_has_the_calls_of_all_shards_once_and_no_dry_runs() {
+        let known = Arc::new(KnownProcedures::default());
+        let outcome = Err(Failure::invalid_field("key", "is wrong"));
+        let took = Duration::from_micros(5);
+        for dry_run in [false, false, true] {
+            let request = CallRequest {
+                dry_run,
+                ..Default::default()
+            };
+            let mut shard = CallMetrics::new(known.clone());
+            shard.record("shop", "buy", &request, &outcome, took, 0);
+        }
+
+        let expected = FunctionCount {
+            library: "shop".to_owned(),
+            function: "buy".to_owned(),
+            failures: 2,
+            latency_counts: vec![0, 0, 2],
+        };
+        assert_eq!(known.take_counts(), [expected]);
+        assert!(known.take_counts().is_empty());
+    }
+
+    #[test]
     fn procedures_beyond_the_limit_are_counted_together() {
         let known = Arc::new(KnownProcedures::default());
         let mut one = CallMetrics::new(known.clone());
         for number in 0..PROCEDURES_MAX + 50 {
             one.meters_of("library", &format!("f{number}"));
         }
-        assert_eq!(
-            one.meters.values().map(HashMap::len).sum::<usize>(),
-            PROCEDURES_MAX + 1
-        );
+        assert_eq!(one.meters.len(), PROCEDURES_MAX + 1);
         assert_eq!(one.meters_of("library", "f7").function, "f7");
         // All shards of the node share the limit and the known procedures.
         let mut two = CallMetrics::new(known);

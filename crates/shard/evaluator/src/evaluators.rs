@@ -19,7 +19,7 @@ use cirrus_proto::internal::v1::{
 use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::routing::routing_key;
-use cirrus_proto::v1::{CallCount, ListCallErrorsResponse, SqlDatabase};
+use cirrus_proto::v1::{CallCount, FunctionCount, ListCallErrorsResponse, SqlDatabase};
 use cirrus_proto::v1::{
     CallRequest, FollowLogsRequest, RunningCall, SqlQueryStreamRequest, SqlQueryStreamResponse,
     SuspendedProcedure,
@@ -463,6 +463,11 @@ impl Evaluators {
     /// Returns how many calls each version of each library has run since this was last called.
     pub fn take_call_counts(&self) -> Vec<CallCount> {
         self.context.versions.take()
+    }
+
+    /// Returns the calls that each function has run since this was last called.
+    pub fn take_function_counts(&self) -> Vec<FunctionCount> {
+        self.context.procedures.take_counts()
     }
 
     /// Returns the node's settings for procedures.

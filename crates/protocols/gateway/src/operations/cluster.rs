@@ -14,7 +14,8 @@ operations! {
         |gateway, context, request| status(gateway, context, request).await;
     "Cluster/GetMetrics": v1::GetMetricsRequest => one v1::GetMetricsResponse, Need::Credentials,
         |gateway, context, request| {
-            let action = if request.library.is_empty() { Action::Cluster } else { Action::Upload };
+            let lists_calls = request.with_functions || !request.library.is_empty();
+            let action = if lists_calls { Action::Upload } else { Action::Cluster };
             let need = Need::LocalRightToLook(action);
             gateway.authorizer.check_method(&context.caller, context.method, need).await?;
             let _permit = gateway.capacity.metrics.try_acquire(context.tenant)?;
