@@ -5,7 +5,8 @@ import { launch, Visitor } from "../browser.js";
 import { eventually } from "../eventually.js";
 import { kill, TestCluster } from "../nodes/cluster.js";
 
-const SECOND = `function add(key, amount) assert(amount < 5, "too much") return kv.incr(key, 2 * amount) end`;
+// It refuses on purpose, since a canary that crashes would be rolled back before the visitor does so.
+const SECOND = `function add(key, amount) if amount >= 5 then error("INVALID_ARGUMENT", "too much") end return kv.incr(key, 2 * amount) end`;
 
 test("on three nodes", async (context) => {
   const cluster = await TestCluster.start(3);
