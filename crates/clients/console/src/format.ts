@@ -35,6 +35,9 @@ export function duration(ms: number): string {
   return `${rounded(ms / length)} ${unit}`;
 }
 
+/** For the time of a call, which is often a few microseconds. */
+export const shortDuration = (ms: number): string => (ms < 1 ? `${rounded(1000 * ms)} µs` : duration(ms));
+
 /** Local time. Clients choose expiries and timers, which may be beyond what a Date can hold. */
 export function time(atMs: Numeric): string {
   const date = new Date(Number(atMs));

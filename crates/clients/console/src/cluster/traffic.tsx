@@ -1,7 +1,8 @@
-import { Cluster, type GetMetricsResponse, type MetricsSample } from "cirrus-db/v1/cluster";
+import { Cluster, type GetMetricsResponse } from "cirrus-db/v1/cluster";
 import { Chart } from "../components/chart";
 import { Loaded, MissingNodes } from "../components/feedback";
 import { duration, rounded } from "../format";
+import { quantileMs } from "../latency";
 import { useQuery } from "../requests";
 import { db } from "../session";
 
@@ -16,7 +17,7 @@ function Charts({ metrics }: { metrics: GetMetricsResponse }) {
   const timesMs = samples.map((sample) => Number(sample.atMs));
   const rates = (field: "requests" | "serverErrors" | "clientErrors") =>
     samples.map((sample) => (1000 * Number(sample[field])) / Number(metrics.intervalMs));
-  const latencies = (share: number) => samples.map((sample) => quantileMs(sample, share));
+  const latencies = (share: number) => samples.map((sample) => quantileMs(sample.latencyCounts, share));
   return (
     <>
       <div class="tiles">
@@ -48,14 +49,4 @@ function Charts({ metrics }: { metrics: GetMetricsResponse }) {
       <MissingNodes ids={metrics.unreachableNodeIds} />
     </>
   );
-}
-
-/** Interpolates within the bucket, whose end is twice its beginning. */
-function quantileMs({ requests, latencyCounts }: MetricsSample, share: number): number | null {
-  let rank = share * Number(requests);
-  for (const [power, count] of latencyCounts.map(Number).entries()) {
-    if (count > 0 && rank <= count) return 2 ** (power + rank / count) / 1000;
-    rank -= count;
-  }
-  return null;
 }

@@ -8,8 +8,10 @@ import { time } from "../format";
 import { useQuery } from "../requests";
 import { href, navigate } from "../route";
 import { db, useSession } from "../session";
+import { Functions } from "./functions";
 import { LibraryPage } from "./library";
 import { Logs } from "./logs";
+import { Releases } from "./releases";
 
 export function ProceduresPage({ name, tab = "source" }: { name: string | undefined; tab: string | undefined }) {
   if (useSession().may.upload && name !== undefined) return <LibraryPage name={name} tab={tab} />;
@@ -17,6 +19,8 @@ export function ProceduresPage({ name, tab = "source" }: { name: string | undefi
     <Page title="Procedures">
       <Requires right="upload">
         <Libraries />
+        <Functions />
+        <Releases />
         <Logs library="" />
       </Requires>
     </Page>
