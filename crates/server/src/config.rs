@@ -74,6 +74,9 @@ pub struct ServerConfig {
     /// The address on which the node listens for HTTP requests (keys, procedures, metrics and
     /// probes), host:port.
     pub http_listen: String,
+    /// A further address for HTTP, for end users, host:port. It serves the API, but neither the
+    /// console nor metrics. Empty: there is none.
+    pub http_public_listen: String,
     /// The gRPC address at which clients and other nodes reach this node. Default: the address on
     /// which it listens.
     #[schemars(example = "node-1.example:7100")]
@@ -169,6 +172,7 @@ impl Default for ServerConfig {
             node_id: None,
             listen: "127.0.0.1:7100".to_owned(),
             http_listen: "127.0.0.1:7180".to_owned(),
+            http_public_listen: String::new(),
             advertise: None,
             http_advertise: None,
             http_hosts: Vec::new(),

@@ -46,6 +46,22 @@ pub(crate) fn router(
     routes().into_router().with_state(pages)
 }
 
+/// Returns the only probe of the public port, for its load balancer. It gives no reason, since that
+/// may name nodes' addresses.
+pub(crate) fn public_router(state: watch::Receiver<State>) -> Router {
+    Routes::<watch::Receiver<State>>::default()
+        .get("/readyz", ready_without_reason)
+        .into_router()
+        .with_state(state)
+}
+
+async fn ready_without_reason(Shared(state): Shared<watch::Receiver<State>>) -> StatusCode {
+    match state.borrow().not_ready() {
+        None => StatusCode::OK,
+        Some(_) => StatusCode::SERVICE_UNAVAILABLE,
+    }
+}
+
 async fn metrics(Shared(pages): Shared<Pages>) -> impl IntoResponse {
     (
         [(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")],
@@ -89,7 +105,7 @@ mod tests {
     use super::*;
     use cirrus_gateway::Answers;
     use cirrus_gateway::drain::Drain;
-    use cirrus_http::serve;
+    use cirrus_http::{Routers, serve};
     use cirrus_listener::{ConnectionTable, Connections, Protocol, Timeouts};
 
     async fn ask(address: SocketAddr, path: &str) -> TcpStream {
@@ -121,7 +137,10 @@ mod tests {
         tokio::spawn(serve(
             Connections::new(listener, table),
             None,
-            router,
+            Routers {
+                main: router,
+                public: Router::new(),
+            },
             Drain::default(),
         ));
         address

@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::Router;
 use cirrus_gateway::drain::Drain;
 use cirrus_http::console::{self, Console, ConsoleFiles};
-use cirrus_http::{Ingress, sphivedb};
+use cirrus_http::{Ingress, Routers, sphivedb};
 use cirrus_listener::{Connections, PortLifetime, Protocol, serve_each};
 use cirrus_node::{ClusterNode, NodeConfig};
 use cirrus_platform::Machine;
@@ -25,7 +25,7 @@ use crate::descriptors::Descriptors;
 use crate::error::ServeError;
 use crate::lifecycle::running::Running;
 use crate::lifecycle::stop::{AfterStop, Stop};
-use crate::lifecycle::{certificate, liveness, readiness, restart, supervisor};
+use crate::lifecycle::{certificate, liveness, readiness, restart, supervisor, web_certificate};
 use crate::telemetry::traces::Traces;
 use crate::telemetry::{logging, metrics};
 use crate::{memcached, peers, probes, redis};
@@ -58,18 +58,23 @@ pub async fn run(
 
     let (grpc_listener, grpc_address) = listen(&config.listen).await?;
     let (http_listener, http_address) = listen(&config.http_listen).await?;
+    let (public_listener, public_address) =
+        listen_if_set(&config.http_public_listen).await?.unzip();
     let (redis_listener, redis_address) = listen_if_set(&config.redis.listen).await?.unzip();
     let (memcached_listener, memcached_address) =
         listen_if_set(&config.memcached.listen).await?.unzip();
     let listening: Vec<SocketAddr> = [
         Some(grpc_address),
         Some(http_address),
+        public_address,
         redis_address,
         memcached_address,
     ]
     .into_iter()
     .flatten()
     .collect();
+
+    let web_certificate = web_certificate::load(&config)?;
 
     // A node with an invitation may wait for its certificate indefinitely.
     let mut stop_requests = pin!(stop_requests.fuse());
@@ -93,16 +98,23 @@ pub async fn run(
     background.spawn(supervisor::follow(stop.state.subscribe()));
     let stuck = watch::Sender::new(None);
     background.spawn(supervisor::feed_watchdog(stuck.subscribe()));
+    if let Some(certificate) = &web_certificate {
+        background.spawn(web_certificate::follow(Arc::clone(certificate)));
+    }
 
     // Start the HTTP listener first, so that it answers probes while storage is being opened.
-    let http_connections = Connections::new(http_listener, descriptors.http.clone());
+    let http_connections = Connections::new(http_listener, descriptors.http.clone())
+        .with_public_port(public_listener)
+        .with_web_certificate(web_certificate);
     let ingress = Arc::new(Ingress::new(
         config.accepted_hosts(),
         descriptors.http_requests.clone(),
         descriptors.subscriptions.clone(),
     ));
-    let router = probes::router(stop.state.subscribe(), stuck.subscribe(), recorder.clone())
-        .merge(cross_origin_router(&ingress, &config.http_origins))
+    let api = cross_origin_router(&ingress, &config.http_origins);
+    let public = probes::public_router(stop.state.subscribe()).merge(api.clone());
+    let main = probes::router(stop.state.subscribe(), stuck.subscribe(), recorder.clone())
+        .merge(api)
         .merge(console::router(Console {
             files: console,
             needs_tls: tls.is_some() && !config.insecure,
@@ -114,7 +126,7 @@ pub async fn run(
     background.spawn(cirrus_http::serve(
         http_connections,
         tls.clone(),
-        router,
+        Routers { main, public },
         drain.clone(),
     ));
 
@@ -185,6 +197,7 @@ pub async fn run(
         node = node.replication().node().node_id,
         grpc = %grpc_address,
         http = %http_address,
+        http_public = public_address.map(tracing::field::display),
         redis = redis_address.map(tracing::field::display),
         memcached = memcached_address.map(tracing::field::display),
         advertise = address,

@@ -3,6 +3,7 @@
 mod an_erased_user_is_gone;
 mod callers_that_take_too_much_harm_nobody;
 mod certificates_need_no_care;
+mod end_users_have_their_own_port;
 mod hostile_input_is_survived;
 mod keys_and_certificates_survive_accidents;
 mod members_share_a_workspace;

@@ -70,18 +70,37 @@ pub use ingress::{Ingress, Received};
 pub use parameters::fuzz_address;
 pub use routes::Routes;
 
+/// What each of the ports for HTTP serves.
+pub struct Routers {
+    /// For the port that every node has.
+    pub main: Router,
+    /// For the optional port for end users.
+    pub public: Router,
+}
+
 /// Serves connections until the future is dropped. The port stays open while the node stops, so
 /// that probes are answered.
-pub async fn serve(connections: Connections, tls: Option<Arc<Tls>>, router: Router, drain: Drain) {
-    // Giving the router its state builds the routes now, instead of once for each request.
-    let router: Router = router
-        .layer(middleware::from_fn(track_request))
-        .with_state(());
+pub async fn serve(
+    connections: Connections,
+    tls: Option<Arc<Tls>>,
+    routers: Routers,
+    drain: Drain,
+) {
+    let main = with_tracking(routers.main);
+    let public = with_tracking(routers.public);
 
     let mut accepted = pin!(connections.into_stream(PortLifetime::ThroughStop, None, tls));
     while let Some(Ok(opened)) = accepted.next().await {
+        let router = if opened.is_public { &public } else { &main };
         tokio::spawn(serve_connection(opened, router.clone(), drain.clone()));
     }
+}
+
+fn with_tracking(router: Router) -> Router {
+    // Giving the router its state builds the routes now, instead of once for each request.
+    router
+        .layer(middleware::from_fn(track_request))
+        .with_state(())
 }
 
 /// Serves one connection until it ends. Once the node closes its ports, that is after the request

@@ -12,7 +12,7 @@ use cirrus_gateway::drain::OpenPort;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_platform::tcp;
 use cirrus_proto::LINK_FIRST_BYTE;
-use cirrus_tls::{Listener, Tls};
+use cirrus_tls::{Listener, Tls, WebCertificate};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -21,7 +21,7 @@ use tokio::time::{Interval, MissedTickBehavior};
 
 use super::state::ConnectionState;
 use super::table::{ConnectionTable, Protocol};
-use super::transport::Opened;
+use super::transport::{Handshake, Opened};
 
 /// How long to wait after a connection could not be accepted, for example because the process has
 /// no file descriptors left.
@@ -34,6 +34,8 @@ const ACCEPTED_MAX: usize = 16;
 /// A listening socket with a limited number of open connections.
 pub struct Connections {
     listener: TcpListener,
+    public_listener: Option<TcpListener>,
+    web_certificate: Option<Arc<WebCertificate>>,
     table: Arc<ConnectionTable>,
     next_number: AtomicU64,
     checks: Interval,
@@ -56,6 +58,16 @@ pub(crate) struct Connection {
     table: Arc<ConnectionTable>,
     /// False if the bytes are counted inside TLS instead.
     pub(crate) counts_bytes: bool,
+    /// Whether it has arrived at the public port.
+    pub(crate) is_public: bool,
+}
+
+/// Accepts a connection at an optional port. Without the port, this never returns.
+async fn accept_if_open(listener: Option<&TcpListener>) -> io::Result<(TcpStream, SocketAddr)> {
+    match listener {
+        Some(listener) => listener.accept().await,
+        None => std::future::pending().await,
+    }
 }
 
 impl Connections {
@@ -67,10 +79,40 @@ impl Connections {
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Connections {
             listener,
+            public_listener: None,
+            web_certificate: None,
             table,
             next_number: AtomicU64::new(0),
             checks,
         }
+    }
+
+    /// Also accepts connections at a port for end users, if there is one. Both share the slots.
+    pub fn with_public_port(mut self, listener: Option<TcpListener>) -> Connections {
+        self.public_listener = listener;
+        self
+    }
+
+    /// Shows end users this certificate instead of the node's: at the public port, or else at the
+    /// only one.
+    pub fn with_web_certificate(mut self, certificate: Option<Arc<WebCertificate>>) -> Connections {
+        self.web_certificate = certificate;
+        self
+    }
+
+    /// Chooses how to answer a connection's handshake. `None` if its port has no certificate.
+    fn handshake(&self, connection: &Connection, tls: Option<&Arc<Tls>>) -> Option<Handshake> {
+        let is_for_end_users = connection.is_public || self.public_listener.is_none();
+        if is_for_end_users && let Some(certificate) = &self.web_certificate {
+            return Some(Handshake::Web(Arc::clone(certificate)));
+        }
+
+        let listener = if self.table.protocol == Protocol::Http1 {
+            Listener::Http
+        } else {
+            Listener::Grpc
+        };
+        Some(Handshake::Node(Arc::clone(tls?), listener))
     }
 
     /// Accepts the next connection. If no slot is free, closes the new connection immediately, so
@@ -80,8 +122,10 @@ impl Connections {
         let mut retries = ACCEPT_RETRY.start();
         loop {
             let may_accept = self.table.may_accept();
-            let accepted = tokio::select! {
-                accepted = self.listener.accept(), if may_accept => accepted,
+            let public_listener = self.public_listener.as_ref();
+            let (accepted, is_public) = tokio::select! {
+                accepted = self.listener.accept(), if may_accept => (accepted, false),
+                accepted = accept_if_open(public_listener), if may_accept => (accepted, true),
                 () = self.table.has_left.notified(), if !may_accept => continue,
                 _ = self.checks.tick() => {
                     self.table.check();
@@ -117,6 +161,7 @@ impl Connections {
                 state,
                 table: Arc::clone(&self.table),
                 counts_bytes: true,
+                is_public,
             };
             return (connection, address);
         }
@@ -143,11 +188,6 @@ impl Connections {
         links: Option<mpsc::Sender<Opened>>,
         tls: Option<Arc<Tls>>,
     ) -> impl futures::Stream<Item = Result<Opened, io::Error>> {
-        let listener = if self.table.protocol == Protocol::Http1 {
-            Listener::Http
-        } else {
-            Listener::Grpc
-        };
         let (clients, accepted) = mpsc::channel(ACCEPTED_MAX);
         let accepting = async move {
             let mut open = JoinSet::new();
@@ -168,9 +208,9 @@ impl Connections {
 
                 let clients = clients.clone();
                 let links = links.clone();
-                let tls = tls.clone();
+                let handshake = connections.handshake(&connection, tls.as_ref());
                 open.spawn(async move {
-                    match Opened::of(connection, tls, listener).await {
+                    match Opened::of(connection, handshake).await {
                         Ok(opened) => hand_over(opened, clients, links).await,
                         Err(error) => {
                             tracing::debug!(%error, "a connection ended before it was served");

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use cirrus_platform::Stream;
-use cirrus_tls::{Listener, Tls};
+use cirrus_tls::{Listener, Tls, WebCertificate};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tonic::transport::server::Connected;
 
@@ -17,11 +17,21 @@ use super::state::{ConnectionState, RequestInfo};
 /// The type of TLS's first record. Neither HTTP nor a link begins with this byte.
 const HANDSHAKE: u8 = 0x16;
 
+/// The certificate with which a handshake is answered.
+pub(crate) enum Handshake {
+    /// The node's own. The client may show one, too.
+    Node(Arc<Tls>, Listener),
+    /// One for browsers.
+    Web(Arc<WebCertificate>),
+}
+
 /// A connection whose client has begun to speak.
 pub struct Opened {
     stream: Transport,
     /// What the protocol records about the connection's progress.
     pub state: Arc<ConnectionState>,
+    /// Whether the connection has arrived at the public port.
+    pub is_public: bool,
     /// The first byte after any handshake.
     pub(crate) first_byte: u8,
     /// As [`Connection`] has decided.
@@ -34,7 +44,7 @@ enum Transport {
         stream: Box<dyn Stream>,
         /// The first byte, until it is read again.
         unread_byte: Option<u8>,
-        tls: Arc<Tls>,
+        handshake: Handshake,
     },
 }
 
@@ -43,16 +53,17 @@ impl Opened {
     /// silent, so the wait is limited.
     pub(crate) async fn of(
         mut connection: Connection,
-        tls: Option<Arc<Tls>>,
-        listener: Listener,
+        handshake: Option<Handshake>,
     ) -> io::Result<Opened> {
         let first_byte = connection.first_byte().await?;
         let state = Arc::clone(connection.state());
         let is_write_vectored = connection.is_write_vectored();
-        let Some(tls) = tls.filter(|_| first_byte == HANDSHAKE) else {
+        let is_public = connection.is_public;
+        let Some(handshake) = handshake.filter(|_| first_byte == HANDSHAKE) else {
             return Ok(Opened {
                 stream: Transport::Plain(connection),
                 state,
+                is_public,
                 first_byte,
                 is_write_vectored,
             });
@@ -60,7 +71,10 @@ impl Opened {
 
         // From here on, `Opened` counts the bytes, without those that TLS adds.
         connection.counts_bytes = false;
-        let accepted = tls.accept(listener, connection).await;
+        let accepted = match &handshake {
+            Handshake::Node(tls, listener) => tls.accept(*listener, connection).await,
+            Handshake::Web(web) => web.accept(connection).await.map(|stream| (stream, None)),
+        };
         let (mut stream, certified) = accepted
             .inspect_err(|_| metrics::counter!("cirrus_handshake_failures_total").increment(1))?;
         state.tls.get_or_init(|| certified);
@@ -70,9 +84,10 @@ impl Opened {
             stream: Transport::Tls {
                 stream: Box::new(stream),
                 unread_byte: Some(first_byte),
-                tls,
+                handshake,
             },
             state,
+            is_public,
             first_byte,
             is_write_vectored,
         })
@@ -117,17 +132,18 @@ impl AsyncRead for Opened {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let Opened { stream, state, .. } = &mut *self;
-        let (stream, unread_byte, tls) = match stream {
+        let (stream, unread_byte, handshake) = match stream {
             Transport::Plain(connection) => return Pin::new(connection).poll_read(context, buffer),
             Transport::Tls {
                 stream,
                 unread_byte,
-                tls,
-            } => (stream, unread_byte, tls),
+                handshake,
+            } => (stream, unread_byte, handshake),
         };
 
         // After a rotation, those who have a new certificate connect again.
         if let Some(Some(certified)) = state.tls.get()
+            && let Handshake::Node(tls, _) = handshake
             && !tls.still_trusts(certified)
         {
             return Poll::Ready(Err(io::Error::other(

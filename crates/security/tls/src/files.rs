@@ -70,6 +70,14 @@ impl Files {
         }
         Ok(Contents {
             authorities,
+            ..self.read_without_authorities()?
+        })
+    }
+
+    /// Reads only the certificate and its key.
+    pub(crate) fn read_without_authorities(&self) -> io::Result<Contents> {
+        Ok(Contents {
+            authorities: String::new(),
             chain: read(&self.0.join(CHAIN))?,
             keys: read(&self.0.join(KEY))?,
         })

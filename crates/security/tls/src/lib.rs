@@ -3,6 +3,7 @@
 //! This crate owns what a certificate says about its holder (`certificate`), the cluster's own
 //! authority (`authority`) and its invitations (`invitation`), the directory in which a process
 //! keeps its certificate (`files`), and the TLS on both ends of a connection (`tls`, `verifier`).
+//! Browsers may get a certificate that has nothing to do with the cluster (`web`).
 //! It knows nothing about roles.
 //!
 //! Invariants:
@@ -20,11 +21,13 @@ pub mod invitation;
 mod tests;
 mod tls;
 mod verifier;
+mod web;
 
 pub use authority::{Authority, NewKey, Order};
 pub use certificate::{Certificate, Holder};
 pub use files::Files;
 pub use tls::{Certified, Listener, Tls};
+pub use web::WebCertificate;
 
 /// Makes `ring` the crypto provider for libraries that use the process's default.
 pub fn install_provider() {

@@ -26,7 +26,7 @@ use crate::{Certificate, Files, invalid};
 
 /// Size of the buffer below TLS. Without it, rustls makes a system call for every 4 KiB that it
 /// reads.
-const READ_BUFFER_BYTES: usize = 16 * 1024;
+pub(crate) const READ_BUFFER_BYTES: usize = 16 * 1024;
 
 /// In place of a number of loads: the chain has failed its last verification.
 const NOT_VERIFIED: u64 = u64::MAX;
@@ -409,7 +409,10 @@ fn acceptor(
 
 /// Returns the certificate with its key. While they are being replaced, the key file has both the
 /// old and the new key.
-fn certified_key(contents: &Contents, provider: &CryptoProvider) -> io::Result<CertifiedKey> {
+pub(crate) fn certified_key(
+    contents: &Contents,
+    provider: &CryptoProvider,
+) -> io::Result<CertifiedKey> {
     let chain = certificates(&contents.chain)?;
     if chain.is_empty() {
         return Err(invalid("tls.crt contains no certificate"));

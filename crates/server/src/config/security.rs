@@ -17,6 +17,9 @@ pub struct TlsSection {
     /// The directory with ca.crt, tls.crt and tls.key. Changed files are reloaded without a
     /// restart. Empty: `tls` in the data directory, if that has a certificate.
     pub dir: PathBuf,
+    /// A directory with tls.crt and tls.key from any authority, for browsers. They are used at
+    /// `http_public_listen`, or else at `http_listen`. Empty: the node's certificate is used.
+    pub web_dir: PathBuf,
     /// How long the certificates from the cluster's own authority are valid, in milliseconds. The
     /// node renews its certificate when a third of that is left. 0: it never changes the files.
     pub certificate_lifetime_ms: u64,
@@ -26,6 +29,7 @@ impl Default for TlsSection {
     fn default() -> Self {
         TlsSection {
             dir: PathBuf::new(),
+            web_dir: PathBuf::new(),
             certificate_lifetime_ms: 90 * DAY_MS,
         }
     }

@@ -127,6 +127,7 @@ fn addresses(config: &ServerConfig) -> Result<(), ConfigError> {
     host_and_port("listen", &config.listen)?;
     host_and_port("http_listen", &config.http_listen)?;
     for (name, address) in [
+        ("http_public_listen", &config.http_public_listen),
         ("redis.listen", &config.redis.listen),
         ("memcached.listen", &config.memcached.listen),
     ] {

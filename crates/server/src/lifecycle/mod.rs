@@ -9,3 +9,4 @@ pub(crate) mod restart;
 pub(crate) mod running;
 pub(crate) mod stop;
 pub(crate) mod supervisor;
+pub(crate) mod web_certificate;
