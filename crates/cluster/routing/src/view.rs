@@ -139,14 +139,14 @@ impl ClusterView {
             return Ok(());
         }
 
-        let address = &self.replication.node().address;
+        let node_id = self.node_id();
         let requested = requested_id.escape_ascii();
         let actual = match cluster_id {
             Some(id) => format!("cluster {id}"),
             None => "none yet".to_owned(),
         };
         let text = format!(
-            "the request is for cluster {requested}, but the node at {address} belongs to {actual}"
+            "the request is for cluster {requested}, but node {node_id} belongs to {actual}"
         );
         let failure = Failure::new(Reason::WrongCluster, text);
         Err(failure.with("cluster", cluster_id.unwrap_or_default()))
@@ -424,10 +424,16 @@ impl ClusterView {
     /// its data. In that case, this node's knowledge about the cluster may be outdated, too.
     #[inline]
     pub fn check_speaks_for_cluster(&self) -> Result<(), Failure> {
-        match self.replication.outdated() {
-            Some(explanation) => Err(Failure::new(Reason::NotReady, explanation)),
-            None => Ok(()),
-        }
+        let Some(explanation) = self.replication.outdated() else {
+            return Ok(());
+        };
+
+        // The explanation may be another node's text for operators, and end users get this failure.
+        let location = format!(" at {}", self.replication.node().address);
+        Err(Failure::new(
+            Reason::NotReady,
+            explanation.replace(&location, ""),
+        ))
     }
 
     /// Checks that all nodes know the requests and commands that concern the history.

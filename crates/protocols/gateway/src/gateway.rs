@@ -40,7 +40,7 @@ use crate::shards::Shards;
 use crate::streams::Stopping;
 use crate::streams::changes::Watchers;
 use crate::streams::databases::DatabaseStreams;
-use crate::trace;
+use crate::{redaction, trace};
 
 /// A request that exceeds its share is not refused sooner than this.
 const REFUSAL_DELAY: Duration = Duration::from_millis(250);
@@ -329,6 +329,10 @@ impl Gateway {
             observation.discard();
         } else {
             observation.answer(&outcome);
+        }
+
+        if context.caller.end_user().is_some() {
+            return redaction::outcome::<O>(outcome);
         }
         outcome
     }

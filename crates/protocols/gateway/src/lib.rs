@@ -1,9 +1,10 @@
 //! What happens to every request, whichever protocol has brought it.
 //!
 //! ```text
-//! a protocol          Gateway::authenticate      Gateway::serve                         the operation
-//! reads the head ───► who is it? ───► reads ────► admit ─► deadline ─► the method's ────► validate ─► authorize and audit
-//!                                     the body                         right              ─► route ─► charge ─► answer
+//! a protocol          Gateway::authenticate      Gateway::serve                         the
+//! operation reads the head ───► who is it? ───► reads ────► admit ─► deadline ─► the method's
+//! ────► validate ─► authorize and audit the body                         right              ─►
+//! route ─► charge ─► answer
 //! ```
 //!
 //! A protocol is a codec. It gets a [`Gateway`], whose fields are private, and can do nothing with
@@ -54,6 +55,7 @@ mod operations;
 mod parsing;
 mod pipeline;
 mod recent_metrics;
+mod redaction;
 mod request_ids;
 mod scan;
 mod session;

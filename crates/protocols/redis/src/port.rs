@@ -159,6 +159,6 @@ impl Backend for LoggedIn {
     }
 
     async fn status(&self) -> Result<v1::StatusResponse, Failure> {
-        self.session.read(v1::StatusRequest::default()).await
+        self.session.topology().await
     }
 }

@@ -342,7 +342,7 @@ impl Loaded {
             if reached != Some(expected) {
                 let reached = reached.unwrap_or_default();
                 return Err(invalid(format!(
-                    "{address} has the certificate of node {reached}, not of node {expected}"
+                    "the other side has the certificate of node {reached}, not of node {expected}"
                 )));
             }
         }

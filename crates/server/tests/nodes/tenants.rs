@@ -396,3 +396,19 @@ async fn parsing_a_large_request_is_charged_to_its_sender_in_every_protocol() {
 
     assert!(node.cpu_percent("bob").await <= 0.0);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_end_users_status_has_no_addresses() {
+    let node = Node::with_accounts(ServerConfig::default()).await;
+    let service = node.token("shop", "").await.token;
+    let status = node.http(&service, "GET /v1/status", "").await;
+    assert!(status.contains(&node.address.to_string()), "{status}");
+
+    for account in ["shop", "admin"] {
+        let ada = node.token(account, "ada").await.token;
+        let status = node.http(&ada, "GET /v1/status", "").await;
+        assert!(status.starts_with("HTTP/1.0 200"), "{status}");
+        assert!(!status.contains(&node.address.ip().to_string()), "{status}");
+    }
+    node.stop().await;
+}

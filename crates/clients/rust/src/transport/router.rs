@@ -63,6 +63,8 @@ struct Table {
     order: Vec<Arc<Node>>,
     /// The addresses of the nodes that were slow at the last refresh.
     slow_addresses: BTreeSet<String>,
+    /// Whether the cluster has withheld its nodes' addresses, as it does from end users.
+    hides_addresses: bool,
     /// Set if the cluster has one node.
     only_node: Option<OnlyNode>,
 }
@@ -136,6 +138,7 @@ impl Router {
             nodes: BTreeMap::new(),
             order: Vec::new(),
             slow_addresses: BTreeSet::new(),
+            hides_addresses: false,
             only_node: None,
         };
         for endpoint in &config.endpoints {
@@ -183,6 +186,8 @@ impl Router {
             Some(leader) if !avoided(leader) && !leader.is_suspect() => return Arc::clone(leader),
             // The request belongs to no shard, so the lack of a leader calls for no refresh.
             None if route == Route::Any => {}
+            // No refresh would find the leader.
+            None if table.hides_addresses => {}
             // The leader is unknown or in doubt, so the map may be out of date.
             _ => self.refresh_soon(),
         }
@@ -434,6 +439,7 @@ impl Router {
         table.order.retain(|node| stays(node.address()));
 
         table.leaders = leaders;
+        table.hides_addresses = view.addresses.is_empty();
         table.slow_addresses = view.slow_addresses;
         table.hinted.clear();
         table.map = Some(map);

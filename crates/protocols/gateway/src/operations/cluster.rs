@@ -7,6 +7,7 @@ use crate::authorization::Need;
 use crate::context::RequestContext;
 use crate::gateway::Gateway;
 use crate::metering::charge_own_user;
+use crate::redaction;
 use crate::streams::verification;
 
 operations! {
@@ -133,11 +134,16 @@ async fn status(
     }
     let mut status = gateway.node.surveyor().status_in(scope).await;
 
-    // As for usage, only those who look after the cluster learn the names of other users.
     let is_operator = || {
         let authorizer = &gateway.authorizer;
         authorizer.allows(&context.caller, Action::Cluster, context.method)
     };
+    // An operator may sign in with a JWT, too.
+    if context.caller.end_user().is_some() && !is_operator() {
+        return Ok(redaction::status(status));
+    }
+
+    // As for usage, only those who look after the cluster learn the names of other users.
     let names_users = status
         .shards
         .iter()

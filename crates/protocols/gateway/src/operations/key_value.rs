@@ -5,6 +5,7 @@ use cirrus_proto::internal::v1::{ChangeItem, ItemOutcome, query, query_result, r
 use cirrus_proto::{feature_level, v1};
 
 use crate::authorization::Need;
+use crate::redaction;
 use crate::streams::Messages;
 
 /// Many requests on one stream. Those to the same shard take effect in their order; each is
@@ -72,7 +73,11 @@ operations! {
         |gateway, context, Pipeline(requests)| {
             gateway.node.cluster().check_speaks_for_cluster()?;
             let permit = gateway.capacity.pipelines.try_acquire(context.tenant)?;
-            gateway.pipelines.open(context, permit, requests)
+            let mut answers = gateway.pipelines.open(context, permit, requests)?;
+            if context.caller.end_user().is_some() {
+                answers = redaction::pipeline(answers);
+            }
+            Ok(answers)
         };
     "Changes/Follow": v1::FollowRequest => stream v1::FollowResponse, Need::Data,
         |gateway, context, request| {

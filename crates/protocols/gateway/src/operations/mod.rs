@@ -45,6 +45,12 @@ pub trait Operation: Send + Sized {
         0
     }
 
+    /// Prepares an answer for an end user.
+    #[doc(hidden)]
+    fn redact(response: Self::Response) -> Self::Response {
+        response
+    }
+
     #[doc(hidden)]
     fn run<'a>(
         self,
@@ -94,6 +100,10 @@ macro_rules! operations {
     };
     (@items stream $response:ty) => {
         type Response = crate::streams::Messages<$response>;
+
+        fn redact(response: Self::Response) -> Self::Response {
+            crate::redaction::stream(response)
+        }
     };
     (@items finite $response:ty) => {
         operations!(@items stream $response);

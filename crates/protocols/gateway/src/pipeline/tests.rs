@@ -131,7 +131,7 @@ impl Routing for Routes {
         leader: &cirrus_replication::Recipient,
         requests: mpsc::UnboundedReceiver<PipelineRequest>,
     ) -> Opening<PipelineResponse> {
-        assert_eq!(leader.to_string(), "node 2 at node-2:7100");
+        assert_eq!((leader.node_id, &*leader.address), (2, "node-2:7100"));
         let world = Arc::clone(&self.0);
         if let Some(answers) = world.scripted.lock().unwrap().take() {
             *world.unanswered.lock().unwrap() = Some(requests);

@@ -10,7 +10,9 @@ use bytes::Bytes;
 use cirrus_auth::{Action, Resource};
 use cirrus_evaluator::{Claim, Shares};
 use cirrus_platform::retry::RetryPolicy;
-use cirrus_proto::v1::{KeyValuePair, RequestId, ScanRequest};
+use cirrus_proto::v1::{
+    KeyValuePair, RequestId, ScanRequest, StatusRequest, StatusResponse, StatusScope,
+};
 use cirrus_proto::{Advice, Failure, Reason};
 use futures::TryStreamExt as _;
 use parking_lot::Mutex;
@@ -163,6 +165,22 @@ impl Session {
         operation: O,
     ) -> Result<O::Response, Failure> {
         retrying(self.drain(), |_| self.serve(operation.clone())).await
+    }
+
+    /// Returns the cluster's status with the nodes' addresses, even to an end user. The protocol of
+    /// Redis Cluster cannot do without them.
+    ///
+    /// # Errors
+    /// Like [`Session::read`].
+    pub async fn topology(&self) -> Result<StatusResponse, Failure> {
+        // This also checks that the caller's credentials still count.
+        let status = self.read(StatusRequest::default()).await?;
+        if self.client().caller().end_user().is_none() {
+            return Ok(status);
+        }
+
+        let surveyor = self.shared.gateway.node.surveyor();
+        Ok(surveyor.status_in(StatusScope::Unspecified).await)
     }
 
     /// Returns all pairs of a scan, which should have a limit.

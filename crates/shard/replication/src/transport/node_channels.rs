@@ -64,9 +64,10 @@ impl From<&Node> for Recipient {
     }
 }
 
+/// Leaves out the address, since failures that name a recipient also reach end users.
 impl std::fmt::Display for Recipient {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "node {} at {}", self.node_id, self.address)
+        write!(f, "node {}", self.node_id)
     }
 }
 
