@@ -2,12 +2,12 @@
 //! library is the example of docs/shared-data.md.
 #![allow(clippy::unwrap_used)]
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use cirrus_client::{Client, ClientError, Live, LuaValue, Reason};
 use cirrus_proto::v1::CreateTokenRequest;
 use cirrus_tests::cluster::TestCluster;
 use cirrus_tests::outcome::TestResult;
-use cirrus_tests::wait::PATIENCE;
+use cirrus_tests::wait::{PATIENCE, eventually};
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/board");
 const WORKSPACE: &str = "ws-acme";
@@ -169,5 +169,32 @@ async fn equal_live_queries_part_once_they_ask_who_calls() -> TestResult {
     admin.put("k", "personal").await?;
     assert_eq!(next(&mut for_admin).await?, LuaValue::from("admin"));
     assert_eq!(next(&mut for_shop).await?, LuaValue::from("shop"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_audit_log_names_a_refused_guest() -> TestResult {
+    let (cluster, _) = start().await?;
+    let mallory = sign_in(&cluster, "mallory").await?;
+    let refused = mallory.call("board.post", WORKSPACE, ("spam",)).await;
+    assert_eq!(reason(refused), Some(Reason::ProcedureFailed));
+
+    let arguments = [
+        "audit",
+        "follow",
+        "--denied",
+        "--since",
+        "1 hour ago",
+        "--until-now",
+        "-o",
+        "json",
+    ];
+    eventually("the refusal is in the audit log", async || {
+        let run = cluster.command_line().run(&arguments).await?;
+        ensure!(run.output.contains("mallory"), "{run:?}");
+        ensure!(run.output.contains("board.post"), "{run:?}");
+        Ok(())
+    })
+    .await?;
     Ok(())
 }

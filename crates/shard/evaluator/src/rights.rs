@@ -318,6 +318,19 @@ impl Rights {
             });
     }
 
+    /// Records that a shared function has refused a guest. Its message is left out, since that may
+    /// contain users' data.
+    pub fn note_refused_by_function(&self, guest: &Caller, call: Resource<'_>) {
+        self.audit
+            .record(AuditLevel::Denials, guest, || AuditEvent {
+                at_ms: self.now_ms(),
+                action: Action::Call.name().to_owned(),
+                resource: call.to_string(),
+                rule: "the shared function has refused the caller".to_owned(),
+                ..AuditEvent::default()
+            });
+    }
+
     /// Checks that the caller has the rights for a request, by this node's current policy, and
     /// passes the decisions to the audit log. `needs` lists the rights that the request needs.
     ///

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cirrus_auth::Action;
+use cirrus_auth::{Action, Resource};
 use cirrus_kv::schedules;
 use cirrus_proto::internal::v1::{Command, command, query, query_result, reply};
 use cirrus_proto::{Failure, Reason, v1};
@@ -129,16 +129,45 @@ pub(super) fn deadline_for_nodes(context: &RequestContext) -> Instant {
     now + NODE_TIMEOUT.min(time_left / 2)
 }
 
+/// Serves a call. A shared function decides itself whom it admits, so its refusal of a guest goes
+/// to the audit log like that of a role.
+async fn call(
+    shards: &Shards,
+    context: &RequestContext,
+    request: v1::CallRequest,
+) -> Result<Routed<v1::CallResponse>, Failure> {
+    let Some(guest) = shards.guest_context(context, &request)? else {
+        return run_call(shards, context, request).await;
+    };
+
+    let procedure = request.procedure.clone();
+    let key = request.key.clone();
+    let outcome = run_call(shards, &guest, request).await;
+    if outcome.as_ref().is_err_and(is_refusal_by_function) {
+        let resource = Resource::Call {
+            procedure: &procedure,
+            key: &key,
+            read_only: false,
+        };
+        shards
+            .rights()
+            .note_refused_by_function(&guest.caller, resource);
+    }
+    outcome
+}
+
+fn is_refusal_by_function(failure: &Failure) -> bool {
+    let code = failure.metadata.get("code").map(String::as_str);
+    failure.reason == Reason::ProcedureFailed && code == Some("PERMISSION_DENIED")
+}
+
 /// Runs a call. The call is a read if the procedure is declared read-only, or if the request sets a
 /// consistency. All other calls, and all dry runs, are commands.
-async fn call(
+async fn run_call(
     shards: &Shards,
     context: &RequestContext,
     mut request: v1::CallRequest,
 ) -> Result<Routed<v1::CallResponse>, Failure> {
-    let guest_context = shards.guest_context(context, &request)?;
-    let context = guest_context.as_deref().unwrap_or(context);
-
     let consistency = request.consistency;
     let has_consistency = consistency != v1::ReadConsistency::Unspecified as i32;
     if !request.dry_run && (has_consistency || shards.evaluators().is_read_only(&request)) {
