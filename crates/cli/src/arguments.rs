@@ -272,7 +272,12 @@ pub(crate) enum Command {
     Watch(WatchArgs),
     /// Print all keys, databases, libraries, schemas, timers, messages and schedules as JSON lines,
     /// which `cirrus import json` reads.
-    Export,
+    Export {
+        /// Print only this user's keys, databases, timers, and the undelivered messages that the
+        /// user has sent.
+        #[arg(long)]
+        user: Option<OsString>,
+    },
     /// Import data from Tokyo Tyrant, LightCloud, SPHiveDB, SQLite files, text, or another cluster.
     #[command(subcommand)]
     Import(ImportCommand),

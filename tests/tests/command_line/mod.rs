@@ -4,6 +4,7 @@ mod a_partial_list_is_no_success;
 mod a_slow_call_ends_within_its_timeout;
 mod commands_find_the_dev_cluster;
 mod every_workload_of_the_benchmark_runs;
+mod one_user_can_be_exported;
 mod the_command_line_prints_rows_as_they_come;
 mod the_command_line_serves_people_and_programs;
 mod the_shell_keeps_what_a_script_sets;

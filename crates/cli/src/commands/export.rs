@@ -1,14 +1,17 @@
-//! `cirrus export`: prints everything as JSON lines, in the order in which an import needs it.
+//! `cirrus export`: prints everything, or one user's data, as JSON lines, in the order in which an
+//! import needs it.
 
+use std::ffi::OsString;
 use std::io::{self, BufWriter, Write as _};
 use std::process::ExitCode;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
 use cirrus_client::json::{pair_to_json, to_json};
 use cirrus_client::v1::{
     KeyValuePair, Library, ListTimersRequest, MissedTicks, ScanRequest, Schedule, SqlDatabaseInfo,
-    SqlListRequest, SqlRolloutState, SqlSchema, ValueType,
+    SqlListRequest, SqlRolloutState, SqlSchema, StatusResponse, ValueType,
 };
 use cirrus_client::{Client, Reason};
 use cirrus_proto::feature_level;
@@ -38,7 +41,14 @@ struct Export {
     spinner: ProgressBar,
 }
 
-pub(super) async fn run(global: &Global) -> Outcome {
+pub(super) async fn run(global: &Global, user: Option<OsString>) -> Outcome {
+    let user = user.map(output::argument_bytes);
+    let client = global.client().await?;
+    let status = client.admin().status().await?;
+    if let Some(user) = &user {
+        check_user_filter(user, &status)?;
+    }
+
     // On a terminal, a spinner would mix with the exported lines.
     let is_piped = !io::IsTerminal::is_terminal(&io::stdout());
     let spinner = if is_piped {
@@ -47,37 +57,79 @@ pub(super) async fn run(global: &Global) -> Outcome {
         ProgressBar::hidden()
     };
     let mut export = Export {
-        client: global.client().await?,
+        client,
         out: BufWriter::new(io::stdout()),
         lines: 0,
         withdrawn: WithdrawnVersions::default(),
         spinner,
     };
 
-    let status = export.client.admin().status().await?;
     let at_ms = now_ms();
     export.write(&Line::Begin {
         format: FORMAT,
-        cluster_id: status.cluster_id,
+        cluster_id: status.cluster_id.clone(),
         at_ms,
     })?;
-    export.schemas().await?;
-    export.libraries().await?;
-    export.keys().await?;
-    export.databases().await?;
-    // An older cluster has no timers, and cannot list them.
-    if status.feature_level >= feature_level::TRANSACTIONS {
-        export.timers(at_ms).await?;
+    match &user {
+        Some(user) => export.one_user(user, at_ms).await?,
+        None => export.everything(&status, at_ms).await?,
     }
-    // Schedules come last, so that they do not run on half of the data.
-    export.schedules().await?;
     export.write(&Line::End {})?;
 
     export.out.flush()?;
     Ok(ExitCode::SUCCESS)
 }
 
+/// Fails if the nodes might answer requests for `user` with the data of all users.
+fn check_user_filter(user: &[u8], status: &StatusResponse) -> Result<(), CommandError> {
+    if user.is_empty() {
+        return Err(CommandError::local("--user must not be empty"));
+    }
+    // Nodes of version 0.2 ignore the filter.
+    if status.feature_level < feature_level::TRANSACTIONS {
+        return Err(CommandError::local(format!(
+            "--user needs feature level {}, but the cluster reports level {}",
+            feature_level::TRANSACTIONS,
+            status.feature_level
+        )));
+    }
+    Ok(())
+}
+
 impl Export {
+    async fn everything(
+        &mut self,
+        status: &StatusResponse,
+        at_ms: u64,
+    ) -> Result<(), CommandError> {
+        self.schemas().await?;
+        self.libraries().await?;
+        self.keys(None).await?;
+        self.databases(None).await?;
+        // An older cluster has no timers, and cannot list them.
+        if status.feature_level >= feature_level::TRANSACTIONS {
+            self.timers(None, at_ms).await?;
+        }
+        // Schedules come last, so that they do not run on half of the data.
+        self.schedules().await
+    }
+
+    async fn one_user(&mut self, user: &Bytes, at_ms: u64) -> Result<(), CommandError> {
+        let lines_before = self.lines;
+        self.keys(Some(user)).await?;
+        self.databases(Some(user)).await?;
+        self.timers(Some(user), at_ms).await?;
+
+        // An empty export is valid, but the name may be misspelled.
+        if self.lines == lines_before {
+            output::explain(format!(
+                "the user {} has no data that you may read",
+                output::cell(user)
+            ));
+        }
+        Ok(())
+    }
+
     fn write(&mut self, line: &impl Serialize) -> io::Result<()> {
         serde_json::to_writer(&mut self.out, line)?;
         self.lines += 1;
@@ -139,11 +191,15 @@ impl Export {
         Ok(())
     }
 
-    async fn keys(&mut self) -> Result<(), CommandError> {
+    async fn keys(&mut self, user: Option<&Bytes>) -> Result<(), CommandError> {
         let client = self.client.clone();
+        let request = ScanRequest {
+            user: user.cloned().unwrap_or_default(),
+            ..ScanRequest::default()
+        };
         let mut lines = client
             .raw()
-            .scan(ScanRequest::default())
+            .scan(request)
             .map(|pair| async { key_line(&client, pair?).await })
             .buffered(KEYS_AT_ONCE);
         while let Some(line) = lines.try_next().await? {
@@ -152,9 +208,12 @@ impl Export {
         Ok(())
     }
 
-    async fn databases(&mut self) -> Result<(), CommandError> {
+    async fn databases(&mut self, user: Option<&Bytes>) -> Result<(), CommandError> {
         let client = self.client.clone();
-        let mut request = SqlListRequest::default();
+        let mut request = SqlListRequest {
+            user: user.cloned().unwrap_or_default(),
+            ..SqlListRequest::default()
+        };
         loop {
             let page = client.admin().list_databases(request.clone()).await?;
             let mut files = stream::iter(page.databases)
@@ -203,8 +262,13 @@ impl Export {
     }
 
     /// Writes the timers and the undelivered messages, those of each queue in their order.
-    async fn timers(&mut self, exported_at_ms: u64) -> Result<(), CommandError> {
+    async fn timers(
+        &mut self,
+        user: Option<&Bytes>,
+        exported_at_ms: u64,
+    ) -> Result<(), CommandError> {
         let mut request = ListTimersRequest {
+            user: user.cloned().unwrap_or_default(),
             page_size: TIMERS_PER_PAGE,
             with_values: true,
             ..ListTimersRequest::default()
@@ -234,10 +298,14 @@ impl Export {
             ));
         }
         if unpaused_count > 0 {
-            output::explain(
+            let selection = match user {
+                Some(user) => format!("--user {}", output::shell_cell(user)),
+                None => "--all".to_owned(),
+            };
+            output::explain(format!(
                 "timers and messages were not paused. If one has run during the export, both it \
-                 and its writes may be missing: see `cirrus proc timers pause --all`",
-            );
+                 and its writes may be missing: see `cirrus proc timers pause {selection}`"
+            ));
         }
         Ok(())
     }

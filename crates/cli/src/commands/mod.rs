@@ -58,7 +58,7 @@ pub(crate) fn run(cli: Cli) -> Outcome {
             list_torn_since: None,
         } => on_one_thread(recover::run(&global, lost, accept_data_loss)),
         Command::Watch(arguments) => on_one_thread(history::watch::run(&global, arguments)),
-        Command::Export => on_one_thread(export::run(&global)),
+        Command::Export { user } => on_one_thread(export::run(&global, user)),
         Command::Get(arguments) => on_one_thread(keys::get::run(&global, arguments)),
         Command::Put(arguments) => on_one_thread(keys::put::run(&global, arguments)),
         Command::Delete(arguments) => on_one_thread(keys::delete::run(&global, arguments)),
