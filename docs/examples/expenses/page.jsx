@@ -3,6 +3,7 @@ import { useLiveQuery } from "cirrus-db/react";
 import { useState } from "react";
 import { createRoot } from "react-dom/client";
 
+const NAME = "[a-z]{1,20}";
 const money = (cents) => (cents / 100).toLocaleString("en", { style: "currency", currency: "EUR" });
 
 /** A form that passes its fields to `send`, and shows the error. */
@@ -29,47 +30,76 @@ function Form({ send, button, children }) {
   );
 }
 
-function Expenses({ db, user }) {
-  const balances = useLiveQuery(db.liveCall("expenses.balances", user));
-  const entries = useLiveQuery(db.liveCall("expenses.latest", user));
-  const add = ({ friend, what, amount }) => db.call("expenses.add", user, [friend, what, Math.round(amount * 100)]);
-  const error = balances.error ?? entries.error;
+function Field({ label, ...input }) {
+  return (
+    <label>
+      {label}
+      <input required {...input} />
+    </label>
+  );
+}
+
+function Balances({ balances, user, call }) {
+  if (balances.length === 0) return <p>Nobody owes anything.</p>;
+  const isOwed = balances.some(({ name, cents }) => name === user && cents > 0);
+  return (
+    <ul>
+      {balances.map(({ name, cents, reminded }) => (
+        <li key={name}>
+          <span>{cents > 0 ? `${name} is owed ${money(cents)}` : `${name} owes ${money(-cents)}`}</span>
+          {isOwed && cents < 0 && <Form send={() => call("settle", name)} button="Got it back" />}
+          {name === user && reminded === 1 && <mark>Reminder: the others are waiting</mark>}
+        </li>
+      ))}
+    </ul>
+  );
+}
+
+function Members({ members, user, call }) {
+  const isOwner = members.some(({ name, role }) => name === user && role === "owner");
   return (
     <>
-      <h2>Hello, {user}. What did you pay for?</h2>
-      <Form send={add} button="Split it">
-        <label>
-          What
-          <input name="what" required maxLength={100} />
-        </label>
-        <label>
-          Amount
-          <input name="amount" type="number" required min="0.02" step="0.01" />
-        </label>
-        <label>
-          With
-          <input name="friend" required />
-        </label>
-      </Form>
-      {error && <p role="alert">{error.message}</p>}
-      <h2>Balances</h2>
-      {balances.data?.length === 0 && <p>Nobody owes anything.</p>}
       <ul>
-        {balances.data?.map(({ friend, cents, reminded }) => (
-          <li key={friend}>
-            <span>{cents > 0 ? `${friend} owes you ${money(cents)}` : `You owe ${friend} ${money(-cents)}`}</span>
-            {cents > 0 && <Form send={() => db.call("expenses.settle", user, [friend])} button="Got it back" />}
-            {cents < 0 && reminded === 1 && <mark>Reminder: {friend} is waiting</mark>}
+        {members.map(({ name, role }) => (
+          <li key={name}>
+            <span>{role === "owner" ? `${name} (owner)` : name}</span>
+            {isOwner && name !== user && <Form send={() => call("remove", name)} button={`Remove ${name}`} />}
           </li>
         ))}
       </ul>
+      {isOwner && (
+        <Form send={({ name }) => call("invite", name)} button="Invite">
+          <Field label="New member" name="name" pattern={NAME} />
+        </Form>
+      )}
+    </>
+  );
+}
+
+function Group({ db, user, group }) {
+  const { data, error } = useLiveQuery(db.liveCall("expenses.overview", group));
+  const call = (name, ...values) => db.call(`expenses.${name}`, group, values);
+  // The hook keeps its last result after an error, but a removed member should no longer see it.
+  if (error?.metadata.procedure_reason === "NO_MEMBER") return <p role="alert">You have been removed from this group.</p>;
+  const alert = error && <p role="alert">{error.message}</p>;
+  if (!data) return alert ?? <p>Loading…</p>;
+  return (
+    <>
+      <h2>Hello, {user}. What did you pay for?</h2>
+      <Form send={({ what, amount }) => call("add", what, Math.round(amount * 100))} button="Split it">
+        <Field label="What" name="what" maxLength={100} />
+        <Field label="Amount" name="amount" type="number" min="0.01" step="0.01" />
+      </Form>
+      {alert}
+      <h2>Balances</h2>
+      <Balances balances={data.balances} user={user} call={call} />
+      <h2>Members</h2>
+      <Members members={data.members} user={user} call={call} />
       <h2>Latest</h2>
       <ul>
-        {entries.data?.map(({ id, friend, what, cents }) => (
+        {data.latest.map(({ id, payer, what, cents }) => (
           <li key={id}>
-            <span>
-              {what}, with {friend}
-            </span>
+            <span>{`${what}, paid by ${payer}`}</span>
             {money(cents)}
           </li>
         ))}
@@ -80,20 +110,24 @@ function Expenses({ db, user }) {
 
 function App() {
   const [session, setSession] = useState();
-  async function signIn({ name }) {
+  async function signIn({ name, groupName }) {
     const response = await fetch(`/sign-in/${name}`, { method: "POST" });
     if (!response.ok) throw new Error(await response.text());
     const { user, token, endpoints } = await response.json();
-    setSession({ user, db: new Cirrus({ endpoints, token }) });
+    const db = new Cirrus({ endpoints, token });
+    const group = `group-${groupName}`;
+    await db.call("expenses.open", group);
+    setSession({ db, user, group });
   }
-  if (session) return <Expenses {...session} />;
+  if (session) return <Group {...session} />;
   return (
-    <Form send={signIn} button="Sign in">
-      <label>
-        Your name, in small letters
-        <input name="name" required pattern="[a-z]{1,20}" />
-      </label>
-    </Form>
+    <>
+      <p>The first person in a group owns it, and invites the others.</p>
+      <Form send={signIn} button="Sign in">
+        <Field label="Your name, in small letters" name="name" pattern={NAME} />
+        <Field label="Group" name="groupName" pattern={NAME} defaultValue="trip" />
+      </Form>
+    </>
   );
 }
 

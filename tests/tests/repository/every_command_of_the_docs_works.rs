@@ -200,6 +200,24 @@ const SHADOW_CALLS: Page = Page {
     ..SHARED_DATA
 };
 
+const TUTORIAL: Page = Page {
+    name: "docs/tutorial.md",
+    // These need two terminals and Node.js. The example's script `run` takes the same steps, and
+    // `two-browsers-share-expenses.test.ts` starts that.
+    untyped: &[
+        "cd",
+        "CIRRUS_",
+        "cirrus",
+        "echo",
+        "export",
+        "npm",
+        "npx",
+        "PORT=",
+        "WEBHOOK_URL=",
+    ],
+    ..CONTAINERS
+};
+
 const CONTAINERS: Page = Page {
     name: "docs/containers.md",
     nodes: 0,
@@ -218,7 +236,8 @@ const CONTAINERS: Page = Page {
     varying: &[],
 };
 
-const PAGES: [Page; 22] = [
+const PAGES: [Page; 23] = [
+    TUTORIAL,
     SHADOW_CALLS,
     PROJECTS,
     SHARED_DATA,
