@@ -12,6 +12,7 @@ use cirrus_client::{Client, LuaValue};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::command_line::Run;
 use cirrus_tests::outcome::TestResult;
+use cirrus_tests::tier;
 use cirrus_tests::wait::{eventually, within};
 
 const BANK: &str = include_str!("../../../docs/examples/bank.lua");
@@ -134,7 +135,7 @@ async fn the_buggy_bank_is_stopped_with_its_balance_shown() -> TestResult {
     for expected in [
         "key \"{ada}.balance\"",
         "candidate  \"5\"",
-        "active     (100)",
+        "(\"rowid 1\", 100)",
     ] {
         assert!(run.output.contains(expected), "{run:?}");
     }
@@ -165,6 +166,7 @@ async fn a_release_is_deployed_once_enough_calls_were_equal_and_not_before() -> 
     )?;
 
     let path = directory.path().to_str().context("a path")?;
+    client.admin().upload_library("bank", BANK).await?;
     let without_calls = [
         "deploy",
         path,
@@ -180,23 +182,35 @@ async fn a_release_is_deployed_once_enough_calls_were_equal_and_not_before() -> 
         run.code == 1 && run.output.contains("0 of 1 calls"),
         "{run:?}"
     );
-    assert_eq!(client.admin().list_libraries().await?, []);
+    assert_eq!(client.admin().list_libraries().await?[0].version, 1);
+
+    assert!(run.output.contains("no call of bank.deposit"), "{run:?}");
 
     let run = deploy_bank(&cluster, &client, directory.path()).await?;
     assert!(
         run.code == 0 && run.output.contains("deployed release 1"),
         "{run:?}"
     );
+
+    let late = DeployRequest {
+        project: Some(app("function f() end")),
+        from_release: Some(7),
+        ..DeployRequest::default()
+    };
+    assert_eq!(
+        client.admin().deploy(late).await?.outcome(),
+        ReleaseOutcome::Refused
+    );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn time_and_chance_make_no_difference_in_10_000_calls() -> TestResult {
+async fn time_and_chance_make_no_difference() -> TestResult {
     const LOTTERY: &str = "function later() end
 function draw(user)
     kv.put(user, uuid(), { ttl_ms = math.random(1000, 9000) })
     timer.set('t', now() + math.random(1e7, 2e7), 'app.later', os.time())
-    if math.random(50) == 1 then
+    if math.random(20) == 1 then
         kv.incr('winner' .. math.random(100), 1)
         sql.exec('draws', 'CREATE TABLE IF NOT EXISTS draws (n, at)')
         sql.exec('draws', [[INSERT INTO draws VALUES (random(), julianday('now'))]])
@@ -207,12 +221,12 @@ end";
     shadow(&client, app(LOTTERY), app(&format!("\n{LOTTERY}"))).await?;
 
     let report = within(Duration::from_secs(300), "all are compared", async || {
-        for _ in 0..10 {
+        for _ in 0..2 {
             let draws = (0..32).map(|user| client.call("app.draw", format!("user{user}"), ()));
             futures::future::try_join_all(draws).await?;
         }
         let report = report_on(&client, "draw").await?;
-        ensure!(report.compared() >= 10_000, "{report:?}");
+        ensure!(report.compared() >= tier::size(500, 10_000), "{report:?}");
         Ok(report)
     })
     .await?;
@@ -229,10 +243,12 @@ function result() return V end
 function crash() assert(V == 1) end
 function refusal() error('NOT_FOUND', 'message ' .. V) end
 function code() error(V == 1 and 'NOT_FOUND' or 'ABORTED', 'no') end
+function reason() error('ABORTED', 'no', 'REASON_' .. V) end
+function ddl() sql.exec('d', `CREATE TABLE IF NOT EXISTS t{V} (n)`) end
 function value(key) log.info('version ' .. V) kv.put('{value}' .. V, 'x') end
 function expiry(key) kv.put(key, 'x', { ttl_ms = V * 1e6 }) end
 function order(key) kv.put('{order}' .. V, 'x') kv.put('{order}' .. 3 - V, 'x') end
-function clock() timer.set('t', now() + 1e7, 'app.later', V) end
+function clock() timer.set('t', now() + 1e7, 'app.later', V == 1 and 'inf' or math.huge) end
 function stash() _stashput('s', V) end
 function hash(key)
     redis.call('DEL', key)
@@ -243,6 +259,10 @@ function rows()
     sql.exec('d', 'INSERT INTO t VALUES (?)', V)
 end
 function pages()
+    sql.exec('d', 'CREATE TABLE IF NOT EXISTS t (n PRIMARY KEY)')
+    sql.exec('d', 'REPLACE INTO t VALUES (?), (?)', V, 3 - V)
+end
+function rowids()
     sql.exec('d', 'CREATE TABLE IF NOT EXISTS t (n)')
     sql.exec('d', 'INSERT INTO t VALUES (?), (?)', V, 3 - V)
 end
@@ -259,12 +279,15 @@ if V == 1 then function gone() end end";
         ("refusal", "equal"),
         ("code", "different, result"),
         ("expiry", "different, key \"expiry\""),
+        ("reason", "different, result"),
+        ("ddl", "different, rows of sqlite_schema in ddl/d"),
         ("order", "equal"),
         ("clock", "different, timer \"t\""),
         ("stash", "different, stash \"s\""),
         ("hash", "different, key \"hash\""),
         ("rows", "different, rows of t in rows/d"),
         ("pages", "equal"),
+        ("rowids", "different, rows of t in rowids/d"),
         ("across", "different, key \"far8\""),
         ("further", "incomparable"),
         ("gone", "failed, result"),
@@ -325,9 +348,9 @@ function tag() return all().tag end";
         verdict_on(&client, &client, "all").await?,
         "different, result"
     );
-    for _ in 0..2 {
-        assert_eq!(verdict_on(&client, &client, "add").await?, "equal");
-    }
+    // This database exists, so the candidate upgrades it.
+    client.call("app.all", "add", ()).await?;
+    assert_eq!(verdict_on(&client, &client, "add").await?, "equal");
     assert_eq!(client.call("app.tag", "all", ()).await?, LuaValue::Nil);
     Ok(())
 }

@@ -36,6 +36,21 @@ impl ReleasePlan {
             .filter(move |change| change.kind() == kind)
     }
 
+    /// Returns the libraries whose calls a shadow of it compares.
+    pub fn shadowed_libraries(&self) -> impl Iterator<Item = &ReleaseChange> {
+        // A new schema or role can also break a library that stays as it is.
+        let kinds = [
+            DefinitionKind::Schema,
+            DefinitionKind::Role,
+            DefinitionKind::LibraryRoles,
+        ];
+        let concerns_all = kinds
+            .into_iter()
+            .any(|kind| self.altered(kind).next().is_some());
+        self.of_kind(DefinitionKind::Library)
+            .filter(move |change| concerns_all || change.action() != ReleaseAction::Unchanged)
+    }
+
     /// Returns the entries of one kind that are added, changed or removed.
     pub fn altered(&self, kind: DefinitionKind) -> impl Iterator<Item = &ReleaseChange> {
         self.of_kind(kind).filter(|change| {

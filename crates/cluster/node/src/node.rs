@@ -248,7 +248,7 @@ impl ClusterNode {
         tasks.start(TimerRunner::new(&cluster, &router, &replication));
         tasks.start(TimerUpkeep::new(&timers));
         timer_monitor.start(&tasks);
-        evaluators.shadows().start(&tasks);
+        evaluators.shadows().start(&tasks, cluster.now_ms());
         tasks.start(BackupSupervisor::new(
             &cluster, &router, &reader, &archivers, &backups,
         ));

@@ -78,6 +78,13 @@ impl Previewer<'_> {
                 }
             };
 
+        if let Some(problem) = self.objection_to(&plan) {
+            preview
+                .findings
+                .refuse(ReleaseCheck::Definitions, "the release", problem);
+            return Ok(preview);
+        }
+
         let before = Committed(self.catalog);
         let transition = self.transition(&before, &after, &plan);
         preview.removed_functions = check_catalog(&transition, &mut preview.findings)?;
@@ -100,6 +107,29 @@ impl Previewer<'_> {
         }
         preview.plan = Some(plan);
         Ok(preview)
+    }
+
+    /// Returns why a plan is not what the request has asked for.
+    fn objection_to(&self, plan: &ReleasePlan) -> Option<String> {
+        let current = plan.release_before;
+        if let Some(expected) = self.request.from_release
+            && expected != current
+        {
+            return Some(format!(
+                "the current release of {} is {current}, not {expected}",
+                plan.project
+            ));
+        }
+
+        let has_live_calls = plan
+            .shadowed_libraries()
+            .any(|change| change.version_before != 0);
+        if self.request.is_shadow() && !plan.changes_nothing() && !has_live_calls {
+            return Some(
+                "it concerns no active library, so a shadow would see no calls".to_owned(),
+            );
+        }
+        None
     }
 
     fn begin(&self, limits: &Limits) -> Result<Transaction<'_>, Failure> {

@@ -32,7 +32,9 @@ pub struct ReleaseRequest {
     pub(crate) command: ChangeRelease,
     pub(crate) skipped_checks: Vec<ReleaseCheck>,
     /// Whether it ends with its checks.
-    dry_run: bool,
+    pub dry_run: bool,
+    /// The release that a deploy expects to replace. That of a rollback is in its command.
+    pub(crate) from_release: Option<u64>,
 }
 
 impl ReleaseRequest {
@@ -48,6 +50,7 @@ impl ReleaseRequest {
             },
             skipped_checks: parse_checks(&request.skip_checks)?,
             dry_run: request.dry_run,
+            from_release: request.from_release,
         })
     }
 
@@ -67,12 +70,13 @@ impl ReleaseRequest {
             },
             skipped_checks: parse_checks(&request.skip_checks)?,
             dry_run: request.dry_run,
+            from_release: None,
         })
     }
 
-    /// Whether its changes come into force if it passes its checks.
-    pub fn takes_effect(&self) -> bool {
-        !self.dry_run && self.command.shadow.is_none()
+    /// Whether it starts a shadow instead of a release.
+    pub fn is_shadow(&self) -> bool {
+        self.command.shadow.is_some()
     }
 
     /// Returns what a deploy brings; `None` for a rollback.

@@ -13,10 +13,19 @@ use crate::{Cell, DatabaseId, Databases, Part, Request, Statement};
 
 /// The inner tables of a search index are left out, since the same texts can be indexed in many
 /// ways.
-const SELECT_TABLES: &str = r"SELECT name FROM sqlite_schema AS t
+const SELECT_TABLES: &str = r"SELECT name, sql LIKE '%PRIMARY%KEY%' FROM sqlite_schema AS t
     WHERE type = 'table' AND name NOT LIKE 'sqlite\_%' ESCAPE '\' AND NOT EXISTS (
         SELECT 1 FROM sqlite_schema AS v WHERE v.type = 'table' AND v.rootpage = 0
         AND t.name IN (v.name || '_data', v.name || '_idx'))";
+
+/// Whether the rowid is a part of a row, in a table that has no primary key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rowids {
+    /// Rows with equal columns are equal.
+    Ignored,
+    /// Each such row begins with a cell such as "rowid 7".
+    Included,
+}
 
 impl Databases {
     /// Returns the tables whose rows differ. A side without a database has no rows. Fails like
@@ -45,13 +54,19 @@ impl Databases {
         tally: &mut RowTally,
     ) -> Result<(), Failure> {
         let now_ms = 0;
-        self.visit_rows(view, now_ms, Request::new(id, &[]), &mut |table, cells| {
-            // Cells cannot be hashed, since they may be floating-point numbers.
-            let hash = tally.hasher.hash_one(format!("{cells:?}"));
-            let gains = tally.tables.entry(table.to_owned()).or_default();
-            *gains.entry(hash).or_default() += gain;
-            ControlFlow::Continue(())
-        })
+        self.visit_rows(
+            view,
+            now_ms,
+            Request::new(id, &[]),
+            Rowids::Ignored,
+            &mut |table, cells| {
+                // Cells cannot be hashed, since they may be floating-point numbers.
+                let hash = tally.hasher.hash_one(format!("{cells:?}"));
+                let gains = tally.tables.entry(table.to_owned()).or_default();
+                *gains.entry(hash).or_default() += gain;
+                ControlFlow::Continue(())
+            },
+        )
     }
 
     /// Visits each row of a request's database with its table's name, except in SQLite's own
@@ -61,6 +76,7 @@ impl Databases {
         view: &dyn View,
         now_ms: u64,
         request: Request<'_>,
+        rowids: Rowids,
         visit: &mut impl FnMut(&str, &[Cell]) -> ControlFlow<()>,
     ) -> Result<(), Failure> {
         let statements = &[Statement::new(SELECT_TABLES)];
@@ -74,10 +90,18 @@ impl Databases {
         )?;
 
         for row in results.into_iter().flat_map(|result| result.rows) {
-            let [Cell::Text(table)] = &row[..] else {
+            let [Cell::Text(table), Cell::Integer(has_primary_key)] = &row[..] else {
                 continue;
             };
-            let statements = &[Statement::new(format!("SELECT * FROM {}", quoted(table)))];
+            let columns = if rowids == Rowids::Included && *has_primary_key == 0 {
+                "'rowid ' || rowid, *"
+            } else {
+                "*"
+            };
+            let statements = &[Statement::new(format!(
+                "SELECT {columns} FROM {}",
+                quoted(table)
+            ))];
             let select_rows = Request {
                 statements,
                 ..request

@@ -11,9 +11,10 @@
 //! ```text
 //! Request ─► entry in TABLE_OBJECTS ─► connection, kept or opened             databases.rs, cache.rs, sqlite/connection.rs
 //!   the request is lent to SQLite's callbacks:                            sqlite/running.rs
-//!     pages, current time │ may it go on? │ may it do this?               sqlite/vfs.rs │ limits/ │ sqlite/authorizer.rs
-//!   PRAGMA foreign_keys, schema upgrade, BEGIN, statements, COMMIT        sqlite/session.rs, schema/
-//! ─► pages that differ, and the entry ─► Transaction                      storage/stored.rs
+//!   pages, current time │ may it go on? │ may it do this?               sqlite/vfs.rs │ limits/ │
+//!   sqlite/authorizer.rs PRAGMA foreign_keys, schema upgrade, BEGIN, statements, COMMIT
+//!   sqlite/session.rs, schema/ ─► pages that differ, and the entry ─► Transaction
+//!   storage/stored.rs
 //! ```
 //!
 //! A transaction that spans requests, and a change that is too large for one log entry, run on a
@@ -81,6 +82,7 @@ pub use cirrus_kv::tables::DatabaseId;
 pub use cirrus_kv::tables::database_keys::{
     database_of_entry, database_of_page, entry_key, page_key, page_prefix, prefixes_of, slot_of_key,
 };
+pub use comparison::Rowids;
 pub use copy::{
     ConnectionPool, Described, IdleConnection, PendingChange, PoolUsage, PrivateCopy,
     TemporaryTables,

@@ -1,13 +1,14 @@
 //! `cirrus deploy --shadow` and `cirrus shadow`.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use cirrus_client::Client;
 use cirrus_client::v1::{
-    DeployRequest, GetShadowResponse, ReleaseOutcome, ShadowDifference, ShadowExample,
-    ShadowFunctionReport,
+    DeployRequest, GetShadowResponse, ReleaseOutcome, ReleaseReport, ShadowDifference,
+    ShadowExample, ShadowFunctionReport,
 };
 use serde_json::{Value, json};
 
@@ -19,6 +20,8 @@ use crate::failure::{CommandError, Outcome};
 use crate::output;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The nodes go on comparing queued calls for about this long after a shadow has ended.
+const DRAIN_TIME: Duration = Duration::from_millis(2500);
 
 /// A deploy that waits for its shadow.
 pub(super) struct ShadowedDeploy<'d> {
@@ -33,7 +36,8 @@ pub(super) struct ShadowedDeploy<'d> {
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     Passed,
-    Differs,
+    /// With the reason.
+    Failed(String),
     /// With what is missing.
     Incomplete(String),
 }
@@ -51,67 +55,129 @@ impl ShadowedDeploy<'_> {
             return report::print(&release, self.direction, self.format);
         }
 
-        let mut findings = self.await_findings(release.shadow_id).await?;
+        let verdict = self.await_verdict(release.shadow_id).await?;
+        admin.stop_shadow(self.project, release.shadow_id).await?;
+        if verdict == Verdict::Passed {
+            tokio::time::sleep(DRAIN_TIME).await;
+        }
+        let findings = self.findings(release.shadow_id).await?;
         if self.format == Format::Table {
             print_findings(&findings)?;
         }
-        admin.stop_shadow(self.project, release.shadow_id).await?;
-        if let Some(shadow) = &mut findings.shadow {
-            shadow.running = false;
-        }
 
-        let objection = match judge(&findings, self.wanted_calls) {
-            Verdict::Passed => None,
-            Verdict::Differs => Some("the release behaves differently".to_owned()),
-            Verdict::Incomplete(missing) => Some(format!("the shadow has ended, and {missing}")),
+        let objection = match (verdict, judge(&findings, self.wanted_calls)) {
+            (Verdict::Failed(reason), _) | (_, Verdict::Failed(reason)) => Some(reason),
+            (Verdict::Incomplete(missing), _) => {
+                Some(format!("the shadow has ended, and {missing}"))
+            }
+            (Verdict::Passed, _) => None,
         };
+        let unseen = self.unseen_functions(&release, &findings).await?;
         if objection.is_none() {
-            let outcome = with_spinner(admin.deploy(DeployRequest {
+            // The shadow says nothing about a release that somebody else has deployed meanwhile.
+            let from_release = release.plan.map(|plan| plan.release_before);
+            let request = DeployRequest {
                 shadow: None,
+                from_release,
                 ..request
-            }))
-            .await;
+            };
+            let outcome = with_spinner(admin.deploy(request)).await;
             release = outcome.map_err(|error| with_advice(error, self.project))?;
         }
 
+        if !unseen.is_empty() {
+            let names = output::on_one_line(&unseen.join(", "));
+            release
+                .warnings
+                .push(format!("the shadow has seen no call of {names} succeed"));
+        }
+
+        self.conclude(&release, &findings, objection)
+    }
+
+    /// Prints how the deploy has ended. `objection` says why the shadow has stopped it.
+    fn conclude(
+        &self,
+        release: &ReleaseReport,
+        findings: &GetShadowResponse,
+        objection: Option<String>,
+    ) -> Outcome {
         match (self.format, objection) {
             (Format::Json, objection) => {
-                let mut object = report::object(&release, self.direction);
-                object["shadow"] = findings_object(&findings);
+                let mut object = report::object(release, self.direction);
+                object["shadow"] = findings_object(findings);
                 object["stopped_because"] = json!(objection);
                 output::json(&object)?;
             }
             (Format::Table, Some(objection)) => output::explain(format!(
                 "nothing was deployed: {objection}; to do it anyway, leave out --shadow"
             )),
-            (Format::Table, None) => report::print_for_people(&release, self.direction)?,
+            (Format::Table, None) => report::print_for_people(release, self.direction)?,
         }
-        Ok(report::exit_status(&release))
+        Ok(report::exit_status(release))
+    }
+
+    /// Returns the active functions that a release concerns, and about which its shadow says
+    /// nothing.
+    async fn unseen_functions(
+        &self,
+        release: &ReleaseReport,
+        findings: &GetShadowResponse,
+    ) -> Result<Vec<String>, CommandError> {
+        let plan = release.plan.clone().unwrap_or_default();
+        let mut unseen = BTreeSet::new();
+        for library in self.client.admin().list_libraries().await? {
+            if plan
+                .shadowed_libraries()
+                .any(|change| change.name == library.name)
+            {
+                let functions = library.functions.iter();
+                unseen.extend(functions.map(|function| format!("{}.{function}", library.name)));
+            }
+        }
+        for function in &findings.functions {
+            if function.compared() > function.both_failed {
+                unseen.remove(&function.procedure);
+            }
+        }
+        Ok(Vec::from_iter(unseen))
     }
 
     /// Waits until the shadow has a verdict, or has ended.
-    async fn await_findings(&self, shadow_id: u64) -> Result<GetShadowResponse, CommandError> {
+    async fn await_verdict(&self, shadow_id: u64) -> Result<Verdict, CommandError> {
         let spinner = indicatif::ProgressBar::new_spinner();
         loop {
-            let findings = self.client.admin().get_shadow(self.project).await?;
-            let Some(shadow) = findings
+            let findings = self.findings(shadow_id).await?;
+            let is_running = findings
                 .shadow
                 .as_ref()
-                .filter(|shadow| shadow.id == shadow_id)
-            else {
-                let problem = "nothing was deployed: another shadow has replaced this one";
-                return Err(CommandError::local(problem).into_answer());
-            };
-
+                .is_some_and(|shadow| shadow.running);
             match judge(&findings, self.wanted_calls) {
-                Verdict::Incomplete(missing) if shadow.running => {
+                Verdict::Incomplete(missing) if is_running => {
                     spinner.set_message(format!("the shadow runs: {missing}"));
                     spinner.tick();
                 }
-                _ => return Ok(findings),
+                // Somebody may have stopped it in order to prevent this deploy.
+                Verdict::Passed if !is_running => {
+                    return Ok(Verdict::Failed("the shadow has ended early".to_owned()));
+                }
+                verdict => return Ok(verdict),
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    async fn findings(&self, shadow_id: u64) -> Result<GetShadowResponse, CommandError> {
+        let findings = self.client.admin().get_shadow(self.project).await?;
+        if findings
+            .shadow
+            .as_ref()
+            .is_none_or(|shadow| shadow.id != shadow_id)
+        {
+            let problem = "nothing was deployed: another shadow has replaced this one";
+            return Err(CommandError::local(problem).into_answer());
+        }
+        Ok(findings)
     }
 }
 
@@ -123,21 +189,36 @@ fn has_differences(findings: &GetShadowResponse) -> bool {
 fn judge(findings: &GetShadowResponse, wanted_calls: u64) -> Verdict {
     let functions = &findings.functions;
     if has_differences(findings) {
-        return Verdict::Differs;
+        return Verdict::Failed("the release behaves differently".to_owned());
     }
 
-    let compared: u64 = functions.iter().map(ShadowFunctionReport::compared).sum();
-    if compared < wanted_calls {
-        return Verdict::Incomplete(format!("{compared} of {wanted_calls} calls were compared"));
+    // A call that both versions refuse has hardly run either.
+    let succeeded: u64 = functions
+        .iter()
+        .map(|function| function.equal - function.both_failed)
+        .sum();
+    let incomparable: u64 = functions
+        .iter()
+        .map(|function| function.skipped_incomparable)
+        .sum();
+    if succeeded + incomparable < wanted_calls {
+        return Verdict::Incomplete(format!(
+            "{succeeded} of {wanted_calls} calls have succeeded"
+        ));
     }
+    // These may be just the calls that the release changes.
+    if incomparable > 0 {
+        return Verdict::Failed(format!("{incomparable} of the calls could not be compared"));
+    }
+
     // The other functions' calls say nothing about it.
     if let Some(skipped) = functions.iter().find(|function| function.compared() == 0) {
         let procedure = output::on_one_line(&skipped.procedure);
         return Verdict::Incomplete(format!("all calls of {procedure} were skipped"));
     }
-    // It may have found a difference.
-    if let Some(node_id) = findings.unreachable_node_ids.first() {
-        return Verdict::Incomplete(format!("node {node_id} does not answer"));
+    // It may hide a difference.
+    if let Some(gap) = findings.gaps.first() {
+        return Verdict::Incomplete(gap.clone());
     }
     Verdict::Passed
 }
@@ -265,6 +346,7 @@ fn function_object(function: &ShadowFunctionReport) -> Value {
     json!({
         "procedure": function.procedure,
         "equal": function.equal,
+        "both_failed": function.both_failed,
         "different": function.different,
         "failed": function.failed,
         "slower": function.slower,
@@ -282,23 +364,34 @@ mod tests {
 
     #[test]
     fn a_shadow_only_passes_on_what_it_has_seen() {
-        let mut findings = GetShadowResponse::default();
-        let is_incomplete =
-            |findings: &GetShadowResponse| matches!(judge(findings, 10), Verdict::Incomplete(_));
-        assert!(is_incomplete(&findings));
+        let verdict_after = |change: fn(&mut GetShadowResponse)| {
+            let mut findings = GetShadowResponse::default();
+            findings.functions.push(ShadowFunctionReport {
+                equal: 10,
+                ..Default::default()
+            });
+            change(&mut findings);
+            judge(&findings, 10)
+        };
+        assert_eq!(
+            verdict_after(|all| all.functions[0].skipped_for_load = 99),
+            Verdict::Passed
+        );
 
-        findings.functions.resize_with(2, Default::default);
-        findings.functions[0].equal = 10;
-        findings.functions[1].skipped_incomparable = 5;
-        assert!(is_incomplete(&findings));
-
-        findings.functions[1].equal = 1;
-        assert_eq!(judge(&findings, 10), Verdict::Passed);
-
-        findings.unreachable_node_ids.push(2);
-        assert!(is_incomplete(&findings));
-
-        findings.functions[1].failed = 1;
-        assert_eq!(judge(&findings, 1000), Verdict::Differs);
+        for verdict in [
+            verdict_after(|all| all.functions[0].equal = 9),
+            verdict_after(|all| all.functions[0].both_failed = 1),
+            verdict_after(|all| all.functions.push(Default::default())),
+            verdict_after(|all| all.gaps.push("node 2 does not answer".to_owned())),
+        ] {
+            assert!(matches!(verdict, Verdict::Incomplete(_)), "{verdict:?}");
+        }
+        for verdict in [
+            verdict_after(|all| all.functions[0].different = 1),
+            verdict_after(|all| all.functions[0].failed = 1),
+            verdict_after(|all| all.functions[0].skipped_incomparable = 1),
+        ] {
+            assert!(matches!(verdict, Verdict::Failed(_)), "{verdict:?}");
+        }
     }
 }

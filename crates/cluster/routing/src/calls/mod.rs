@@ -166,7 +166,6 @@ impl Calls {
         let mut report = GetShadowResponse::default();
         for (node_id, findings) in members.keys().zip(responses) {
             let Some(findings) = findings else {
-                report.unreachable_node_ids.push(*node_id);
                 report.gaps.push(format!("node {node_id} does not answer"));
                 continue;
             };

@@ -144,7 +144,9 @@ async fn authorize(
     let caller = &context.caller;
     let rights = gateway.authorizer.rights();
     gateway.authorizer.learn_rights(caller).await?;
-    rights.check_quietly(&rights.policy(), caller, |check| needs_of(preview, check))?;
+    rights.check_quietly(&rights.policy(), caller, |check| {
+        needs_of(request, preview, check)
+    })?;
 
     // Nobody may schedule a call that it could not make itself.
     for schedule in &preview.schedules {
@@ -156,22 +158,25 @@ async fn authorize(
     }
 
     // The audit log only gets the changes that are about to be made.
-    if preview.findings.have_passed() && request.takes_effect() {
-        rights.check(caller, |check| needs_of(preview, check))?;
+    if preview.findings.have_passed() && !request.dry_run {
+        rights.check(caller, |check| needs_of(request, preview, check))?;
     }
     Ok(())
 }
 
 /// Asks for the right to each change, and describes it.
-fn needs_of(preview: &Preview, check: Check<'_>) -> Result<(), Failure> {
+fn needs_of(request: &ReleaseRequest, preview: &Preview, check: Check<'_>) -> Result<(), Failure> {
     let Some(plan) = &preview.plan else {
         return Ok(());
     };
+    let prefix = if request.is_shadow() {
+        "in a shadow: "
+    } else {
+        ""
+    };
     for change in &preview.access_changes {
-        check(
-            Action::Access,
-            Resource::Request(&changes::describe(change)),
-        )?;
+        let description = format!("{prefix}{}", changes::describe(change));
+        check(Action::Access, Resource::Request(&description))?;
     }
 
     for change in plan
@@ -184,7 +189,7 @@ fn needs_of(preview: &Preview, check: Check<'_>) -> Result<(), Failure> {
             kind if kind.is_about_rights() => Action::Access,
             _ => Action::Upload,
         };
-        let description = format!("project {}: {change}", plan.project);
+        let description = format!("{prefix}project {}: {change}", plan.project);
         check(action, Resource::Request(&description))?;
     }
     Ok(())

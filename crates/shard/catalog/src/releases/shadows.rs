@@ -119,18 +119,13 @@ fn describe_candidate(
         });
     }
 
-    // A new schema or role can also break a library that stays as it is.
-    let rights = changed_rights(plan, applied)?;
-    let concerns_all = !rights.is_empty() || plan.altered(DefinitionKind::Schema).next().is_some();
-    let libraries = plan
-        .of_kind(DefinitionKind::Library)
-        .filter(|change| concerns_all || change.action() != ReleaseAction::Unchanged)
-        .map(|change| change.name.clone())
-        .collect();
     Ok(StoredCandidate {
         effects,
-        libraries,
-        rights,
+        libraries: plan
+            .shadowed_libraries()
+            .map(|change| change.name.clone())
+            .collect(),
+        rights: changed_rights(plan, applied)?,
     })
 }
 

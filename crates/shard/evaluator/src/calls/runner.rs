@@ -13,7 +13,6 @@ use cirrus_kv::timers::{self, Timer};
 use cirrus_kv::{Savepoint, Transaction};
 use cirrus_lua::{
     AnyKey, CallControl, CallOutcome, CallResult, Frame, KeyScope, Runtime, Trace, check_trigger,
-    fit_arguments,
 };
 use cirrus_proto::internal::v1::{Caller, ReadSet};
 use cirrus_proto::limits::Limits;
@@ -224,7 +223,7 @@ impl CallRunner {
             transaction,
             ThreadKind::Own,
         )?;
-        let request = call_at(schedule, tick, callee.declaration());
+        let request = callee.origin.request_for(&lookup, callee.declaration())?;
 
         self.handler_seeds
             .lend(&schedule.name, callee.user, transaction);
@@ -259,8 +258,7 @@ impl CallRunner {
         // If the call is killed, whoever has set the timer or sent the message is to blame.
         callee.user = &timer.id.user;
 
-        let mut request = lookup.clone();
-        fit_arguments(&mut request, callee.declaration());
+        let request = callee.origin.request_for(&lookup, callee.declaration())?;
 
         self.handler_seeds
             .lend(timer.id.encode_to_vec(), callee.user, transaction);

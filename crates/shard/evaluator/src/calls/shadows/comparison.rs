@@ -13,9 +13,11 @@ use cirrus_kv::{Savepoint, Transaction, Value};
 use cirrus_lua::CallResult;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{StoredTimer, Table};
-use cirrus_proto::json::to_json;
 use cirrus_proto::routing::routing_key;
-use cirrus_proto::v1::{LuaValue, ShadowDifference, ShadowExample, ShadowFunctionReport};
+use cirrus_proto::v1::lua_value::Kind;
+use cirrus_proto::v1::{
+    LuaMapEntry, LuaValue, ShadowDifference, ShadowExample, ShadowFunctionReport,
+};
 use prost::Message as _;
 
 use super::job::Job;
@@ -67,6 +69,7 @@ impl Comparison<'_> {
         let differences = self.differences()?;
         if differences.is_empty() {
             report.equal = 1;
+            report.both_failed = u64::from(active.result.is_err());
             return Ok(report);
         }
         if active.result.is_ok() && candidate.result.is_err() {
@@ -142,6 +145,9 @@ impl Comparison<'_> {
     fn keys(&self) -> Result<Vec<ShadowDifference>, Failure> {
         let mut differences = Vec::new();
         for key in self.written(Table::Data) {
+            if differences.len() == DIFFERENCES_MAX {
+                break;
+            }
             let subject = format!("key {}", bytes_text(key));
             let describe = |transaction: &Transaction<'_>| {
                 let value = transaction.get_any(key)?;
@@ -265,10 +271,7 @@ fn are_same_results(
         }
         (Ok(active), Ok(candidate)) => active == candidate,
         // Messages have line numbers, which change with every edit.
-        (Err(active), Err(candidate)) => {
-            active.reason == candidate.reason
-                && active.metadata.get("code") == candidate.metadata.get("code")
-        }
+        (Err(active), Err(candidate)) => failure_kind(active) == failure_kind(candidate),
         (Ok(_), Err(_)) | (Err(_), Ok(_)) => false,
     }
 }
@@ -279,12 +282,7 @@ fn example(job: &Job, mut differences: Vec<ShadowDifference>) -> ShadowExample {
         .chain(&request.more_keys)
         .chain(&request.args);
     let mut arguments: Vec<String> = strings.map(bytes_text).collect();
-    arguments.extend(
-        request
-            .values
-            .iter()
-            .map(|value| to_json(value).to_string()),
-    );
+    arguments.extend(request.values.iter().map(lua_text));
 
     differences.truncate(DIFFERENCES_MAX);
     differences.shrink_to_fit();
@@ -324,22 +322,53 @@ fn excerpt(text: &str, start: usize) -> String {
 fn result_text(result: &Result<CallResult, Failure>) -> String {
     match result {
         Ok(CallResult::Bytes(bytes)) => bytes_text(bytes),
-        Ok(CallResult::Value(value)) => to_json(value).to_string(),
+        Ok(CallResult::Value(value)) => lua_text(value),
         Err(failure) => failure_text(failure),
     }
 }
 
 fn failure_text(failure: &Failure) -> String {
-    let code = failure
-        .metadata
-        .get("code")
-        .map_or(failure.reason.as_str(), String::as_str);
-    format!("{code}: {}", failure.message)
+    format!("{}: {}", failure_kind(failure), failure.message)
+}
+
+/// Returns all by which a client tells failures apart.
+fn failure_kind(failure: &Failure) -> String {
+    let mut words = vec![failure.reason.as_str()];
+    for chosen in ["code", "procedure_reason"] {
+        words.extend(failure.metadata.get(chosen).map(String::as_str));
+    }
+    words.join(" ")
 }
 
 /// Returns a text that no other bytes have.
 fn bytes_text(bytes: &Bytes) -> String {
-    to_json(&LuaValue::from(bytes.clone())).to_string()
+    match str::from_utf8(bytes) {
+        Ok(text) => format!("{text:?}"),
+        Err(_) => format!("{bytes:?}"),
+    }
+}
+
+/// Returns a text that no other value has. JSON would not do, since it lacks bytes and infinities.
+fn lua_text(value: &LuaValue) -> String {
+    let entry_text = |entry: &LuaMapEntry| {
+        let value = entry.value.as_ref().map(lua_text).unwrap_or_default();
+        format!("{}: {value}", bytes_text(&entry.key))
+    };
+    match &value.kind {
+        None | Some(Kind::Nil(_)) => "nil".to_owned(),
+        Some(Kind::Boolean(boolean)) => boolean.to_string(),
+        Some(Kind::Int64(integer)) => integer.to_string(),
+        Some(Kind::Double(double)) => format!("{double:?}"),
+        Some(Kind::Bytes(bytes)) => bytes_text(bytes),
+        Some(Kind::List(list)) => format!(
+            "[{}]",
+            Vec::from_iter(list.values.iter().map(lua_text)).join(", ")
+        ),
+        Some(Kind::Map(map)) => format!(
+            "{{{}}}",
+            Vec::from_iter(map.entries.iter().map(entry_text)).join(", ")
+        ),
+    }
 }
 
 /// Describes all of a value, except for a collection's elements.
@@ -367,7 +396,7 @@ fn timer_text(record: Bytes) -> Result<String, Failure> {
     Ok(format!(
         "{}({key}, {}) at {}",
         timer.procedure,
-        to_json(&value),
+        lua_text(&value),
         timer.at_ms
     ))
 }

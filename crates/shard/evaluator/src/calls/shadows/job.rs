@@ -5,11 +5,12 @@ use std::sync::Arc;
 use cirrus_auth::Policy;
 use cirrus_catalog::Found;
 use cirrus_catalog::releases::Candidate;
+use cirrus_kv::timers::Timer;
 use cirrus_kv::transactions::{Boundary, Clocks, Isolation, RemoteData};
 use cirrus_kv::{Scope, ShardHead, Transaction};
 use cirrus_platform::chance::Seed;
 use cirrus_proto::limits::Limits;
-use cirrus_proto::v1::{CallRequest, ReadConsistency, Trigger};
+use cirrus_proto::v1::{CallRequest, ReadConsistency, TimerId, Trigger};
 use cirrus_proto::{Failure, OwnedPrincipal};
 use cirrus_replication::OwnedSnapshot;
 use prost::Message as _;
@@ -17,7 +18,7 @@ use tokio::time::Instant;
 
 use super::tally::Skip;
 use super::{LocalShadow, ShadowContext};
-use crate::calls::callee::Callee;
+use crate::calls::callee::{Callee, Origin};
 
 /// Maximum size of a call's request, together with what it has read in other shards.
 const INPUT_BYTES_MAX: usize = 512 * 1024;
@@ -34,6 +35,8 @@ pub(super) struct Job {
     pub(super) candidate_request: CallRequest,
     pub(super) principal: OwnedPrincipal,
     pub(super) trigger: Trigger,
+    /// The timer or message that it has handled.
+    timer: Option<TimerId>,
     /// Whether it is a live query, or has asked for a consistency.
     pub(super) must_be_read_only: bool,
     /// The version and the rights with which it has run.
@@ -86,6 +89,10 @@ impl Job {
             candidate_request: callee.origin.request_for(request, declaration)?,
             principal: callee.principal.into_owned(),
             trigger: callee.origin.trigger(),
+            timer: match callee.origin {
+                Origin::Timer(timer) => Some(timer.id.clone()),
+                Origin::Request | Origin::Tick(..) => None,
+            },
             must_be_read_only: has_consistency || callee.reads.is_some(),
             active: callee.found.clone(),
             policy: callee.policy.clone(),
@@ -125,10 +132,17 @@ impl Job {
         &self,
         isolation: &'v Isolation<'_>,
         head: ShardHead,
-    ) -> Transaction<'v> {
+    ) -> Result<Transaction<'v>, Failure> {
         let mut transaction = Transaction::isolated(isolation, head, &self.limits);
         transaction.set_seed(Some(self.seed));
         transaction.fix_time(self.time_ms);
-        transaction
+
+        // A handler finds its own timer gone.
+        if let Some(id) = &self.timer
+            && let Some(timer) = Timer::due(&transaction, id)?
+        {
+            timer.begin_attempt(&mut transaction)?;
+        }
+        Ok(transaction)
     }
 }

@@ -43,8 +43,6 @@ use crate::rights::Rights;
 
 /// Maximum number of calls that wait for their comparison.
 const QUEUED_JOBS_MAX: usize = 64;
-/// A node that learns of a shadow later than this says that its counts are incomplete.
-const LATE_START_MS: u64 = 5000;
 
 /// What shadows need of their node.
 pub(crate) struct ShadowContext {
@@ -74,7 +72,7 @@ struct LocalShadow {
     /// Empty once the shadow has ended.
     candidate: ArcSwapOption<Candidate>,
     /// What this node's counts lack.
-    gap: Option<String>,
+    gaps: Vec<String>,
     tally: Mutex<ShadowTally>,
 }
 
@@ -89,7 +87,7 @@ impl Shadows {
     }
 
     /// Begins to follow the catalog's shadows, and to compare calls. Call this once.
-    pub fn start(self: &Arc<Self>, tasks: &Tasks) {
+    pub fn start(self: &Arc<Self>, tasks: &Tasks, now_ms: u64) {
         let (sender, jobs) = mpsc::channel(QUEUED_JOBS_MAX);
         let is_first_start = self.queue.set(sender).is_ok();
         debug_assert!(is_first_start, "a node has one worker for its shadows");
@@ -101,6 +99,7 @@ impl Shadows {
         tasks.start(Refresh {
             shadows: self.clone(),
             applied_next: 0,
+            first_new_id: now_ms,
         });
     }
 
@@ -114,7 +113,7 @@ impl Shadows {
         };
         ShadowFindings {
             functions: shadow.tally(&self.context.rights).functions(),
-            gaps: Vec::from_iter(shadow.gap.clone()),
+            gaps: shadow.gaps.clone(),
         }
     }
 
@@ -179,12 +178,21 @@ impl Shadows {
     }
 
     /// Adopts the shadows in a snapshot of the catalog. Blocks.
-    fn adopt(&self, catalog: &dyn View, now_ms: u64) -> Result<(), Failure> {
+    fn adopt(&self, catalog: &dyn View, now_ms: u64, first_new_id: u64) -> Result<(), Failure> {
         let mut known = Vec::new();
         for stored in shadows::all(&Committed(catalog))?.into_values() {
             let shadow = match self.find(stored.id) {
                 Some(shadow) => shadow,
-                None => Arc::new(LocalShadow::load(&self.context, &stored, catalog, now_ms)),
+                None => {
+                    let mut shadow = LocalShadow::load(&self.context, &stored, catalog, now_ms);
+                    if stored.id < first_new_id {
+                        let node_id = self.context.node_id;
+                        shadow.gaps.push(format!(
+                            "node {node_id} has lost its earlier findings, or is new"
+                        ));
+                    }
+                    Arc::new(shadow)
+                }
             };
             if !stored.running {
                 shadow.candidate.store(None);
@@ -217,21 +225,16 @@ impl LocalShadow {
             percent: stored.percent,
             ends_at_ms: stored.ends_at_ms,
             candidate: ArcSwapOption::empty(),
-            gap: None,
+            gaps: Vec::new(),
             tally: Mutex::default(),
         };
-        if now_ms > stored.started_at_ms + LATE_START_MS {
-            shadow.gap = Some(format!(
-                "node {node_id} has restarted or begun late, and lacks earlier calls"
-            ));
-        }
 
         if let Some(plan) = stored.plan.as_ref().filter(|_| stored.runs_at(now_ms)) {
             match Candidate::load(catalog, plan, &context.sql_limits) {
                 Ok(candidate) => shadow.candidate.store(Some(Arc::new(candidate))),
-                Err(failure) => {
-                    shadow.gap = Some(format!("node {node_id} compares nothing: {failure}"))
-                }
+                Err(failure) => shadow
+                    .gaps
+                    .push(format!("node {node_id} compares nothing: {failure}")),
             }
         }
         shadow
@@ -272,6 +275,9 @@ struct Refresh {
     shadows: Arc<Shadows>,
     /// The catalog's entries below this index have been seen.
     applied_next: u64,
+    /// A shadow's id is the time of its start. If one below this is not known, the node may have
+    /// known it before it restarted, or before its catalog was rebuilt.
+    first_new_id: u64,
 }
 
 impl Task for Refresh {
@@ -286,10 +292,15 @@ impl Task for Refresh {
         if applied_next != self.applied_next {
             let shadows = self.shadows.clone();
             let snapshot = OwnedSnapshot::of(catalog.state());
-            threads::spawn_blocking(move || shadows.adopt(&snapshot, now_ms))
+            let first_new_id = self.first_new_id;
+            threads::spawn_blocking(move || shadows.adopt(&snapshot, now_ms, first_new_id))
                 .await
                 .map_err(Failure::internal)??;
+
             self.applied_next = applied_next;
+            for shadow in self.shadows.known.load().iter() {
+                self.first_new_id = self.first_new_id.max(shadow.id + 1);
+            }
         }
 
         self.shadows.expire(now_ms);

@@ -10,15 +10,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_catalog::ANY_INDEX;
 use cirrus_kv::{Transaction, View, ViewError, Visit};
+use cirrus_platform::threads::CpuTimer;
 use cirrus_proto::internal::v1::Table;
 use cirrus_proto::v1::ShadowDifference;
 use cirrus_proto::{Failure, Reason};
-use cirrus_sql::{Cell, DatabaseId, Databases, Request, database_of_page};
+use cirrus_sql::{Cell, DatabaseId, Databases, Request, Rowids, Statement, database_of_page};
 
 use super::comparison::{Comparison, NOTHING, Run, difference};
 
 /// Maximum memory for the rows of all databases that one call's comparison reads.
 const ROWS_BYTES_MAX: usize = 32 << 20;
+/// Maximum processor time for reading them.
+const ROWS_TIME_MAX: Duration = Duration::from_secs(2);
 /// About what a row takes in a map, besides its text.
 const ROW_OVERHEAD_BYTES: usize = 64;
 const SHOWN_ROWS_MAX: usize = 16;
@@ -32,6 +35,7 @@ pub(super) fn differences(comparison: &Comparison<'_>) -> Result<Vec<ShadowDiffe
     let mut reader = RowReader {
         comparison,
         read_bytes: 0,
+        timer: CpuTimer::start(),
     };
     let mut differences = Vec::new();
     for id in databases_with_other_pages(comparison) {
@@ -86,6 +90,7 @@ fn surplus(rows: &Rows, others: &Rows) -> String {
 struct RowReader<'r> {
     comparison: &'r Comparison<'r>,
     read_bytes: usize,
+    timer: CpuTimer,
 }
 
 impl RowReader<'_> {
@@ -110,7 +115,7 @@ impl RowReader<'_> {
         let mut add_row = |table: &str, cells: &[Cell]| {
             let row = row_text(cells);
             self.read_bytes += row.len() + ROW_OVERHEAD_BYTES;
-            if self.read_bytes > ROWS_BYTES_MAX {
+            if self.read_bytes > ROWS_BYTES_MAX || self.timer.used() > ROWS_TIME_MAX {
                 return ControlFlow::Break(());
             }
             let rows = tables.entry(table.to_owned()).or_default();
@@ -119,12 +124,27 @@ impl RowReader<'_> {
         };
 
         let view = StateAfter(&run.transaction);
-        match Databases::new(limits)?.visit_rows(&view, job.time_ms, request, &mut add_row) {
-            Ok(()) => Ok(tables),
+        let mut databases = Databases::new(limits)?;
+        match databases.visit_rows(&view, job.time_ms, request, Rowids::Included, &mut add_row) {
+            Ok(()) => {}
             // Only the other run has created it.
-            Err(failure) if failure.reason == Reason::DatabaseNotFound => Ok(RowsByTable::new()),
-            Err(failure) => Err(failure),
+            Err(failure) if failure.reason == Reason::DatabaseNotFound => return Ok(tables),
+            Err(failure) => return Err(failure),
         }
+
+        // Without a schema, procedures create their own tables, indexes and triggers.
+        if schema.is_none() {
+            let statements = [Statement::new(
+                "SELECT sql FROM sqlite_schema WHERE sql NOT NULL",
+            )];
+            let results = databases.query(&view, job.time_ms, Request::new(id, &statements))?;
+            let definitions = results.iter().flat_map(|result| &result.rows);
+            tables.insert(
+                "sqlite_schema".to_owned(),
+                definitions.map(|cells| (row_text(cells), 1)).collect(),
+            );
+        }
+        Ok(tables)
     }
 }
 

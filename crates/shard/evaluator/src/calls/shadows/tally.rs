@@ -71,6 +71,7 @@ impl ShadowTally {
             });
 
         total.equal += added.equal;
+        total.both_failed += added.both_failed;
         total.different += added.different;
         total.failed += added.failed;
         total.skipped_for_load += added.skipped_for_load;

@@ -14,7 +14,7 @@ use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{CallRequest, ShadowFunctionReport};
-use cirrus_proto::{Failure, Principal};
+use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_quarantine::{Leak, Suspect};
 use cirrus_replication::ThreadKind;
 use tokio::sync::mpsc;
@@ -85,9 +85,10 @@ async fn process(
             _ => Box::new(Runners::new(&context, shadow_id)),
         };
 
-        // If the candidate crashes, only this shadow is blocked, and none of the caller's calls.
-        let identity = format!("shadow {shadow_id}");
-        let suspect = Suspect::definition(identity.as_bytes());
+        // If the candidate crashes, its source is blocked, and none of the caller's calls.
+        let active = &job.active.runnable;
+        let candidate = job.candidate.runnable(&active.source.name);
+        let suspect = Suspect::definition(&candidate.as_ref().unwrap_or(active).source.source);
         let compare = |runners: &mut Runners| runners.compare(&context, &job);
         let report = match context
             .quarantine
@@ -159,11 +160,17 @@ impl Runners {
             policy: self.policy_after_release(job)?,
             candidate: Some(&job.candidate),
         };
+        let mut run_active = || active.run(&mut self.active, job.begin(&active_view, head)?);
+        let mut run_candidate =
+            || candidate.run(&mut self.candidate, job.begin(&candidate_view, head)?);
+
+        // The second run finds the caches warm, so either version must be the first as often.
+        let early_candidate = rand::random::<bool>().then(&mut run_candidate);
         let comparison = Comparison {
             context,
             job,
-            active: active.run(&mut self.active, job.begin(&active_view, head))?,
-            candidate: candidate.run(&mut self.candidate, job.begin(&candidate_view, head))?,
+            active: run_active()?,
+            candidate: early_candidate.unwrap_or_else(run_candidate)?,
         };
         comparison.report()
     }
@@ -206,9 +213,22 @@ impl Version<'_> {
             Err(refusal) => (Err(refusal), Duration::ZERO),
         };
 
-        if transaction.is_discarded() || outcome.as_ref().is_err_and(Failure::is_node_fault) {
+        // The live call had all the data that it needed. If the active version misses some, the
+        // snapshot lacks a write that was still on its way.
+        if transaction.is_discarded() && self.candidate.is_some() {
             return Err(Skip::Incomparable);
         }
+        if transaction.is_discarded()
+            || outcome
+                .as_ref()
+                .is_err_and(|failure| failure.reason == Reason::NotReady)
+        {
+            return Err(Skip::Load);
+        }
+        if outcome.as_ref().is_err_and(Failure::is_node_fault) {
+            return Err(Skip::Incomparable);
+        }
+
         Ok(Run {
             result: outcome.map(|outcome| outcome.result),
             cpu,
