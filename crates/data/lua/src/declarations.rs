@@ -121,16 +121,23 @@ pub fn check_callable(
     {
         return Ok(());
     }
+    Err(function_not_found(library, function, declarations))
+}
 
+pub(crate) fn function_not_found(
+    library: &str,
+    function: &str,
+    declarations: &[ProcedureDeclaration],
+) -> Failure {
     let name: String = function.chars().take(QUOTED_NAME_CHARS_MAX).collect();
     let problem = if declarations.is_empty() {
         format!("library {library} exports no function {name:?}")
     } else {
         format!("library {library} declares no function {name:?} with \"---@procedure\"")
     };
-    Err(Failure::new(Reason::FunctionNotFound, problem)
+    Failure::new(Reason::FunctionNotFound, problem)
         .with("library", library)
-        .with("function", name))
+        .with("function", name)
 }
 
 fn invalid(library: &str, line: u32, problem: &str) -> Failure {

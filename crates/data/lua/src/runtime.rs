@@ -21,6 +21,7 @@ use crate::api::{Access, RaisedFailure};
 use crate::call_log::{CallLog, LogSink};
 use crate::control::CallControl;
 use crate::databases::SqlDatabases;
+use crate::declarations::function_not_found;
 use crate::errors::{LuaErrorKind, ScriptError, call_killed, call_memory, call_timeout, classify};
 use crate::instance::{Export, Instance, Loaded, Sharing};
 use crate::invocation::{CallOutcome, CallResult, Invocation};
@@ -40,9 +41,6 @@ const GARBAGE_BYTES: usize = 512 * 1024;
 
 /// Maximum total size of the bytecode that a runtime keeps, in bytes.
 const CACHED_BYTECODE_BYTES_MAX: usize = 32 * 1024 * 1024;
-
-/// An error quotes at most this many characters of an unknown function's name.
-const QUOTED_NAME_CHARS_MAX: usize = 64;
 
 /// Runs calls, one at a time. It keeps the recently compiled libraries, and a Luau virtual machine,
 /// which it creates for the first call and replaces whenever a call is killed.
@@ -559,7 +557,7 @@ fn instantiate(
 
     let instance = Instance::create(machine, &loaded(libraries, sources())?, limits)?;
     let Some(export) = instance.export(name)? else {
-        return Err(function_not_found(&invocation.library.name, name).into());
+        return Err(function_not_found(&invocation.library.name, name, &[]).into());
     };
 
     let called = position(libraries, invocation.library)?;
@@ -679,12 +677,4 @@ fn with_position(mut failure: Failure, library: &str, stack: &[Frame]) -> Failur
     };
     failure.message = format!("{} at {library}:{}", failure.message, frame.line);
     failure.with("line", frame.line)
-}
-
-fn function_not_found(library: &str, function: &str) -> Failure {
-    let name: String = function.chars().take(QUOTED_NAME_CHARS_MAX).collect();
-    Failure::new(
-        Reason::FunctionNotFound,
-        format!("library {library} exports no function {name:?}"),
-    )
 }

@@ -9,7 +9,7 @@ use cirrus_kv::{ShardHead, describe};
 use cirrus_proto::internal::v1::Command;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::name::ProcedureName;
-use cirrus_proto::v1::{Schedule, SlotRange};
+use cirrus_proto::v1::{ProcedureDeclaration, Schedule, SlotRange};
 use cirrus_proto::{Failure, Principal, Reason, feature_level};
 use cirrus_quarantine::Quarantine;
 use cirrus_replication::{Replication, Shard, StateView};
@@ -305,20 +305,22 @@ impl CatalogHandle {
 
     /// Whether the procedure is declared read-only, according to this node's current catalog.
     pub fn is_read_only(&self, procedure: &str, key: &[u8]) -> bool {
-        let Ok(procedure) = ProcedureName::parse(procedure) else {
-            return false;
-        };
-        let Ok(found) = self.runnable(&procedure, key, ANY_INDEX, Duration::ZERO) else {
-            return false;
-        };
-
-        let declaration = found.runnable.declaration(procedure.function);
-        declaration.is_some_and(|declaration| declaration.read_only)
+        self.is_declared(procedure, key, |declaration| declaration.read_only) == Ok(true)
     }
 
     /// Whether the procedure exists and is declared `@shared`, according to this node's current
     /// catalog. Fails if that cannot be read.
     pub fn is_shared(&self, procedure: &str, key: &[u8]) -> Result<bool, Failure> {
+        self.is_declared(procedure, key, |declaration| declaration.shared)
+    }
+
+    #[inline]
+    fn is_declared(
+        &self,
+        procedure: &str,
+        key: &[u8],
+        holds: impl FnOnce(&ProcedureDeclaration) -> bool,
+    ) -> Result<bool, Failure> {
         let Ok(procedure) = ProcedureName::parse(procedure) else {
             return Ok(false);
         };
@@ -329,7 +331,7 @@ impl CatalogHandle {
         };
 
         let declaration = found.runnable.declaration(procedure.function);
-        Ok(declaration.is_some_and(|declaration| declaration.shared))
+        Ok(declaration.is_some_and(holds))
     }
 
     /// Returns the schema of a dbname, if it has one. First blocks, for at most `wait`, until this
