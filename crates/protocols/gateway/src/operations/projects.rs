@@ -235,5 +235,9 @@ fn describe_failure(result: &TestResult) -> String {
     if let (Some(expected), Some(actual)) = (&result.expected, &result.actual) {
         text += &format!("\nexpected  {expected}\nactual    {actual}");
     }
+    // A handler's failure only shows here.
+    for line in &result.output {
+        text += &format!("\n{line}");
+    }
     text
 }
