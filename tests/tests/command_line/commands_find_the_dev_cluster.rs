@@ -136,6 +136,7 @@ async fn a_new_project_runs_after_three_commands_and_follows_its_files() -> Test
     let _dev = dev(home, "").await?;
     let added = run(home, "proc call notes.add --key ada hello").await?;
     assert_eq!(added.output, "1\n", "{added:?}");
+    assert!(home.join(".cirrus-dev/.gitignore").exists());
 
     std::fs::write(home.join("more.lua"), "function f() return 'saved' end")?;
     eventually("the new file is deployed", async || {

@@ -55,10 +55,15 @@ pub(crate) async fn run(mut arguments: DevArgs, format: Format) -> Outcome {
         None => {}
     }
 
+    let is_new = !arguments.data_dir.exists();
     let credentials = prepare_security(&mut arguments)?;
     let plans = plan_nodes(&arguments)?;
     identity::prepare(&arguments.data_dir)
         .map_err(|error| CommandError::local(output::at(&arguments.data_dir, error)))?;
+    if is_new {
+        ignore_in_git(&arguments.data_dir)
+            .map_err(|error| CommandError::local(output::at(&arguments.data_dir, error)))?;
+    }
 
     let mut signals = StopSignals::listen()?;
     let mut processes = Processes::default();
@@ -243,6 +248,12 @@ async fn restart(plans: &[NodePlan], processes: &mut Processes, node_id: u64) ->
     // The command that asked may have another working directory.
     let log = std::path::absolute(&plan.log).map_err(|error| output::at(&plan.log, error))?;
     Ok((pid, log))
+}
+
+/// The data directory usually lies in a project's repository, and has private keys.
+fn ignore_in_git(data_dir: &std::path::Path) -> std::io::Result<()> {
+    std::fs::create_dir_all(data_dir)?;
+    std::fs::write(data_dir.join(".gitignore"), "*\n")
 }
 
 /// Creates the certificates of a new secure cluster, and returns the administrator's credentials.
