@@ -334,10 +334,17 @@ async fn no_evaluator_outlives_a_proposal_that_has_failed() {
     propose(&shard, fence.term, fence.sequence + 1).await;
     shard.execute(put("key", "void"), soon()).await.unwrap_err();
 
-    // The first put may still have been evaluated on top of the failed proposal.
-    if shard.execute(put("key", "next"), soon()).await.is_err() {
-        shard.execute(put("key", "next"), soon()).await.unwrap();
+    // The executor learns of the failure after the client does. Until then, puts are evaluated on
+    // top of it. They may even succeed, since the crafted proposal has left no gap in the sequence.
+    let deadline = soon();
+    while node.evaluations.evaluators_made() == made_before {
+        let outcome = shard.execute(put("key", "next"), soon()).await;
+        assert!(
+            tokio::time::Instant::now() < deadline,
+            "the old evaluator stays: {outcome:?}"
+        );
     }
+    shard.execute(put("key", "last"), soon()).await.unwrap();
     assert_eq!(node.evaluations.evaluators_made(), made_before + 1);
 }
 
