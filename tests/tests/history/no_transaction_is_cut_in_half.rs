@@ -567,8 +567,10 @@ async fn the_search_for_lost_parts_reads_what_is_left_of_a_log_after_a_restart()
     let client = cluster.client(true).await?;
     let [ada, _, bob, _] = &four_users(&cluster).await?;
 
+    // A transfer may take only one entry in each shard. The log keeps 60 entries before its last
+    // snapshot, and up to 19 after it.
     let long_ago = moment().await?.to_string();
-    for _ in 0..60 {
+    for _ in 0..100 {
         transfer(&client, ada, bob, 1).await?;
     }
     let recently = moment().await?.to_string();
