@@ -65,13 +65,7 @@ impl ShadowedDeploy<'_> {
             print_findings(&findings)?;
         }
 
-        let objection = match (verdict, judge(&findings, self.wanted_calls)) {
-            (Verdict::Failed(reason), _) | (_, Verdict::Failed(reason)) => Some(reason),
-            (Verdict::Incomplete(missing), _) => {
-                Some(format!("the shadow has ended, and {missing}"))
-            }
-            (Verdict::Passed, _) => None,
-        };
+        let objection = find_objection(verdict, judge(&findings, self.wanted_calls));
         let unseen = self.unseen_functions(&release, &findings).await?;
         if objection.is_none() {
             // The shadow says nothing about a release that somebody else has deployed meanwhile.
@@ -221,6 +215,19 @@ fn judge(findings: &GetShadowResponse, wanted_calls: u64) -> Verdict {
         return Verdict::Incomplete(gap.clone());
     }
     Verdict::Passed
+}
+
+/// Returns why a shadow stops its deploy. It must pass both before it is stopped, and after the
+/// nodes have compared their queued calls. They keep their findings when it ends, so a gap that
+/// only appears then is a real one.
+fn find_objection(before_stop: Verdict, after_drain: Verdict) -> Option<String> {
+    match (before_stop, after_drain) {
+        (Verdict::Failed(reason), _) | (_, Verdict::Failed(reason)) => Some(reason),
+        (Verdict::Incomplete(missing), _) | (_, Verdict::Incomplete(missing)) => {
+            Some(format!("the shadow has ended, and {missing}"))
+        }
+        (Verdict::Passed, Verdict::Passed) => None,
+    }
 }
 
 pub(super) async fn show(global: &Global, project: Option<String>, stop: bool) -> Outcome {
@@ -393,5 +400,14 @@ mod tests {
         ] {
             assert!(matches!(verdict, Verdict::Failed(_)), "{verdict:?}");
         }
+    }
+
+    #[test]
+    fn a_gap_stops_the_deploy_even_if_it_appears_during_the_drain() {
+        let gap = || Verdict::Incomplete("node 2 does not answer".to_owned());
+        let expected = Some("the shadow has ended, and node 2 does not answer".to_owned());
+        assert_eq!(find_objection(Verdict::Passed, gap()), expected);
+        assert_eq!(find_objection(gap(), Verdict::Passed), expected);
+        assert_eq!(find_objection(Verdict::Passed, Verdict::Passed), None);
     }
 }
