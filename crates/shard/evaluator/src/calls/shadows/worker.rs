@@ -77,7 +77,12 @@ async fn process(
     job: Job,
     idle: Option<Box<Runners>>,
 ) -> Option<Box<Runners>> {
-    let task = threads::spawn_blocking(move || {
+    let shadow = job.shadow.clone();
+    let procedure = job.request.procedure.clone();
+    let key_ring_version = job.key_ring_version;
+    let rights = context.rights.clone();
+
+    let work = move || {
         // The candidates of two shadows may have the same version numbers.
         let shadow_id = job.shadow.id;
         let mut runners = match idle {
@@ -98,13 +103,36 @@ async fn process(
             Ok(Err(skip)) => skip.report(&job.request.procedure),
             Err(failure) => report_crash(&job, &failure),
         };
-        job.shadow
-            .record(report, job.key_ring_version, &context.rights);
-        runners
-    });
-    task.await
-        .inspect_err(|error| tracing::error!(%error, "a shadow call was lost"))
-        .ok()
+        Processed {
+            report,
+            runners: Some(runners),
+        }
+    };
+
+    let processed = run_on_thread(&procedure, work).await;
+    shadow.record(processed.report, key_ring_version, &rights);
+    processed.runners
+}
+
+/// What a job leaves behind.
+struct Processed {
+    report: ShadowFunctionReport,
+    /// `None` after a panic.
+    runners: Option<Box<Runners>>,
+}
+
+/// Runs a comparison. If that panics, its call counts as incomparable, since it may have differed.
+async fn run_on_thread(
+    procedure: &str,
+    work: impl FnOnce() -> Processed + Send + 'static,
+) -> Processed {
+    threads::spawn_blocking(work).await.unwrap_or_else(|error| {
+        tracing::error!(%error, "a shadow call was lost");
+        Processed {
+            report: Skip::Incomparable.report(procedure),
+            runners: None,
+        }
+    })
 }
 
 /// What one shadow reuses from call to call.
@@ -328,5 +356,17 @@ impl LogSink for NoLog {
 
     fn is_exclusive(&self) -> bool {
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_comparison_that_panics_counts_as_incomparable() {
+        let processed = run_on_thread("app.f", || panic!("a bug in the comparison")).await;
+        assert_eq!(processed.report.procedure, "app.f");
+        assert_eq!(processed.report.skipped_incomparable, 1);
     }
 }
