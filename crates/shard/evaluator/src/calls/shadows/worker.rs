@@ -249,7 +249,7 @@ impl Version<'_> {
         if transaction.is_discarded()
             || outcome
                 .as_ref()
-                .is_err_and(|failure| failure.reason == Reason::NotReady)
+                .is_err_and(|failure| failure.reason == Reason::NotReady || is_stall(failure, cpu))
         {
             return Err(Skip::Load);
         }
@@ -330,6 +330,19 @@ impl Version<'_> {
     }
 }
 
+/// Whether a run was killed for its elapsed time, with less than half of its processor time used.
+/// That happens to any version if the machine stalls.
+fn is_stall(failure: &Failure, cpu: Duration) -> bool {
+    if failure.reason != Reason::CallTimeout {
+        return false;
+    }
+
+    // A declaration may have lowered the node's limit.
+    let limit = failure.metadata.get("limit");
+    let limit_ms = limit.and_then(|text| text.parse::<u64>().ok());
+    limit_ms.is_some_and(|limit_ms| cpu < Duration::from_millis(limit_ms) / 2)
+}
+
 /// Checks the caller's right to the call, and leaves nothing in the audit log.
 fn check_caller(request: &CallRequest, callee: &Callee<'_>) -> Result<(), Failure> {
     let (Principal::Client(caller), Some(policy)) = (callee.principal, &callee.policy) else {
@@ -368,5 +381,15 @@ mod tests {
         let processed = run_on_thread("app.f", || panic!("a bug in the comparison")).await;
         assert_eq!(processed.report.procedure, "app.f");
         assert_eq!(processed.report.skipped_incomparable, 1);
+    }
+
+    #[test]
+    fn only_a_timeout_far_below_its_limit_is_blamed_on_the_machine() {
+        let failure = |reason| Failure::new(reason, "killed").with("limit", 100);
+        let little = Duration::from_millis(3);
+        let nearly_all = Duration::from_millis(95);
+        assert!(is_stall(&failure(Reason::CallTimeout), little));
+        assert!(!is_stall(&failure(Reason::CallTimeout), nearly_all));
+        assert!(!is_stall(&failure(Reason::SqlMemory), little));
     }
 }
