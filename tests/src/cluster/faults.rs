@@ -68,6 +68,27 @@ fn find_thread(process_id: libc::pid_t, name: &str) -> Result<libc::pid_t> {
     bail!("process {process_id} has no thread {name}")
 }
 
+fn find_busy_thread(process_id: libc::pid_t) -> Result<libc::pid_t> {
+    /// Linux reports 100 ticks for each second.
+    const BUSY_TICKS: u64 = 200;
+
+    for entry in std::fs::read_dir(format!("/proc/{process_id}/task"))? {
+        let entry = entry?;
+        if user_ticks(&entry.path()).is_some_and(|ticks| ticks >= BUSY_TICKS) {
+            return Ok(entry.file_name().to_string_lossy().parse()?);
+        }
+    }
+    bail!("process {process_id} has no busy thread")
+}
+
+/// Returns a thread's processor time outside the kernel; `None` if it has ended.
+fn user_ticks(thread: &Path) -> Option<u64> {
+    let stat = std::fs::read_to_string(thread.join("stat")).ok()?;
+    // `utime` is the twelfth field after the name, which may contain spaces.
+    let (_, fields) = stat.rsplit_once(')')?;
+    fields.split_whitespace().nth(11)?.parse().ok()
+}
+
 impl TestCluster {
     /// Begins or ends a fault.
     pub fn set_fault(&self, node_id: u64, fault: Fault, lasts: bool) -> Result<()> {
@@ -82,15 +103,29 @@ impl TestCluster {
     }
 
     /// Sends SIGSEGV to a node's thread with this name. This needs no preloaded library.
-    #[allow(unsafe_code)]
     pub fn crash_thread(&self, node_id: u64, name: &str) -> Result<()> {
+        self.crash_chosen_thread(node_id, |process_id| find_thread(process_id, name))
+    }
+
+    /// The same for a thread that runs an endless loop in an otherwise idle node. Fails unless one
+    /// has used 2 s of processor time.
+    pub fn crash_busy_thread(&self, node_id: u64) -> Result<()> {
+        self.crash_chosen_thread(node_id, find_busy_thread)
+    }
+
+    #[allow(unsafe_code)]
+    fn crash_chosen_thread(
+        &self,
+        node_id: u64,
+        choose: impl FnOnce(libc::pid_t) -> Result<libc::pid_t>,
+    ) -> Result<()> {
         let process = self
             .of(node_id)?
             .process
             .as_ref()
             .with_context(|| format!("node {node_id} does not run"))?;
         let process_id = libc::pid_t::try_from(process.id())?;
-        let thread_id = find_thread(process_id, name)?;
+        let thread_id = choose(process_id)?;
 
         // SAFETY: this system call takes only numbers, and affects only the other process.
         let status =

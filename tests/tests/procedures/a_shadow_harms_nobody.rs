@@ -13,7 +13,7 @@ use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::command_line::Run;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::tier;
-use cirrus_tests::wait::{eventually, within};
+use cirrus_tests::wait::{eventually, eventually_with_backoff, within};
 
 const BANK: &str = include_str!("../../../docs/examples/bank.lua");
 
@@ -402,5 +402,60 @@ async fn a_lost_right_is_found_and_examples_follow_rights_and_erasures() -> Test
         report.failed > 0 && report.examples.is_empty(),
         "{report:?}"
     );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_candidate_that_crashes_is_not_deployed_and_live_calls_go_on() -> TestResult {
+    let options = ClusterOptions {
+        nodes: 1,
+        config: "[limits]\ncall_cpu_ms = 60000\n".to_owned(),
+        ..ClusterOptions::default()
+    };
+    let cluster = TestCluster::start(options).await?;
+    let client = cluster.client(true).await?;
+    client
+        .admin()
+        .upload_library("app", "function f() return 1 end")
+        .await?;
+    let directory = tempfile::tempdir()?;
+    std::fs::write(
+        directory.path().join("app.lua"),
+        "function f() while true do end end",
+    )?;
+
+    let call_live = async || {
+        ensure!(client.call("app.f", "ada", ()).await? == 1_i64.into());
+        anyhow::Ok(())
+    };
+    let crashing = async {
+        eventually_with_backoff("the candidate loops, and is crashed", async || {
+            call_live().await?;
+            cluster.crash_busy_thread(1)
+        })
+        .await?;
+        eventually("the node restarts", async || {
+            ensure!(cluster.log_of(1)?.contains(": restarting"));
+            Ok(())
+        })
+        .await?;
+
+        // The node has lost its findings, but the quarantine refuses the candidate's next run.
+        eventually("calls are served, and the shadow ends", async || {
+            call_live().await?;
+            let findings = client.admin().get_shadow("default").await?;
+            ensure!(findings.shadow.is_some_and(|shadow| !shadow.running));
+            Ok(())
+        })
+        .await
+    };
+
+    let command_line = cluster.command_line();
+    let path = directory.path().to_str().context("a path")?;
+    let arguments = ["deploy", path, "--shadow", "1", "--timeout-ms", "60000"];
+    let (run, ()) = tokio::try_join!(command_line.run(&arguments), crashing)?;
+    assert_eq!(run.code, 1, "{run:?}");
+    assert!(run.errors.contains("behaves differently"), "{run:?}");
+    assert_eq!(client.admin().list_libraries().await?[0].version, 1);
     Ok(())
 }
