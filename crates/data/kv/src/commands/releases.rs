@@ -14,6 +14,7 @@ use cirrus_proto::v1::{Cause, Project, RequestId, ShadowSettings, StopShadowRequ
 
 use super::definitions::{check_author, check_limit, check_schedule, check_schema};
 use super::description::{Cost, Description, INTERNAL, Properties, Require, Shards, Space};
+use super::internal::Internal;
 use super::scope::Scope;
 
 /// Maximum number of entries in each list of a project.
@@ -68,15 +69,7 @@ impl Description for ChangeRelease {
     }
 }
 
-impl Description for StopShadowRequest {
-    fn request_id(&self) -> Option<&RequestId> {
-        None
-    }
-
-    fn without_request_id(&self) -> Option<Kind> {
-        None
-    }
-
+impl Internal for StopShadowRequest {
     fn properties(&self) -> Properties {
         Properties::new(
             Cause::Definition,
@@ -90,24 +83,12 @@ impl Description for StopShadowRequest {
         Scope::Shard
     }
 
-    fn validate(&self, _: &Limits) -> Result<(), Failure> {
+    fn check(&self) -> Result<(), Failure> {
         check_name("project", &self.project)
-    }
-
-    fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
-        require(INTERNAL)
     }
 }
 
-impl Description for EndCanary {
-    fn request_id(&self) -> Option<&RequestId> {
-        None
-    }
-
-    fn without_request_id(&self) -> Option<Kind> {
-        None
-    }
-
+impl Internal for EndCanary {
     fn properties(&self) -> Properties {
         Properties::new(
             Cause::Definition,
@@ -121,12 +102,8 @@ impl Description for EndCanary {
         Scope::Shard
     }
 
-    fn validate(&self, _: &Limits) -> Result<(), Failure> {
+    fn check(&self) -> Result<(), Failure> {
         check_name("library", &self.library)
-    }
-
-    fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
-        require(INTERNAL)
     }
 }
 
