@@ -3,13 +3,12 @@
 
 mod logs;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cirrus_evaluator::{CallId, ErrorGroups, Evaluators, ShadowTally};
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{
-    ExecuteRequest, ShadowFindings, execute_request, execute_response,
-};
+use cirrus_proto::internal::v1::{ExecuteRequest, execute_request, execute_response};
 use cirrus_proto::v1::{
     GetShadowResponse, KillCallRequest, KillCallResponse, ListCallErrorsRequest,
     ListCallErrorsResponse, ListRunningCallsRequest, ListRunningCallsResponse, Shadow,
@@ -27,6 +26,12 @@ pub struct Calls {
     router: Arc<Router>,
     evaluators: Arc<Evaluators>,
     peers: Arc<PeerClient>,
+}
+
+/// What the nodes have answered to one question, in the order of their ids.
+struct Answers<T> {
+    responses: Vec<T>,
+    unreachable_node_ids: Vec<u64>,
 }
 
 impl Calls {
@@ -62,22 +67,21 @@ impl Calls {
     /// Returns the running calls, longest-running first, and the suspended procedures of all nodes
     /// that answer before the deadline.
     pub async fn list_running_calls(&self, deadline: Instant) -> ListRunningCallsResponse {
-        let members = self.cluster.members();
-        let mut requests = Vec::new();
-        for (node_id, node) in &members {
-            requests.push(self.running_calls_of(*node_id, node, deadline));
-        }
-        let responses = futures::future::join_all(requests).await;
+        let question = execute_request::Kind::ListRunningCalls(ListRunningCallsRequest {});
+        let unpack = |answer| match answer {
+            execute_response::Kind::ListRunningCalls(response) => Some(response),
+            _ => None,
+        };
+        let local = self.local_running_calls();
+        let answers = self.ask_all(question, local, unpack, deadline).await;
 
-        let mut all = ListRunningCallsResponse::default();
-        for (node_id, response) in members.keys().zip(responses) {
-            match response {
-                Some(response) => {
-                    all.calls.extend(response.calls);
-                    all.suspended.extend(response.suspended);
-                }
-                None => all.unreachable_node_ids.push(*node_id),
-            }
+        let mut all = ListRunningCallsResponse {
+            unreachable_node_ids: answers.unreachable_node_ids,
+            ..ListRunningCallsResponse::default()
+        };
+        for response in answers.responses {
+            all.calls.extend(response.calls);
+            all.suspended.extend(response.suspended);
         }
 
         all.calls
@@ -87,88 +91,49 @@ impl Calls {
         all
     }
 
-    /// Asks a node, which may be this one, for its calls. Returns `None` if it does not list them.
-    async fn running_calls_of(
-        &self,
-        node_id: u64,
-        node: &Node,
-        deadline: Instant,
-    ) -> Option<ListRunningCallsResponse> {
-        if node_id == self.cluster.node_id() {
-            return Some(self.local_running_calls());
-        }
-
-        let kind = execute_request::Kind::ListRunningCalls(ListRunningCallsRequest {});
-        match self.ask(node, kind, deadline).await? {
-            execute_response::Kind::ListRunningCalls(response) => Some(response),
-            _ => None,
-        }
-    }
-
     /// Returns the failed calls of all nodes that answer before the deadline.
     pub async fn list_call_errors(
         &self,
         request: &ListCallErrorsRequest,
         deadline: Instant,
     ) -> ListCallErrorsResponse {
-        let members = self.cluster.members();
-        let mut requests = Vec::new();
-        for node in members.values() {
-            requests.push(self.call_errors_of(node, request, deadline));
-        }
-        let responses = futures::future::join_all(requests).await;
+        let question = execute_request::Kind::ListCallErrors(request.clone());
+        let unpack = |answer| match answer {
+            execute_response::Kind::ListCallErrors(response) => Some(response),
+            _ => None,
+        };
+        let local = self.evaluators.call_errors(&request.library);
+        let answers = self.ask_all(question, local, unpack, deadline).await;
 
         let mut merged = ErrorGroups::default();
-        let mut unreachable_node_ids = Vec::new();
-        for (node_id, response) in members.keys().zip(responses) {
-            let Some(response) = response else {
-                unreachable_node_ids.push(*node_id);
-                continue;
-            };
+        for response in answers.responses {
             for group in response.groups {
                 merged.merge(group);
             }
         }
         ListCallErrorsResponse {
-            unreachable_node_ids,
+            unreachable_node_ids: answers.unreachable_node_ids,
             ..merged.list(&request.library)
-        }
-    }
-
-    /// Like [`Self::running_calls_of`], for failed calls.
-    async fn call_errors_of(
-        &self,
-        node: &Node,
-        request: &ListCallErrorsRequest,
-        deadline: Instant,
-    ) -> Option<ListCallErrorsResponse> {
-        if node.node_id == self.cluster.node_id() {
-            return Some(self.evaluators.call_errors(&request.library));
-        }
-
-        let kind = execute_request::Kind::ListCallErrors(request.clone());
-        match self.ask(node, kind, deadline).await? {
-            execute_response::Kind::ListCallErrors(response) => Some(response),
-            _ => None,
         }
     }
 
     /// Adds up what the nodes that answer before the deadline have found for a shadow.
     pub async fn shadow_report(&self, shadow: Shadow, deadline: Instant) -> GetShadowResponse {
-        let members = self.cluster.members();
-        let mut requests = Vec::new();
-        for node in members.values() {
-            requests.push(self.shadow_findings_of(node, shadow.id, deadline));
+        let question = execute_request::Kind::ShadowFindings(shadow.id);
+        let unpack = |answer| match answer {
+            execute_response::Kind::ShadowFindings(findings) => Some(findings),
+            _ => None,
+        };
+        let local = self.evaluators.shadows().findings(shadow.id);
+        let answers = self.ask_all(question, local, unpack, deadline).await;
+
+        let mut report = GetShadowResponse::default();
+        for node_id in answers.unreachable_node_ids {
+            report.gaps.push(format!("node {node_id} does not answer"));
         }
-        let responses = futures::future::join_all(requests).await;
 
         let mut tally = ShadowTally::default();
-        let mut report = GetShadowResponse::default();
-        for (node_id, findings) in members.keys().zip(responses) {
-            let Some(findings) = findings else {
-                report.gaps.push(format!("node {node_id} does not answer"));
-                continue;
-            };
+        for findings in answers.responses {
             report.gaps.extend(findings.gaps);
             for function in findings.functions {
                 tally.add(function);
@@ -181,21 +146,40 @@ impl Calls {
         }
     }
 
-    /// Like [`Self::running_calls_of`], for a shadow.
-    async fn shadow_findings_of(
+    /// Asks all other nodes at once. `local` is this node's own answer. A node counts as
+    /// unreachable if it gives no answer that `unpack` accepts.
+    async fn ask_all<T>(
         &self,
-        node: &Node,
-        shadow_id: u64,
+        question: execute_request::Kind,
+        local: T,
+        unpack: fn(execute_response::Kind) -> Option<T>,
         deadline: Instant,
-    ) -> Option<ShadowFindings> {
-        if node.node_id == self.cluster.node_id() {
-            return Some(self.evaluators.shadows().findings(shadow_id));
-        }
+    ) -> Answers<T> {
+        let own_id = self.cluster.node_id();
+        let mut others = self.cluster.members();
+        let own_node = others.remove(&own_id);
 
-        let kind = execute_request::Kind::ShadowFindings(shadow_id);
-        match self.ask(node, kind, deadline).await? {
-            execute_response::Kind::ShadowFindings(findings) => Some(findings),
-            _ => None,
+        let mut requests = Vec::new();
+        for node in others.values() {
+            requests.push(self.ask(node, question.clone(), deadline));
+        }
+        let replies = futures::future::join_all(requests).await;
+
+        let mut responses = BTreeMap::new();
+        if own_node.is_some() {
+            responses.insert(own_id, local);
+        }
+        let mut unreachable_node_ids = Vec::new();
+        for (node_id, reply) in others.keys().zip(replies) {
+            if let Some(response) = reply.and_then(unpack) {
+                responses.insert(*node_id, response);
+            } else {
+                unreachable_node_ids.push(*node_id);
+            }
+        }
+        Answers {
+            responses: responses.into_values().collect(),
+            unreachable_node_ids,
         }
     }
 
