@@ -9,6 +9,7 @@ use cirrus_catalog::{CatalogHandle, Found};
 use cirrus_kv::schedules::{Tick, call_at};
 use cirrus_kv::timers::Timer;
 use cirrus_lua::{Arguments, Invocation, Trace, fit_arguments};
+use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::{CallRequest, ProcedureDeclaration, Schedule, Trigger};
 use cirrus_proto::{Failure, Principal, Reason};
@@ -88,6 +89,17 @@ impl Callee<'_> {
     pub(super) fn is_shared(&self) -> bool {
         self.declaration()
             .is_some_and(|declaration| declaration.shared)
+    }
+
+    /// If a guest calls a function that is not shared, returns her as an ordinary caller, who needs
+    /// the right to the call's keys. Anybody else is checked unchanged.
+    #[inline]
+    pub(super) fn demoted_guest(&self, caller: &Caller) -> Option<Caller> {
+        let is_demoted = caller.is_guest && !self.is_shared();
+        is_demoted.then(|| Caller {
+            is_guest: false,
+            ..caller.clone()
+        })
     }
 
     /// Returns what the call's library may do, if the cluster checks rights. `rights` gets the

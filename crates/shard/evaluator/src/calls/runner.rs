@@ -390,12 +390,8 @@ impl CallRunner {
             })
         };
 
-        if caller.is_guest && !callee.is_shared() {
-            // The caller then needs the ordinary right to the call's keys.
-            return check(&Caller {
-                is_guest: false,
-                ..caller.clone()
-            });
+        if let Some(demoted) = callee.demoted_guest(caller) {
+            return check(&demoted);
         }
         // Only a release changes a library and its callers' roles together.
         if callee.found.epoch != ReleaseEpoch::FIRST {

@@ -10,7 +10,6 @@ use cirrus_lua::{
     AnyKey, CallOutcome, Invocation, KeyScope, LogLine, LogSink, Runtime, check_trigger,
 };
 use cirrus_platform::threads;
-use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{CallRequest, ShadowFunctionReport};
@@ -348,12 +347,10 @@ fn check_caller(request: &CallRequest, callee: &Callee<'_>) -> Result<(), Failur
     let (Principal::Client(caller), Some(policy)) = (callee.principal, &callee.policy) else {
         return Ok(());
     };
-    let caller = Caller {
-        is_guest: caller.is_guest && callee.is_shared(),
-        ..caller.clone()
-    };
+    let demoted = callee.demoted_guest(caller);
+    let caller = demoted.as_ref().unwrap_or(caller);
     needs::of_call(request, callee.is_read_only(), &mut |action, resource| {
-        let decision = policy.decide(&caller, action, &resource);
+        let decision = policy.decide(caller, action, &resource);
         if decision.allowed {
             return Ok(());
         }
