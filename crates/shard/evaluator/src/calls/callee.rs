@@ -53,6 +53,7 @@ impl Origin<'_> {
             Origin::Request => Ok(request.clone()),
             Origin::Tick(schedule, tick) => Ok(call_at(schedule, tick, declaration)),
             Origin::Timer(timer) => {
+                // The given request may lack arguments that another version has not declared.
                 let mut request = timer.call()?;
                 fit_arguments(&mut request, declaration);
                 Ok(request)

@@ -13,6 +13,7 @@ use cirrus_kv::timers::{self, Timer};
 use cirrus_kv::{Savepoint, Transaction};
 use cirrus_lua::{
     AnyKey, CallControl, CallOutcome, CallResult, Frame, KeyScope, Runtime, Trace, check_trigger,
+    fit_arguments,
 };
 use cirrus_proto::internal::v1::{Caller, ReadSet};
 use cirrus_proto::limits::Limits;
@@ -258,7 +259,8 @@ impl CallRunner {
         // If the call is killed, whoever has set the timer or sent the message is to blame.
         callee.user = &timer.id.user;
 
-        let request = callee.origin.request_for(&lookup, callee.declaration())?;
+        let mut request = lookup.clone();
+        fit_arguments(&mut request, callee.declaration());
 
         self.handler_seeds
             .lend(timer.id.encode_to_vec(), callee.user, transaction);
