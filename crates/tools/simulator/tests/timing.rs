@@ -304,3 +304,8 @@ fn reads_across_shards_write_no_entries_see_one_moment_and_do_not_starve() {
 fn whoever_dies_during_a_deploy_no_call_sees_a_part_of_it() {
     holds("interrupted-deploys");
 }
+
+#[test]
+fn a_leader_with_a_lagging_catalog_runs_no_old_library_on_a_migrated_database() {
+    holds("lagging-catalog");
+}

@@ -240,9 +240,25 @@ impl Cluster {
         &mut self,
         future: impl Future<Output = T> + 'static,
     ) -> Result<T> {
-        let (sender, mut receiver) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         self.clients
             .spawn(async move { drop(sender.send(future.await)) });
+        self.await_output(receiver)
+    }
+
+    /// Like [`Cluster::block_on`], but in a node's process.
+    pub(super) fn block_on_node<T: 'static>(
+        &mut self,
+        id: usize,
+        future: impl Future<Output = T> + 'static,
+    ) -> Result<T> {
+        let process = self.host(id).process.as_ref().context("the node is off")?;
+        let (sender, receiver) = oneshot::channel();
+        process.spawn(async move { drop(sender.send(future.await)) });
+        self.await_output(receiver)
+    }
+
+    fn await_output<T>(&mut self, mut receiver: oneshot::Receiver<T>) -> Result<T> {
         let deadline = time::now() + PATIENCE;
         loop {
             self.step()?;

@@ -13,6 +13,7 @@ mod damage;
 mod deploys;
 mod drain;
 mod growth;
+mod lagging_catalog;
 mod lock_free_reads;
 mod networks;
 mod overload;
@@ -173,6 +174,8 @@ pub(crate) enum Scenario {
     ReadsAcrossShards,
     /// The client and each node are killed at various moments of a deploy, while calls run.
     InterruptedDeploys,
+    /// A new leader's catalog lacks the release that has migrated one of its databases.
+    LaggingCatalog,
 }
 
 impl Scenario {
@@ -182,7 +185,10 @@ impl Scenario {
         if matches!(self, Scenario::BrokenLinks | Scenario::SlowDisksAsleep) {
             settings.nodes = 5;
         }
-        if matches!(self, Scenario::SameAnswers | Scenario::OtherSeeds) {
+        if matches!(
+            self,
+            Scenario::SameAnswers | Scenario::OtherSeeds | Scenario::LaggingCatalog
+        ) {
             settings.shards = 1;
         }
         if matches!(
@@ -284,6 +290,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::BudgetAcrossShards => across_shards::budget(cluster),
             Scenario::ReadsAcrossShards => lock_free_reads::run(cluster),
             Scenario::InterruptedDeploys => deploys::run(cluster),
+            Scenario::LaggingCatalog => lagging_catalog::run(cluster),
         }
     });
     Outcome {
