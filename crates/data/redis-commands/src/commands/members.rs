@@ -30,9 +30,10 @@ use bytes::Bytes;
 use cirrus_proto::v1::ValueType;
 use prost::encoding::encode_varint;
 use rand::Rng as _;
+use rand::seq::SliceRandom as _;
 
 use crate::arguments::{Words, integer_between, parse_integer};
-use crate::context::KEY_WORK;
+use crate::context::{ELEMENT_WORK, KEY_WORK};
 use crate::error::ensure;
 use crate::ranks::End;
 use crate::tree::{Element, Tree, VARINT_BYTES_MAX, read_varint};
@@ -52,6 +53,11 @@ const SIGN_BIT: u64 = 1 << 63;
 
 /// As in Redis, a set of integers up to this length is listed in their order.
 const SORTED_INTEGERS_MAX: usize = 512;
+
+/// From this many members on, a removal passes the tree once, instead of once for each.
+const BULK_REMOVAL_FROM: usize = 16;
+/// If a sample has at least one of this many members, it meets most leaves anyway.
+const DENSE_SAMPLE_SPACING: usize = 16;
 
 /// A score as bytes that sort as the numbers do.
 pub(super) type EncodedScore = [u8; SCORE_BYTES];
@@ -85,6 +91,18 @@ pub(super) fn decode_score(bytes: &[u8]) -> f64 {
 /// Returns a member's key in the index by name.
 fn name_key(name: &[u8]) -> Vec<u8> {
     checksum_key(crc32c::crc32c(name), name)
+}
+
+fn name_keys<'n>(
+    context: &Context<'_, '_>,
+    names: impl Iterator<Item = &'n Bytes>,
+) -> Result<Vec<Vec<u8>>> {
+    let mut keys = Vec::new();
+    for name in names {
+        context.spend(ELEMENT_WORK + name.len())?;
+        keys.push(name_key(name));
+    }
+    Ok(keys)
 }
 
 fn checksum_key(checksum: u32, name: &[u8]) -> Vec<u8> {
@@ -318,6 +336,34 @@ impl Members {
         Ok(true)
     }
 
+    /// Removes members, and returns how many of them existed.
+    pub(super) fn remove_all<'n>(
+        &mut self,
+        context: &mut Context<'_, '_>,
+        names: impl ExactSizeIterator<Item = &'n Bytes>,
+    ) -> Result<u64> {
+        let length_before = self.len();
+        if names.len() < BULK_REMOVAL_FROM {
+            for name in names {
+                self.remove(context, name)?;
+            }
+            return Ok(length_before - self.len());
+        }
+
+        let has_score_index = self.has_score_index();
+        let mut score_keys = Vec::new();
+        let mut note_score = |key: &[u8], record: &[u8]| {
+            if has_score_index {
+                let encoded_score = &record[record.len() - SCORE_BYTES..];
+                score_keys.push(score_key(encoded_score, &key[NAME_KEY_PREFIX_BYTES..]));
+            }
+        };
+        let name_keys = name_keys(context, names)?;
+        self.tree.remove_keys(context, name_keys, &mut note_score)?;
+        self.tree.remove_keys(context, score_keys, &mut |_, _| {})?;
+        Ok(length_before - self.len())
+    }
+
     /// Returns all members, in the order of [`Self::scan`].
     pub(super) fn all(&self, context: &Context<'_, '_>) -> Result<Vec<Member>> {
         let step = self.scan(context, 0, usize::MAX, usize::MAX)?;
@@ -405,12 +451,38 @@ impl Members {
             rand::seq::index::sample(&mut generator, length, sample_size).into_vec()
         };
 
+        if count > 1 && sample_size >= length / DENSE_SAMPLE_SPACING {
+            let mut members = self.pick_in_one_pass(context, &ranks)?;
+            members.shuffle(&mut generator);
+            return Ok(members);
+        }
+
         let mut members = Vec::new();
         for rank in ranks {
             let rank = rank as u64;
             let mut elements = self.tree.elements(context, rank..rank + 1, End::Front)?;
             members.push(Member::decode(elements.remove(0)));
         }
+        Ok(members)
+    }
+
+    /// Returns the members with these distinct ranks, in the tree's order.
+    fn pick_in_one_pass(&self, context: &Context<'_, '_>, ranks: &[usize]) -> Result<Vec<Member>> {
+        let mut is_picked = vec![false; self.len() as usize];
+        for rank in ranks {
+            is_picked[*rank] = true;
+        }
+
+        let mut decisions = is_picked.into_iter();
+        let mut members = Vec::with_capacity(ranks.len());
+        let mut pick = |element: Element| {
+            if decisions.next() == Some(true) {
+                members.push(Member::decode(element));
+            }
+            Ok(ControlFlow::Continue(()))
+        };
+        self.tree
+            .visit(context, 0..self.len(), End::Front, &mut pick)?;
         Ok(members)
     }
 }
@@ -547,6 +619,10 @@ impl SortedSet {
         let tree = &mut self.members.tree;
         tree.remove_ranks(context, ranks_in_tree)?;
 
+        if removed.len() >= BULK_REMOVAL_FROM {
+            let keys = name_keys(context, removed.iter().map(|member| &member.name))?;
+            return tree.remove_keys(context, keys, &mut |_, _| {});
+        }
         for member in &removed {
             tree.remove(context, &name_key(&member.name))?;
         }
@@ -597,12 +673,7 @@ pub(crate) fn remove_many(
     value_type: ValueType,
 ) -> Result<Reply> {
     let mut members = Members::open(context, &arguments[1], value_type)?;
-
-    let mut removed_count: u64 = 0;
-    for name in &arguments[2..] {
-        let existed = members.remove(context, name)?;
-        removed_count += u64::from(existed);
-    }
+    let removed_count = members.remove_all(context, arguments[2..].iter())?;
 
     members.save(context)?;
     Ok(removed_count.into())

@@ -82,9 +82,7 @@ pub(crate) fn spop(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result
     let mut set = open(context, &arguments[1])?;
 
     let mut chosen = set.sample(context, count.unwrap_or(1) as i64)?;
-    for member in &chosen {
-        set.remove(context, &member.name)?;
-    }
+    set.remove_all(context, chosen.iter().map(|member| &member.name))?;
     set.save(context)?;
 
     // Without a count, the reply is one member and not a set.

@@ -50,6 +50,7 @@
 //! The code asserts what it establishes itself. It asserts nothing about pages that it only reads,
 //! since those may be damaged. The tests check whole trees.
 
+mod bulk;
 mod page;
 #[cfg(test)]
 mod tests;

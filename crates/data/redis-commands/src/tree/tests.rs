@@ -110,7 +110,17 @@ fn a_tree_equals_a_sorted_map_and_leaks_no_page() {
             let found = tree.seek(context, &key)?;
             assert_eq!(found.value.as_ref(), model.get(&key));
 
-            if is_removal && step % 2 == 1 {
+            if is_shrinking && step % 125 == 0 {
+                let count = random.random_range(1..3000);
+                let keys: Vec<_> = (0..count)
+                    .map(|_| random_key(&mut random).to_vec())
+                    .collect();
+                tree.remove_keys(context, keys.clone(), &mut |key, value| {
+                    assert!(keys.iter().any(|wanted| wanted == key));
+                    assert_eq!(model.remove(key).as_deref(), Some(value));
+                })?;
+                assert!(keys.iter().all(|key| !model.contains_key(&key[..])));
+            } else if is_removal && step % 2 == 1 {
                 let next_key = model
                     .range(key.clone()..)
                     .next()
