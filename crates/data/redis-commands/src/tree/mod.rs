@@ -100,6 +100,13 @@ pub(crate) struct Element {
     pub(crate) value: Bytes,
 }
 
+impl Element {
+    /// Returns the memory that it takes.
+    pub(crate) fn size_bytes(&self) -> usize {
+        size_of::<Element>() + self.key.len() + self.value.len()
+    }
+}
+
 /// Where a key is in a tree, or where it would be.
 pub(crate) struct Lookup {
     /// The number of elements with lower keys.
@@ -380,9 +387,25 @@ impl Tree {
         ranks: Range<u64>,
         from: End,
     ) -> Result<Vec<Element>> {
+        self.elements_within(context, ranks, from, usize::MAX)
+    }
+
+    /// Like [`Self::elements`], but ends with the one with which they reach `bytes_target`.
+    pub(crate) fn elements_within(
+        &self,
+        context: &Context<'_, '_>,
+        ranks: Range<u64>,
+        from: End,
+        bytes_target: usize,
+    ) -> Result<Vec<Element>> {
         let mut elements = Vec::new();
+        let mut bytes = 0;
         self.visit(context, ranks, from, &mut |element| {
+            bytes += element.size_bytes();
             elements.push(element);
+            if bytes >= bytes_target {
+                return Ok(ControlFlow::Break(()));
+            }
             Ok(ControlFlow::Continue(()))
         })?;
         Ok(elements)

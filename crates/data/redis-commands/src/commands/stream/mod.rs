@@ -74,13 +74,11 @@ use cirrus_proto::v1::ValueType;
 use self::id::Id;
 use self::layout::{Group, HEAD_KEY, Head, PendingEntry, Region};
 use crate::arguments::{integer, shown};
+use crate::context::ELEMENT_WORK;
 use crate::error::ensure;
 use crate::ranks::{self, End};
 use crate::tree::{Element, Tree};
-use crate::{Context, Error, Reply, Result};
-
-/// Decoding a byte of an entry's fields counts as reading this many.
-const FIELDS_WORK_PER_BYTE: usize = 8;
+use crate::{Context, Error, Reply, Result, request};
 
 /// An open stream. After a change it must be [saved](Stream::save).
 struct Stream {
@@ -208,18 +206,26 @@ impl Stream {
         from: End,
     ) -> Result<Vec<Reply>> {
         let entries = self.tree.elements(context, ranks, from)?;
-        let fields_bytes: usize = entries.iter().map(|entry| entry.value.len()).sum();
-        context.spend(FIELDS_WORK_PER_BYTE * fields_bytes)?;
+        decode_entries(context, entries)
+    }
 
-        let to_reply = |entry: Element| entry_reply(Id::of_key(&entry.key), Some(&entry.value));
-        Ok(entries.into_iter().map(to_reply).collect())
+    /// Like [`Self::entry_replies`], for as many of the oldest ones as have about `bytes_target`.
+    fn first_entry_replies(
+        &self,
+        context: &Context<'_, '_>,
+        ranks: Range<u64>,
+        bytes_target: usize,
+    ) -> Result<Vec<Reply>> {
+        let entries = self
+            .tree
+            .elements_within(context, ranks, End::Front, bytes_target)?;
+        decode_entries(context, entries)
     }
 
     /// Returns an entry's fields and values, in RESP; `None` if there is no such entry.
     fn fields(&self, context: &Context<'_, '_>, id: Id) -> Result<Option<Bytes>> {
         let fields = self.tree.get(context, &Region::ENTRIES.id_key(id))?;
-        let fields_bytes = fields.as_ref().map_or(0, Bytes::len);
-        context.spend(FIELDS_WORK_PER_BYTE * fields_bytes)?;
+        context.spend(fields.as_deref().map_or(0, decoding_work))?;
         Ok(fields)
     }
 
@@ -481,6 +487,21 @@ fn entry_reply(id: Id, fields: Option<&Bytes>) -> Reply {
         None => Reply::NullArray,
     };
     Reply::pair(id.text(), fields)
+}
+
+fn decode_entry(entry: Element) -> Reply {
+    entry_reply(Id::of_key(&entry.key), Some(&entry.value))
+}
+
+fn decode_entries(context: &Context<'_, '_>, entries: Vec<Element>) -> Result<Vec<Reply>> {
+    let work = entries.iter().map(|entry| decoding_work(&entry.value));
+    context.spend(work.sum())?;
+    Ok(entries.into_iter().map(decode_entry).collect())
+}
+
+/// Returns the work of making a reply from an entry's fields, whose strings are not copied.
+fn decoding_work(fields: &[u8]) -> usize {
+    (1 + request::announced_words(fields)) * ELEMENT_WORK
 }
 
 /// Returns the error of a command that does not tell a missing key from a missing group. `suffix`

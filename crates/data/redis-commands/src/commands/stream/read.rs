@@ -7,6 +7,7 @@ use super::id::Id;
 use super::layout::{Group, PendingEntry, Region};
 use super::{Stream, entry_reply, no_such_key_or_group};
 use crate::arguments::{Words, integer, integer_or, is, or_unlimited};
+use crate::context::ELEMENT_WORK;
 use crate::error::ensure;
 use crate::ranks::End;
 use crate::{Context, Error, Reply, Result, fail, request};
@@ -14,12 +15,19 @@ use crate::{Context, Error, Reply, Result, fail, request};
 /// A read that finds nothing notes its consumer only this often. Each write wakes the blocked
 /// readers, who would otherwise write again.
 const SEEN_PRECISION_MS: u64 = 5000;
+/// A read without COUNT returns up to this many times the size of an ordinary reply.
+const UNCOUNTED_REPLY_FACTOR: usize = 4;
 
 /// `XREAD [COUNT count] [BLOCK milliseconds] STREAMS key [key ...] id [id ...]` and
 /// `XREADGROUP GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key
 /// [key ...] id [id ...]`
 pub(crate) fn xread(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let XRead { options, keys, ids } = XRead::parse(arguments)?;
+    let XRead {
+        mut options,
+        keys,
+        ids,
+    } = XRead::parse(arguments)?;
+    options.bytes_target = reply_bytes_target(context, options.count) / keys.len();
 
     // All keys and ids are checked first, so that a bad one changes nothing.
     let mut selections = Vec::new();
@@ -47,6 +55,17 @@ pub(crate) fn xread(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Resul
         wait.command = command_to_repeat(arguments, &selections);
     }
     Ok(Reply::NullArray)
+}
+
+/// Returns the size at which a read takes no further entry. A reader goes on from the last id that
+/// it has got, so fewer entries do no harm, whereas a refusal would leave it behind for ever.
+fn reply_bytes_target(context: &Context<'_, '_>, count: u64) -> usize {
+    let reply_bytes = context.transaction().limits().call_reply_bytes;
+    if count == ReadOptions::DEFAULT.count {
+        reply_bytes * UNCOUNTED_REPLY_FACTOR
+    } else {
+        reply_bytes / 2
+    }
 }
 
 /// Returns the keys with their entries: as a map in RESP3, and as an array of pairs in RESP2.
@@ -128,6 +147,8 @@ fn parse_timeout_ms(word: &[u8]) -> Result<u64> {
 struct ReadOptions<'a> {
     /// The most entries from each stream.
     count: u64,
+    /// Once a stream's entries have this size, no further one is added.
+    bytes_target: usize,
     /// `None` if the command does not block.
     timeout_ms: Option<u64>,
     /// `None` in XREAD.
@@ -138,6 +159,7 @@ struct ReadOptions<'a> {
 impl ReadOptions<'_> {
     const DEFAULT: Self = ReadOptions {
         count: u64::MAX,
+        bytes_target: usize::MAX,
         timeout_ms: None,
         reader: None,
         needs_acknowledgement: true,
@@ -241,11 +263,11 @@ fn read_stream(
     let entries = match selection {
         Selection::Entries { after } => {
             let ranks = stream.ranks_after(context, Region::ENTRIES, after, options.count)?;
-            stream.entry_replies(context, ranks, End::Front)?
+            stream.first_entry_replies(context, ranks, options.bytes_target)?
         }
         Selection::History { reader, after } => {
             reader.find_group(context, &stream, key)?;
-            let entries = deliver_again(context, &mut stream, reader, after, options.count)?;
+            let entries = deliver_again(context, &mut stream, reader, after, options)?;
             stream.touch_consumer(context, reader.group, reader.consumer)?;
             entries
         }
@@ -278,12 +300,15 @@ fn deliver_again(
     stream: &mut Stream,
     reader: Reader<'_>,
     after: Id,
-    count: u64,
+    options: &ReadOptions<'_>,
 ) -> Result<Vec<Reply>> {
     let region = Region::pending_of(reader.group, reader.consumer);
+    let count_max = options.bytes_target / ELEMENT_WORK + 1;
+    let count = options.count.min(count_max as u64);
     let ranks = stream.ranks_after(context, region, after, count)?;
 
     let mut entries = Vec::new();
+    let mut bytes = 0;
     for mut pending in stream.pending_entries(context, reader.group, ranks)? {
         let fields = stream.fields(context, pending.id)?;
         entries.push(entry_reply(pending.id, fields.as_ref()));
@@ -293,6 +318,11 @@ fn deliver_again(
             pending.delivered_at_ms = context.request_time_ms();
             pending.delivery_count += 1;
             stream.put_pending(context, reader.group, &pending)?;
+        }
+
+        bytes += ELEMENT_WORK + fields.map_or(0, |fields| fields.len());
+        if bytes >= options.bytes_target {
+            break;
         }
     }
     Ok(entries)
@@ -313,9 +343,10 @@ fn deliver_new(
     }
 
     let first_id = stream.edge_id(context, End::Front)?;
-    let entries = stream.entry_replies(context, ranks.clone(), End::Front)?;
+    let entries = stream.first_entry_replies(context, ranks.clone(), options.bytes_target)?;
+    let delivered = ranks.start..ranks.start + entries.len() as u64;
 
-    for id in stream.ids(context, ranks)? {
+    for id in stream.ids(context, delivered)? {
         let counted = group.entries_read.map(|count| count.saturating_add(1));
         group.entries_read = stream.entries_added_up_to(id, first_id, counted);
         group.last_delivered_id = id;
