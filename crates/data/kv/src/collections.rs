@@ -6,11 +6,11 @@
 //! from another shard. A [`sweep`] therefore asks the key in page 0.
 
 use std::borrow::Cow;
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{Effect, SweepOutcome, Table};
+use cirrus_proto::internal::v1::{Effect, StoredCollection, SweepOutcome, Table};
 
 use crate::page_sets::{self, Stageable};
 use crate::tables::collection_keys::{self, PageSet};
@@ -40,14 +40,43 @@ impl Stageable for PageSet<'_> {
     }
 
     fn unused_pages(&self, transaction: &Transaction<'_>) -> Result<Option<Range<Bytes>>, Failure> {
-        let owner_page_key = self.page_key(OWNER_PAGE);
-        if let Some(owner_key) = transaction.read(Table::Objects, &owner_page_key)?
-            && let Some(owner) = transaction.stored(&owner_key)?
-            && owner.page_set() == self.id
-        {
-            return Ok(None);
-        }
-        Ok(Some(owner_page_key..self.page_key(u64::MAX)))
+        let numbers = match owner_of_set(self, transaction)? {
+            // A change that was never committed may have left pages and free lists in between.
+            Some(owner) => owner.last_page + 1..free_lists_start(owner.free_lists),
+            None => OWNER_PAGE..u64::MAX,
+        };
+        Ok(Some(
+            self.page_key(numbers.start)..self.page_key(numbers.end),
+        ))
+    }
+
+    fn freed_pages(
+        &self,
+        count: usize,
+        transaction: &Transaction<'_>,
+    ) -> Result<Vec<Bytes>, Failure> {
+        let Some(owner) = owner_of_set(self, transaction)? else {
+            return Ok(Vec::new());
+        };
+
+        let mut keys = Vec::new();
+        let mut add_list = |list_key: &[u8], list: &[u8]| {
+            let (numbers, _) = list.as_chunks();
+            keys.extend(
+                numbers
+                    .iter()
+                    .map(|number| self.page_key(u64::from_be_bytes(*number))),
+            );
+            keys.push(Bytes::copy_from_slice(list_key));
+            if keys.len() >= count {
+                return ControlFlow::Break(());
+            }
+            ControlFlow::Continue(())
+        };
+        let start = self.page_key(free_lists_start(owner.free_lists));
+        let end = self.page_key(u64::MAX);
+        transaction.scan_table(Table::Objects, &start, Some(&end), &mut add_list)?;
+        Ok(keys)
     }
 
     fn may_sweep(&self, transaction: &Transaction<'_>) -> bool {
@@ -65,6 +94,26 @@ impl Stageable for PageSet<'_> {
         transaction.write_unlimited(Table::Objects, key, value);
         Ok(())
     }
+}
+
+/// Returns the collection that uses a set, even if it has expired.
+fn owner_of_set(
+    set: &PageSet<'_>,
+    transaction: &Transaction<'_>,
+) -> Result<Option<Box<StoredCollection>>, Failure> {
+    let Some(owner_key) = transaction.read(Table::Objects, &set.page_key(OWNER_PAGE))? else {
+        return Ok(None);
+    };
+    let collection = transaction
+        .stored(&owner_key)?
+        .and_then(|value| value.collection);
+    Ok(collection.filter(|collection| collection.page_set == set.id))
+}
+
+/// Returns the number of the page with the last of so many [free lists](crate::staged_changes).
+/// They count down from the highest number.
+pub(crate) fn free_lists_start(list_count: u64) -> u64 {
+    u64::MAX - list_count
 }
 
 /// Returns an id that no set of the transaction's users has.
@@ -119,7 +168,10 @@ pub(crate) fn adopt_staged(
 
     collection.page_set = staged_id(collection.page_set, token);
     let set = PageSet::new(user, collection.page_set);
-    page_sets::publish(&set, UNCOUNTED, transaction)
+    page_sets::publish(&set, UNCOUNTED, transaction)?;
+
+    // The copy includes what staged changes had left for a sweep.
+    page_sets::retire(&set, transaction)
 }
 
 /// Deletes some pages that no key uses.

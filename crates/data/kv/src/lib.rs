@@ -57,6 +57,7 @@ pub mod restoring;
 pub mod schedules;
 pub mod sessions;
 pub mod split;
+pub mod staged_changes;
 pub mod stash;
 mod state;
 mod sweep;

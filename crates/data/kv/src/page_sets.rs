@@ -21,7 +21,8 @@
 //! 1. Pages that no owner uses have a record. [`stage`] writes it with the pages, and whoever takes
 //!    an owner away from its pages [retires](retire) their set in the same transaction.
 //! 2. A record does not prove that its set is unused. A [`sweep`] deletes only the pages that
-//!    [`Stageable::unused_pages`] returns, in the transaction that has asked.
+//!    [`Stageable::unused_pages`] and [`Stageable::freed_pages`] return, in the transaction that
+//!    has asked.
 //! 3. A sweep that deletes only a part of a set leaves it retired. [`check_staged`] and [`publish`]
 //!    refuse a retired set, so a sender that returns late cannot publish what is left.
 //! 4. A sweep removes a record only after the last unused page.
@@ -67,6 +68,11 @@ pub trait Stageable: Sized {
     /// Asks the set's owner, and returns the range of the pages that it does not use; `None` if it
     /// uses them all.
     fn unused_pages(&self, transaction: &Transaction<'_>) -> Result<Option<Range<Bytes>>, Failure>;
+
+    /// Returns unused pages that lie among those in use: at least `count`, or all that are left.
+    fn freed_pages(&self, _count: usize, _: &Transaction<'_>) -> Result<Vec<Bytes>, Failure> {
+        Ok(Vec::new())
+    }
 
     /// Whether a sweep may look at the set now. If not, its record stays for a later sweep.
     fn may_sweep(&self, _transaction: &Transaction<'_>) -> bool {
@@ -177,7 +183,7 @@ pub fn sweep<S: Stageable>(transaction: &mut Transaction<'_>) -> Result<SweepOut
 }
 
 /// Returns the `page_count` of a staged set; `None` if the set has no record, or is retired.
-fn staged_page_count<S: Stageable>(
+pub(crate) fn staged_page_count<S: Stageable>(
     set: &S,
     transaction: &Transaction<'_>,
 ) -> Result<Option<u32>, Failure> {
@@ -216,7 +222,7 @@ fn due_sets<S: Stageable>(transaction: &Transaction<'_>) -> Result<Vec<S>, Failu
     Ok(sets)
 }
 
-/// Deletes up to `pages_max` pages that the set's owner does not use, and returns their number.
+/// Deletes about `pages_max` pages that the set's owner does not use, and returns their number.
 fn delete_unused_pages<S: Stageable>(
     set: &S,
     pages_max: usize,
@@ -227,7 +233,11 @@ fn delete_unused_pages<S: Stageable>(
         return Ok(0);
     };
 
-    let keys = first_keys(transaction, Table::Objects, &start, Some(&end), pages_max)?;
+    let mut keys = first_keys(transaction, Table::Objects, &start, Some(&end), pages_max)?;
+    if keys.len() < pages_max {
+        keys.extend(set.freed_pages(pages_max - keys.len(), transaction)?);
+    }
+
     let deleted_pages = keys.len();
     for key in keys {
         S::write(key, None, transaction)?;

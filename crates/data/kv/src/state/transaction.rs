@@ -284,6 +284,16 @@ impl<'v> Transaction<'v> {
         self.writes.bytes()
     }
 
+    /// Returns about how much memory the write set takes, in bytes.
+    pub fn write_set_memory_bytes(&self) -> usize {
+        self.writes.memory_bytes()
+    }
+
+    /// Whether the transaction has stored or removed this key.
+    pub fn has_written(&self, table: Table, key: &[u8]) -> bool {
+        self.writes.get(table, key).is_some()
+    }
+
     /// Returns the total size of the values that were looked up so far, for whatever purpose, in
     /// bytes. A rollback does not lower it.
     #[inline]

@@ -80,6 +80,13 @@ impl WriteSet {
         self.bytes
     }
 
+    /// Returns about how much memory the set takes, in bytes.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        // A write has a place in the list, one in the map, and allocations of its own.
+        const OVERHEAD_BYTES: usize = 256;
+        self.bytes + self.writes.len() * OVERHEAD_BYTES
+    }
+
     /// Adds a write, unless it would make the set larger than `limit_bytes`. In that case, changes
     /// nothing.
     pub(crate) fn write(

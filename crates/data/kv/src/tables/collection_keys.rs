@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! 7, user, set, 0         the key that holds the collection
-//! 7, user, set, number    a page of its tree
+//! 7, user, set, number    a page of its tree or, with the highest numbers, a free list
 //! 8, user, set            the record of a set that may be unused
 //! ```
 //!
