@@ -45,6 +45,9 @@ pub struct Limits {
     pub call_memory_bytes: usize,
     /// Maximum length of a procedure call's result, in bytes.
     pub call_reply_bytes: usize,
+    /// Maximum memory of a large Redis command, transaction or script, in bytes. A node runs four
+    /// at a time, and keeps twice this amount of their replies.
+    pub redis_memory_bytes: usize,
     /// Maximum number of pairs in one page of a scan.
     pub scan_page_pairs: usize,
     /// Maximum size of one page of a scan, in bytes.
@@ -111,6 +114,7 @@ impl Limits {
         call_cpu_ms: 100,
         call_memory_bytes: 64 * 1024 * 1024,
         call_reply_bytes: 4 * 1024 * 1024,
+        redis_memory_bytes: 512 * 1024 * 1024,
         scan_page_pairs: 1000,
         scan_page_bytes: 1024 * 1024,
         mailbox_commands: 4096,
@@ -132,6 +136,11 @@ impl Limits {
         deadline_default_ms: 5_000,
         deadline_max_ms: 60_000,
     };
+
+    /// Returns the maximum size of a Redis command or transaction, in bytes.
+    pub fn redis_request_bytes(&self) -> usize {
+        4 * self.write_set_bytes
+    }
 
     /// Checks the length of the Lua source in a request's field.
     ///

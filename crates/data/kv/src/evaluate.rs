@@ -68,6 +68,7 @@ fn run(command: &Command, transaction: &mut Transaction<'_>) -> Result<reply::Ki
             Kind::Call(_)
             | Kind::ReadCall(_)
             | Kind::Redis(_)
+            | Kind::RedisCommit(_)
             | Kind::Lock(_)
             | Kind::Release(_)
             | Kind::UploadLibrary(_)

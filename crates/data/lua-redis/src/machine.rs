@@ -291,7 +291,7 @@ impl Machine {
 
         // The work is counted in any case, but a timeout is the error that the client gets.
         let work = (used.as_nanos() / NANOSECONDS_PER_WORK) as usize;
-        let spent = context.spend(work);
+        let spent = context.spend_time(work);
         if self.vm.budget().is_exhausted() {
             let limit_ms = context.transaction().limits().call_cpu_ms * SCRIPT_CPU_FACTOR;
             let message =

@@ -13,6 +13,7 @@ use cirrus_platform::chance::{Generator, Source};
 use cirrus_proto::v1::{RedisWait, ValueType};
 use cirrus_proto::{Failure, Reason};
 
+use crate::large::StreamedRange;
 use crate::{Cursors, Error, Kind, Reply, Result, Spec, TimeLimit, fail, names};
 
 /// Looking up a key counts as reading this many bytes.
@@ -39,6 +40,13 @@ pub struct Context<'a, 'v> {
     pub(crate) cursors: Option<&'a mut Cursors>,
     /// Set by a blocking command that has found nothing.
     pub(crate) wait: Option<RedisWait>,
+    /// Whether this is a [large unit](crate::large). Its work then only counts while it holds
+    /// memory, and it overwrites no stored page.
+    pub(crate) is_large: bool,
+    /// Whether the command's reply goes to the client as it is, and may be streamed.
+    pub(crate) may_stream: bool,
+    /// Set by a command that streams its reply.
+    pub(crate) streamed: Option<Box<StreamedRange>>,
     work_spent: Cell<usize>,
     work_max: usize,
     time_limit: Option<&'a dyn TimeLimit>,
@@ -61,6 +69,9 @@ impl<'a, 'v> Context<'a, 'v> {
             script_time: Duration::ZERO,
             cursors: None,
             wait: None,
+            is_large: false,
+            may_stream: false,
+            streamed: None,
             work_spent: Cell::new(0),
             work_max,
             time_limit: None,
@@ -114,8 +125,11 @@ impl<'a, 'v> Context<'a, 'v> {
             self.scope.check_write(&self.stored_key(first_key))?;
         }
 
+        let work_before = self.work_spent();
         self.spend(words.len() * ELEMENT_WORK)?;
-        run(self, words)
+        let outcome = run(self, words);
+        self.release_work(work_before);
+        outcome
     }
 
     /// Notes what a blocking command waits for, and returns its reply in case it does not wait.
@@ -155,18 +169,51 @@ impl Context<'_, '_> {
         let work_spent = self.work_spent.get().saturating_add(bytes);
         self.work_spent.set(work_spent);
 
-        if work_spent > self.work_max {
+        if self.is_large {
+            self.check_memory()?;
+        } else if work_spent > self.work_max {
             // A shared thread has lower limits, so the request may still succeed on its own thread.
             self.require_own_thread()?;
             let failure = Failure::too_large(
                 Reason::ResultTooLarge,
-                "what the request handles",
+                "the data that the request processes",
                 work_spent,
                 self.work_max,
             );
             return Err(failure.into());
         }
         self.check_time(bytes)
+    }
+
+    /// Like [`Self::spend`], with the same errors, for work that leaves nothing in memory.
+    #[inline]
+    pub fn spend_time(&self, bytes: usize) -> Result<()> {
+        if !self.is_large {
+            return self.spend(bytes);
+        }
+        self.check_memory()?;
+        self.check_time(bytes)
+    }
+
+    /// Notes that the memory of all work is free again that came after this much was spent.
+    #[inline]
+    pub(crate) fn release_work(&self, work_spent: usize) {
+        if self.is_large {
+            self.work_spent.set(work_spent);
+        }
+    }
+
+    #[cold]
+    fn check_memory(&self) -> Result<()> {
+        let written_bytes = self.transaction.write_set_memory_bytes();
+        let bytes = self.work_spent().saturating_add(written_bytes);
+        if bytes > self.work_max {
+            let field = "the command's memory (limits.redis_memory_bytes)";
+            return Err(
+                Failure::too_large(Reason::ResultTooLarge, field, bytes, self.work_max).into(),
+            );
+        }
+        Ok(())
     }
 
     pub(crate) fn work_spent(&self) -> usize {

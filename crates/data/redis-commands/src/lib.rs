@@ -22,6 +22,7 @@ mod commands;
 mod context;
 mod cursors;
 mod error;
+pub mod large;
 pub mod names;
 pub mod number;
 pub mod pattern;
@@ -41,7 +42,7 @@ pub use cursors::Cursors;
 pub use error::{Error, Result, fail};
 pub use reply::Reply;
 pub use runner::{
-    RunMode, Runner, SCRIPT_CPU_FACTOR, Scope, ScriptOwner, ScriptSupervisor, Scripts,
+    RunMode, Runner, SCRIPT_CPU_FACTOR, Scope, ScriptOwner, ScriptSupervisor, Scripts, Unsupervised,
 };
 pub use spec::{Keys, Kind, Spec};
 pub use time_limit::TimeLimit;

@@ -4,6 +4,8 @@
 //! EXEC. A response may have fewer results than its request has units. The other units have then
 //! not taken effect.
 
+mod large;
+
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,10 +13,11 @@ use cirrus_kv::{KeyScope, Savepoint, Transaction};
 use cirrus_proto::internal::v1::{RedisExecute, Table};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::routing::routing_key;
-use cirrus_proto::v1::{RedisExecuteResponse, RedisResult, RedisScript, RedisUnit};
+use cirrus_proto::v1::{RedisExecuteResponse, RedisResult, RedisRoute, RedisScript, RedisUnit};
 use cirrus_proto::{Failure, Reason};
 
 use crate::context::ELEMENT_WORK;
+use crate::large::{KeyLocks, rerouted};
 use crate::names::sha1_hex;
 use crate::time_limit::RequestClock;
 use crate::watches::MissingKeys;
@@ -26,7 +29,13 @@ const WORK_TARGET: usize = 2 << 20;
 const BYTES_TARGET: usize = 512 << 10;
 /// A unit may handle this many times as much as it may write.
 const WORK_PER_WRITTEN_BYTE: usize = 64;
+/// The same for a unit that can be rerouted. Its script's heap must not fill up before that.
+const REROUTED_WORK_PER_WRITTEN_BYTE: usize = 8;
 
+/// A unit is rerouted after this much CPU time, if it can be.
+const REROUTED_AFTER: Duration = Duration::from_millis(40);
+/// A large unit gets this much CPU time, in addition to that of its scripts.
+const LARGE_UNIT_TIME: Duration = Duration::from_secs(30);
 /// The CPU time of a whole request while other tasks wait for its thread.
 const SHARED_THREAD_TIME: Duration = Duration::from_millis(4);
 /// On a thread of its own, a request takes no further unit after this much CPU time.
@@ -99,7 +108,8 @@ pub trait ScriptSupervisor {
     fn supervise(&self, script: &[u8], work: &mut dyn FnMut()) -> std::result::Result<(), Failure>;
 }
 
-struct Unsupervised;
+/// Runs scripts as they are.
+pub struct Unsupervised;
 
 impl ScriptSupervisor for Unsupervised {
     fn supervise(&self, _: &[u8], work: &mut dyn FnMut()) -> std::result::Result<(), Failure> {
@@ -114,6 +124,8 @@ pub struct Runner<S> {
     scripts: S,
     cursors: Cursors,
     missing_keys: MissingKeys,
+    /// The keys that large units are changing.
+    pub key_locks: KeyLocks,
 }
 
 impl<S: Scripts> Runner<S> {
@@ -174,12 +186,17 @@ impl<S: Scripts> Runner<S> {
                 }
                 // Earlier units must not make it fail, so it begins the next request.
                 Err(Error::Failure(failure)) if !is_first && may_succeed_alone(&failure) => break,
+                Err(Error::Failure(failure)) if run.may_reroute() && is_too_large(&failure) => {
+                    rerouted(RedisRoute::Large)
+                }
                 Err(error) => aborted(&error.into(), unit),
             };
 
+            // The next unit may be of the same connection, and must not overtake a rerouted one.
+            let is_rerouted = result.reroute.is_some();
             run.reply_bytes += result.replies.iter().map(Bytes::len).sum::<usize>();
             results.push(result);
-            if run.has_reached_target(transaction) {
+            if is_rerouted || run.has_reached_target(transaction) {
                 break;
             }
         }
@@ -204,7 +221,7 @@ impl<S: Scripts> Runner<S> {
         // Elsewhere, no script runs, and all units share the time of the request.
         let mut scripts: Option<&mut dyn Scripts> = None;
         if run.mode == RunMode::OwnThread {
-            run.clock.allow(unit_time(transaction.limits()));
+            run.clock.allow(run.unit_time(transaction.limits()));
             scripts = Some(&mut self.scripts);
         }
 
@@ -227,6 +244,17 @@ impl<S: Scripts> Runner<S> {
         if outcome.is_err() {
             transaction.rollback_to(unit_start);
         }
+
+        // The units of other connections must not wait with this one.
+        if run.route == RedisRoute::Batched
+            && self
+                .key_locks
+                .find_conflict(transaction, unit_start)
+                .is_some()
+        {
+            transaction.rollback_to(unit_start);
+            return Ok(rerouted(RedisRoute::Alone));
+        }
         outcome
     }
 }
@@ -236,6 +264,7 @@ struct RequestRun<'r> {
     request: &'r RedisExecute,
     scope: &'r dyn Scope,
     mode: RunMode,
+    route: RedisRoute,
     supervisor: &'r dyn ScriptSupervisor,
     /// The [`Context::prefix`] with which each unit begins.
     prefix: Bytes,
@@ -255,15 +284,15 @@ impl<'r> RequestRun<'r> {
         mode: RunMode,
         supervisor: &'r dyn ScriptSupervisor,
     ) -> Self {
-        let prefix = if request.within_user {
-            let hash_tag_bytes = routing_key(&request.key).len() + "{}".len();
-            request.key.slice(..hash_tag_bytes)
-        } else {
-            Bytes::new()
-        };
-        let unit_work_max = match mode {
-            RunMode::Read | RunMode::SharedThread => WORK_TARGET,
-            RunMode::OwnThread => transaction.limits().write_set_bytes * WORK_PER_WRITTEN_BYTE,
+        let route = request.route();
+        let limits = transaction.limits();
+        let unit_work_max = match route {
+            _ if mode != RunMode::OwnThread => WORK_TARGET,
+            RedisRoute::Unspecified => limits.write_set_bytes * WORK_PER_WRITTEN_BYTE,
+            RedisRoute::Batched | RedisRoute::Alone => {
+                limits.write_set_bytes * REROUTED_WORK_PER_WRITTEN_BYTE
+            }
+            RedisRoute::Large => limits.redis_memory_bytes,
         };
 
         let clock = RequestClock::default();
@@ -273,14 +302,37 @@ impl<'r> RequestRun<'r> {
             request,
             scope,
             mode,
+            route,
             supervisor,
-            prefix,
+            prefix: prefix_of(request),
             unit_work_max,
             start: transaction.savepoint(),
             clock,
             work_spent: 0,
             reply_bytes: 0,
         }
+    }
+
+    /// Whether the sender takes back a unit that is too large for the executor.
+    fn may_reroute(&self) -> bool {
+        matches!(self.route, RedisRoute::Batched | RedisRoute::Alone)
+    }
+
+    /// Returns the CPU time of a unit without scripts, on a thread of its own.
+    fn unit_time(&self, limits: &Limits) -> Duration {
+        match self.route {
+            RedisRoute::Unspecified => Duration::from_millis(limits.call_cpu_ms).max(UNIT_TIME_MIN),
+            RedisRoute::Batched | RedisRoute::Alone => REROUTED_AFTER,
+            RedisRoute::Large => LARGE_UNIT_TIME,
+        }
+    }
+
+    /// Returns the CPU time that a unit with scripts gets in addition.
+    fn script_time(&self, limits: &Limits) -> Duration {
+        if self.may_reroute() {
+            return Duration::ZERO;
+        }
+        Duration::from_millis(limits.call_cpu_ms * SCRIPT_CPU_FACTOR)
     }
 
     /// Whether a unit's failure is that of the whole request.
@@ -341,8 +393,8 @@ impl UnitRun<'_> {
 
         Ok(RedisResult {
             replies,
-            is_aborted: false,
             wait: context.wait.take(),
+            ..RedisResult::default()
         })
     }
 
@@ -394,7 +446,7 @@ impl UnitRun<'_> {
 
         let limits = context.transaction.limits();
         run.clock
-            .raise_limit(unit_time(limits) + script_time(limits));
+            .raise_limit(run.unit_time(limits) + run.script_time(limits));
 
         let prefix_before = context.prefix.clone();
         let mut outcome = None;
@@ -473,14 +525,22 @@ fn may_succeed_alone(failure: &Failure) -> bool {
     )
 }
 
-/// Returns the CPU time of a unit without scripts.
-fn unit_time(limits: &Limits) -> Duration {
-    Duration::from_millis(limits.call_cpu_ms).max(UNIT_TIME_MIN)
+/// Whether a unit has exceeded a limit that is higher for large units.
+fn is_too_large(failure: &Failure) -> bool {
+    matches!(
+        failure.reason,
+        Reason::WriteSetTooLarge | Reason::ResultTooLarge
+    )
 }
 
-/// Returns the CPU time that a unit with scripts gets in addition.
-fn script_time(limits: &Limits) -> Duration {
-    Duration::from_millis(limits.call_cpu_ms * SCRIPT_CPU_FACTOR)
+/// Returns what a request's stored keys begin with.
+#[inline]
+pub(crate) fn prefix_of(request: &RedisExecute) -> Bytes {
+    if !request.within_user {
+        return Bytes::new();
+    }
+    let hash_tag_bytes = routing_key(&request.key).len() + "{}".len();
+    request.key.slice(..hash_tag_bytes)
 }
 
 /// Identifies a command's script by its digest, however it is sent, or a function by its name.
@@ -507,6 +567,6 @@ fn aborted(reply: &Reply, unit: &RedisUnit) -> RedisResult {
     RedisResult {
         replies: vec![reply.to_bytes(unit.resp3)],
         is_aborted: true,
-        wait: None,
+        ..RedisResult::default()
     }
 }

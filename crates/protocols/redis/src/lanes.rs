@@ -274,6 +274,6 @@ fn aborted_result(failure: Failure, units: &[PendingUnit]) -> Result<RedisResult
     Ok(RedisResult {
         replies: vec![error.to_bytes(false)],
         is_aborted: true,
-        wait: None,
+        ..RedisResult::default()
     })
 }

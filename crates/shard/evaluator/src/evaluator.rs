@@ -38,6 +38,7 @@ use cirrus_lua::CallControl;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{self as pb, Command, RedisExecute, Reply, reply};
 use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{
     CallRequest, RedisExecuteResponse, SqlPutSchemaRequest, SqlWithdrawSchemaRequest,
 };
@@ -280,6 +281,7 @@ impl ShardEvaluator {
             Kind::Redis(request) => {
                 reply::Kind::Redis(self.run_redis(command, request, transaction, thread)?)
             }
+            Kind::RedisCommit(step) => reply::Kind::Redis(self.take_redis_step(step, transaction)?),
 
             // Timers and messages, apart from their handlers.
             Kind::AdvanceTimers(_) => timers::advance(self, transaction)?,
@@ -449,6 +451,20 @@ impl ShardEvaluator {
             transaction,
             mode,
         )
+    }
+
+    fn take_redis_step(
+        &mut self,
+        step: &pb::RedisCommit,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<RedisExecuteResponse, Failure> {
+        if erasures_of(&self.rights, routing_key(&step.key))? != step.erasures {
+            let message = "the user was erased while its command ran";
+            return Err(Failure::new(Reason::ChangeRefused, message));
+        }
+        self.redis
+            .get_or_insert_default()
+            .take_step(step, transaction)
     }
 
     /// Locks users for another shard's transaction, once their databases allow that.
@@ -667,6 +683,9 @@ fn uses_request_id(command: &Command, reply: &Reply, transaction: &Transaction<'
         // The first step of a commit changes nothing.
         Some(Kind::SqlCommit(commit)) => {
             !matches!(commit.step, Some(pb::sql_commit::Step::Begin(_)))
+        }
+        Some(Kind::RedisCommit(commit)) => {
+            !matches!(commit.step, Some(pb::redis_commit::Step::Lock(_)))
         }
         Some(Kind::SqlOneShotStatement(_)) => one_shot::has_committed(reply),
         Some(Kind::SqlOneShotBatch(batch)) => one_shot::may_write(batch),

@@ -45,6 +45,7 @@ use crate::quotas::{Shares, StoredBytes};
 use crate::reads::{
     QueryStream, ReadCalls, ReadOutcome, ReadRun, Reader, ScanPageCounters, SnapshotRead, SqlReads,
 };
+use crate::redis::LargeUnits;
 use crate::rights::{Rights, RightsSettings};
 use crate::sql_transactions::{CopyContext, Gate, LargeChanges, SqlConnections};
 
@@ -69,6 +70,7 @@ pub struct Evaluators {
     reader: Reader,
     large_changes: Arc<LargeChanges>,
     connections: Arc<SqlConnections>,
+    large_units: Arc<LargeUnits>,
 }
 
 impl Evaluators {
@@ -109,6 +111,7 @@ impl Evaluators {
         };
 
         Ok(Evaluators {
+            large_units: LargeUnits::new(&context),
             settings,
             context,
             controls,
@@ -191,6 +194,11 @@ impl Evaluators {
     /// Returns the server for clients' SQL connections.
     pub fn sql_connections(&self) -> &Arc<SqlConnections> {
         &self.connections
+    }
+
+    /// Returns the server for Redis's commands that are too large for an executor.
+    pub fn large_units(&self) -> &Arc<LargeUnits> {
+        &self.large_units
     }
 
     /// Returns the bytes that users have stored.

@@ -1,5 +1,8 @@
 //! Runs Redis's commands with their caller's rights.
 
+mod large_units;
+mod open_replies;
+
 use std::cell::{Cell, RefCell};
 
 use cirrus_auth::{Action, Policy, Resource};
@@ -11,6 +14,7 @@ use cirrus_quarantine::{Code, Quarantine};
 use cirrus_redis_commands::{RunMode, Scope, ScriptOwner, ScriptSupervisor, names};
 use prost::Message as _;
 
+pub use self::large_units::LargeUnits;
 use crate::quotas::Claim;
 use crate::rights::Rights;
 
@@ -31,6 +35,19 @@ pub(crate) fn run(
     transaction: &mut Transaction<'_>,
     mode: RunMode,
 ) -> Result<RedisExecuteResponse, Failure> {
+    guarded(rights, quarantine, command, |scope, supervisor| {
+        runner.run_supervised(request, transaction, scope, mode, supervisor)
+    })
+}
+
+/// Gives `work` the caller's rights, and the quarantine for its scripts.
+#[inline]
+fn guarded<T>(
+    rights: &Rights,
+    quarantine: &Quarantine,
+    command: &Command,
+    work: impl FnOnce(&dyn Scope, &dyn ScriptSupervisor) -> Result<T, Failure>,
+) -> Result<T, Failure> {
     let policy = rights.policy();
     let scope: &dyn Scope = match command.principal() {
         Principal::Client(caller) if policy.is_enforced() => &CallerScope {
@@ -47,7 +64,7 @@ pub(crate) fn run(
         command,
         abort: Cell::new(None),
     };
-    let response = runner.run_supervised(request, transaction, scope, mode, &supervisor);
+    let response = work(scope, &supervisor);
     // A refused script fails only its own unit. An aborted one may have left the whole transaction
     // half changed.
     match supervisor.abort.into_inner() {

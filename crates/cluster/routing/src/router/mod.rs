@@ -35,6 +35,7 @@ use cirrus_proto::internal::v1::{
     Reply, command, execute_request, execute_response, query, query_result, reply,
 };
 use cirrus_proto::v1::ReadConsistency;
+use cirrus_proto::v1::RedisRoute;
 use cirrus_proto::{
     CALLER_METADATA, CATALOG_SHARD, FORWARDED_METADATA, Failure, Principal, Reason, ShardMap,
     feature_level,
@@ -306,6 +307,12 @@ impl Router {
                 let connections = self.evaluators.sql_connections();
                 let reply = connections.run(shard, &command, deadline).await?;
                 return Ok(without_log_entry(reply));
+            }
+            Some(command::Kind::Redis(request)) if request.route() == RedisRoute::Large => {
+                let large_units = self.evaluators.large_units();
+                let response =
+                    Box::pin(large_units.serve(shard, &command, request, deadline)).await?;
+                return Ok(without_log_entry(reply::Kind::Redis(response)));
             }
             // `None` means that the command does not wait for its caller's share. The later parts
             // of an import skip that wait, since the import must finish before its deadline. The

@@ -45,6 +45,7 @@ pub fn describe(command: &Command) -> &dyn Description {
         Some(Kind::Delete(command)) => command,
         Some(Kind::Increment(command)) => command,
         Some(Kind::Redis(command)) => command,
+        Some(Kind::RedisCommit(command)) => &**command,
         Some(Kind::ChangeItem(command)) => &**command,
         Some(Kind::Batch(command)) => command,
         Some(Kind::Transact(command)) => command,

@@ -1,10 +1,11 @@
 //! Describes requests with Redis's commands. `cirrus-redis-commands` runs them.
 
-use cirrus_proto::internal::v1::RedisExecute;
 use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::redis_commit::Step;
+use cirrus_proto::internal::v1::{RedisCommit, RedisExecute};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::routing::{key_of_user, routing_key};
-use cirrus_proto::v1::{Cause, RequestId};
+use cirrus_proto::v1::{Cause, RedisRoute, RequestId};
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
@@ -21,6 +22,9 @@ impl Description for RedisExecute {
     /// The commands name their scripts by hashes, so the sources need not be hashed again. What a
     /// node has added is left out, since another node may receive the next attempt.
     fn without_request_id(&self) -> Option<Kind> {
+        if self.route() == RedisRoute::Large {
+            return Some(any_large_unit());
+        }
         Some(Kind::Redis(RedisExecute {
             request_id: None,
             is_first_attempt: false,
@@ -52,13 +56,17 @@ impl Description for RedisExecute {
             ));
         }
 
-        if self.units.is_empty() {
+        let concerns_reply = self.fetches.is_some() || self.closes_reply != 0;
+        if self.units.is_empty() && !concerns_reply {
             return Err(Failure::invalid_field("units", "must not be empty"));
         }
         check_count(self.units.len().max(self.scripts.len()), limits)?;
 
         let actual = self.encoded_len();
-        let limit = 2 * limits.write_set_bytes;
+        let limit = match self.route() {
+            RedisRoute::Large => limits.redis_request_bytes() + limits.write_set_bytes,
+            _ => 2 * limits.write_set_bytes,
+        };
         if actual > limit {
             return Err(Failure::too_large(
                 Reason::WriteSetTooLarge,
@@ -74,6 +82,51 @@ impl Description for RedisExecute {
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
         require(Right::ReadKey(&self.key))
     }
+}
+
+impl Description for RedisCommit {
+    fn request_id(&self) -> Option<&RequestId> {
+        self.request_id.as_ref()
+    }
+
+    fn without_request_id(&self) -> Option<Kind> {
+        Some(any_large_unit())
+    }
+
+    fn properties(&self) -> Properties {
+        let space = if self.needs_no_space || matches!(self.step, Some(Step::Discard(_))) {
+            Space::NotNeeded
+        } else {
+            Space::Needed
+        };
+        Properties::new(Cause::Redis, Shards::Data, Cost::Long, space).leaders_own()
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Keys(&self.key, &[])
+    }
+
+    fn validate(&self, limits: &Limits) -> Result<(), Failure> {
+        check_key(&self.key, limits)
+    }
+
+    /// Rights may have been withdrawn while the unit ran, so its writes are checked again.
+    fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
+        if let Some(Step::Finish(finish)) = &self.step
+            && let Some(commit) = &finish.commit
+        {
+            for write in &commit.writes {
+                require(Right::WriteKey(&write.key))?;
+            }
+        }
+        require(Right::ReadKey(&self.key))
+    }
+}
+
+/// Returns what the id of a large unit is bound to. Only nodes choose such ids, and they use none
+/// for two requests, so the executor need not hash megabytes of commands.
+fn any_large_unit() -> Kind {
+    Kind::RedisCommit(Box::default())
 }
 
 fn begins_with_hash_tag(key: &[u8]) -> bool {

@@ -5,9 +5,10 @@
 use bytes::Bytes;
 use cirrus_proto::v1::ValueType;
 
-use super::members::Members;
+use super::members::{Member, Members};
 use crate::arguments::{double, double_or, integer, integer_or, pairs};
 use crate::error::ensure;
+use crate::large::Shape;
 use crate::number::{Decimal, checked_sum, decimal_sum};
 use crate::{Context, Reply, Result};
 
@@ -44,6 +45,14 @@ pub(crate) fn hmget(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Resul
 /// `HGETALL key`
 pub(crate) fn hgetall(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
     let hash = open(context, &arguments[1])?;
+    if hash.is_streamed(context) {
+        let shape = Shape::Map(|element| {
+            let field = Member::decode(element);
+            [field.name.into(), field.value.into()]
+        });
+        return Ok(hash.stream(context, shape));
+    }
+
     let fields = hash.all(context)?;
 
     let mut replies = Vec::with_capacity(2 * fields.len());
@@ -57,6 +66,11 @@ pub(crate) fn hgetall(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Res
 /// `HKEYS key`
 pub(crate) fn hkeys(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
     let hash = open(context, &arguments[1])?;
+    if hash.is_streamed(context) {
+        let shape = Shape::Array(|element| Member::decode(element).name.into());
+        return Ok(hash.stream(context, shape));
+    }
+
     let fields = hash.all(context)?;
     Ok(Reply::array(fields.into_iter().map(|field| field.name)))
 }
@@ -64,6 +78,11 @@ pub(crate) fn hkeys(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Resul
 /// `HVALS key`
 pub(crate) fn hvals(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
     let hash = open(context, &arguments[1])?;
+    if hash.is_streamed(context) {
+        let shape = Shape::Array(|element| Member::decode(element).value.into());
+        return Ok(hash.stream(context, shape));
+    }
+
     let fields = hash.all(context)?;
     Ok(Reply::array(fields.into_iter().map(|field| field.value)))
 }

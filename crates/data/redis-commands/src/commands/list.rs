@@ -12,6 +12,7 @@ use crate::arguments::{
     Words, integer, integer_at_least, integer_between, one_of, or_unlimited, timeout_ms,
 };
 use crate::error::ensure;
+use crate::large::{Shape, stream_range};
 use crate::ranks::{self, End};
 use crate::tree::Tree;
 use crate::{Context, Error, Reply, Result};
@@ -102,7 +103,9 @@ impl Search<'_> {
 
         let mut matches = Vec::new();
         let mut comparisons = 0;
+        let work_before = context.work_spent();
         list.visit(context, ranks, self.from, &mut |candidate| {
+            context.release_work(work_before + size_of_val(matches.as_slice()));
             comparisons += 1;
             if candidate.value == self.element {
                 let rank = match self.from {
@@ -167,6 +170,11 @@ pub(crate) fn lrange(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Resu
     let list = open(context, &arguments[1])?;
 
     let ranks = ranks::from_indexes(first, last, list.len());
+    if list.is_streamed(context) {
+        let shape = Shape::Array(|element| element.value.into());
+        return Ok(stream_range(context, list, ranks, End::Front, shape));
+    }
+
     let elements = values(context, &list, ranks, End::Front)?;
     Ok(Reply::array(elements))
 }

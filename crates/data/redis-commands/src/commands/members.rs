@@ -35,6 +35,7 @@ use rand::seq::SliceRandom as _;
 use crate::arguments::{Words, integer_between, parse_integer};
 use crate::context::{ELEMENT_WORK, KEY_WORK};
 use crate::error::ensure;
+use crate::large::{Shape, stream_range};
 use crate::ranks::End;
 use crate::tree::{Element, Tree, VARINT_BYTES_MAX, read_varint};
 use crate::{Context, Error, Reply, Result};
@@ -56,6 +57,8 @@ const SORTED_INTEGERS_MAX: usize = 512;
 
 /// From this many members on, a removal passes the tree once, instead of once for each.
 const BULK_REMOVAL_FROM: usize = 16;
+/// The removal of a range has about this much of its members in memory at a time.
+const REMOVAL_BATCH_BYTES: usize = 16 << 20;
 /// If a sample has at least one of this many members, it meets most leaves anyway.
 const DENSE_SAMPLE_SPACING: usize = 16;
 
@@ -153,7 +156,7 @@ pub(super) struct Member {
 
 impl Member {
     /// Decodes an element of the index by name.
-    fn decode(element: Element) -> Member {
+    pub(super) fn decode(element: Element) -> Member {
         Member {
             name: element.key.slice(NAME_KEY_PREFIX_BYTES..),
             value: Record::decode(&element.value).value,
@@ -169,7 +172,7 @@ pub(super) struct ScoredMember {
 
 impl ScoredMember {
     /// Decodes an element of the index by score.
-    fn decode(element: Element) -> ScoredMember {
+    pub(super) fn decode(element: Element) -> ScoredMember {
         ScoredMember {
             name: element.key.slice(SCORE_KEY_PREFIX_BYTES..),
             score: decode_score(&element.key[1..]),
@@ -370,6 +373,17 @@ impl Members {
         Ok(step.members)
     }
 
+    /// Like [`Tree::is_streamed`].
+    pub(super) fn is_streamed(&self, context: &Context<'_, '_>) -> bool {
+        self.tree.is_streamed(context)
+    }
+
+    /// Streams the index by name as the command's reply.
+    pub(super) fn stream(self, context: &mut Context<'_, '_>, shape: Shape) -> Reply {
+        let ranks = 0..self.len();
+        stream_range(context, self.tree, ranks, End::Front, shape)
+    }
+
     /// Returns the members from a checksum on, until there are about `count` of them, or about
     /// `bytes_max`. They have the order that applications know from small collections in Redis.
     pub(super) fn scan(
@@ -415,7 +429,8 @@ impl Members {
         context: &Context<'_, '_>,
         mut elements: Vec<Element>,
     ) -> Result<Vec<Member>> {
-        context.spend(elements.len() * KEY_WORK)?;
+        context.spend(elements.len() * ELEMENT_WORK)?;
+        context.spend_time(elements.len() * ELEMENT_WORK)?;
         elements.sort_by_cached_key(|element| Record::insertion_of(&element.value));
         let mut members: Vec<Member> = elements.into_iter().map(Member::decode).collect();
 
@@ -601,6 +616,23 @@ impl SortedSet {
         Ok(elements.into_iter().map(ScoredMember::decode).collect())
     }
 
+    /// Like [`Tree::is_streamed`].
+    pub(super) fn is_streamed(&self, context: &Context<'_, '_>) -> bool {
+        self.members.is_streamed(context)
+    }
+
+    /// Streams a range of the index by score as the command's reply.
+    pub(super) fn stream(
+        self,
+        context: &mut Context<'_, '_>,
+        ranks: Range<u64>,
+        from: End,
+        shape: Shape,
+    ) -> Reply {
+        let ranks_in_tree = self.ranks_in_tree(&ranks);
+        stream_range(context, self.members.tree, ranks_in_tree, from, shape)
+    }
+
     /// Removes the members that have these ranks.
     pub(super) fn remove_range(
         &mut self,
@@ -613,20 +645,38 @@ impl SortedSet {
             return tree.remove_ranks(context, 0..tree.len());
         }
 
-        // The index by score comes first, since its ranks shift with each name that is removed.
-        let removed = self.range(context, ranks.clone(), End::Front)?;
-        let ranks_in_tree = self.ranks_in_tree(&ranks);
+        let work_before = context.work_spent();
+        let mut remaining = ranks;
+        while !remaining.is_empty() {
+            remaining.end -= self.remove_batch(context, &remaining)?;
+            context.release_work(work_before);
+        }
+        Ok(())
+    }
+
+    /// Removes the first members with these ranks, and returns their number.
+    fn remove_batch(&mut self, context: &mut Context<'_, '_>, ranks: &Range<u64>) -> Result<u64> {
+        let ranks_in_tree = self.ranks_in_tree(ranks);
+        let first_rank = ranks_in_tree.start;
         let tree = &mut self.members.tree;
-        tree.remove_ranks(context, ranks_in_tree)?;
+        let elements =
+            tree.elements_within(context, ranks_in_tree, End::Front, REMOVAL_BATCH_BYTES)?;
+        let removed: Vec<_> = elements.into_iter().map(ScoredMember::decode).collect();
+        let count = removed.len() as u64;
+        assert!(count > 0, "the ranks must exist");
+
+        // The index by score comes first, since its ranks shift with each name that is removed.
+        tree.remove_ranks(context, first_rank..first_rank + count)?;
 
         if removed.len() >= BULK_REMOVAL_FROM {
             let keys = name_keys(context, removed.iter().map(|member| &member.name))?;
-            return tree.remove_keys(context, keys, &mut |_, _| {});
+            tree.remove_keys(context, keys, &mut |_, _| {})?;
+        } else {
+            for member in &removed {
+                tree.remove(context, &name_key(&member.name))?;
+            }
         }
-        for member in &removed {
-            tree.remove(context, &name_key(&member.name))?;
-        }
-        Ok(())
+        Ok(count)
     }
 
     /// Returns where some of the set's ranks are in the tree: after the index by name.

@@ -109,7 +109,7 @@ fn parse_count(word: &[u8]) -> Result<usize> {
 
 /// Matches a pattern within the limits on work and time.
 fn matches(context: &Context<'_, '_>, pattern: &[u8], text: &[u8]) -> Result<bool> {
-    context.spend(2 * pattern::cost(pattern, text))?;
+    context.spend_time(2 * pattern::cost(pattern, text))?;
     pattern::try_matches(pattern, text, |steps| context.check_time(steps))
 }
 

@@ -6,8 +6,9 @@
 use bytes::Bytes;
 use cirrus_proto::v1::ValueType;
 
-use super::members::Members;
+use super::members::{Member, Members};
 use crate::arguments::pop_count;
+use crate::large::Shape;
 use crate::{Context, Error, Reply, Result};
 
 /// Opens a key. If it is missing, the set is empty.
@@ -37,6 +38,11 @@ pub(crate) fn sadd(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result
 /// `SMEMBERS key`
 pub(crate) fn smembers(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
     let set = open(context, &arguments[1])?;
+    if set.is_streamed(context) {
+        let shape = Shape::Set(|element| Member::decode(element).name.into());
+        return Ok(set.stream(context, shape));
+    }
+
     let members = set.all(context)?;
     Ok(reply(members.into_iter().map(|member| member.name)))
 }

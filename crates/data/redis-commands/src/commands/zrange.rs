@@ -17,6 +17,7 @@ use super::members::{EncodedScore, ScoredMember, SortedSet, encode_score};
 use super::zset::{self, Listing, Output};
 use crate::arguments::{Limit, Words, double_or, integer};
 use crate::error::ensure;
+use crate::large::Shape;
 use crate::ranks::{self, End};
 use crate::{Context, Error, Reply, Result, fail};
 
@@ -31,8 +32,7 @@ pub(crate) enum By {
 /// `ZRANGE key start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]`
 pub(crate) fn zrange(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
     let query = Query::parse(&arguments[1..], Options::NONE, Output::Reply)?;
-    let members = query.run(context)?;
-    Ok(zset::reply(context, members, query.listing))
+    query.reply(context)
 }
 
 /// The older forms of ZRANGE, whose names say what its options would:
@@ -54,8 +54,7 @@ pub(crate) fn range(
     };
     let query = Query::parse(&arguments[1..], implied_options, Output::Reply)?;
 
-    let members = query.run(context)?;
-    Ok(zset::reply(context, members, query.listing))
+    query.reply(context)
 }
 
 /// `ZRANGESTORE destination source start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count]`
@@ -171,7 +170,30 @@ impl<'a> Query<'a> {
 
     fn run(&self, context: &Context<'_, '_>) -> Result<Vec<ScoredMember>> {
         let set = SortedSet::open(context, self.key)?;
-        let ranks = self.bounds.ranks(context, &set)?;
+        let ranks = self.select(context, &set)?;
+        set.range(context, ranks, self.from)
+    }
+
+    fn reply(&self, context: &mut Context<'_, '_>) -> Result<Reply> {
+        let set = SortedSet::open(context, self.key)?;
+        let ranks = self.select(context, &set)?;
+        if !set.is_streamed(context) {
+            let members = set.range(context, ranks, self.from)?;
+            return Ok(zset::reply(context, members, self.listing));
+        }
+
+        let shape = match self.listing {
+            Listing::Names => Shape::Array(|element| ScoredMember::decode(element).name.into()),
+            Listing::NamesAndScores => Shape::Pairs(|element| {
+                let member = ScoredMember::decode(element);
+                [member.name.into(), member.score.into()]
+            }),
+        };
+        Ok(set.stream(context, ranks, self.from, shape))
+    }
+
+    fn select(&self, context: &Context<'_, '_>, set: &SortedSet) -> Result<Range<u64>> {
+        let ranks = self.bounds.ranks(context, set)?;
 
         let selected = match self.bounds {
             Bounds::Indexes { .. } => match self.from {
@@ -181,7 +203,7 @@ impl<'a> Query<'a> {
             },
             Bounds::Scores { .. } | Bounds::Names { .. } => self.apply_limit(ranks),
         };
-        set.range(context, selected, self.from)
+        Ok(selected)
     }
 
     fn apply_limit(&self, ranks: Range<u64>) -> Range<u64> {

@@ -81,6 +81,9 @@ const SMALL_LEAF_BYTES: usize = PAGE_BYTES / 4;
 /// A leaf below this size has room for a small one.
 const ROOMY_LEAF_BYTES: usize = PAGE_BYTES / 2;
 
+/// A lower tree is read at once, so that a small hash or set keeps the order that it has in Redis.
+const STREAMED_FROM_LEVEL: u8 = 2;
+
 /// An odd factor, which spreads consecutive revisions over all stamps.
 const STAMP_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 
@@ -90,6 +93,7 @@ pub(crate) struct Tree {
     stored_key: Bytes,
     expires_at_ms: u64,
     collection: Box<StoredCollection>,
+    last_page_when_opened: u64,
     is_changed: bool,
 }
 
@@ -182,10 +186,12 @@ impl Tree {
 
     /// Opens what was read from a key; `None` if that is a string.
     pub(crate) fn from_value(stored_key: Bytes, value: Value) -> Option<Tree> {
+        let collection = value.collection?;
         Some(Tree {
             stored_key,
             expires_at_ms: value.expires_at_ms,
-            collection: value.collection?,
+            last_page_when_opened: collection.last_page,
+            collection,
             is_changed: false,
         })
     }
@@ -209,6 +215,7 @@ impl Tree {
             stored_key,
             expires_at_ms: 0,
             collection: Box::new(collection),
+            last_page_when_opened: 0,
             is_changed: false,
         }
     }
@@ -268,6 +275,7 @@ impl Tree {
             stored_key,
             expires_at_ms: self.expires_at_ms,
             collection: self.collection.clone(),
+            last_page_when_opened: self.last_page_when_opened,
             is_changed: true,
         }
     }
@@ -307,6 +315,21 @@ impl Tree {
         self.len() == 0
     }
 
+    /// Returns the memory that the open tree takes.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        size_of::<StoredCollection>() + self.stored_key.len() + self.collection.root.len()
+    }
+
+    /// Whether a reply with its elements is streamed. That reads the unit's snapshot later, which
+    /// lacks the unit's own writes.
+    pub(crate) fn is_streamed(&self, context: &Context<'_, '_>) -> bool {
+        context.may_stream
+            && page::level(&self.collection.root) >= STREAMED_FROM_LEVEL
+            && !context
+                .transaction
+                .has_written(Table::Data, &self.stored_key)
+    }
+
     /// Returns a key's rank and its value.
     pub(crate) fn seek(&self, context: &Context<'_, '_>, key: &[u8]) -> Result<Lookup> {
         // Unlike `find`, this allocates nothing for the way.
@@ -334,7 +357,7 @@ impl Tree {
     ) -> Result<Path> {
         if let Position::Key(key) = position {
             debug_assert!(!self.is_list(), "a list has no keys to look up");
-            context.spend(KEY_WORK + key.len() + self.collection.root.len() / 2)?;
+            context.spend_time(KEY_WORK + key.len() + self.collection.root.len() / 2)?;
         }
 
         let mut page = self.collection.root.clone();
@@ -364,7 +387,13 @@ impl Tree {
 
     /// Returns a key's value.
     pub(crate) fn get(&self, context: &Context<'_, '_>, key: &[u8]) -> Result<Option<Bytes>> {
-        Ok(self.seek(context, key)?.value)
+        let value = self.seek(context, key)?.value;
+
+        // A million values must not keep a page each in memory.
+        if context.is_large {
+            return Ok(value.as_deref().map(Bytes::copy_from_slice));
+        }
+        Ok(value)
     }
 
     /// Returns the ranks of the elements with `start <= key < end`.
@@ -689,7 +718,7 @@ impl Tree {
 impl Tree {
     /// Makes a page the root. While that is too large, it moves down, below a new root.
     fn set_root(&mut self, context: &mut Context<'_, '_>, mut root: Vec<u8>) -> Result<()> {
-        context.spend(page_work(&root))?;
+        context.spend_time(page_work(&root))?;
 
         while is_too_large_for_root(&root) {
             let level = page::level(&root) + 1;
@@ -719,7 +748,7 @@ impl Tree {
     fn store_child(
         &mut self,
         context: &mut Context<'_, '_>,
-        link: Link<'_>,
+        mut link: Link<'_>,
         child: Vec<u8>,
         parent_entries: &mut Vec<u8>,
     ) -> Result<()> {
@@ -735,8 +764,26 @@ impl Tree {
             return self.store_child(context, right_link, halves.right, parent_entries);
         }
 
+        if context.is_large {
+            link.number = self.number_for_copy(context, link.number)?;
+        }
         page::push_child(parent_entries, link, page::count(&child));
         self.write_page(context, link.number, child.into())
+    }
+
+    /// Returns the number under which a large unit writes a page. Until its commit, others read the
+    /// stored pages, so it frees such a page and writes a copy.
+    #[cold]
+    fn number_for_copy(&mut self, context: &mut Context<'_, '_>, number: u64) -> Result<u64> {
+        let is_own = number > self.last_page_when_opened
+            || context
+                .transaction
+                .has_written(Table::Objects, &self.page_key(number));
+        if is_own {
+            return Ok(number);
+        }
+        self.delete_page(context, number)?;
+        self.allocate_page(context)
     }
 
     /// Whether the collection has ever had pages below its root.
@@ -756,7 +803,12 @@ impl Tree {
     }
 
     fn begin_page_set(&mut self, context: &mut Context<'_, '_>) -> Result<()> {
-        self.collection.page_set = collections::new_page_set(context.transaction);
+        self.collection.page_set = if context.is_large {
+            // The shard goes on meanwhile, and gives out the snapshot's next revisions itself.
+            rand::random_range(1..=u64::MAX)
+        } else {
+            collections::new_page_set(context.transaction)
+        };
         self.write_owner_page(context)
     }
 
@@ -779,12 +831,12 @@ impl Tree {
             return Err(Failure::internal(problem).into());
         };
 
-        context.spend(page_work(&page))?;
+        context.spend_time(page_work(&page))?;
         Ok(page)
     }
 
     fn write_page(&self, context: &mut Context<'_, '_>, number: u64, page: Bytes) -> Result<()> {
-        context.spend(page_work(&page))?;
+        context.spend_time(page_work(&page))?;
 
         let page_key = self.page_key(number);
         context.transaction.write(Table::Objects, page_key, page)?;

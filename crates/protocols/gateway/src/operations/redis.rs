@@ -45,6 +45,7 @@ fn from_public(request: v1::RedisExecuteRequest) -> RedisExecute {
         // Reads may be repeated, so every attempt can count as the first.
         is_first_attempt: kind <= Kind::Read,
         needs_no_space: kind < Kind::Write,
+        ..RedisExecute::default()
     }
 }
 

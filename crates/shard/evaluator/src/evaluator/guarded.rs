@@ -11,7 +11,7 @@ use cirrus_kv::{Cost, Savepoint, Transaction, describe};
 use cirrus_proto::internal::v1::Command;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::{Failure, Principal, Reason};
-use cirrus_replication::{Attempt, Deferral, Outcome, Stopped, ThreadKind};
+use cirrus_replication::{Attempt, Deferral, Outcome, Stopped, ThreadKind, WaitLimit};
 
 use super::ShardEvaluator;
 use crate::quotas::Claim;
@@ -45,10 +45,26 @@ impl ShardEvaluator {
             outcome?
         };
 
+        let is_of_large_unit = matches!(command.kind, Some(Kind::RedisCommit(_)));
+        if let Some(redis) = &mut self.redis
+            && !is_of_large_unit
+            && let Some(key) = redis.key_locks.find_conflict(transaction, before)
+        {
+            transaction.discard();
+            let limit = WaitLimit::Deadline;
+            return Err(Deferral::LocalLock { key, limit }.into());
+        }
+
         // What it has written counts towards its users' quotas and its caller's share.
         if policy.has_byte_quotas() && !transaction.is_discarded() {
-            self.stored
-                .count(self.shard_id, &policy, transaction, before)?;
+            // A large unit was checked as a whole. Even a removal takes more space until the sweep.
+            if is_of_large_unit {
+                self.stored
+                    .count_committed(self.shard_id, &policy, transaction, before)?;
+            } else {
+                self.stored
+                    .count(self.shard_id, &policy, transaction, before)?;
+            }
         }
         self.shares
             .charge_bytes(claim, transaction.write_set_bytes(), true);

@@ -180,6 +180,20 @@ impl StoredBytes {
         check_quota(user, self.of_user(shard_id, user), growth, limit)
     }
 
+    /// Fails if a transaction's writes would take a user above its quota. Counts nothing.
+    pub(crate) fn check(
+        &self,
+        shard_id: u32,
+        policy: &Policy,
+        transaction: &Transaction<'_>,
+        since: Savepoint,
+    ) -> Result<(), Failure> {
+        for (user, change) in changes(policy, transaction, since)? {
+            self.check_growth(shard_id, &user, change.growth, change.limit)?;
+        }
+        Ok(())
+    }
+
     /// Counts what a command has written. Fails if that takes a user above its quota, but never if
     /// the user's data shrinks. The users of other shards are only checked, since their own shards
     /// count the writes.

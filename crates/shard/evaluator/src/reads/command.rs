@@ -47,7 +47,7 @@ pub(super) struct CommandRead<'a> {
 }
 
 /// Checks a command against rights that are at least as new as its shard requires.
-pub(super) async fn check_rights(
+pub(crate) async fn check_rights(
     rights: &Rights,
     shard: &Shard,
     command: &Command,

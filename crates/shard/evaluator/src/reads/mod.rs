@@ -33,3 +33,4 @@ pub use self::outcome::ReadOutcome;
 pub use self::query::await_consistency;
 pub(crate) use self::query::{Reader, ScanPageCounters};
 pub(crate) use self::streams::QueryStream;
+pub(crate) use command::check_rights;

@@ -136,11 +136,14 @@ impl Envelope {
         self.command.principal().payer(self.user())
     }
 
-    /// Whether this is a later step of a SQL transaction that already holds its lock. Such a step
+    /// Whether this is a later step of a SQL transaction or a large Redis unit. Such a step
     /// is exempt from the limits on waiting commands, since those commands may be waiting for this
     /// transaction to end.
-    pub(crate) fn continues_sql_transaction(&self) -> bool {
-        matches!(self.command.kind, Some(Kind::SqlCommit(_))) && self.acquires.is_none()
+    pub(crate) fn holds_local_lock(&self) -> bool {
+        matches!(
+            self.command.kind,
+            Some(Kind::SqlCommit(_) | Kind::RedisCommit(_))
+        ) && self.acquires.is_none()
     }
 
     /// Whether this is a later step of a transaction of either kind. Others may be waiting for the
@@ -151,7 +154,7 @@ impl Envelope {
             Some(Kind::Lock(_) | Kind::Release(_) | Kind::ForgetCommit(_) | Kind::Resolve(_)) => {
                 true
             }
-            _ => self.run.is_some() || self.continues_sql_transaction(),
+            _ => self.run.is_some() || self.holds_local_lock(),
         }
     }
 

@@ -5,9 +5,10 @@ use bytes::Bytes;
 use super::id::Id;
 use super::layout::Region;
 use super::trim::Trim;
-use super::{Stream, non_negative_integer};
+use super::{Stream, decode_entry, non_negative_integer};
 use crate::arguments::{Words, integer};
 use crate::error::ensure;
+use crate::large::{Shape, stream_range};
 use crate::ranks::{self, End};
 use crate::{Context, Error, Reply, Result, fail, request};
 
@@ -165,7 +166,13 @@ pub(crate) fn xrange(
     }
 
     let in_range = stream.ranks_between(context, Region::ENTRIES, first, last)?;
-    let entries = stream.entry_replies(context, ranks::take(in_range, count, from), from)?;
+    let ranks = ranks::take(in_range, count, from);
+    if stream.tree.is_streamed(context) {
+        let shape = Shape::Array(decode_entry);
+        return Ok(stream_range(context, stream.tree, ranks, from, shape));
+    }
+
+    let entries = stream.entry_replies(context, ranks, from)?;
     Ok(Reply::Array(entries))
 }
 

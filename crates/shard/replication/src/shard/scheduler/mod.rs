@@ -412,7 +412,7 @@ impl Scheduler {
         }
 
         // The blocked commands may be waiting for the end of this very transaction.
-        let permit = if envelope.continues_sql_transaction() {
+        let permit = if envelope.holds_local_lock() {
             Ok(self.blocked.acquire_beyond_limit())
         } else {
             self.blocked.try_acquire(Self::tenant_of(&envelope))

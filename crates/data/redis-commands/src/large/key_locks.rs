@@ -1,0 +1,83 @@
+//! Makes the writers of a large unit's keys wait.
+//!
+//! The unit holds a lock in the leader's memory, of which each user has one. This module knows which
+//! keys that lock covers. It only keeps the unit from failing: the commit checks by itself that
+//! nothing has changed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use cirrus_kv::{Savepoint, Transaction};
+use cirrus_proto::internal::v1::{RedisExecute, RedisKeyLock, Table};
+use cirrus_proto::routing::routing_key;
+
+use crate::runner::prefix_of;
+use crate::{names, request, table};
+
+/// A unit that names more keys locks all of its user's.
+const NAMED_KEYS_MAX: usize = 256;
+
+/// Returns the key of a user's local lock. Those of databases begin with another byte.
+pub fn lock_name(user: &[u8]) -> Bytes {
+    [b"redis/", user].concat().into()
+}
+
+/// Returns a lock on the keys that a request's commands name. A script may use others.
+pub fn named_keys(request: &RedisExecute) -> RedisKeyLock {
+    let prefix = prefix_of(request);
+    let mut keys = BTreeSet::new();
+    for unit in &request.units {
+        let mut commands = unit.commands.clone();
+        // The run reports what is wrong with a command.
+        while let Ok(words) = request::take(&mut commands)
+            && let Ok(spec) = table::find(&words)
+        {
+            let named = spec.keys_of(&words).take(NAMED_KEYS_MAX + 1);
+            keys.extend(named.map(|key| names::stored(&prefix, key)));
+            if keys.len() > NAMED_KEYS_MAX {
+                return RedisKeyLock::default();
+            }
+        }
+    }
+    RedisKeyLock {
+        keys: Vec::from_iter(keys),
+    }
+}
+
+/// The locks that large units have taken in one shard. Some may have been released since.
+#[derive(Default)]
+pub struct KeyLocks {
+    /// The stored keys, by their users. An empty set stands for all.
+    keys: BTreeMap<Bytes, BTreeSet<Bytes>>,
+}
+
+impl KeyLocks {
+    pub(crate) fn add(&mut self, user: &[u8], lock: &RedisKeyLock) {
+        let keys = lock.keys.iter().cloned().collect();
+        self.keys.insert(Bytes::copy_from_slice(user), keys);
+    }
+
+    /// Returns the name of a lock that covers one of the keys that were written since `start`.
+    #[inline]
+    pub fn find_conflict(
+        &mut self,
+        transaction: &Transaction<'_>,
+        start: Savepoint,
+    ) -> Option<Bytes> {
+        if self.keys.is_empty() {
+            return None;
+        }
+        let scheduling = transaction.scheduling();
+        self.keys
+            .retain(|user, _| scheduling.is_locked(&lock_name(user)));
+
+        let mut writes = transaction.written_after(start, Table::Data);
+        let (key, _) = writes.find(|(key, _)| self.covers(key))?;
+        Some(lock_name(routing_key(key)))
+    }
+
+    fn covers(&self, key: &[u8]) -> bool {
+        let locked = self.keys.get(routing_key(key));
+        locked.is_some_and(|keys| keys.is_empty() || keys.contains(key))
+    }
+}

@@ -1,0 +1,140 @@
+//! The runner's part in [large units](crate::large).
+
+use cirrus_kv::{AnyKey, Transaction, staged_changes};
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::redis_commit::Step;
+use cirrus_proto::internal::v1::{RedisCommit, RedisExecute, RedisFinish};
+use cirrus_proto::routing::routing_key;
+use cirrus_proto::v1::{RedisExecuteResponse, RedisResult, RedisRoute};
+
+use super::{RequestRun, RunMode, Runner, Scope, ScriptSupervisor, Scripts, UnitRun, aborted};
+use crate::context::ELEMENT_WORK;
+use crate::large::{Answer, Replies, rerouted};
+use crate::{Context, Error, request, table};
+
+impl<S: Scripts> Runner<S> {
+    /// Runs a request's only unit on a snapshot, with a runner of its own. The transaction must have
+    /// the [limits of large units](crate::large::limits). Watched keys are checked by the last step.
+    ///
+    /// # Errors
+    /// INTERNAL, NOT_READY. Other failures abort the unit.
+    pub fn run_large(
+        mut self,
+        request: &RedisExecute,
+        transaction: &mut Transaction<'_>,
+        scope: &dyn Scope,
+        supervisor: &dyn ScriptSupervisor,
+    ) -> Result<Answer, Failure> {
+        let [unit] = &request.units[..] else {
+            return Err(Failure::internal("a large request must have one unit"));
+        };
+        let run = RequestRun::begin(request, transaction, scope, RunMode::OwnThread, supervisor);
+        run.clock.allow(run.unit_time(transaction.limits()));
+
+        let mut context =
+            Context::new(transaction, scope, run.unit_work_max).with_time_limit(&run.clock);
+        context.prefix = run.prefix.clone();
+        context.resp3 = unit.resp3;
+        context.cursors = Some(&mut self.cursors);
+        context.is_large = true;
+
+        let mut unit_run = UnitRun {
+            run: &run,
+            unit,
+            scripts: Some(&mut self.scripts),
+            missing_keys: &mut self.missing_keys,
+        };
+        match unit_run.execute_large(&mut context) {
+            // Only the executor's runner can tell whether a missing key has stayed so.
+            Ok(_) if !self.missing_keys.is_empty() => Ok(rerouted(RedisRoute::Unspecified).into()),
+            Ok(answer) => Ok(answer),
+            Err(Error::Failure(failure)) if failure.is_node_fault() => Err(*failure),
+            Err(error) => Ok(aborted(&error.into(), unit).into()),
+        }
+    }
+
+    /// Takes a step of a large unit in the executor. Only the last one has a result.
+    ///
+    /// # Errors
+    /// CONDITION_FAILED if the unit's keys have changed since its snapshot.
+    pub fn take_step(
+        &mut self,
+        command: &RedisCommit,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<RedisExecuteResponse, Failure> {
+        let user = routing_key(&command.key);
+        match &command.step {
+            Some(Step::Lock(lock)) => self.key_locks.add(user, lock),
+            Some(Step::Stage(part)) => staged_changes::stage(user, part, transaction)?,
+            Some(Step::Finish(finish)) => return self.finish(command, finish, transaction),
+            Some(Step::Discard(sets)) => {
+                staged_changes::end_staging(user, sets, transaction)?;
+            }
+            None => return Err(Failure::invalid_field("step", "one must be set")),
+        }
+        Ok(RedisExecuteResponse::default())
+    }
+
+    fn finish(
+        &mut self,
+        command: &RedisCommit,
+        finish: &RedisFinish,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<RedisExecuteResponse, Failure> {
+        if let Some(watches) = &finish.watches {
+            let check = RedisExecute {
+                key: command.key.clone(),
+                units: vec![watches.clone()],
+                ..RedisExecute::default()
+            };
+            // WATCH has checked the rights to these keys.
+            let response = self.run(&check, transaction, &AnyKey, RunMode::OwnThread)?;
+            if response.results[0].is_aborted {
+                return Ok(response);
+            }
+        }
+
+        if let Some(commit) = &finish.commit {
+            staged_changes::commit(routing_key(&command.key), commit, transaction)?;
+        }
+        Ok(RedisExecuteResponse {
+            results: Vec::from_iter(finish.result.clone()),
+        })
+    }
+}
+
+impl UnitRun<'_> {
+    /// Like [`Self::execute`], but the replies are only limited by the unit's memory.
+    fn execute_large(&mut self, context: &mut Context<'_, '_>) -> crate::Result<Answer> {
+        let mut commands = self.unit.commands.clone();
+        let mut replies = Replies::default();
+        while !commands.is_empty() {
+            context.spend(request::announced_words(&commands) * ELEMENT_WORK)?;
+            let words = request::take(&mut commands)?;
+
+            // The commands within a script must return their elements to it.
+            context.may_stream = table::find(&words).is_ok_and(|spec| spec.is_callable());
+            let reply = match self.run_command(context, &words) {
+                Ok(reply) => reply,
+                Err(error @ Error::Reply(_)) => error.into(),
+                Err(failure @ Error::Failure(_)) => return Err(failure),
+            };
+
+            if let Some(range) = context.streamed.take() {
+                replies.push_streamed(range);
+            } else {
+                // The strings are in memory twice while they are encoded.
+                context.release_work(replies.memory_bytes());
+                context.spend(2 * reply.bulk_bytes())?;
+                replies.push_encoded(reply.to_bytes(self.unit.resp3));
+            }
+            context.release_work(replies.memory_bytes());
+        }
+
+        let result = RedisResult {
+            wait: context.wait.take(),
+            ..RedisResult::default()
+        };
+        Ok(replies.into_answer(result, context.transaction.limits()))
+    }
+}

@@ -1,0 +1,497 @@
+//! Takes the steps of [large units](cirrus_redis_commands::large) on their shards' leaders.
+//!
+//! A unit that may write holds its user's lock from its first step to its last, and both have its
+//! request id. So a repeated request waits for the earlier attempt, and then finds its reply.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_kv::staged_changes::{ReadSet, StagedChange};
+use cirrus_kv::transactions::{Footprint, Interruption, Isolation};
+use cirrus_kv::{ShardHead, Transaction, describe, split};
+use cirrus_limiter::{FairSemaphore, Limiter, Tenant};
+use cirrus_platform::chance::Seed;
+use cirrus_platform::threads;
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::redis_commit::Step;
+use cirrus_proto::internal::v1::{
+    ChangePart, ChangeSets, Command, RedisCommit, RedisExecute, RedisFinish, RedisKeyLock, reply,
+};
+use cirrus_proto::routing::routing_key;
+use cirrus_proto::v1::{RedisExecuteResponse, RedisReplyPart, RedisResult, RedisRoute, RedisUnit};
+use cirrus_proto::{Failure, Reason};
+use cirrus_redis_commands::large::{self, Outcome, Replies};
+use cirrus_replication::{
+    Executed, LocalLock, LockOutcome, OwnedSnapshot, Shard, TransactionPermit,
+};
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout_at};
+
+use super::open_replies::{OpenReplies, OpenReply};
+use super::{Runner, guarded};
+use crate::calls::CallContext;
+use crate::pool::ReadPool;
+use crate::quotas::Claim;
+use crate::reads::check_rights;
+use crate::sql_transactions::erasures_of;
+
+/// Maximum number of large units that run or are staged at once on a node.
+const RUNNING_MAX: usize = 4;
+/// All replies that wait may take this many times the memory of one unit.
+const REPLY_MEMORY_FACTOR: usize = 2;
+/// Once a unit runs, it goes on beyond its request's deadline, and each step may take this long.
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The longest pause between two staged parts.
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+
+/// The large units on a node.
+pub struct LargeUnits {
+    context: CallContext,
+    running: FairSemaphore,
+    replies: Arc<OpenReplies>,
+    /// Counts bytes.
+    reply_memory: Limiter,
+    reply_readers: ReadPool<()>,
+}
+
+impl LargeUnits {
+    pub(crate) fn new(context: &CallContext) -> Arc<LargeUnits> {
+        metrics::describe_counter!(
+            "cirrus_redis_large_commands_total",
+            "Redis commands, transactions and scripts that were too large for a shard's executor."
+        );
+        let reply_bytes = context
+            .limits
+            .redis_memory_bytes
+            .saturating_mul(REPLY_MEMORY_FACTOR);
+        Arc::new(LargeUnits {
+            context: context.clone(),
+            running: FairSemaphore::new(RUNNING_MAX),
+            replies: Arc::default(),
+            reply_memory: Limiter::new("bytes in large Redis replies", reply_bytes),
+            reply_readers: ReadPool::new("reply"),
+        })
+    }
+
+    /// Serves a request with the route for large units. This node must lead the shard.
+    ///
+    /// # Errors
+    /// Like those of the executor. After OUTCOME_UNKNOWN, the unit may still be running.
+    pub async fn serve(
+        self: &Arc<Self>,
+        shard: &Arc<Shard>,
+        command: &Arc<Command>,
+        request: &RedisExecute,
+        deadline: Instant,
+    ) -> Result<RedisExecuteResponse, Failure> {
+        if request.closes_reply != 0 {
+            self.replies.close(request.closes_reply);
+            return Ok(RedisExecuteResponse::default());
+        }
+
+        check_rights(&self.context.rights, shard, command, deadline).await?;
+        let unit = Arc::new(Unit {
+            node: self.clone(),
+            shard: shard.clone(),
+            command: command.clone(),
+            request: request.clone(),
+            erasures: erasures_of(&self.context.rights, routing_key(&request.key))?,
+            deadline,
+        });
+        let result = match &request.fetches {
+            Some(part) => unit.fetch(**part).await?,
+            None => unit.spawn().await?,
+        };
+        Ok(RedisExecuteResponse {
+            results: vec![result],
+        })
+    }
+}
+
+/// One request for a large unit.
+struct Unit {
+    node: Arc<LargeUnits>,
+    shard: Arc<Shard>,
+    command: Arc<Command>,
+    request: RedisExecute,
+    /// How often the user had been erased when it began.
+    erasures: u32,
+    /// It waits for its turn until then.
+    deadline: Instant,
+}
+
+/// A unit that has run.
+struct Run {
+    outcome: Outcome,
+    snapshot: OwnedSnapshot,
+    /// Whether it has found a key expired at a time that the shard has not stored yet.
+    relies_on_clock: bool,
+}
+
+/// How a run ends, unless it fails.
+enum RunEnd {
+    Done(Box<Run>),
+    /// Transactions across shards have locked these users.
+    Blocked(Footprint),
+}
+
+impl Unit {
+    fn user(&self) -> &[u8] {
+        routing_key(&self.request.key)
+    }
+
+    fn claim(&self) -> Claim<'_> {
+        Claim::of_command(&self.command)
+    }
+
+    fn may_write(&self) -> bool {
+        self.request.request_id.is_some()
+    }
+
+    /// Returns a part of an earlier unit's replies. This does not wait for the caller's share, since
+    /// the replies may have elements that exist nowhere else.
+    async fn fetch(self: Arc<Self>, part: RedisReplyPart) -> Result<RedisResult, Failure> {
+        let open = self.node.replies.get(part.reply_id);
+        let Some(open) = open.filter(|open| open.erasures == self.erasures) else {
+            let message = "the shard's leader does not have the rest of the reply";
+            return Err(Failure::new(Reason::ConditionFailed, message));
+        };
+
+        let unit = self.clone();
+        let read = move |(): &mut (), _: &_| {
+            let limits = unit.shard.limits();
+            let take = || {
+                open.replies
+                    .lock()
+                    .part(part.index, &open.snapshot, &limits)
+            };
+            unit.node.context.shares.measure(unit.claim(), take)
+        };
+        let readers = &self.node.reply_readers;
+        readers
+            .run_without_snapshot(&self.shard, self.user(), self.deadline, || Ok(()), read)
+            .await
+    }
+
+    /// Executes the unit in a task, which goes on if the request ends.
+    async fn spawn(self: Arc<Self>) -> Result<RedisResult, Failure> {
+        let context = &self.node.context;
+        let policy = context.rights.policy();
+        drop(
+            context
+                .shares
+                .enter(self.claim(), &policy, self.deadline)
+                .await?,
+        );
+
+        match timeout_at(self.deadline, tokio::spawn(self.execute())).await {
+            Ok(joined) => joined.map_err(Failure::internal)?,
+            Err(_elapsed) => {
+                let message = "the command is large, and goes on after the request's deadline";
+                Err(Failure::new(Reason::OutcomeUnknown, message))
+            }
+        }
+    }
+
+    async fn execute(self: Arc<Self>) -> Result<RedisResult, Failure> {
+        metrics::counter!("cirrus_redis_large_commands_total").increment(1);
+
+        // The last step can only check the watched keys of its own shard.
+        let mut watched = self.request.units.iter().flat_map(|unit| &unit.watched);
+        if watched.any(|watch| routing_key(&watch.key) != self.user()) {
+            return Ok(large::rerouted(RedisRoute::Unspecified));
+        }
+        if !self.may_write() {
+            return self.run_and_finish().await;
+        }
+
+        let unit = self.clone();
+        let finding = threads::spawn_blocking(move || large::named_keys(&unit.request));
+        let named_keys = finding.await.map_err(Failure::internal)?;
+        match self.execute_locked(named_keys).await {
+            // Somebody has changed a key that the unit uses without naming it.
+            Err(failure) if failure.reason == Reason::ConditionFailed => {
+                let all_keys = RedisKeyLock::default();
+                self.execute_locked(all_keys).await
+            }
+            outcome => outcome,
+        }
+    }
+
+    async fn execute_locked(self: &Arc<Self>, keys: RedisKeyLock) -> Result<RedisResult, Failure> {
+        match self.lock(keys).await? {
+            ControlFlow::Continue(_lock) => self.run_and_finish().await,
+            ControlFlow::Break(earlier_result) => Ok(earlier_result),
+        }
+    }
+
+    /// Takes the user's lock, unless an earlier attempt has finished.
+    async fn lock(
+        &self,
+        keys: RedisKeyLock,
+    ) -> Result<ControlFlow<RedisResult, LocalLock>, Failure> {
+        let step = self.step(Step::Lock(keys));
+        let locking =
+            self.shard
+                .execute_locking(step, large::lock_name(self.user()), self.deadline);
+        let LockOutcome::Granted(lock, executed) = locking.await.map_err(without_effect)? else {
+            return Err(waited_too_long());
+        };
+        Ok(match result_of(*executed) {
+            Some(earlier_result) => ControlFlow::Break(earlier_result),
+            None => ControlFlow::Continue(lock),
+        })
+    }
+
+    async fn run_and_finish(self: &Arc<Self>) -> Result<RedisResult, Failure> {
+        let turn = timeout_at(self.deadline, self.node.running.acquire(self.user()));
+        let _turn = turn.await.map_err(|_| waited_too_long())??;
+        let in_progress = Arc::new(self.delay_planned_changes().await?);
+
+        let Run {
+            outcome,
+            snapshot,
+            relies_on_clock,
+        } = *self.run().await?;
+        let Outcome { answer, change } = outcome;
+        if relies_on_clock {
+            self.shard.store_clock(step_deadline()).await?;
+        }
+
+        // This comes before the commit, after which nothing may refuse the replies.
+        let first_part = answer.result.next_part;
+        let open_reply = match answer.replies {
+            Some(replies) => Some(self.reserve(replies, snapshot, &in_progress)?),
+            None => None,
+        };
+
+        let finished = self.finish(answer.result, change).await;
+        let may_be_fetched = match &finished {
+            Ok(result) => result.next_part == first_part,
+            Err(failure) => failure.reason == Reason::OutcomeUnknown,
+        };
+        if may_be_fetched && let (Some(part), Some(reply)) = (first_part, open_reply) {
+            let idle_time = Duration::from_millis(self.shard.limits().answer_idle_ms);
+            self.node.replies.open(part.reply_id, reply, idle_time);
+        }
+        finished
+    }
+
+    async fn delay_planned_changes(&self) -> Result<TransactionPermit, Failure> {
+        let quiescence = self.shard.quiescence();
+        if let Some(permit) = quiescence.admit(quiescence.mark_arrival()) {
+            return Ok(permit);
+        }
+        quiescence.wait_until_resumed(self.deadline).await;
+        Err(Failure::new(
+            Reason::NoLeader,
+            "the shard is being handed over or split",
+        ))
+    }
+
+    /// Runs the unit on a snapshot that has all acknowledged writes.
+    async fn run(self: &Arc<Self>) -> Result<Box<Run>, Failure> {
+        self.shard.read_barrier(self.deadline).await?;
+
+        let mut users = Footprint::of_key(&self.request.key);
+        loop {
+            if self.shard.may_have_locks() {
+                self.shard.await_unlocked(users, self.deadline).await?;
+            }
+
+            let unit = self.clone();
+            let running = threads::spawn_blocking(move || {
+                unit.node
+                    .context
+                    .shares
+                    .measure(unit.claim(), || unit.run_on_snapshot())
+            });
+            match running.await.map_err(Failure::internal)?? {
+                RunEnd::Done(run) => return Ok(run),
+                RunEnd::Blocked(locked_users) if Instant::now() < self.deadline => {
+                    users = locked_users
+                }
+                RunEnd::Blocked(_) => return Err(waited_too_long()),
+            }
+        }
+    }
+
+    /// Blocks.
+    fn run_on_snapshot(&self) -> Result<RunEnd, Failure> {
+        let context = &self.node.context;
+        let limits = self.shard.limits();
+        let snapshot = OwnedSnapshot::of(self.shard.state());
+        let head = self.shard.clock().head_now(&snapshot)?;
+        split::check_slots(&self.command, &head)?;
+
+        let reads = ReadSet::new(&snapshot, head.clock_ms);
+        let boundary = context.catalog.boundary(self.shard.id(), &head)?;
+        let isolation = Isolation::new(&reads, &head, boundary, describe(&self.command).scope());
+        let mut transaction = Transaction::isolated(&isolation, head, &large::limits(&limits));
+        transaction.set_read_only(!self.may_write());
+        transaction.set_seed(Some(Seed::draw()));
+        transaction.set_durable_clock(ShardHead::load(&snapshot)?.clock_ms);
+
+        let start = transaction.savepoint();
+        let answer = guarded(
+            &context.rights,
+            &context.quarantine,
+            &self.command,
+            |scope, supervisor| {
+                Runner::default().run_large(&self.request, &mut transaction, scope, supervisor)
+            },
+        );
+        let relies_on_clock = transaction.relies_on_clock();
+
+        let outcome = match isolation.take_interruption() {
+            Some(Interruption::Blocked(blocked)) => return Ok(RunEnd::Blocked(blocked.footprint)),
+            Some(Interruption::Incomplete(_)) => Outcome::for_executor(),
+            None => {
+                if answer
+                    .as_ref()
+                    .is_ok_and(|answer| !answer.result.is_aborted)
+                {
+                    let policy = context.rights.policy();
+                    context
+                        .stored
+                        .check(self.shard.id(), &policy, &transaction, start)?;
+                }
+                Outcome::new(self.user(), answer, transaction, &reads, &limits)?
+            }
+        };
+        Ok(RunEnd::Done(Box::new(Run {
+            outcome,
+            snapshot,
+            relies_on_clock,
+        })))
+    }
+
+    /// Takes the memory for replies from the caller's share.
+    fn reserve(
+        &self,
+        replies: Replies,
+        snapshot: OwnedSnapshot,
+        in_progress: &Arc<TransactionPermit>,
+    ) -> Result<OpenReply, Failure> {
+        let tenant = Tenant::of_principal_for_user(self.command.principal(), self.user());
+        let memory = self
+            .node
+            .reply_memory
+            .try_acquire_many(tenant, replies.memory_bytes())?;
+        Ok(OpenReply {
+            replies: Mutex::new(replies),
+            snapshot,
+            erasures: self.erasures,
+            _memory: memory,
+            _in_progress: in_progress.clone(),
+        })
+    }
+
+    /// Stores the change, and the result under the request's id, unless a watched key has changed.
+    async fn finish(
+        &self,
+        result: RedisResult,
+        change: Option<StagedChange>,
+    ) -> Result<RedisResult, Failure> {
+        let unit = &self.request.units[0];
+        let has_watches = !unit.watched.is_empty() && result.reroute.is_none();
+        if !self.may_write() && !has_watches {
+            return Ok(result);
+        }
+
+        let mut finish = RedisFinish {
+            watches: has_watches.then(|| RedisUnit {
+                commands: Default::default(),
+                ..unit.clone()
+            }),
+            commit: None,
+            result: Some(result),
+        };
+        let Some(StagedChange { parts, commit }) = change else {
+            return self.send_finish(finish).await;
+        };
+
+        let staged_sets = commit.staged.clone().unwrap_or_default();
+        finish.commit = Some(commit);
+        let finished = match self.stage(parts).await {
+            Ok(()) => self.send_finish(finish).await,
+            Err(failure) => Err(without_effect(failure)),
+        };
+        if !finished.as_ref().is_ok_and(|result| !result.is_aborted) {
+            self.discard(staged_sets).await;
+        }
+        finished
+    }
+
+    async fn stage(&self, parts: Vec<ChangePart>) -> Result<(), Failure> {
+        for part in parts {
+            let began = Instant::now();
+            self.shard
+                .execute(self.step(Step::Stage(part)), step_deadline())
+                .await?;
+
+            // Without a pause, the replicas have no time to flush, and other users wait.
+            tokio::time::sleep((began.elapsed() / 2).min(PAUSE_MAX)).await;
+        }
+        Ok(())
+    }
+
+    async fn send_finish(&self, finish: RedisFinish) -> Result<RedisResult, Failure> {
+        let step = self.step(Step::Finish(Box::new(finish)));
+        let executed = self.shard.execute(step, step_deadline()).await?;
+        result_of(executed).ok_or_else(|| Failure::internal("a large unit has no result"))
+    }
+
+    async fn discard(&self, sets: ChangeSets) {
+        let step = self.step(Step::Discard(sets));
+        if let Err(failure) = self.shard.execute(step, step_deadline()).await {
+            tracing::debug!(%failure, "staged pages stay until they count as abandoned");
+        }
+    }
+
+    fn step(&self, step: Step) -> Command {
+        let request_id = match step {
+            Step::Lock(_) | Step::Finish(_) => self.request.request_id.clone(),
+            Step::Stage(_) | Step::Discard(_) => None,
+        };
+        let commit = RedisCommit {
+            key: self.request.key.clone(),
+            request_id,
+            needs_no_space: self.request.needs_no_space,
+            erasures: self.erasures,
+            step: Some(step),
+        };
+        Command::new(
+            self.command.principal(),
+            Kind::RedisCommit(Box::new(commit)),
+        )
+    }
+}
+
+fn step_deadline() -> Instant {
+    Instant::now() + STEP_TIMEOUT
+}
+
+fn result_of(executed: Executed) -> Option<RedisResult> {
+    match executed.reply.kind? {
+        reply::Kind::Redis(mut response) => response.results.pop(),
+        _ => None,
+    }
+}
+
+/// Converts the failure of a step before the last. The unit has had no effect, and can be retried.
+fn without_effect(failure: Failure) -> Failure {
+    match failure.reason {
+        Reason::OutcomeUnknown => Failure {
+            reason: Reason::NoLeader,
+            ..failure
+        },
+        _ => failure,
+    }
+}
+
+fn waited_too_long() -> Failure {
+    let message = "the deadline passed while a large command waited for its turn";
+    Failure::new(Reason::DeadlineExceeded, message)
+}
