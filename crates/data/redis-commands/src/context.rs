@@ -13,6 +13,7 @@ use cirrus_platform::chance::{Generator, Source};
 use cirrus_proto::v1::{RedisWait, ValueType};
 use cirrus_proto::{Failure, Reason};
 
+use crate::blocked::Tracker;
 use crate::large::StreamedRange;
 use crate::{Cursors, Error, Kind, Reply, Result, Spec, TimeLimit, fail, names};
 
@@ -47,6 +48,8 @@ pub struct Context<'a, 'v> {
     pub(crate) may_stream: bool,
     /// Set by a command that streams its reply.
     pub(crate) streamed: Option<Box<StreamedRange>>,
+    /// `None` in a procedure, and while no client is blocked.
+    pub(crate) tracker: Option<Tracker<'a>>,
     work_spent: Cell<usize>,
     work_max: usize,
     time_limit: Option<&'a dyn TimeLimit>,
@@ -72,6 +75,7 @@ impl<'a, 'v> Context<'a, 'v> {
             is_large: false,
             may_stream: false,
             streamed: None,
+            tracker: None,
             work_spent: Cell::new(0),
             work_max,
             time_limit: None,
@@ -127,6 +131,9 @@ impl<'a, 'v> Context<'a, 'v> {
 
         let work_before = self.work_spent();
         self.spend(words.len() * ELEMENT_WORK)?;
+        if let Some(tracker) = &mut self.tracker {
+            tracker.begin_command(spec, words, &self.prefix);
+        }
         let outcome = run(self, words);
         self.release_work(work_before);
         outcome
@@ -145,6 +152,7 @@ impl<'a, 'v> Context<'a, 'v> {
             value_type: value_type.into(),
             timeout_ms,
             command: Bytes::new(),
+            ticket: 0,
         });
         Reply::NullArray
     }
@@ -339,6 +347,9 @@ impl Context<'_, '_> {
     /// Writes a key as it is stored. `None` removes it.
     pub(crate) fn write_stored(&mut self, stored_key: Bytes, value: Option<Value>) -> Result<()> {
         self.scope.check_write(&stored_key)?;
+        if let Some(tracker) = &mut self.tracker {
+            tracker.note_write(self.transaction, &stored_key, value.as_ref())?;
+        }
 
         let read_bytes_before = self.transaction.read_bytes();
         let written_bytes = value.as_ref().map_or(0, |value| value.value.len());

@@ -18,6 +18,7 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 pub mod arguments;
+mod blocked;
 mod commands;
 mod context;
 mod cursors;
@@ -36,6 +37,7 @@ mod time_limit;
 mod tree;
 mod watches;
 
+pub use blocked::{POSTPONED_RETRY, POSTPONEMENT_MAX, RENEWAL_PERIOD};
 pub use commands::scan::ScanOptions;
 pub use context::Context;
 pub use cursors::Cursors;

@@ -10,12 +10,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_kv::{KeyScope, Savepoint, Transaction};
-use cirrus_proto::internal::v1::{RedisExecute, Table};
+use cirrus_proto::internal::v1::{RedisExecute, RedisJob, Table};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{RedisExecuteResponse, RedisResult, RedisRoute, RedisScript, RedisUnit};
 use cirrus_proto::{Failure, Reason};
 
+use crate::blocked::{Jobs, Notes, Tracker, WaitQueues, postponed};
 use crate::context::ELEMENT_WORK;
 use crate::large::{KeyLocks, rerouted};
 use crate::names::sha1_hex;
@@ -126,18 +127,25 @@ pub struct Runner<S> {
     missing_keys: MissingKeys,
     /// The keys that large units are changing.
     pub key_locks: KeyLocks,
+    wait_queues: WaitQueues,
 }
 
 impl<S: Scripts> Runner<S> {
     /// Must be called before each of the shard's commands, of whatever kind.
     pub fn begin_command(&mut self, transaction: &Transaction<'_>) {
         self.missing_keys.begin_command(transaction);
+        if !self.wait_queues.is_empty() {
+            self.wait_queues.begin_command(transaction.now_ms());
+        }
     }
 
     /// Must be called after each of them that takes effect.
     pub fn end_command(&mut self, transaction: &Transaction<'_>, start: Savepoint) {
         if !self.missing_keys.is_empty() {
             self.missing_keys.end_command(transaction, start);
+        }
+        if !self.wait_queues.is_empty() {
+            self.wait_queues.end_command();
         }
     }
 
@@ -176,10 +184,16 @@ impl<S: Scripts> Runner<S> {
     ) -> std::result::Result<RedisExecuteResponse, Failure> {
         let mut run = RequestRun::begin(request, transaction, scope, mode, supervisor);
         let mut results = Vec::with_capacity(request.units.len());
+        let mut jobs = Jobs::of(request);
 
         for unit in &request.units {
+            let Some(job) = jobs.advance() else {
+                results.push(postponed());
+                continue;
+            };
+
             let is_first = results.is_empty();
-            let result = match self.run_unit(&mut run, unit, transaction) {
+            let result = match self.run_unit(&mut run, job, unit, transaction) {
                 Ok(result) => result,
                 Err(Error::Failure(failure)) if run.is_ended_by(&failure, transaction) => {
                     return Err(*failure);
@@ -191,6 +205,12 @@ impl<S: Scripts> Runner<S> {
                 }
                 Err(error) => aborted(&error.into(), unit),
             };
+            if result.is_postponed {
+                if request.jobs.is_empty() {
+                    break;
+                }
+                jobs.postpone();
+            }
 
             // The next unit may be of the same connection, and must not overtake a rerouted one.
             let is_rerouted = result.reroute.is_some();
@@ -211,10 +231,12 @@ impl<S: Scripts> Runner<S> {
         Ok(RedisExecuteResponse { results })
     }
 
-    /// Runs a unit, and adds its work to the request's. If it fails, its writes are undone.
+    /// Runs a unit, and adds its work to the request's. If it fails or is postponed, its writes are
+    /// undone.
     fn run_unit(
         &mut self,
         run: &mut RequestRun<'_>,
+        job: &RedisJob,
         unit: &RedisUnit,
         transaction: &mut Transaction<'_>,
     ) -> Result<RedisResult> {
@@ -231,6 +253,7 @@ impl<S: Scripts> Runner<S> {
         context.prefix = run.prefix.clone();
         context.resp3 = unit.resp3;
         context.cursors = Some(&mut self.cursors);
+        context.tracker = self.wait_queues.tracker_for(job);
 
         let mut unit_run = UnitRun {
             run,
@@ -238,15 +261,14 @@ impl<S: Scripts> Runner<S> {
             scripts,
             missing_keys: &mut self.missing_keys,
         };
-        let outcome = unit_run.execute(&mut context);
+        let mut outcome = unit_run.execute(&mut context);
         run.work_spent = run.work_spent.saturating_add(context.work_spent());
 
-        if outcome.is_err() {
-            transaction.rollback_to(unit_start);
-        }
+        let notes = context.tracker.map(Tracker::into_notes);
 
         // The units of other connections must not wait with this one.
         if run.route == RedisRoute::Batched
+            && outcome.is_ok()
             && self
                 .key_locks
                 .find_conflict(transaction, unit_start)
@@ -255,7 +277,44 @@ impl<S: Scripts> Runner<S> {
             transaction.rollback_to(unit_start);
             return Ok(rerouted(RedisRoute::Alone));
         }
+
+        if let Some(notes) = notes {
+            outcome =
+                outcome.and_then(|result| self.take_turn(run, job, &notes, result, transaction));
+        }
+
+        let takes_effect = matches!(&outcome, Ok(result) if !result.is_postponed);
+        if !takes_effect {
+            transaction.rollback_to(unit_start);
+        }
         outcome
+    }
+
+    /// Returns a unit's result, unless a blocked client must go first. If the unit is itself that
+    /// of a blocked client, updates its place.
+    fn take_turn(
+        &mut self,
+        run: &mut RequestRun<'_>,
+        job: &RedisJob,
+        notes: &Notes,
+        mut result: RedisResult,
+        transaction: &Transaction<'_>,
+    ) -> Result<RedisResult> {
+        let queues = &mut self.wait_queues;
+        if queues.must_postpone(job, notes, transaction.now_ms()) {
+            result = postponed();
+        }
+        run.work_spent = run.work_spent.saturating_add(queues.take_work());
+
+        if let Some(waiter) = &job.waiter {
+            let concerns_place = waiter.ticket != 0 || result.wait.is_some();
+            if run.mode == RunMode::Read && concerns_place {
+                let message = "only the executor knows the blocked clients";
+                return Err(Failure::new(Reason::ConditionFailed, message).into());
+            }
+            queues.update(waiter, notes, &mut result, transaction);
+        }
+        Ok(result)
     }
 }
 

@@ -1,5 +1,5 @@
-//! Blocking commands. No leader holds one: this node tries it again whenever one of its keys has
-//! changed.
+//! Blocking commands. This node tries one again whenever one of its keys has changed. The leader
+//! only keeps its place, and postpones whatever would take its data first.
 
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use cirrus_redis_commands::Reply;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use crate::attempts::Attempts;
 use crate::feeds::Feed;
 use crate::lanes::PendingUnit;
 use crate::pipeline::ReplyShape;
@@ -34,30 +35,43 @@ pub(crate) async fn run(
     session: &Session,
     socket: &mut Socket,
     command_name: &str,
-    mut pending: PendingUnit,
+    pending: PendingUnit,
+    feeds: &mut Vec<Feed>,
+) -> Result<Bytes, Closed> {
+    let mut attempts = Attempts::new(&session.tenant, pending);
+    let outcome = wait_for_reply(session, socket, command_name, &mut attempts, feeds).await;
+    attempts.withdraw();
+    outcome
+}
+
+async fn wait_for_reply(
+    session: &Session,
+    socket: &mut Socket,
+    command_name: &str,
+    attempts: &mut Attempts<'_>,
     feeds: &mut Vec<Feed>,
 ) -> Result<Bytes, Closed> {
     let Session { tenant, client, .. } = session;
     let began = Instant::now();
 
-    let mut result = tenant.lanes.run_one(&pending).await?;
+    let mut result = first_result(session, socket, attempts).await?;
     let Some(mut wait) = result.wait.take() else {
         return Ok(ReplyShape::default().reply(result));
     };
     drop(result);
-    prepare_for_retries(&mut pending, &mut wait);
+    prepare_for_retries(&mut attempts.pending, &mut wait);
 
     let following = tokio::select! {
         // A stopping node opens no feeds.
         biased;
         () = socket.drain_watch.reached(Phase::Closing) => return Err(Closed),
-        following = start_following(tenant, &pending, &wait, feeds) => following,
+        following = start_following(tenant, &attempts.pending, &wait, feeds) => following,
     };
     let _reservation = match following {
         Ok(reservation) => reservation,
         Err(failure) => return Ok(session.encode(Err(failure.into()))),
     };
-    let waiter = tenant.waiters.add(&wait);
+    let waiter = tenant.waiters.add(&wait, attempts.number());
     // A timeout of 0 means to wait forever.
     let deadline = match wait.timeout_ms {
         0 => None,
@@ -69,11 +83,12 @@ pub(crate) async fn run(
 
     // The loop begins with an attempt, since a key may have changed before the waiter was added.
     loop {
-        let result = tenant.lanes.run_one(&pending).await?;
-        if !keeps_waiting(command_name, &result) {
-            return Ok(ReplyShape::default().reply(result));
+        if let Some(result) = attempts.run().await? {
+            if !keeps_waiting(command_name, &result) {
+                return Ok(ReplyShape::default().reply(result));
+            }
+            waiter.note_nothing_found();
         }
-        drop(result);
 
         // From here on, other connections see the client as blocked.
         if let Some(unblock) = unblock.take() {
@@ -92,10 +107,31 @@ pub(crate) async fn run(
                 return Ok(session.encode(Ok(Reply::NullArray)));
             }
             () = waiter.changed.notified() => {}
+            () = attempts.due() => {}
             () = client.has_messages.notified() => {
                 client.take_messages(&mut socket.output);
                 socket.flush().await?;
             }
+        }
+    }
+}
+
+/// Repeats the first attempt while it is postponed. The timeout does not end that, since there may
+/// be enough for this client, too.
+async fn first_result(
+    session: &Session,
+    socket: &mut Socket,
+    attempts: &mut Attempts<'_>,
+) -> Result<RedisResult, Closed> {
+    loop {
+        if let Some(result) = attempts.run().await? {
+            return Ok(result);
+        }
+        tokio::select! {
+            biased;
+            closed = socket.closed() => return Err(closed),
+            () = session.client.killed.notified() => return Err(Closed),
+            () = attempts.due() => {}
         }
     }
 }

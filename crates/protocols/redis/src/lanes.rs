@@ -17,19 +17,20 @@
 //! - A lane has an entry in the map exactly while it has a task.
 //! - A job has at least one unit, and all its units have the lane's target.
 //! - A lane has at most one request on its way, and its jobs are sent in the order of their
-//!   arrival.
+//!   arrival. Within a request, those of blocked clients come first.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cirrus_proto::internal::v1::RedisExecute;
+use cirrus_proto::internal::v1::{RedisExecute, RedisJob};
 use cirrus_proto::v1::{RedisResult, RedisScript, RedisUnit};
 use cirrus_proto::{Failure, Reason};
-use cirrus_redis_commands::{Error, Kind, Reply, names};
+use cirrus_redis_commands::{Error, Kind, POSTPONED_RETRY, POSTPONEMENT_MAX, Reply, names};
 use hashbrown::HashMap;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use crate::backend::Backend;
 use crate::socket::Closed;
@@ -73,6 +74,7 @@ type Outcome = Result<Vec<RedisResult>, Failure>;
 /// One connection's units.
 struct Job {
     units: Vec<PendingUnit>,
+    description: RedisJob,
     done: oneshot::Sender<Outcome>,
 }
 
@@ -81,6 +83,14 @@ impl Job {
     fn weight(&self) -> usize {
         let weight = |pending: &PendingUnit| pending.unit.commands.len().max(UNIT_BYTES_MIN);
         self.units.iter().map(weight).sum()
+    }
+
+    /// Returns the ticket of its blocked client. Other jobs come after all tickets.
+    fn rank(&self) -> u64 {
+        match self.description.waiter {
+            Some(waiter) if waiter.ticket != 0 => waiter.ticket,
+            _ => u64::MAX,
+        }
     }
 
     fn finish(self, outcome: Outcome) {
@@ -94,6 +104,8 @@ struct Lane {
     target: Target,
     /// Reads have lanes of their own, so that their replies are never stored.
     may_write: bool,
+    /// The reads of blocked clients need the shard's executor, for which other reads must not wait.
+    needs_executor: bool,
 }
 
 pub(crate) struct Lanes {
@@ -116,11 +128,46 @@ impl Lanes {
         self: &Arc<Self>,
         units: &[PendingUnit],
     ) -> Result<Vec<RedisResult>, Closed> {
-        let Ok(outcome) = self.submit(units).await else {
+        let results = self.try_run(units, RedisJob::default()).await?;
+        if results.is_empty() {
+            return Box::pin(self.run_postponed(units)).await;
+        }
+        Ok(results)
+    }
+
+    /// Repeats units until the first one is no longer postponed.
+    async fn run_postponed(
+        self: &Arc<Self>,
+        units: &[PendingUnit],
+    ) -> Result<Vec<RedisResult>, Closed> {
+        let mut retries = POSTPONED_RETRY.start_until(Instant::now() + POSTPONEMENT_MAX);
+        loop {
+            retries.pause().await;
+            let job = RedisJob {
+                is_overdue: !retries.can_retry(),
+                ..RedisJob::default()
+            };
+
+            // The others would only fill requests that they share with other connections.
+            let results = self.try_run(&units[..1], job).await?;
+            if !results.is_empty() {
+                return Ok(results);
+            }
+        }
+    }
+
+    /// Like [`Self::run`], but returns no result if the first unit is postponed for a blocked
+    /// client.
+    pub(crate) async fn try_run(
+        self: &Arc<Self>,
+        units: &[PendingUnit],
+        job: RedisJob,
+    ) -> Result<Vec<RedisResult>, Closed> {
+        let Ok(outcome) = self.submit(units, job).await else {
             return Err(Closed);
         };
         let failure = match outcome {
-            Ok(results) => return Ok(results),
+            Ok(results) => return Ok(without_postponed(results)),
             Err(failure) => failure,
         };
 
@@ -128,8 +175,12 @@ impl Lanes {
         // even if another unit exceeds the quota. So the first unit is retried in a request of its
         // own.
         if failure.is_rejection() {
-            return match Box::pin(self.execute(vec![&units[0]])).await {
-                Ok(results) => Ok(results),
+            let alone = RedisJob {
+                unit_count: 1,
+                ..job
+            };
+            return match Box::pin(self.execute(vec![&units[0]], vec![alone])).await {
+                Ok(results) => Ok(without_postponed(results)),
                 Err(failure) => Ok(vec![aborted_result(failure, units)?]),
             };
         }
@@ -146,10 +197,16 @@ impl Lanes {
     }
 
     /// Adds a job to its lane, which is opened if necessary.
-    fn submit(self: &Arc<Self>, units: &[PendingUnit]) -> oneshot::Receiver<Outcome> {
+    pub(crate) fn submit(
+        self: &Arc<Self>,
+        units: &[PendingUnit],
+        job: RedisJob,
+    ) -> oneshot::Receiver<Outcome> {
+        let may_write = units.iter().any(PendingUnit::may_write);
         let lane = Lane {
             target: units[0].target.clone(),
-            may_write: units.iter().any(PendingUnit::may_write),
+            may_write,
+            needs_executor: may_write || job.waiter.is_some(),
         };
         debug_assert!(
             units[1..].iter().all(|unit| unit.target == lane.target),
@@ -164,6 +221,10 @@ impl Lanes {
         });
         queue.push_back(Job {
             units: units.to_vec(),
+            description: RedisJob {
+                unit_count: units.len() as u32,
+                ..job
+            },
             done,
         });
         outcome
@@ -181,7 +242,8 @@ impl Lanes {
             }
 
             let units = jobs.iter().flat_map(|job| &job.units).collect();
-            let outcome = self.execute(units).await;
+            let descriptions = jobs.iter().map(|job| job.description).collect();
+            let outcome = self.execute(units, descriptions).await;
             jobs = finish_jobs(jobs, outcome);
         }
     }
@@ -193,6 +255,7 @@ impl Lanes {
             .get_mut(lane)
             .expect("only a lane's own task removes its entry");
 
+        let left_over = jobs.len();
         let mut weight: usize = jobs.iter().map(Job::weight).sum();
         while weight < BYTES_TARGET
             && let Some(job) = queue.pop_front()
@@ -200,6 +263,8 @@ impl Lanes {
             weight += job.weight();
             jobs.push(job);
         }
+        // The leader would postpone whoever comes before a client that has waited longer.
+        jobs[left_over..].sort_by_key(Job::rank);
 
         // Jobs are submitted under this lock, so none can join a lane that is closing.
         if jobs.is_empty() {
@@ -209,16 +274,25 @@ impl Lanes {
     }
 
     /// Sends as many of the units as one request may have.
-    async fn execute(&self, mut units: Vec<&PendingUnit>) -> Outcome {
+    async fn execute(&self, mut units: Vec<&PendingUnit>, jobs: Vec<RedisJob>) -> Outcome {
         units.truncate(self.backend.limits().operations);
         let may_write = units.iter().any(|unit| unit.may_write());
 
-        let response = self.backend.execute(request_for(&units), may_write).await?;
+        let response = self
+            .backend
+            .execute(request_for(&units, jobs), may_write)
+            .await?;
         Ok(response.results)
     }
 }
 
-fn request_for(units: &[&PendingUnit]) -> RedisExecute {
+/// Returns the results of those of a job's units that have run.
+fn without_postponed(mut results: Vec<RedisResult>) -> Vec<RedisResult> {
+    results.truncate(results.partition_point(|result| !result.is_postponed));
+    results
+}
+
+fn request_for(units: &[&PendingUnit], jobs: Vec<RedisJob>) -> RedisExecute {
     // A script that several units name is sent once.
     let mut scripts = BTreeMap::new();
     for unit in units {
@@ -235,6 +309,7 @@ fn request_for(units: &[&PendingUnit]) -> RedisExecute {
         units: units.iter().map(|pending| pending.unit.clone()).collect(),
         scripts: scripts.into_values().cloned().collect(),
         needs_no_space: units.iter().all(|unit| unit.kind < Kind::Write),
+        jobs,
         ..RedisExecute::default()
     }
 }

@@ -23,6 +23,7 @@
 // The future of a request contains those of the gateway.
 #![recursion_limit = "256"]
 
+mod attempts;
 mod backend;
 mod blocking;
 mod channels;

@@ -689,12 +689,18 @@ fn uses_request_id(command: &Command, reply: &Reply, transaction: &Transaction<'
         }
         Some(Kind::SqlOneShotStatement(_)) => one_shot::has_committed(reply),
         Some(Kind::SqlOneShotBatch(batch)) => one_shot::may_write(batch),
+        // Its first unit is postponed, and it comes again with the same id.
+        Some(Kind::Redis(_)) if has_no_results(reply) => false,
         // A first attempt that writes nothing needs no record. Its client either gets this reply,
         // or ignores it and sends an attempt whose reply is stored. Idle workers thus write
         // nothing.
         Some(Kind::Redis(request)) if request.is_first_attempt => transaction.write_set_bytes() > 0,
         _ => true,
     }
+}
+
+fn has_no_results(reply: &Reply) -> bool {
+    matches!(&reply.kind, Some(reply::Kind::Redis(response)) if response.results.is_empty())
 }
 
 /// Whether a failure is a procedure's own answer: it has raised an error, or returned nothing.

@@ -30,6 +30,7 @@ impl Description for RedisExecute {
             is_first_attempt: false,
             needs_no_space: false,
             scripts: Vec::new(),
+            jobs: Vec::new(),
             ..self.clone()
         }))
     }

@@ -311,6 +311,10 @@ impl Tree {
         page::count(&self.collection.root)
     }
 
+    pub(crate) fn stored_key(&self) -> &Bytes {
+        &self.stored_key
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0
     }

@@ -1,10 +1,11 @@
 //! Redis's commands, from gRPC and from the port for Redis's clients.
 
 use bytes::Bytes;
-use cirrus_proto::internal::v1::{RedisExecute, command, reply};
+use cirrus_proto::internal::v1::{RedisExecute, RedisJob, command, reply};
 use cirrus_proto::{Failure, feature_level, v1};
-use cirrus_redis_commands::{Kind, request, table};
+use cirrus_redis_commands::{Kind, POSTPONED_RETRY, POSTPONEMENT_MAX, request, table};
 use cirrus_routing::Routed;
+use tokio::time::Instant;
 
 use crate::authorization::Need;
 use crate::context::RequestContext;
@@ -27,9 +28,40 @@ async fn execute(
     let cluster = gateway.node.cluster();
     cluster.check_feature_level(feature_level::TRANSACTIONS)?;
 
+    // Whoever names jobs repeats the postponed ones.
+    if request.jobs.is_empty() {
+        return Box::pin(execute_first_units(gateway, context, request)).await;
+    }
+
     let command = command::Kind::Redis(request);
     let executed = gateway.shards.command(context, command).await?;
     answer_of!(reply::Kind::Redis, executed)
+}
+
+/// Repeats a request for as long as its first unit is postponed, so that it has a result.
+async fn execute_first_units(
+    gateway: &Gateway,
+    context: &RequestContext,
+    mut request: RedisExecute,
+) -> Result<Routed<v1::RedisExecuteResponse>, Failure> {
+    let mut retries = POSTPONED_RETRY.start_until(Instant::now() + POSTPONEMENT_MAX);
+    loop {
+        let command = command::Kind::Redis(request.clone());
+        let executed = gateway.shards.command(context, command).await?;
+        let response = answer_of!(reply::Kind::Redis, executed)?;
+        if !response.value.results.is_empty() {
+            return Ok(response);
+        }
+
+        retries.pause().await;
+        if !retries.can_retry() {
+            request.jobs = vec![RedisJob {
+                unit_count: request.units.len() as u32,
+                is_overdue: true,
+                waiter: None,
+            }];
+        }
+    }
 }
 
 /// Adds what the shard must know before it runs the commands. The port for Redis's clients knows

@@ -97,7 +97,8 @@ async fn a_subscriber_that_never_reads_is_disconnected() -> Result<()> {
     publisher.expect("PUBSUB NUMSUB c", "[c 1]").await
 }
 
-#[tokio::test]
+/// The clock is paused, so that no renewals are counted.
+#[tokio::test(start_paused = true)]
 async fn one_element_wakes_few_of_10_000_blocked_clients() -> Result<()> {
     let node = Node::new();
     let mut blocked = Vec::from_iter((0..10_000).map(|_| connect(&node)));

@@ -18,6 +18,7 @@ use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 #[derive(Default)]
 struct Shard {
@@ -32,6 +33,11 @@ pub(crate) struct Node {
     pub(crate) drain: Drain,
     shard: Arc<Mutex<Shard>>,
     caller: Caller,
+    /// The node's clock follows tokio's from here on, so that tests can pause it.
+    started: Instant,
+    started_since_epoch: Duration,
+    /// How long a request takes to reach the shard.
+    pub(crate) latency: Arc<Mutex<Duration>>,
     pub(crate) requests: Arc<AtomicUsize>,
     pub(crate) buffers: Limiter,
     pub(crate) standing: Arc<Mutex<Standing>>,
@@ -58,10 +64,29 @@ impl Node {
             drain,
             shard: Default::default(),
             caller: Default::default(),
+            started: Instant::now(),
+            started_since_epoch: UNIX_EPOCH.elapsed().unwrap(),
+            latency: Arc::default(),
             requests: Default::default(),
             buffers: Limiter::new("KiB", 1 << 20),
             standing: Arc::default(),
         }
+    }
+
+    /// Returns another node with the same shard and clock.
+    pub(crate) fn peer(&self, latency: Duration) -> Node {
+        Node {
+            shard: self.shard.clone(),
+            started: self.started,
+            started_since_epoch: self.started_since_epoch,
+            latency: Arc::new(Mutex::new(latency)),
+            ..Node::new()
+        }
+    }
+
+    /// Drops what only the shard's leader knows.
+    pub(crate) fn change_leader(&self) {
+        self.shard.lock().runner = Runner::default();
     }
 
     pub(crate) fn accept(&self, stream: Box<dyn cirrus_platform::Stream>) {
@@ -113,7 +138,7 @@ impl Backend for Node {
     }
 
     fn now_ms(&self) -> u64 {
-        UNIX_EPOCH.elapsed().unwrap().as_millis() as u64
+        (self.started_since_epoch + self.started.elapsed()).as_millis() as u64
     }
 
     fn tenant(&self) -> Tenant {
@@ -162,6 +187,15 @@ impl Backend for Node {
         may_write: bool,
     ) -> Result<v1::RedisExecuteResponse, Failure> {
         self.requests.fetch_add(1, Relaxed);
+        let mut latency = *self.latency.lock();
+        // A flush repeats its postponed requests, and relies on the gateway for a pause.
+        if request.jobs.is_empty() {
+            latency += Duration::from_millis(1);
+        }
+        if !latency.is_zero() {
+            tokio::time::sleep(latency).await;
+        }
+
         let Shard {
             memory,
             runner,

@@ -11,7 +11,7 @@ const ID_BYTES: usize = 16;
 /// An entry's id, which clients write as `ms-sequence`. Ids are ordered by time, and then by
 /// sequence number.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Id {
+pub(crate) struct Id {
     pub(super) ms: u64,
     pub(super) sequence: u64,
 }

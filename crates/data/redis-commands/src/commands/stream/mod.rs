@@ -58,7 +58,7 @@
 
 pub(crate) mod entries;
 pub(crate) mod groups;
-mod id;
+pub(crate) mod id;
 pub(crate) mod info;
 mod layout;
 pub(crate) mod pending;
@@ -249,13 +249,30 @@ impl Stream {
             return Ok(false);
         }
 
+        self.note_removal(context, id)?;
         self.length = self.length.saturating_sub(1);
         self.head.max_deleted_id = self.head.max_deleted_id.max(id);
         Ok(true)
     }
 
+    /// Notes that an entry goes, since a blocked reader may have to get it first.
+    fn note_removal(&self, context: &mut Context<'_, '_>, id: Id) -> Result<()> {
+        match &mut context.tracker {
+            Some(tracker) => tracker.note_removal(context.transaction, self.tree.stored_key(), id),
+            None => Ok(()),
+        }
+    }
+
     /// Removes the oldest entries, which must exist.
     fn remove_oldest(&mut self, context: &mut Context<'_, '_>, count: u64) -> Result<()> {
+        if let Some(tracker) = &context.tracker
+            && count > 0
+            && tracker.is_awaited(self.tree.stored_key())
+            && let Some(newest) = self.id_at_end(context, 0..count, End::Back)?
+        {
+            self.note_removal(context, newest)?;
+        }
+
         self.tree.remove_ranks(context, 0..count)?;
         self.length = self.length.saturating_sub(count);
         Ok(())

@@ -53,6 +53,9 @@ pub(crate) fn xread(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Resul
         context.block(keys, ValueType::Stream, timeout_ms);
         let wait = context.wait.get_or_insert_default();
         wait.command = command_to_repeat(arguments, &selections);
+        for (key, &selection) in keys.iter().zip(&selections) {
+            note_position(context, key, selection)?;
+        }
     }
     Ok(Reply::NullArray)
 }
@@ -66,6 +69,28 @@ fn reply_bytes_target(context: &Context<'_, '_>, count: u64) -> usize {
     } else {
         reply_bytes / 2
     }
+}
+
+/// Notes which of a stream's entries a blocked client waits for.
+fn note_position(
+    context: &mut Context<'_, '_>,
+    key: &[u8],
+    selection: Selection<'_>,
+) -> Result<()> {
+    let mut group_name = None;
+    let after = match selection {
+        Selection::Entries { after } | Selection::History { after, .. } => after,
+        Selection::Undelivered { reader } => {
+            group_name = Some(reader.group);
+            let stream = Stream::open(context, key)?;
+            reader.find_group(context, &stream, key)?.last_delivered_id
+        }
+    };
+
+    if let Some(tracker) = &mut context.tracker {
+        tracker.note_position(after, group_name);
+    }
+    Ok(())
 }
 
 /// Returns the keys with their entries: as a map in RESP3, and as an array of pairs in RESP2.
@@ -340,6 +365,10 @@ fn deliver_new(
     let ranks = stream.ranks_after(context, Region::ENTRIES, after, options.count)?;
     if ranks.is_empty() {
         return Ok(Vec::new());
+    }
+
+    if let Some(tracker) = &mut context.tracker {
+        tracker.note_delivery(context.transaction, stream.tree.stored_key(), reader.group)?;
     }
 
     let first_id = stream.edge_id(context, End::Front)?;
