@@ -31,6 +31,7 @@ mod ranks;
 mod reply;
 pub mod request;
 mod runner;
+mod skipper;
 mod spec;
 pub mod table;
 mod time_limit;
@@ -46,5 +47,6 @@ pub use reply::Reply;
 pub use runner::{
     RunMode, Runner, SCRIPT_CPU_FACTOR, Scope, ScriptOwner, ScriptSupervisor, Scripts, Unsupervised,
 };
+pub use skipper::Skipper;
 pub use spec::{Keys, Kind, Spec};
 pub use time_limit::TimeLimit;

@@ -6,19 +6,43 @@
 use std::fmt::Display;
 
 use bytes::Bytes;
+use cirrus_proto::{Failure, Reason};
 
 use crate::arguments::parse_integer;
 use crate::reply::{CRLF, write_bulk, write_header};
-use crate::{Reply, Result, fail};
+use crate::{Error, Reply, Result, fail};
 
 /// Maximum length of an inline command, as in Redis.
-const LINE_BYTES_MAX: usize = 64 << 10;
+pub(crate) const LINE_BYTES_MAX: usize = 64 << 10;
 const HEADER_BYTES_MAX: usize = 32;
 const WORDS_MAX: i64 = 1 << 18;
+/// Redis takes greater numbers than these two for a sign that the request is malformed.
+const ANNOUNCED_WORDS_MAX: i64 = i32::MAX as i64;
 const BULK_BYTES_MAX: i64 = 512 << 20;
 
-fn malformed<T>(problem: impl Display) -> Result<T> {
+pub(crate) fn malformed<T>(problem: impl Display) -> Result<T> {
     fail(format!("Protocol error: {problem}"))
+}
+
+#[cold]
+fn too_many_bytes(bytes: usize, bytes_max: usize) -> Error {
+    let message = format!("the request has at least {bytes} bytes, above the limit of {bytes_max}");
+    Failure::new(Reason::WriteSetTooLarge, message).into()
+}
+
+#[cold]
+fn too_many_words(words: i64) -> Error {
+    let message = format!("the request has {words} words, above the limit of {WORDS_MAX}");
+    Failure::new(Reason::TooManyOperations, message).into()
+}
+
+/// Fails if the input begins with anything but a bulk string.
+#[inline]
+pub(crate) fn check_word_marker(input: &[u8]) -> Result<()> {
+    match input.first() {
+        None | Some(b'$') => Ok(()),
+        Some(&marker) => malformed(format!("expected '$', got '{}'", char::from(marker))),
+    }
 }
 
 /// Appends a command.
@@ -37,17 +61,17 @@ pub fn to_bytes(words: &[impl AsRef<[u8]>]) -> Bytes {
 }
 
 /// Whether a request is an array. Any other is an inline command.
-fn is_array(request: &[u8]) -> bool {
+pub(crate) fn is_array(request: &[u8]) -> bool {
     request.first() == Some(&b'*')
 }
 
 /// The line with which an array or a bulk string begins, such as `*3` or `$5`.
 #[derive(Clone, Copy)]
-struct Header {
+pub(crate) struct Header {
     /// `None` if the line is malformed.
     number: Option<i64>,
     /// The length of the line, with its line break.
-    length: usize,
+    pub(crate) length: usize,
 }
 
 impl Header {
@@ -57,7 +81,7 @@ impl Header {
     };
 
     /// Reads the first line, whatever its marker; `None` if it is incomplete.
-    fn parse(input: &[u8]) -> Option<Header> {
+    pub(crate) fn parse(input: &[u8]) -> Option<Header> {
         let searched = &input[..input.len().min(HEADER_BYTES_MAX)];
         let Some(line_feed) = searched.iter().position(|byte| *byte == b'\n') else {
             return (input.len() >= HEADER_BYTES_MAX).then_some(Header::TOO_LONG);
@@ -68,6 +92,24 @@ impl Header {
             number: after_marker.strip_suffix(b"\r").and_then(parse_integer),
             length: line_feed + 1,
         })
+    }
+
+    /// Returns the length of the array that this begins.
+    #[inline]
+    pub(crate) fn word_count(self) -> Result<i64> {
+        match self.number {
+            Some(word_count @ ..=ANNOUNCED_WORDS_MAX) => Ok(word_count),
+            _ => malformed("invalid multibulk length"),
+        }
+    }
+
+    /// Returns the size of the bulk string that this begins, with its header and its line break.
+    #[inline]
+    pub(crate) fn encoded_word_bytes(self) -> Result<usize> {
+        match self.number {
+            Some(bytes @ 0..=BULK_BYTES_MAX) => Ok(self.length + bytes as usize + CRLF.len()),
+            _ => malformed("invalid bulk length"),
+        }
     }
 }
 
@@ -85,7 +127,8 @@ impl Framer {
     /// grow.
     ///
     /// # Errors
-    /// Redis's protocol errors, after which the connection must be closed.
+    /// [`Error::Failure`] if the request is too large, in which case a [`crate::Skipper`] can find
+    /// its end. Otherwise Redis's protocol errors, after which the connection must be closed.
     pub fn frame(&mut self, input: &[u8], bytes_max: usize) -> Result<Option<usize>> {
         if is_array(input) {
             self.frame_array(input, bytes_max)
@@ -121,11 +164,8 @@ impl Framer {
                 return Ok(Some(length));
             }
 
-            if self.words_left.is_some()
-                && let Some(&marker) = unread.first()
-                && marker != b'$'
-            {
-                return malformed(format!("expected '$', got '{}'", char::from(marker)));
+            if self.words_left.is_some() {
+                check_word_marker(unread)?;
             }
 
             let Some(header) = Header::parse(unread) else {
@@ -137,19 +177,17 @@ impl Framer {
             }
 
             if self.length > bytes_max {
-                return malformed(format!(
-                    "the request has at least {} bytes, above the limit of {bytes_max}",
-                    self.length
-                ));
+                return Err(too_many_bytes(self.length, bytes_max));
             }
         }
         Ok(None)
     }
 
     fn begin_array(&mut self, header: Header) -> Result<()> {
-        let Some(word_count @ ..=WORDS_MAX) = header.number else {
-            return malformed("invalid multibulk length");
-        };
+        let word_count = header.word_count()?;
+        if word_count > WORDS_MAX {
+            return Err(too_many_words(word_count));
+        }
 
         self.words_left = Some(word_count);
         self.length = header.length;
@@ -157,12 +195,8 @@ impl Framer {
     }
 
     fn skip_word(&mut self, header: Header, words_left: i64) -> Result<()> {
-        let Some(word_bytes @ 0..=BULK_BYTES_MAX) = header.number else {
-            return malformed("invalid bulk length");
-        };
-
+        self.length += header.encoded_word_bytes()?;
         self.words_left = Some(words_left - 1);
-        self.length += header.length + word_bytes as usize + CRLF.len();
         Ok(())
     }
 }

@@ -66,6 +66,14 @@ impl Command {
         self.spec.name.ends_with("unsubscribe")
     }
 
+    /// Whether the commands that follow would do or answer something else without it.
+    pub(crate) fn affects_later_commands(&self) -> bool {
+        matches!(
+            self.spec.name,
+            "select" | "hello" | "discard" | "client|reply"
+        )
+    }
+
     /// Whether it replaces or ends the login, which a client may do even after its credentials have
     /// expired.
     pub(crate) fn changes_login(&self) -> bool {

@@ -42,6 +42,7 @@ use crate::handshake::Handshake;
 use crate::lanes::PendingUnit;
 use crate::metering::{measured, pause};
 use crate::pipeline::{LocalReply, Pipeline, PreparedUnit, ReplyShape};
+use crate::refusal::{BadRequest, BadRequestKind};
 use crate::script_cache::ScriptCache;
 use crate::service::Service;
 use crate::session::Session;
@@ -125,8 +126,8 @@ async fn log_in(socket: &mut Socket, login: &dyn Login) -> Result<LoggedIn, Clos
                 socket.read(Phase::Closing).await?;
                 continue;
             }
-            Err(malformed) => {
-                socket.reply(&Reply::from(malformed).to_bytes(false));
+            Err(bad) => {
+                socket.reply(&Reply::from(bad.error).to_bytes(false));
                 return Err(Closed);
             }
         };
@@ -220,7 +221,7 @@ impl<'c> Connection<'c> {
             match next {
                 Ok(Some(request)) => self.dispatch(request).await?,
                 Ok(None) => self.wait().await?,
-                Err(malformed) => return self.close_with(malformed).await,
+                Err(bad) => Box::pin(self.refuse(bad)).await?,
             }
 
             if self.pipeline.is_full() {
@@ -295,6 +296,16 @@ impl<'c> Connection<'c> {
         self.reply(Err(error));
         self.run_pipeline().await?;
         Err(Closed)
+    }
+
+    async fn refuse(&mut self, bad: BadRequest) -> Result<(), Closed> {
+        match bad.kind {
+            BadRequestKind::Fatal => return self.close_with(bad.error).await,
+            BadRequestKind::Skipped => self.transaction.spoil_if_open(),
+            BadRequestKind::SkippedWatch => self.transaction.lose_watch(),
+        }
+        self.reply(Err(bad.error));
+        Ok(())
     }
 
     async fn dispatch(&mut self, request: Request) -> Result<(), Closed> {
@@ -472,8 +483,15 @@ impl<'c> Connection<'c> {
         self.run_pipeline().await?;
 
         // WATCH is counted by the shard that it asks.
-        if !command.changes_login() && command.spec.name != "watch" {
-            self.admit().await?;
+        if !command.changes_login()
+            && command.spec.name != "watch"
+            && let Err(failure) = self.admit().await?
+        {
+            if command.affects_later_commands() || failure.reason == Reason::Unauthenticated {
+                return self.close_with(failure.into()).await;
+            }
+            self.reply(Err(failure.into()));
+            return Ok(());
         }
 
         let backend = self.session.tenant.backend.clone();
@@ -486,7 +504,8 @@ impl<'c> Connection<'c> {
     }
 
     /// Waits until the caller's share and quota allow a command, unless the connection ends first.
-    async fn admit(&mut self) -> Result<(), Closed> {
+    /// The inner error refuses the command.
+    async fn admit(&mut self) -> Result<Result<(), Failure>, Closed> {
         let backend = self.session.tenant.backend.clone();
         let mut admission = backend.admit();
         let admitted = match (&mut admission).now_or_never() {
@@ -502,13 +521,7 @@ impl<'c> Connection<'c> {
                 }
             }
         };
-
-        match admitted {
-            Ok(()) => Ok(()),
-            // Close the connection, since the commands that follow may rely on the refused one, for
-            // example on a SELECT.
-            Err(failure) => self.close_with(failure.into()).await,
-        }
+        Ok(admitted)
     }
 
     async fn run_admitted(&mut self, command: &Command) -> Result<(), Closed> {

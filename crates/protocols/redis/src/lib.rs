@@ -11,6 +11,7 @@
 //! Invariants:
 //! - A connection's commands take effect in their order, and at most once. If an outcome stays
 //!   unknown, the connection is closed.
+//! - A request that is too large is skipped and gets an error. Its connection goes on.
 //! - A connection's state is on its own node, so a change of leader only delays it.
 //! - A stopping node closes a connection only between two commands, after all replies. A client
 //!   that is blocked then has popped nothing.
@@ -42,6 +43,7 @@ mod matching;
 mod metering;
 mod pipeline;
 mod port;
+mod refusal;
 mod script_cache;
 mod service;
 mod session;

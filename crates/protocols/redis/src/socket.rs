@@ -9,15 +9,17 @@ use bytes::{Bytes, BytesMut};
 use cirrus_gateway::drain::{DrainWatch, Phase, TrackedStream};
 use cirrus_limiter::Reservation;
 use cirrus_platform::Stream;
+use cirrus_proto::{Failure, Reason};
 use cirrus_redis_commands::arguments::is;
 use cirrus_redis_commands::request::Framer;
-use cirrus_redis_commands::{Error, fail, request};
+use cirrus_redis_commands::{Error, request};
 use futures::FutureExt as _;
 use futures::future::poll_fn;
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _};
 
 use crate::backend::{Backend, FREE_BYTES};
 use crate::command::Request;
+use crate::refusal::{BadRequest, Refusal};
 
 const READ_BYTES: usize = 4096;
 const READ_BYTES_MAX: usize = 64 << 10;
@@ -42,6 +44,8 @@ pub(crate) struct Socket {
     pub(crate) payer: Option<Arc<dyn Backend>>,
     input: BytesMut,
     framer: Framer,
+    /// Set while the first unanswered request is a refused one.
+    refusal: Option<Box<Refusal>>,
     /// The size of the input after the last read. The requests that were taken from it since then
     /// share its memory.
     held_bytes: usize,
@@ -64,6 +68,7 @@ impl Socket {
             payer: None,
             input: BytesMut::new(),
             framer: Framer::default(),
+            refusal: None,
             held_bytes: 0,
             reservation: Reservation::default(),
             output: Vec::new(),
@@ -76,14 +81,22 @@ impl Socket {
     }
 
     /// Returns the next request that has arrived completely. Empty ones are skipped.
-    pub(crate) fn next_request(&mut self) -> Result<Option<Request>, Error> {
+    pub(crate) fn next_request(&mut self) -> Result<Option<Request>, BadRequest> {
+        if self.refusal.is_some() {
+            return self.take_refused().map_or(Ok(None), Err);
+        }
+
         while !self.input.is_empty() {
-            let bytes_max = match &self.payer {
-                Some(payer) => payer.limits().write_set_bytes,
-                None => FREE_BYTES,
-            };
-            let Some(length) = self.framer.frame(&self.input, bytes_max)? else {
-                break;
+            let bytes_max = self.request_bytes_max();
+            let length = match self.framer.frame(&self.input, bytes_max) {
+                Ok(Some(length)) => length,
+                Ok(None) => break,
+                // As in Redis, a large request before the login ends the connection.
+                Err(too_large @ Error::Failure(_)) if self.payer.is_some() => {
+                    self.refuse(too_large);
+                    return self.take_refused().map_or(Ok(None), Err);
+                }
+                Err(fatal) => return Err(fatal.into()),
             };
 
             let encoded = self.input.split_to(length).freeze();
@@ -94,18 +107,82 @@ impl Socket {
 
             // A web page can make a browser send commands as the body of a request.
             if is(name, "post") || is(name, "host:") {
-                return fail("Protocol error: this port does not speak HTTP");
+                return Err(Error::new("Protocol error: this port does not speak HTTP").into());
             }
             return Ok(Some(Request { encoded, words }));
         }
         Ok(None)
     }
 
+    fn request_bytes_max(&self) -> usize {
+        match &self.payer {
+            Some(payer) => payer.limits().redis_request_bytes(),
+            None => FREE_BYTES,
+        }
+    }
+
+    /// Begins to skip the first request in the input.
+    #[cold]
+    fn refuse(&mut self, error: Error) {
+        let mut refusal = Box::new(Refusal::new(error));
+        refusal.discard(&mut self.input);
+        self.refusal = Some(refusal);
+        self.framer = Framer::default();
+    }
+
+    /// Goes on skipping the refused request, and returns it once it has ended.
+    #[cold]
+    fn take_refused(&mut self) -> Option<BadRequest> {
+        let refusal = self.refusal.as_mut()?;
+        refusal.discard(&mut self.input);
+        let refused = refusal.outcome.take()?;
+        self.refusal = None;
+        Some(refused)
+    }
+
+    /// Returns whether more input may be read. If a request that is still arriving has used up the
+    /// room, it is refused.
+    fn make_room(&mut self) -> bool {
+        if let Some(refusal) = &mut self.refusal {
+            refusal.discard(&mut self.input);
+        }
+        let Err(no_room) = self.reserve_input() else {
+            return true;
+        };
+        if self.refusal.is_some() || self.payer.is_none() {
+            return false;
+        }
+
+        match Framer::default().frame(&self.input, self.request_bytes_max()) {
+            Ok(None) => self.refuse(no_room.into()),
+            Err(too_large @ Error::Failure(_)) => self.refuse(too_large),
+            // There is room again once the connection has got to this request.
+            Ok(Some(_)) | Err(Error::Reply(_)) => return false,
+        }
+        self.reserve_input().is_ok()
+    }
+
+    fn reserve_input(&mut self) -> Result<(), Failure> {
+        let bytes = self.input.len();
+        let check_size =
+            |limit| Failure::check_size(Reason::WriteSetTooLarge, "input", bytes, limit);
+        let Some(payer) = &self.payer else {
+            return check_size(FREE_BYTES);
+        };
+
+        payer.reserve(&mut self.reservation, bytes)?;
+        // One request always fits, however high its limit is.
+        if bytes > INPUT_BYTES_MAX {
+            check_size(INPUT_BYTES_MAX.max(self.request_bytes_max()))?;
+        }
+        Ok(())
+    }
+
     /// Waits for more bytes, unless the node's stop has reached `closes_at`, and none have arrived.
     /// It may be cancelled.
     pub(crate) async fn read(&mut self, closes_at: Phase) -> Result<(), Closed> {
         // The rest of a request that has begun to arrive is worth waiting for.
-        let closes_at = if self.input.is_empty() {
+        let closes_at = if self.input.is_empty() && self.refusal.is_none() {
             closes_at
         } else {
             Phase::Overdue
@@ -125,6 +202,9 @@ impl Socket {
     /// Returns whether the client's first request is AUTH or HELLO, which may carry credentials.
     /// Waits for that request, unless it is too large for a login. The request stays in the input.
     pub(crate) async fn begins_with_credentials(&mut self) -> Result<bool, Closed> {
+        if self.refusal.is_some() {
+            return Ok(false);
+        }
         loop {
             match Framer::default().frame(&self.input, FIRST_REQUEST_BYTES_MAX) {
                 Ok(None) => self.read(Phase::Closing).await?,
@@ -146,11 +226,18 @@ impl Socket {
 
     /// Reads until the client has left, or the node closes its ports.
     pub(crate) async fn closed(&mut self) -> Closed {
-        loop {
+        while self.make_room() {
             let read = poll_fn(|context| self.poll_read_until(context, Phase::Closing));
             if let Err(closed) = read.await {
                 return closed;
             }
+        }
+
+        // The client is slowed down. That must end, since nobody would notice if it left.
+        tokio::select! {
+            biased;
+            () = self.drain_watch.reached(Phase::Closing) => Closed,
+            () = tokio::time::sleep(self.timeout) => Closed,
         }
     }
 
@@ -181,13 +268,7 @@ impl Socket {
     }
 
     fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Closed>> {
-        let is_paid = match &self.payer {
-            Some(payer) => payer
-                .reserve(&mut self.reservation, self.input.len())
-                .is_ok(),
-            None => self.input.len() <= FREE_BYTES,
-        };
-        if !is_paid || self.input.len() > INPUT_BYTES_MAX {
+        if !self.make_room() {
             return Poll::Ready(Err(Closed));
         }
 

@@ -58,6 +58,11 @@ impl Transaction {
         }
     }
 
+    /// Makes the next EXEC fail, because a WATCH was refused.
+    pub(crate) fn lose_watch(&mut self) {
+        self.has_lost_watch = true;
+    }
+
     pub(crate) fn commands(&self) -> &[Command] {
         self.queued.as_deref().unwrap_or_default()
     }
@@ -67,7 +72,7 @@ impl Transaction {
         self.sent_bytes += command.encoded.len();
         self.entries += command.words.len();
 
-        let limit = backend.limits().write_set_bytes;
+        let limit = backend.limits().redis_request_bytes();
         if self.sent_bytes > limit {
             return Err(Failure::too_large(
                 Reason::WriteSetTooLarge,

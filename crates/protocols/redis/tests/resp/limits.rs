@@ -15,10 +15,7 @@ async fn a_malformed_request_gets_an_error_and_ends_its_connection() -> Result<(
     let cases = [
         ("*9223372036854775808\r\n", "invalid multibulk length"),
         ("*1\r\n$9223372036854775807\r\n", "invalid bulk length"),
-        (
-            "*1\r\n$5000000\r\n",
-            "the request has at least 5000016 bytes, above the limit of 4194304",
-        ),
+        ("*2000000000\r\n+", "expected '$', got '+'"),
         (&"x".repeat(65_537), "too big inline request"),
         (
             "POST / HTTP/1.1\r\n\r\nSET k 1\r\n",

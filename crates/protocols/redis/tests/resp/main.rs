@@ -7,5 +7,6 @@ mod connections;
 mod differential;
 mod limits;
 mod memory;
+mod refusals;
 mod scripts;
 mod stopping;

@@ -48,6 +48,8 @@ pub(crate) struct Node {
 pub(crate) struct Standing {
     pub(crate) is_revoked: bool,
     pub(crate) is_over_quota: bool,
+    /// Whether commands have waited for the quota in vain.
+    pub(crate) is_refused: bool,
     pub(crate) erasures: u32,
 }
 
@@ -165,6 +167,9 @@ impl Backend for Node {
     }
 
     async fn admit(&self) -> Result<(), Failure> {
+        if self.standing.lock().is_refused {
+            return Err(Failure::new(Reason::QuotaExceeded, "too many requests"));
+        }
         let is_over_quota = self.standing.lock().is_over_quota;
         if is_over_quota {
             std::future::pending().await

@@ -1,0 +1,72 @@
+//! A request that is too large, or for which its caller has no room, gets an error of its own.
+//!
+//! To close its connection instead would lose the replies to its neighbours. Clients then send
+//! those again, together with the refused request, so that an INCR counts many times.
+
+use bytes::BytesMut;
+use cirrus_redis_commands::arguments::is;
+use cirrus_redis_commands::{Error, Skipper};
+
+/// A request that cannot be served.
+pub(crate) struct BadRequest {
+    pub(crate) error: Error,
+    pub(crate) kind: BadRequestKind,
+}
+
+pub(crate) enum BadRequestKind {
+    /// The start of the next request is unknown, so the connection must end.
+    Fatal,
+    Skipped,
+    /// The next transaction must not commit without it.
+    SkippedWatch,
+}
+
+impl From<Error> for BadRequest {
+    fn from(error: Error) -> BadRequest {
+        BadRequest {
+            error,
+            kind: BadRequestKind::Fatal,
+        }
+    }
+}
+
+/// A refused request that has not been answered yet.
+pub(crate) struct Refusal {
+    error: Error,
+    skipper: Skipper,
+    /// Set once the request has ended.
+    pub(crate) outcome: Option<BadRequest>,
+}
+
+impl Refusal {
+    pub(crate) fn new(error: Error) -> Refusal {
+        Refusal {
+            error,
+            skipper: Skipper::default(),
+            outcome: None,
+        }
+    }
+
+    /// Removes what has arrived of the request from the start of `input`.
+    pub(crate) fn discard(&mut self, input: &mut BytesMut) {
+        if self.outcome.is_some() {
+            return;
+        }
+        self.outcome = match self.skipper.skip(input) {
+            Ok(has_ended) => has_ended.then(|| self.skipped()),
+            Err(malformed) => Some(malformed.into()),
+        };
+    }
+
+    fn skipped(&self) -> BadRequest {
+        let kind = if is(self.skipper.command_name(), "watch") {
+            BadRequestKind::SkippedWatch
+        } else {
+            BadRequestKind::Skipped
+        };
+        BadRequest {
+            error: self.error.clone(),
+            kind,
+        }
+    }
+}
