@@ -96,7 +96,8 @@ async fn a_refused_value_is_never_run_and_a_flush_stays_within_its_user() -> Tes
     let address = cluster.memcached_address(1)?;
     let client = cluster.client(true).await?;
     client.put("a", "other").await?;
-    client.put("{cache}a", "item").await?;
+    assert_eq!(exchange(address, "set a 0 0 4|item|").await?, "STORED|");
+    assert_eq!(client.get("{cache}a").await?, Some("item".into()));
     for lines in [
         "set k 0 0 9223372036854775808|flush_all|".to_owned(),
         "set two words 0 0 11||flush_all|".to_owned(),
@@ -183,4 +184,24 @@ async fn commands_that_reach_no_item_need_quota_and_valid_credentials() -> TestR
     let refusal = ask("version").await?;
     assert!(refusal.starts_with("CLIENT_ERROR"), "{refusal}");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flush_removes_only_what_was_stored_as_cache() -> TestResult {
+    let cluster = start("[memcached]\nallow_flush = true\n").await?;
+    let address = cluster.memcached_address(1)?;
+    let client = cluster.client(true).await?;
+    let mut redis = cluster.redis(1).await?;
+
+    client.put("counted", "1").await?;
+    let writes = "ms page 1|x|touch page 0|ma hits N0|incr counted 1|ms put 1|x|ms {db0}s 1|x|";
+    assert_eq!(exchange(address, writes).await?, "HD|TOUCHED|HD|2|HD|HD|");
+    client.put("put", "y").await?;
+    redis.expect("RPUSH jobs a\nAPPEND s y", "2").await?;
+
+    assert_eq!(
+        exchange(address, "flush_all|mg page|mg hits|mg counted|mg put|").await?,
+        "OK|EN|EN|HD|HD|"
+    );
+    Ok(redis.expect("EXISTS jobs s", "2").await?)
 }

@@ -15,7 +15,7 @@ export class Entry {
   /** Scans and watchers also see Redis's collections, whose `value` is empty. */
   readonly valueType: (typeof VALUE_TYPES)[number];
 
-  constructor(pair: Omit<KeyValuePair, "$typeName" | "valueType"> & Partial<Pick<KeyValuePair, "valueType">>) {
+  constructor(pair: Omit<KeyValuePair, "$typeName" | "valueType" | "isCacheItem"> & Partial<Pick<KeyValuePair, "valueType">>) {
     this.key = pair.key;
     this.value = pair.value;
     this.version = Number(pair.version);

@@ -246,6 +246,7 @@ impl Page<'_> {
                 version: header.version,
                 expires_at_ms: header.expires_at_ms,
                 flags: header.flags,
+                is_cache_item: header.is_cache_item,
                 value_type,
             });
         }

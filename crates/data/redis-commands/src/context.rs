@@ -354,6 +354,11 @@ impl Context<'_, '_> {
         let read_bytes_before = self.transaction.read_bytes();
         let written_bytes = value.as_ref().map_or(0, |value| value.value.len());
         if let Some(value) = value {
+            // What Redis's commands have changed or renamed must outlive memcached's `flush_all`.
+            let value = Value {
+                is_cache_item: false,
+                ..value
+            };
             self.transaction.put_any(stored_key, value)?;
         } else {
             self.transaction.delete(&stored_key)?;

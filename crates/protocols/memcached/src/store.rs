@@ -4,10 +4,10 @@ use bytes::Bytes;
 use cirrus_gateway::Session;
 use cirrus_proto::internal::v1::{ChangeItem, ItemMode, ItemOutcome, ItemStatus};
 use cirrus_proto::routing::key_of_user;
-use cirrus_proto::v1::{GetRequest, GetResponse, ScanRequest};
+use cirrus_proto::v1::{GetRequest, GetResponse, KeyValuePair, ScanRequest};
 use cirrus_proto::{Failure, Reason};
 use futures::TryStreamExt as _;
-use futures::future::try_join_all;
+use futures::future::join_all;
 
 use crate::service::Service;
 
@@ -63,7 +63,7 @@ impl<'s> Store<'s> {
         Ok(outcome_of_read(self.session.read(get).await?))
     }
 
-    /// Deletes all items, a few at a time. If this fails, some may be gone.
+    /// Deletes what was stored as cache, a few items at a time. If this fails, some may be gone.
     pub(crate) async fn flush(&self) -> Result<(), Failure> {
         if !self.service.settings.allows_flush {
             return Err(Failure::new(
@@ -78,18 +78,32 @@ impl<'s> Store<'s> {
             ..Default::default()
         };
         let mut pages = self.session.read(scan).await?;
-        while let Some(page) = pages.try_next().await? {
+        while let Some(mut page) = pages.try_next().await? {
+            page.pairs.retain(|pair| pair.is_cache_item);
             for pairs in page.pairs.chunks(DELETIONS_AT_ONCE) {
-                let delete = |key| {
-                    self.change(ChangeItem {
-                        key,
-                        mode: ItemMode::Delete.into(),
-                        ..Default::default()
-                    })
-                };
-                try_join_all(pairs.iter().map(|pair| delete(pair.key.clone()))).await?;
+                self.invalidate_all(pairs).await?;
             }
         }
+        Ok(())
+    }
+
+    /// Waits for all deletions even if one fails, so that none overtakes the client's next command.
+    /// For the same reason, an unknown outcome counts more than any other failure.
+    async fn invalidate_all(&self, pairs: &[KeyValuePair]) -> Result<(), Failure> {
+        let outcomes = join_all(pairs.iter().map(|pair| self.invalidate(pair.key.clone()))).await;
+        let failures = outcomes.into_iter().filter_map(Result::err);
+        let worst = failures.max_by_key(|failure| failure.reason == Reason::OutcomeUnknown);
+        worst.map_or(Ok(()), Err)
+    }
+
+    /// Deletes a key if it holds a cache item at that moment.
+    async fn invalidate(&self, stored_key: Bytes) -> Result<(), Failure> {
+        let item = ChangeItem {
+            key: stored_key,
+            mode: ItemMode::Invalidate.into(),
+            ..Default::default()
+        };
+        self.change(item).await?;
         Ok(())
     }
 

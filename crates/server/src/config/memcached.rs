@@ -14,6 +14,7 @@ pub struct MemcachedSection {
     /// shard. Empty: keys are those of gRPC.
     #[serde(deserialize_with = "super::text_or_number")]
     pub user: String,
-    /// Lets `flush_all` delete all items. Without `user`, these are all keys of the cluster.
+    /// Lets `flush_all` delete the items that were stored through this protocol. To find them, it
+    /// scans the keys of `user`, or else all keys of the cluster.
     pub allow_flush: bool,
 }

@@ -331,6 +331,7 @@ pub(crate) fn pair_of(key: Bytes, value: cirrus_kv::Value) -> KeyValuePair {
         version,
         expires_at_ms,
         flags,
+        is_cache_item,
         ..
     } = value;
     KeyValuePair {
@@ -339,6 +340,7 @@ pub(crate) fn pair_of(key: Bytes, value: cirrus_kv::Value) -> KeyValuePair {
         version,
         expires_at_ms,
         flags,
+        is_cache_item,
         value_type,
     }
 }

@@ -30,7 +30,7 @@ impl Description for ChangeItem {
 
     fn properties(&self) -> Properties {
         let (cause, space) = match self.mode() {
-            Mode::Delete => (Cause::Delete, Space::NotNeeded),
+            Mode::Delete | Mode::Invalidate => (Cause::Delete, Space::NotNeeded),
             Mode::Increment | Mode::Decrement => (Cause::Increment, Space::Needed),
             _ => (Cause::Put, Space::Needed),
         };
@@ -49,7 +49,8 @@ impl Description for ChangeItem {
 
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
         require(Right::WriteKey(&self.key))?;
-        if !is_blind(self) {
+        // No client learns what an invalidation has found.
+        if !is_blind(self) && self.mode() != Mode::Invalidate {
             require(Right::ReadKey(&self.key))?;
         }
         Ok(())
@@ -94,14 +95,14 @@ pub(crate) fn change(
 }
 
 /// Returns the item that a command is about to change. A blind command reads nothing, and treats
-/// the item as missing. Only a delete accepts a collection.
+/// the item as missing. Only the modes that remove accept a collection.
 fn read_item(
     command: &ChangeItem,
     transaction: &Transaction<'_>,
 ) -> Result<Option<Value>, Failure> {
     if is_blind(command) {
         Ok(None)
-    } else if command.mode() == Mode::Delete {
+    } else if matches!(command.mode(), Mode::Delete | Mode::Invalidate) {
         transaction.get_any(&command.key)
     } else {
         transaction.get(&command.key)
@@ -114,7 +115,8 @@ fn action_for_existing(command: &ChangeItem, mut item: Value) -> Result<Action, 
         Mode::Unspecified => return Err(missing_mode()),
         Mode::Add => return Ok(Action::Refuse(Status::NotStored)),
         _ if has_other_version => return Ok(Action::Refuse(Status::Exists)),
-        Mode::Delete => return Ok(Action::Remove(item)),
+        Mode::Invalidate if !item.is_cache_item => return Ok(Action::Refuse(Status::NotFound)),
+        Mode::Delete | Mode::Invalidate => return Ok(Action::Remove(item)),
 
         Mode::Set | Mode::Replace => item = new_item(command),
         // It changes only the expiry, which `store` does for all modes.
@@ -149,7 +151,7 @@ fn action_for_missing(command: &ChangeItem, now_ms: u64) -> Result<Action, Failu
         Mode::Set | Mode::Replace if command.cas.is_some() => Action::Refuse(Status::NotFound),
         Mode::Set | Mode::Add => Action::Store(new_item(command)),
         Mode::Replace => Action::Refuse(Status::NotStored),
-        Mode::Delete | Mode::Touch => Action::Refuse(Status::NotFound),
+        Mode::Delete | Mode::Invalidate | Mode::Touch => Action::Refuse(Status::NotFound),
         Mode::Append | Mode::Prepend => create_or_refuse(Status::NotStored),
         Mode::Increment | Mode::Decrement => create_or_refuse(Status::NotFound),
     };
@@ -161,6 +163,7 @@ fn new_item(command: &ChangeItem) -> Value {
     Value {
         value: command.value.clone(),
         flags: command.flags,
+        is_cache_item: true,
         ..Value::default()
     }
 }
@@ -175,8 +178,11 @@ fn store(
         Some(exptime) => expiry(exptime, transaction.now_ms()),
         None => item.expires_at_ms,
     };
-    let key = command.key.clone();
-    let version = transaction.put(key, item.value.clone(), expires_at_ms, item.flags)?;
+    let stored = Value {
+        expires_at_ms,
+        ..item.clone()
+    };
+    let version = transaction.put_any(command.key.clone(), stored)?;
 
     let size_bytes = item.value.len() as u64;
     let is_counter = matches!(command.mode(), Mode::Increment | Mode::Decrement);

@@ -27,12 +27,14 @@ pub(crate) fn encode_value(value: Value) -> Bytes {
         version,
         expires_at_ms,
         flags,
+        is_cache_item,
         collection,
     } = value;
     StoredValue {
         version,
         expires_at_ms,
         flags,
+        is_cache_item,
         value,
         collection,
     }
@@ -47,6 +49,7 @@ pub(crate) fn decode_value(stored: impl bytes::Buf) -> Result<Value, Failure> {
         version,
         expires_at_ms,
         flags,
+        is_cache_item,
         value,
         collection,
     } = StoredValue::decode(stored)
@@ -56,6 +59,7 @@ pub(crate) fn decode_value(stored: impl bytes::Buf) -> Result<Value, Failure> {
         version,
         expires_at_ms,
         flags,
+        is_cache_item,
         collection,
     })
 }
@@ -72,6 +76,8 @@ pub(crate) struct ValueHeader {
     pub(crate) flags: u32,
     #[prost(message, optional, tag = "6")]
     pub(crate) collection: Option<CollectionHeader>,
+    #[prost(bool, tag = "7")]
+    pub(crate) is_cache_item: bool,
 }
 
 /// A `StoredCollection` without its elements.
@@ -170,10 +176,11 @@ mod tests {
             version: u64,
             expires_at_ms: u64,
             flags: u32,
+            is_cache_item: bool,
         ) {
-            let value = Value { value: bytes.into(), version, expires_at_ms, flags, collection: None };
+            let value = Value { value: bytes.into(), version, expires_at_ms, flags, is_cache_item, collection: None };
             let encoded = encode_value(value.clone());
-            prop_assert_eq!(decode_header(&encoded).unwrap(), ValueHeader { version, expires_at_ms, flags, collection: None });
+            prop_assert_eq!(decode_header(&encoded).unwrap(), ValueHeader { version, expires_at_ms, flags, is_cache_item, collection: None });
             prop_assert_eq!(decode_borrowed(&encoded).unwrap(), (decode_header(&encoded).unwrap(), &value.value[..]));
             for cut in 0..encoded.len() {
                 let part = &encoded[..cut];
@@ -200,6 +207,7 @@ mod tests {
             version: 1,
             expires_at_ms: 0,
             flags: 0,
+            is_cache_item: false,
             collection: None,
         };
         let encoded = encode_value(value);

@@ -16,6 +16,8 @@ pub struct Value {
     pub expires_at_ms: u64,
     /// Flags that the shard stores for the client, but does not interpret.
     pub flags: u32,
+    /// Whether it was stored through memcached's protocol, and no other has changed it since.
+    pub is_cache_item: bool,
     /// If set, the key holds this collection, and `value` is empty.
     pub collection: Option<Box<StoredCollection>>,
 }
@@ -33,8 +35,9 @@ impl Value {
             }
             (Some(_), None) | (None, Some(_)) => false,
         };
-        let has_same_metadata =
-            self.expires_at_ms == other.expires_at_ms && self.flags == other.flags;
+        let has_same_metadata = self.expires_at_ms == other.expires_at_ms
+            && self.flags == other.flags
+            && self.is_cache_item == other.is_cache_item;
 
         has_same_elements && has_same_metadata && self.value == other.value
     }
