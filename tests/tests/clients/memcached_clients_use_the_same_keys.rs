@@ -67,8 +67,8 @@ async fn replies_are_those_of_memcached() -> TestResult {
             "VA 3 s3 f7 t-1 kYQ== b Ox|abc|EN|MN|",
         ),
         (
-            "ma c|ma c N0 J5 q|ma c MD D2 v|ms c 1 ME|x|md c C0|md c|",
-            "NF|VA 1|3|NS|EX|HD|",
+            "ma c|ma c N0 J4 q v|ma c q v|ma c MD D2 v|ms c 1 ME|x|md c C0|md c|",
+            "NF|VA 1|4|VA 1|3|NS|EX|HD|",
         ),
     ] {
         assert_eq!(exchange(address, lines).await?, replies, "{lines}");
@@ -103,7 +103,6 @@ async fn a_refused_value_is_never_run_and_a_flush_stays_within_its_user() -> Tes
         "set two words 0 0 11||flush_all|".to_owned(),
         "set k 0 0 0|xxflush_all|".to_owned(),
         "ms k 9 Z|flush_all|".to_owned(),
-        "incr a 1 noreply|flush_all|".to_owned(),
         "POST / HTTP/1.1|Host: x||flush_all|".to_owned(),
         format!("set k 0 0 1100000|{}|", "flush_all|".repeat(100_000)),
         "x".repeat(1 << 20),
@@ -204,4 +203,34 @@ async fn a_flush_removes_only_what_was_stored_as_cache() -> TestResult {
         "OK|EN|EN|HD|HD|"
     );
     Ok(redis.expect("EXISTS jobs s", "2").await?)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refusal_drops_only_a_stale_item_and_spares_the_next_command() -> TestResult {
+    let cluster = start("").await?;
+    let address = cluster.memcached_address(1)?;
+    cluster.client(true).await?.put("other", "kept").await?;
+
+    let value = "x".repeat(1_100_000);
+    for (refused, errors, found) in [
+        (format!("set k 0 0 1100000|{value}"), 1, "EN"),
+        (format!("ms k 1100000 q|{value}"), 1, "EN"),
+        (format!("set k 0 0 1100000 noreply|{value}"), 0, "EN"),
+        (format!("add k 0 0 1100000|{value}"), 1, "HD"),
+        (format!("set other 0 0 1100000|{value}"), 1, "HD"),
+        (format!("get{}", " key".repeat(300_000)), 1, "HD"),
+        ("incr k 1 noreply".to_owned(), 0, "HD"),
+    ] {
+        let replies = exchange(address, &format!("ms k 3|old|{refused}|mg k|mg other|")).await?;
+        assert_eq!(replies.matches("_ERROR ").count(), errors, "{refused:.30}");
+        assert!(
+            replies.ends_with(&format!("|{found}|HD|")),
+            "{refused:.30}: {replies}"
+        );
+    }
+
+    let stats = exchange(address, "stats|").await?;
+    assert!(stats.contains("|STAT cmd_set 7|"), "{stats}");
+    assert!(stats.contains("|STAT noreply_errors 2|"), "{stats}");
+    Ok(())
 }

@@ -24,6 +24,16 @@ struct Connection<'s> {
     socket: Socket<'s>,
     /// Whether the current command has `noreply`.
     is_silent: bool,
+    /// Whether the client has asked with `verbosity` that its errors be logged.
+    is_verbose: bool,
+}
+
+/// A command as it has arrived.
+struct Received {
+    /// Empty if it was skipped.
+    line: Vec<u8>,
+    /// Empty if the command has none. An error tells why the value or the line was skipped.
+    value: Result<Bytes, Failure>,
 }
 
 /// Serves a connection until it ends.
@@ -40,6 +50,7 @@ pub async fn serve(service: &Service, stream: Box<dyn Stream>, transport: &dyn T
         service,
         socket: Socket::new(service, stream),
         is_silent: false,
+        is_verbose: false,
     };
     if let Err(End::With(line)) = connection.run(transport).await {
         connection.socket.push(line);
@@ -59,43 +70,71 @@ impl<'s> Connection<'s> {
             // Yield now and then: commands that are answered at once never do, and could starve
             // other tasks.
             tokio::task::consume_budget().await;
-            let (line, value) = self.read().await?;
-            let request = value.map(|value| request::parse(&line, value));
-
-            // The gateway checks and counts the commands that reach items. All others but `quit`
-            // are admitted here, even malformed ones.
-            let skips_admission = matches!(
-                request,
-                Ok(Ok(Request::Get { .. } | Request::Item(..) | Request::Quit))
-            );
-            if !skips_admission {
-                store.admit().await?;
-            }
-
-            // The outer error means that the value was refused, and the inner one that the line is
-            // malformed.
-            match request {
-                Ok(Ok(request)) => self.answer(&store, request).await?,
-                Ok(Err(error)) => self.refuse(error.to_owned())?,
-                Err(failure) => self.fail(&failure)?,
+            let Received { line, value } = self.read().await?;
+            match value {
+                Ok(value) => self.dispatch(&store, &line, value).await?,
+                Err(refusal) => Box::pin(self.answer_skipped(&store, &line, refusal)).await?,
             }
             self.socket.flush_if_full().await?;
         }
     }
 
-    /// Reads a command's line and its value, or the reason why the value was refused. A command
-    /// without a value gets an empty one.
-    async fn read(&mut self) -> Result<(Vec<u8>, Result<Bytes, Failure>), End> {
-        let line = self.socket.line().await?;
+    async fn dispatch(&mut self, store: &Store<'_>, line: &[u8], value: Bytes) -> Result<(), End> {
+        let request = request::parse(line, value);
+
+        // The gateway checks and counts the commands that reach items. All others but `quit` are
+        // admitted here, even malformed ones.
+        let skips_admission = matches!(
+            request,
+            Ok(Request::Get { .. } | Request::Item(..) | Request::Quit)
+        );
+        if !skips_admission && let Err(failure) = store.admit().await {
+            return self.fail(&failure);
+        }
+
+        match request {
+            Ok(request) => self.answer(store, request).await?,
+            Err(malformed) => self.refuse(malformed),
+        }
+        Ok(())
+    }
+
+    async fn answer_skipped(
+        &mut self,
+        store: &Store<'_>,
+        line: &[u8],
+        refusal: Failure,
+    ) -> Result<(), End> {
+        if let Err(failure) = store.admit().await {
+            return self.fail(&failure);
+        }
+
+        let failure = match request::parse(line, Bytes::new()) {
+            Ok(Request::Item(item, _)) => store.refuse(&item, refusal).await,
+            _ => refusal,
+        };
+        self.fail(&failure)
+    }
+
+    async fn read(&mut self) -> Result<Received, End> {
+        let line = match self.socket.line().await? {
+            Ok(line) => line,
+            Err(refusal) => {
+                self.is_silent = false;
+                return Ok(Received {
+                    line: Vec::new(),
+                    value: Err(refusal),
+                });
+            }
+        };
         self.is_silent = request::is_silent(&line);
 
         let length = request::value_bytes(&line).map_err(|error| End::With(error.to_owned()))?;
-        let Some(bytes) = length else {
-            return Ok((line, Ok(Bytes::new())));
+        let value = match length {
+            Some(bytes) => self.socket.value(bytes).await?,
+            None => Ok(Bytes::new()),
         };
-        self.service.statistics.sets.fetch_add(1, Relaxed);
-        let value = self.socket.value(bytes).await?;
-        Ok((line, value))
+        Ok(Received { line, value })
     }
 
     async fn authenticate(&mut self, transport: &dyn Transport) -> Result<Store<'s>, End> {
@@ -116,7 +155,7 @@ impl<'s> Connection<'s> {
             }
         }
 
-        let (line, value) = self.read().await?;
+        let Received { line, value } = self.read().await?;
         if !line.starts_with(b"set ") {
             // The client sends no credentials. Attempt the login anyway, so that the refusal
             // reaches the client and the audit log.
@@ -144,8 +183,9 @@ impl<'s> Connection<'s> {
             } => self.get(store, keys, with_cas, exptime).await?,
             Request::Item(item, style) => {
                 let mode = item.mode();
+                self.count_set(mode);
                 match store.run(*item).await {
-                    Ok(outcome) => self.reply_with_item(mode, &style, &outcome),
+                    Ok(outcome) => self.reply_with_item(mode, &style, &outcome)?,
                     Err(failure) => self.fail(&failure)?,
                 }
             }
@@ -158,23 +198,36 @@ impl<'s> Connection<'s> {
                 self.reply(self.service.statistics.report(now_ms));
             }
             Request::Version => self.reply(format!("VERSION {VERSION}")),
-            Request::Verbosity => self.reply("OK"),
+            Request::Verbosity(level) => {
+                self.is_verbose = level > 0;
+                self.reply("OK");
+            }
             Request::NoOperation => self.reply("MN"),
             Request::Quit => return Err(End::Closed),
         }
         Ok(())
     }
 
-    fn reply_with_item(&mut self, mode: ItemMode, style: &Style<'_>, outcome: &ItemOutcome) {
+    fn reply_with_item(
+        &mut self,
+        mode: ItemMode,
+        style: &Style<'_>,
+        outcome: &ItemOutcome,
+    ) -> Result<(), End> {
         // Of the commands for one item, only `mg` counts as a get.
         if mode == ItemMode::Touch && matches!(style, Style::Meta { .. }) {
             self.count_hit(outcome);
         }
 
         let now_ms = self.service.gateway.now_ms();
-        if let Some(reply) = reply::of_item(mode, style, outcome, now_ms) {
-            self.reply(reply);
+        let Some(reply) = reply::of_item(mode, style, outcome, now_ms) else {
+            return Ok(());
+        };
+        if let Err(no_room) = self.socket.reserve_for_reply(reply.len()) {
+            return self.fail(&no_room);
         }
+        self.reply(reply);
+        Ok(())
     }
 
     /// Answers a get, reading a few of its keys at a time.
@@ -210,6 +263,11 @@ impl<'s> Connection<'s> {
                 })
             }))
             .await;
+
+            let value_bytes = outcomes.iter().flatten().map(|item| item.value.len()).sum();
+            if let Err(no_room) = self.socket.reserve_for_reply(value_bytes) {
+                return self.fail(&no_room);
+            }
             for (key, outcome) in batch.iter().zip(outcomes) {
                 let outcome = match outcome {
                     Ok(outcome) => outcome,
@@ -222,6 +280,13 @@ impl<'s> Connection<'s> {
                 }
             }
             self.socket.flush_if_full().await?;
+        }
+    }
+
+    fn count_set(&self, mode: ItemMode) {
+        use ItemMode::{Add, Append, Prepend, Replace, Set};
+        if matches!(mode, Set | Add | Replace | Append | Prepend) {
+            self.service.statistics.sets.fetch_add(1, Relaxed);
         }
     }
 
@@ -249,17 +314,22 @@ impl<'s> Connection<'s> {
         match failure.reason {
             Reason::OutcomeUnknown => Err(End::Closed),
             Reason::Unauthenticated => Err(failure.clone().into()),
-            _ => self.refuse(reply::of_failure(failure)),
+            _ => {
+                self.refuse(&reply::of_failure(failure));
+                Ok(())
+            }
         }
     }
 
-    /// Sends an error line. After `noreply`, it also ends the connection, since the client would
-    /// take the error for that of its next command, and stay out of step.
-    fn refuse(&mut self, error: String) -> Result<(), End> {
-        if self.is_silent {
-            return Err(End::With(error));
+    /// Sends an error line. After `noreply`, it is only counted: the client would take it for the
+    /// reply to its next command, and closing the connection would lose the commands that follow.
+    fn refuse(&mut self, error: &str) {
+        if self.is_verbose {
+            self.service.log_error(error);
         }
-        self.socket.push(error);
-        Ok(())
+        if self.is_silent {
+            self.service.statistics.noreply_errors.fetch_add(1, Relaxed);
+        }
+        self.reply(error);
     }
 }

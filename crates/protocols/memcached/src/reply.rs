@@ -71,8 +71,13 @@ fn of_meta(
     let is_done = item.status() == Status::Done;
     let is_get = mode == Mode::Touch;
 
-    // The flag `q` hides the misses of a get, and the successes of all other commands.
-    let may_be_hidden = if is_get { !is_done } else { is_done };
+    // The flag `q` hides the misses of a get, and the successes of all other commands. As in
+    // memcached, a counter that had to be created is shown.
+    let may_be_hidden = if is_get {
+        !is_done
+    } else {
+        is_done && !item.is_new_counter
+    };
     if may_be_hidden && has_flag(b'q') {
         return None;
     }

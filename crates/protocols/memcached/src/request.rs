@@ -29,7 +29,7 @@ pub(crate) enum Request<'l> {
     Flush,
     Stats,
     Version,
-    Verbosity,
+    Verbosity(u32),
     NoOperation,
     Quit,
 }
@@ -80,10 +80,18 @@ pub(crate) fn is_silent(line: &[u8]) -> bool {
     words(line).skip(leading_words).last() == Some(b"noreply")
 }
 
+/// Whether a line begins like one of the commands that take any number of keys.
+pub(crate) fn is_get(line: &[u8]) -> bool {
+    matches!(
+        words(line).next(),
+        Some(b"get" | b"gets" | b"gat" | b"gats")
+    )
+}
+
 /// Parses a command. `value` is what has followed its line, if anything.
 pub(crate) fn parse(line: &[u8], value: Bytes) -> Parsed<Request<'_>> {
     let (name, after_name) = split_first_word(line);
-    if let b"get" | b"gets" | b"gat" | b"gats" = name {
+    if is_get(name) {
         return parse_get(name, after_name);
     }
 
@@ -108,8 +116,8 @@ pub(crate) fn parse(line: &[u8], value: Bytes) -> Parsed<Request<'_>> {
         (b"flush_all", [_]) => Err("CLIENT_ERROR flush_all takes no delay"),
         (b"stats", []) => Ok(Request::Stats),
         (b"version", _) => Ok(Request::Version),
-        (b"verbosity", [level]) => number::<u32>(level).map(|_| Request::Verbosity),
-        (b"verbosity", []) if is_silent(line) => Ok(Request::Verbosity),
+        (b"verbosity", [level]) => number(level).map(Request::Verbosity),
+        (b"verbosity", []) if is_silent(line) => Ok(Request::Verbosity(0)),
         (b"quit", _) => Ok(Request::Quit),
         (_, [key, after_key @ ..]) => {
             let mut item = parse_text(name, after_key)?;

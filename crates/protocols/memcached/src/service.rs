@@ -1,6 +1,7 @@
 //! What a node's memcached connections share.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use cirrus_gateway::{Gateway, Sessions};
@@ -27,6 +28,8 @@ pub struct Service {
     pub(crate) buffers: Limiter,
     pub(crate) statistics: Statistics,
     pub(crate) sessions: Arc<Sessions>,
+    /// When an error was last logged, in Unix seconds.
+    logged_at_s: AtomicU64,
 }
 
 impl Service {
@@ -41,6 +44,17 @@ impl Service {
             settings,
             transfer_timeout: Duration::from_millis(limits.answer_idle_ms),
             buffers,
+            logged_at_s: AtomicU64::new(0),
         })
+    }
+
+    /// Logs an error line, but at most one a second, so that no client can flood the log.
+    pub(crate) fn log_error(&self, line: &str) {
+        let now_s = self.gateway.now_ms() / 1000;
+        if self.logged_at_s.swap(now_s, Relaxed) != now_s {
+            // The details after the colon may name a key.
+            let error = line.split(':').next().unwrap_or_default();
+            tracing::info!(error, "a memcached command has failed");
+        }
     }
 }

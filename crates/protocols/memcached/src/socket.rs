@@ -10,6 +10,7 @@ use cirrus_platform::Stream;
 use cirrus_proto::{Failure, Reason};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 
+use crate::request;
 use crate::service::Service;
 
 /// A line, a value or a reply up to this size needs no permit.
@@ -40,6 +41,8 @@ pub(crate) struct Socket<'s> {
     unsent: Vec<u8>,
     /// For the current request.
     permits: Vec<Permit>,
+    /// For the values among the unsent replies.
+    reply_permit: Option<Permit>,
     /// `None` until the client is authenticated.
     pub(crate) tenant: Option<Tenant>,
 }
@@ -63,6 +66,7 @@ impl<'s> Socket<'s> {
             drain_watch: service.gateway.drain().watch(),
             unsent: Vec::new(),
             permits: Vec::new(),
+            reply_permit: None,
             tenant: None,
         }
     }
@@ -98,8 +102,15 @@ impl<'s> Socket<'s> {
         Ok(())
     }
 
-    /// Ends the last request, and returns the next one's line without its end.
-    pub(crate) async fn line(&mut self) -> Result<Vec<u8>, End> {
+    /// Reserves room for values that are about to be pushed, until they are sent.
+    pub(crate) fn reserve_for_reply(&mut self, bytes: usize) -> Result<(), Failure> {
+        self.reply_permit = self.reserve(bytes)?;
+        Ok(())
+    }
+
+    /// Ends the last request, and returns the next one's line without its end. A get that is too
+    /// long is skipped, and the inner error is its refusal.
+    pub(crate) async fn line(&mut self) -> Result<Result<Vec<u8>, Failure>, End> {
         self.permits.clear();
         if self.drain_watch.has_reached(Phase::Overdue) {
             return Err(End::Closed);
@@ -123,15 +134,17 @@ impl<'s> Socket<'s> {
 
         let mut line: Vec<u8> = Vec::new();
         while line.last() != Some(&b'\n') {
-            if line.len() >= LINE_BYTES_MAX {
-                return Err(End::With(format!(
-                    "CLIENT_ERROR the line is longer than {LINE_BYTES_MAX} bytes"
-                )));
-            }
-
             // Each round at most doubles the line, and reserves the memory for that first.
             let part_bytes = line.len().max(SMALL_BYTES);
-            self.reserve_for_request(part_bytes)?;
+            if let Err(refusal) = self.reserve_for_line(line.len(), part_bytes) {
+                // Any other long line is malformed, and a value of unknown length may follow it.
+                if !request::is_get(&line) {
+                    return Err(refusal.into());
+                }
+                within(self.service.transfer_timeout, self.skip_line()).await?;
+                return Ok(Err(refusal));
+            }
+
             let timeout = self.service.transfer_timeout;
             let mut part = (&mut self.stream).take(part_bytes as u64);
             let read_bytes = within(timeout, part.read_until(b'\n', &mut line)).await?;
@@ -143,7 +156,28 @@ impl<'s> Socket<'s> {
         // A line ends with "\n" or "\r\n".
         line.pop();
         line.pop_if(|last| *last == b'\r');
-        Ok(line)
+        Ok(Ok(line))
+    }
+
+    fn reserve_for_line(&mut self, read_bytes: usize, more_bytes: usize) -> Result<(), Failure> {
+        if read_bytes >= LINE_BYTES_MAX {
+            let problem = format!("is longer than {LINE_BYTES_MAX} bytes");
+            return Err(Failure::invalid_field("line", problem));
+        }
+        self.reserve_for_request(more_bytes)
+    }
+
+    /// Discards the rest of a line.
+    async fn skip_line(&mut self) -> io::Result<()> {
+        let mut part = Vec::new();
+        while part.last() != Some(&b'\n') {
+            part.clear();
+            let mut limited = (&mut self.stream).take(SMALL_BYTES as u64);
+            if limited.read_until(b'\n', &mut part).await? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+        }
+        Ok(())
     }
 
     /// Reads a value. One that is refused is skipped, so that the connection can go on. The inner
@@ -204,14 +238,12 @@ impl<'s> Socket<'s> {
     }
 
     pub(crate) async fn flush(&mut self) -> Result<(), End> {
+        let _permit = self.reply_permit.take();
         let unsent = std::mem::take(&mut self.unsent);
         if unsent.is_empty() {
             return Ok(());
         }
 
-        // Without room, the connection closes silently. An error line would take the place of the
-        // replies that are dropped, and some of those report writes.
-        let _permit = self.reserve(unsent.len()).or(Err(End::Closed))?;
         let writing = async {
             self.stream.write_all(&unsent).await?;
             self.stream.flush().await

@@ -14,6 +14,8 @@ pub(crate) struct Statistics {
     pub(crate) hits: AtomicU64,
     pub(crate) misses: AtomicU64,
     pub(crate) sets: AtomicU64,
+    /// The errors that no client was told, because of `noreply`.
+    pub(crate) noreply_errors: AtomicU64,
 }
 
 impl Statistics {
@@ -42,6 +44,7 @@ impl Statistics {
             ("cmd_set", sets),
             ("get_hits", hits),
             ("get_misses", misses),
+            ("noreply_errors", self.noreply_errors.load(Relaxed)),
         ];
         let lines = figures.map(|(name, figure)| format!("STAT {name} {figure}\r\n"));
         format!("{}STAT version {VERSION}\r\nEND", lines.concat())

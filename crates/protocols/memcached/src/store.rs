@@ -46,14 +46,21 @@ impl<'s> Store<'s> {
     }
 
     /// Reads or changes an item. Unless this fails with OUTCOME_UNKNOWN, a failure has changed
-    /// nothing.
+    /// nothing, except as in [`Store::refuse`].
     pub(crate) async fn run(&self, item: ChangeItem) -> Result<ItemOutcome, Failure> {
-        let key = Bytes::from([&self.prefix[..], &item.key].concat());
+        let key = self.stored_key(&item.key);
 
         // To touch an item without an exptime is to read it.
         let is_read = item.mode() == ItemMode::Touch && item.exptime.is_none();
         if !is_read {
-            return self.change(ChangeItem { key, ..item }).await;
+            let change = ChangeItem {
+                key,
+                ..item.clone()
+            };
+            return match self.change(change).await {
+                Err(refusal) if lacks_space(&refusal) => Err(self.refuse(&item, refusal).await),
+                outcome => outcome,
+            };
         }
 
         let get = GetRequest {
@@ -61,6 +68,22 @@ impl<'s> Store<'s> {
             ..Default::default()
         };
         Ok(outcome_of_read(self.session.read(get).await?))
+    }
+
+    /// Handles a command whose value has no room, and returns the failure for its client. A plain
+    /// `set` shows that the cached value is out of date, so that is dropped, as in memcached.
+    pub(crate) async fn refuse(&self, item: &ChangeItem, refusal: Failure) -> Failure {
+        if item.mode() != ItemMode::Set || item.cas.is_some() {
+            return refusal;
+        }
+        match Box::pin(self.invalidate(self.stored_key(&item.key))).await {
+            Ok(()) => refusal,
+            Err(failure) => failure,
+        }
+    }
+
+    fn stored_key(&self, key: &[u8]) -> Bytes {
+        [&self.prefix[..], key].concat().into()
     }
 
     /// Deletes what was stored as cache, a few items at a time. If this fails, some may be gone.
@@ -117,6 +140,17 @@ impl<'s> Store<'s> {
     }
 }
 
+/// Whether a write was refused for a reason that does not stop a deletion.
+fn lacks_space(failure: &Failure) -> bool {
+    matches!(
+        failure.reason,
+        Reason::ValueTooLarge
+            | Reason::WriteSetTooLarge
+            | Reason::StorageQuotaExceeded
+            | Reason::DiskFull
+    )
+}
+
 fn outcome_of_read(response: GetResponse) -> ItemOutcome {
     let status = if response.found {
         ItemStatus::Done
@@ -130,5 +164,6 @@ fn outcome_of_read(response: GetResponse) -> ItemOutcome {
         flags: response.flags,
         version: response.version,
         expires_at_ms: response.expires_at_ms,
+        is_new_counter: false,
     }
 }

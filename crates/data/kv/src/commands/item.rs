@@ -198,6 +198,8 @@ fn store(
         version,
         expires_at_ms,
         size_bytes,
+        // Only a value that has been stored has a version.
+        is_new_counter: is_counter && item.version == 0,
     })
 }
 
