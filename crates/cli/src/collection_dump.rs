@@ -77,7 +77,7 @@ pub(crate) async fn dump(
         // ZSCAN returns each member before its score, but ZADD takes the score first.
         "zset" => dump.scan("ZSCAN", "ZADD", &[1, 0]).await?,
         "stream" => dump.stream().await?,
-        other => bail!("Cirrus has no type {other}"),
+        other => bail!("the type {other} belongs to a module of Redis, and Cirrus has none"),
     }
     Ok(dump.commands)
 }

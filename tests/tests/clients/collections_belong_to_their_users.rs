@@ -178,3 +178,33 @@ async fn pages_count_towards_a_quota_until_they_are_swept() -> TestResult {
     })
     .await?)
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_from_redis_names_what_stays_out() -> TestResult {
+    let (server, mut real) = RealRedis::start().await?;
+    let (cluster, _) = TestCluster::with_shape(1, 1).await?;
+    real.expect("PFADD visitors a\nSET text HYLLO", "OK")
+        .await?;
+    let settings = "CONFIG SET maxmemory-policy allkeys-lru notify-keyspace-events Ex";
+    real.expect(settings, "OK").await?;
+    let library = r##"FUNCTION LOAD "#!lua name=a\nredis.register_function('f', function() end)""##;
+    real.expect(library, "a").await?;
+
+    let url = format!("redis://{}", server.address);
+    let cirrus = cluster.command_line();
+    let warnings = cirrus.run(&["import", "redis", &url]).await?.errors;
+    for expected in [
+        "visitors is a HyperLogLog",
+        "eviction policy allkeys-lru",
+        "keyspace notifications switched on",
+        "functions are not copied",
+    ] {
+        assert!(warnings.contains(expected), "{warnings}");
+    }
+    assert_eq!(warnings.lines().count(), 4, "{warnings}");
+    Ok(cluster
+        .redis(1)
+        .await?
+        .expect("EXISTS visitors text", "2")
+        .await?)
+}

@@ -1,6 +1,7 @@
 //! Reads the keys of a running Redis, with ordinary commands. Hosted ones allow nothing else.
 
 mod connection;
+mod unsupported;
 
 use std::collections::VecDeque;
 
@@ -11,6 +12,7 @@ use cirrus_redis_commands::{Reply, names, request};
 use reqwest::Url;
 
 use self::connection::Connection;
+use self::unsupported::{HyperLogLogs, warn_of_features};
 use super::collections::Collection;
 use super::everything::Item;
 use super::keys::Pair;
@@ -41,6 +43,7 @@ pub(super) struct Redis {
     number: u64,
     /// The number of keys that Redis reported at the start.
     expected_keys: u64,
+    hyperloglogs: HyperLogLogs,
 }
 
 /// One of Redis's numbered databases.
@@ -74,6 +77,7 @@ impl Redis {
         let mut connection = Connection::open(&url)?;
         let info_bytes = connection.call(&["INFO"])?.word().unwrap_or_default();
         let info = String::from_utf8_lossy(&info_bytes);
+        warn_of_features(&mut connection, &info)?;
 
         let mut sizes: Vec<DatabaseSize> = info.lines().filter_map(DatabaseSize::parse).collect();
         let indexes = match named_index {
@@ -93,6 +97,7 @@ impl Redis {
             scanned_keys: VecDeque::new(),
             number: 0,
             expected_keys: sizes.iter().map(|size| size.keys).sum(),
+            hyperloglogs: HyperLogLogs::default(),
         })
     }
 
@@ -187,11 +192,13 @@ impl Redis {
     /// can be read.
     fn next_entry(&mut self) -> Result<Option<Entry<Item>>> {
         let Some(ScannedKey { value_type, pair }) = self.next_key()? else {
+            self.hyperloglogs.warn_of_unnamed();
             return Ok(None);
         };
 
         let content = if value_type == STRING_TYPE {
             let key = names::stored(&self.prefix, &pair.key);
+            self.hyperloglogs.note(&key, &pair.value);
             Ok(Item::Key(Pair { key, ..pair }))
         } else {
             self.read_collection(&pair, &value_type)?

@@ -1,0 +1,125 @@
+//! Tells what a Redis uses that Cirrus lacks, or that an import does not copy.
+
+use anyhow::Result;
+use cirrus_redis_commands::{Reply, request};
+
+use super::connection::Connection;
+use crate::output;
+
+/// Further HyperLogLogs are only counted.
+const NAMED_KEYS_MAX: u64 = 10;
+
+/// Warns of what concerns the whole server. `info` is its reply to INFO.
+pub(super) fn warn_of_features(connection: &mut Connection, info: &str) -> Result<()> {
+    let mut warnings = warnings_in(info);
+    warnings.extend(warning_of_notifications(connection)?);
+    for warning in warnings {
+        output::explain(warning);
+    }
+    Ok(())
+}
+
+fn warnings_in(info: &str) -> Vec<String> {
+    let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name));
+    let mut warnings = Vec::new();
+
+    if let Some(policy) = field("maxmemory_policy:")
+        && policy != "noeviction"
+    {
+        warnings.push(format!(
+            "Redis has the eviction policy {policy}, but Cirrus evicts nothing: give a cache's \
+             keys an expiry"
+        ));
+    }
+    if let Some(count) = field("number_of_functions:")
+        && count != "0"
+    {
+        warnings.push(format!(
+            "functions are not copied, and Redis has {count}: repeat FUNCTION LOAD in each \
+             database that calls them"
+        ));
+    }
+    if has_expiring_fields(info) {
+        let warning = "some fields of hashes have an expiry of their own, which Cirrus lacks: \
+                       they stay for as long as their key";
+        warnings.push(warning.to_owned());
+    }
+    warnings
+}
+
+/// Looks at lines such as `db0:keys=2,subexpiry=1`. Valkey has another name for that figure.
+fn has_expiring_fields(info: &str) -> bool {
+    let figures = info.lines().flat_map(|line| line.split(','));
+    figures
+        .filter_map(|figure| figure.split_once('='))
+        .any(|(name, count)| {
+            matches!(name, "subexpiry" | "keys_with_volatile_items") && count != "0"
+        })
+}
+
+fn warning_of_notifications(connection: &mut Connection) -> Result<Option<String>> {
+    connection.send(&request::to_bytes(&[
+        "CONFIG",
+        "GET",
+        "notify-keyspace-events",
+    ]))?;
+    let reply = connection.read()?;
+
+    // Hosted servers often refuse CONFIG.
+    if let Reply::Error(_) = reply {
+        let warning = "Redis refuses CONFIG GET, so check yourself that no program relies on \
+                       keyspace notifications: Cirrus sends none";
+        return Ok(Some(warning.to_owned()));
+    }
+    Ok(match reply.elements() {
+        [_name, Reply::Bulk(events)] if !events.is_empty() => Some(format!(
+            "Redis has keyspace notifications switched on ({}), but Cirrus sends none",
+            events.escape_ascii()
+        )),
+        _ => None,
+    })
+}
+
+/// Counts the strings that are HyperLogLogs. Redis gives them no type of their own.
+#[derive(Default)]
+pub(super) struct HyperLogLogs {
+    count: u64,
+}
+
+impl HyperLogLogs {
+    /// Warns if a string is one.
+    pub(super) fn note(&mut self, key: &[u8], value: &[u8]) {
+        // Their header begins with a name, one of two encodings, and three unused bytes.
+        if !matches!(value.strip_prefix(b"HYLL"), Some([0 | 1, 0, 0, 0, ..])) {
+            return;
+        }
+
+        self.count += 1;
+        if self.count <= NAMED_KEYS_MAX {
+            output::explain(format!(
+                "key {} is a HyperLogLog: its bytes are copied, but Cirrus has no PFADD, PFCOUNT \
+                 or PFMERGE",
+                output::cell(key)
+            ));
+        }
+    }
+
+    pub(super) fn warn_of_unnamed(&self) {
+        if self.count > NAMED_KEYS_MAX {
+            output::explain(format!("in all, {} keys are HyperLogLogs", self.count));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn expiring_fields_are_noticed_in_redis_and_valkey() {
+        for name in ["subexpiry", "keys_with_volatile_items"] {
+            assert!(has_expiring_fields(&format!("db0:keys=2,{name}=1\r\n")));
+            assert!(!has_expiring_fields(&format!("db0:keys=2,{name}=0\r\n")));
+        }
+    }
+}
