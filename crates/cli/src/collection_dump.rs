@@ -188,9 +188,10 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
     }
 
     async fn list(&mut self) -> Result<()> {
-        let elements = match self.try_ask("LRANGE 0 -1", &[]).await? {
-            Some(whole) => strings(&whole),
-            None => self.large_list().await?,
+        let first_page = format!("LRANGE 0 {}", PAGE_ELEMENTS - 1);
+        let elements = match self.try_ask(&first_page, &[]).await? {
+            Some(whole) if whole.elements().len() < PAGE_ELEMENTS => strings(&whole),
+            _ => self.large_list().await?,
         };
         for element in elements {
             self.add("RPUSH", vec![element]);
@@ -198,22 +199,43 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
         Ok(())
     }
 
-    /// Reads a list that does not fit into one reply. Any change shifts the indexes, so the list
-    /// must keep its version meanwhile.
+    /// Reads a list in pages, so that the server's other clients do not wait. Only one that changes
+    /// meanwhile is read with a single command.
     async fn large_list(&mut self) -> Result<Words> {
         for _ in 0..LIST_ATTEMPTS {
-            // Unlike Redis, a node answers WATCH with a token for the key's version.
-            let version_before = self.ask("WATCH", &[]).await?;
-            let elements = self.list_in_pages().await?;
-            let version_after = self.ask("WATCH", &[]).await?;
-            if version_after == version_before {
+            if let Some(elements) = self.unchanged_list_in_pages().await? {
                 return Ok(elements);
+            }
+            if let Some(whole) = self.try_ask("LRANGE 0 -1", &[]).await? {
+                return Ok(strings(&whole));
             }
         }
         bail!(
             "the list is too large to read at once, and keeps changing: stop its writers for a \
              moment, or export a restored backup"
         )
+    }
+
+    /// Returns `None` if the list may have changed, which shifts its indexes.
+    async fn unchanged_list_in_pages(&mut self) -> Result<Option<Words>> {
+        let watch = with_key(self.key, &["WATCH".into()]);
+        let watched = (self.ask)(watch).await?;
+        // An account that may only read cannot use Redis's transactions.
+        if let Reply::Error(_) = watched {
+            return Ok(None);
+        }
+
+        let elements = self.list_in_pages().await?;
+        let is_unchanged = if watched == Reply::OK {
+            // An empty transaction fails if the watched key has changed.
+            (self.ask)(request::to_bytes(&["MULTI"])).await?;
+            let executed = (self.ask)(request::to_bytes(&["EXEC"])).await?;
+            matches!(executed, Reply::Array(_))
+        } else {
+            // Over gRPC, a node answers WATCH with a token for the key's version.
+            self.ask("WATCH", &[]).await? == watched
+        };
+        Ok(is_unchanged.then_some(elements))
     }
 
     async fn list_in_pages(&mut self) -> Result<Words> {
@@ -268,8 +290,10 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
         for group in self.ask("XINFO GROUPS", &[]).await?.elements() {
             self.group(group, &mut groups).await?;
         }
-        let mut entries = self.stream_entries().await?;
-        let set_id = self.set_id_command().await?;
+        let info = self.ask("XINFO STREAM", &[]).await?;
+        let last_id =
+            field(&info, "last-generated-id").context("XINFO STREAM lacks the last id")?;
+        let mut entries = self.stream_entries(&last_id).await?;
 
         // An entry can be pending although it was deleted. It must exist while it is claimed, so a
         // placeholder is added before, and deleted afterwards.
@@ -300,17 +324,19 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
         for id in deleted_ids {
             self.commands.push(words("XDEL ?", &[id]));
         }
-        self.commands.push(set_id);
+        self.commands.push(Self::set_id_command(&info));
         Ok(())
     }
 
-    async fn stream_entries(&mut self) -> Result<Vec<StreamEntry>> {
+    /// Reads the entries up to `last_id`, so that it ends even while the stream grows.
+    async fn stream_entries(&mut self, last_id: &Bytes) -> Result<Vec<StreamEntry>> {
         let mut entries = Vec::new();
         let mut count = PAGE_ELEMENTS;
-        // In a range, `-` is the lowest id, `+` is the highest, and `(` excludes the id after it.
+        // In a range, `-` is the lowest id, and `(` excludes the id after it.
         let mut start = "-".to_owned();
+        let end = last_id.escape_ascii().to_string();
         loop {
-            let template = |count: usize| format!("XRANGE {start} + COUNT {count}");
+            let template = |count: usize| format!("XRANGE {start} {end} COUNT {count}");
             let page = self.page(&mut count, template).await?;
 
             for entry in page.elements() {
@@ -324,7 +350,9 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
                 start = format!("({}", id.escape_ascii());
             }
 
-            if page.elements().len() < count {
+            // A short page is not the end, since COUNT is only an upper bound.
+            let has_last = entries.last().is_some_and(|entry| entry.id == *last_id);
+            if has_last || page.elements().is_empty() {
                 return Ok(entries);
             }
         }
@@ -332,17 +360,16 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
 
     /// Returns the command that restores a stream's last id and, if the server has them, its
     /// counters. Redis has those from version 7 on.
-    async fn set_id_command(&mut self) -> Result<Words> {
-        let info = self.ask("XINFO STREAM", &[]).await?;
+    fn set_id_command(info: &Reply) -> Words {
         let names = ["last-generated-id", "entries-added", "max-deleted-entry-id"];
-        let values: Words = names.iter().filter_map(|name| field(&info, name)).collect();
+        let values: Words = names.iter().filter_map(|name| field(info, name)).collect();
 
         let template = if values.len() == names.len() {
             "XSETID ? ENTRIESADDED ? MAXDELETEDID ?"
         } else {
             "XSETID ?"
         };
-        Ok(words(template, &values))
+        words(template, &values)
     }
 
     /// Adds a group to `groups`, with its consumers and their pending entries. `info` is its part

@@ -12,6 +12,15 @@ use crate::timer_line::TimerLine;
 
 pub(crate) const FORMAT: u32 = 1;
 
+/// The place of a line among the consecutive ones of a large collection.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Part {
+    /// Counted from 1.
+    pub(crate) number: usize,
+    pub(crate) of: usize,
+}
+
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case", deny_unknown_fields)]
 pub(crate) enum Line {
@@ -25,6 +34,9 @@ pub(crate) enum Line {
         key: Text,
         expires_at_ms: u64,
         commands: Vec<Vec<Text>>,
+        /// Set if the collection has several lines.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        part: Option<Part>,
     },
     Database {
         user: Text,

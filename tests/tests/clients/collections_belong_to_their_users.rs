@@ -97,9 +97,12 @@ async fn an_import_from_redis_and_an_export_keep_everything() -> TestResult {
     let cirrus = cluster.command_line();
     let mut redis = cluster.redis(1).await?;
     let expected = fill(&mut real).await?;
+    // One list needs several pages, and the other several lines of an export.
+    real.call(&format!("SELECT 7\nRPUSH long{} last", " a".repeat(9000)))
+        .await?;
     real.call(&format!(
-        "SELECT 7\n{}CONFIG SET requirepass p@ss",
-        format!("RPUSH large {}\n", "x".repeat(500_000)).repeat(10)
+        "{}CONFIG SET requirepass p@ss",
+        format!("RPUSH large {}\n", "x".repeat(500_000)).repeat(36)
     ))
     .await?;
     assert!(
@@ -123,7 +126,10 @@ async fn an_import_from_redis_and_an_export_keep_everything() -> TestResult {
         .succeeds(&["import", "json", &file.display().to_string()])
         .await?;
     assert!(contents(&mut redis).await? == expected);
-    Ok(redis.expect("SELECT 7\nLLEN large", "10").await?)
+    redis
+        .expect("SELECT 7\nLRANGE long 8999 -1", "[a last]")
+        .await?;
+    Ok(redis.expect("LLEN large", "36").await?)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

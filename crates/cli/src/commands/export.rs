@@ -20,8 +20,8 @@ use indicatif::ProgressBar;
 use serde::Serialize;
 
 use crate::arguments::Global;
-use crate::collection_dump;
-use crate::export_format::{FORMAT, Line, Migration, MigrationFormat, Pin, Text};
+use crate::collection_dump::{self, Words};
+use crate::export_format::{FORMAT, Line, Migration, MigrationFormat, Part, Pin, Text};
 use crate::exported_database::{ExportedDatabase, WithdrawnVersions};
 use crate::failure::{CommandError, Outcome};
 use crate::moments::now_ms;
@@ -30,6 +30,9 @@ use crate::timer_line::TimerLine;
 
 const DATABASES_AT_ONCE: usize = 4;
 const KEYS_AT_ONCE: usize = 8;
+/// A collection's line takes no further command once it has this size. Even with JSON's longest
+/// escapes, it then stays below the limit of an import.
+const LINE_BYTES_TARGET: usize = 16 << 20;
 const TIMERS_PER_PAGE: u32 = 1000;
 const LINES_PER_PROGRESS_UPDATE: u64 = 256;
 
@@ -197,13 +200,15 @@ impl Export {
             user: user.cloned().unwrap_or_default(),
             ..ScanRequest::default()
         };
-        let mut lines = client
+        let mut keys = client
             .raw()
             .scan(request)
-            .map(|pair| async { key_line(&client, pair?).await })
+            .map(|pair| async { key_lines(&client, pair?).await })
             .buffered(KEYS_AT_ONCE);
-        while let Some(line) = lines.try_next().await? {
-            self.write(&line)?;
+        while let Some(lines) = keys.try_next().await? {
+            for line in lines {
+                self.write(&line)?;
+            }
         }
         Ok(())
     }
@@ -442,12 +447,15 @@ fn schedule_line(schedule: Schedule) -> Line {
     }
 }
 
-/// Returns the line of a key. A collection's elements are fetched, since a scan lacks them.
-async fn key_line(client: &Client, pair: KeyValuePair) -> Result<serde_json::Value, CommandError> {
+/// Returns the lines of a key. A collection's elements are fetched, since a scan lacks them.
+async fn key_lines(
+    client: &Client,
+    pair: KeyValuePair,
+) -> Result<Vec<serde_json::Value>, CommandError> {
     if pair.value_type() == ValueType::STRING {
         let mut line = pair_to_json(&pair, false);
         line["type"] = "key".into();
-        return Ok(line);
+        return Ok(vec![line]);
     }
 
     let ask = async |command| Ok(collection_dump::execute(client, &pair.key, command, None).await?);
@@ -457,16 +465,37 @@ async fn key_line(client: &Client, pair: KeyValuePair) -> Result<serde_json::Val
             CommandError::local(format!("key {}: {error}", output::cell(&pair.key)))
         })?;
 
-    let commands = dump
-        .into_iter()
-        .map(|words| words.into_iter().map(Text).collect())
-        .collect();
-    let line = Line::Collection {
-        key: Text(pair.key),
-        expires_at_ms: pair.expires_at_ms,
-        commands,
-    };
-    Ok(serde_json::json!(line))
+    let parts = split_into_lines(dump);
+    let of = parts.len();
+    let mut lines = Vec::new();
+    for (number, commands) in (1..).zip(parts) {
+        let line = Line::Collection {
+            key: Text(pair.key.clone()),
+            expires_at_ms: pair.expires_at_ms,
+            commands,
+            part: (of > 1).then_some(Part { number, of }),
+        };
+        lines.push(serde_json::json!(line));
+    }
+    Ok(lines)
+}
+
+/// Divides a collection's commands among at least one line.
+fn split_into_lines(commands: Vec<Words>) -> Vec<Vec<Vec<Text>>> {
+    let mut lines = Vec::new();
+    let mut line = Vec::new();
+    let mut bytes = 0;
+    for words in commands {
+        if bytes >= LINE_BYTES_TARGET {
+            lines.push(std::mem::take(&mut line));
+            bytes = 0;
+        }
+        // Each word also has two quotes and a comma.
+        bytes += words.iter().map(|word| word.len() + 3).sum::<usize>();
+        line.push(words.into_iter().map(Text).collect());
+    }
+    lines.push(line);
+    lines
 }
 
 /// Fetches a database's file. Returns `None` if the database was removed after it was listed.

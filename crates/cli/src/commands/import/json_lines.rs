@@ -9,6 +9,7 @@ use bytes::Bytes;
 use cirrus_client::v1::SqlDatabase;
 use serde_json::{Map, Value};
 
+use super::collection_parts::CollectionParts;
 use super::collections::Collection;
 use super::databases::DatabaseFile;
 use super::everything::{Item, text_bytes};
@@ -27,6 +28,7 @@ pub(super) struct JsonLines {
     /// Whether an export has begun and has not ended yet.
     in_export: bool,
     exports: Exports,
+    parts: CollectionParts,
 }
 
 impl JsonLines {
@@ -40,6 +42,7 @@ impl JsonLines {
             in_array: false,
             in_export: false,
             exports: Exports::default(),
+            parts: CollectionParts::default(),
         }
     }
 
@@ -86,7 +89,7 @@ impl JsonLines {
     }
 
     /// Converts a line's JSON to an item. For the first and the last line of an export, notes that
-    /// the export begins or ends, and returns `None`.
+    /// the export begins or ends, and returns `None`. So do a collection's lines before its last.
     fn parse_item(&mut self, mut value: Value) -> Result<Option<Item>, String> {
         // `cirrus scan` and `GET /v1/keys` print only keys, and give them no type.
         let is_key = value.get("type").is_none_or(|kind| kind == "key");
@@ -152,11 +155,19 @@ impl JsonLines {
                 key: Text(key),
                 expires_at_ms,
                 commands,
-            } => Ok(Some(Item::Collection(Collection {
-                key,
-                expires_at_ms,
-                commands: commands.into_iter().map(command_words).collect(),
-            }))),
+                part,
+            } => {
+                let line = Collection {
+                    key,
+                    expires_at_ms,
+                    commands: commands.into_iter().map(command_words).collect(),
+                };
+                let whole = match part {
+                    Some(part) => self.parts.add(line, part)?,
+                    None => Some(line),
+                };
+                Ok(whole.map(Item::Collection))
+            }
             Line::Timer(line) | Line::Message(line) => {
                 let timer = line.into_timer()?;
                 cirrus_kv::timers::check_imported(&timer).map_err(|failure| failure.message)?;
@@ -182,10 +193,12 @@ impl Source for JsonLines {
                 Err(problem) => return Ok(Some(refused(number, problem))),
             };
             if let Some(entry) = self.parse_line(number, &line)? {
+                self.parts.check_is_finished()?;
                 return Ok(Some(entry));
             }
         }
 
+        self.parts.check_is_finished()?;
         if self.in_array {
             return Err("the export is incomplete: its array has no end".to_owned());
         }
@@ -293,6 +306,33 @@ mod tests {
             flags,
             expires_at_ms,
         })
+    }
+
+    #[test]
+    fn a_collection_in_several_lines_is_read_whole_or_not_at_all() {
+        let read_parts = |numbers: &[usize]| {
+            let mut text = String::new();
+            for number in numbers {
+                let line = serde_json::json!({
+                    "type": "collection", "key": "k", "expires_at_ms": 0,
+                    "commands": [["RPUSH", "a"]], "part": { "number": number, "of": 3 },
+                });
+                text += &format!("{line}\n");
+            }
+            read(text.leak())
+        };
+
+        let (entries, _) = read_parts(&[1, 2, 3]);
+        let [(3, Ok(Item::Collection(whole)))] = &entries[..] else {
+            panic!("{entries:?}")
+        };
+        assert_eq!(whole.commands.len(), 3);
+
+        for numbers in [[1, 2], [1, 3], [2, 3], [1, 1]] {
+            let (entries, problem) = read_parts(&numbers);
+            assert!(entries.iter().all(|(_, content)| content.is_err()));
+            assert!(problem.is_some() || !entries.is_empty());
+        }
     }
 
     #[test]

@@ -13,6 +13,7 @@
 
 mod absent_keys;
 mod checks;
+mod collection_parts;
 mod collections;
 mod databases;
 mod everything;
