@@ -11,6 +11,7 @@ import host
 from control_plane import ControlPlane
 from host import REPOSITORY, new_directory, run, say
 from kubelet import Kubelet
+from protocols import check_only_credentials_open_both_ports
 
 CHART = REPOSITORY / "scripts/release/packaging/chart"
 SERVICE = "cirrus.shop.svc.cluster.local"
@@ -261,3 +262,4 @@ class Chart(unittest.TestCase):
             (admin / name).write_bytes(base64.b64decode(text))
         client = cirrus.connect(f"{SERVICE}:7100", credentials=admin)
         self.assertEqual({key: int(client.get(key)) for key in self.counts}, self.counts)
+        check_only_credentials_open_both_ports(SERVICE, SERVICE, admin)

@@ -7,6 +7,7 @@ import unittest
 import host
 from container import CIRRUS, Container, new_volume
 from host import REPOSITORY, Network, new_directory, run, until
+from protocols import check_only_credentials_open_both_ports
 
 FILE = REPOSITORY / "scripts/release/packaging/compose/compose.yaml"
 NODES = ["cirrus-1", "cirrus-2", "cirrus-3"]
@@ -67,6 +68,12 @@ class Compose(unittest.TestCase):
         for number in range(8):
             run(*outside, "put", f"key-{number}", "value")
         run(*outside, "bench", "kv", "--op", "get", "--keys", 100, "--seconds", 1)
+        for name in NODES:
+            service = self.services[name]
+            published = {port["target"]: port["host_ip"] for port in service["ports"]}
+            self.assertEqual(published, dict.fromkeys([7100, 7180, 6379, 11211], "127.0.0.1"))
+            [alias] = service["networks"]["default"]["aliases"]
+            check_only_credentials_open_both_ports(self.running[name].network.address, alias, copy)
         self.down()
 
         self.volumes = {"certs": self.volumes["certs"]}

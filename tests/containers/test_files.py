@@ -24,6 +24,15 @@ class Files(unittest.TestCase):
         self.assertEqual(rendered.count('\n  namespace: "shop"'), rendered.count("\nkind: "))
         self.assertNotIn("shards", rendered)
 
+    def test_the_service_has_the_ports_for_redis_and_memcached_unless_they_are_closed(self):
+        rendered = run("helm", "template", PACKAGING / "chart").stdout
+        for name, port in [("redis", 6379), ("memcached", 11211)]:
+            self.assertIn(f"port: {port}, targetPort: {name}", rendered)
+            self.assertIn(f"name: {name}, containerPort: {port}", rendered)
+            closed = run("helm", "template", PACKAGING / "chart", "--set", f"{name}.enabled=false").stdout
+            self.assertNotIn(f"name: {name}", closed)
+            self.assertIn(f'CIRRUS_{name.upper()}_LISTEN, value: ""', closed)
+
     def test_prometheus_reads_the_charts_alerts(self):
         shown = ["--set", "monitoring.alerts=true", "--show-only", "templates/monitoring.yaml", "--namespace", "shop"]
         rules = run("helm", "template", "cirrus", PACKAGING / "chart", *shown).stdout.split("\nspec:\n")[1]

@@ -6,6 +6,7 @@ import unittest
 
 from container import ARCHIVE, CIRRUS, IMAGE, Container, new_volume
 from host import Network, new_directory, run, say, until
+from protocols import check_only_credentials_open_both_ports
 
 
 class Image(unittest.TestCase):
@@ -35,6 +36,7 @@ class Image(unittest.TestCase):
         self.assertIn("needs TLS", run(*get, check=False).stderr)
         self.assertIn("UNAUTHENTICATED", run(*get, "--credentials", copy / "ca.crt", check=False).stderr)
         self.assertIn("UNAUTHENTICATED", run("curl", "-s", f"http://{address}:7180/v1/keys/greeting").stdout)
+        check_only_credentials_open_both_ports(address, "localhost", copy)
 
     def test_only_a_variable_opens_the_ports_to_everybody(self):
         node = self.start(new_volume("/var/lib/cirrus"), env={"CIRRUS_INSECURE": "true"})

@@ -49,6 +49,13 @@ service:
   # Further names by which clients reach the service. They go into the nodes' certificates.
   hosts: []
 
+# Whether the nodes and the service have the ports for Redis's clients (6379) and memcached's (11211). Like the others, these need TLS and
+# credentials. Their further settings go into `config`, for example: { memcached: { allow_flush: true } }
+redis:
+  enabled: true
+memcached:
+  enabled: true
+
 serviceAccount:
   # For example, the role in your cloud with which the nodes write backups.
   annotations: {}

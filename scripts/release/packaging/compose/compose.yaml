@@ -13,10 +13,14 @@ x-cirrus: &cirrus
     CIRRUS_JOIN: &nodes cirrus-1:7100,cirrus-2:7100,cirrus-3:7100
     CIRRUS_ENDPOINTS: *nodes
     CIRRUS_CREDENTIALS: /var/lib/cirrus-certs/admin
+    # This name goes into the nodes' certificates.
+    CIRRUS_HTTP_HOSTS: cirrus
 
 x-node: &node
   <<: *cirrus
   restart: unless-stopped
+  # Other containers reach all running nodes by one name, since clients of Redis and memcached know only one address.
+  networks: { default: { aliases: [cirrus] } }
   stop_grace_period: 60s
   healthcheck: { test: [CMD, cirrus, health], interval: 5s, timeout: 5s, start_period: 60s }
   depends_on:
@@ -32,19 +36,19 @@ services:
   cirrus-1:
     <<: *node
     command: serve --advertise cirrus-1:7100 --tls-dir /var/lib/cirrus-certs/node-1
-    ports: ["127.0.0.1:7101:7100", "127.0.0.1:7181:7180"]
+    ports: ["127.0.0.1:7101:7100", "127.0.0.1:7181:7180", "127.0.0.1:7161:6379", "127.0.0.1:7141:11211"]
     volumes: [data-1:/var/lib/cirrus, certs:/var/lib/cirrus-certs]
 
   cirrus-2:
     <<: *node
     command: serve --advertise cirrus-2:7100 --tls-dir /var/lib/cirrus-certs/node-2
-    ports: ["127.0.0.1:7102:7100", "127.0.0.1:7182:7180"]
+    ports: ["127.0.0.1:7102:7100", "127.0.0.1:7182:7180", "127.0.0.1:7162:6379", "127.0.0.1:7142:11211"]
     volumes: [data-2:/var/lib/cirrus, certs:/var/lib/cirrus-certs]
 
   cirrus-3:
     <<: *node
     command: serve --advertise cirrus-3:7100 --tls-dir /var/lib/cirrus-certs/node-3
-    ports: ["127.0.0.1:7103:7100", "127.0.0.1:7183:7180"]
+    ports: ["127.0.0.1:7103:7100", "127.0.0.1:7183:7180", "127.0.0.1:7163:6379", "127.0.0.1:7143:11211"]
     volumes: [data-3:/var/lib/cirrus, certs:/var/lib/cirrus-certs]
     depends_on: [cirrus-1, cirrus-2]
     # This runs at each `up`. It cannot create a second cluster, since the nodes give up the authority's key when the first one exists.

@@ -13,6 +13,12 @@ spec:
   ports:
     - { name: grpc, port: 7100, targetPort: grpc, appProtocol: tcp }
     - { name: http, port: 7180, targetPort: http, appProtocol: tcp }
+    {{- if .Values.redis.enabled }}
+    - { name: redis, port: 6379, targetPort: redis, appProtocol: tcp }
+    {{- end }}
+    {{- if .Values.memcached.enabled }}
+    - { name: memcached, port: 11211, targetPort: memcached, appProtocol: tcp }
+    {{- end }}
 ---
 # Gives each pod its name. Nodes must find each other before they can be ready, and while they stop.
 apiVersion: v1

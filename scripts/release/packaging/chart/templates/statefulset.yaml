@@ -60,6 +60,9 @@ spec:
             - { name: CIRRUS_ZONE, valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } } }
             - { name: CIRRUS_LISTEN, value: "{{ .Values.listenHost }}:7100" }
             - { name: CIRRUS_HTTP_LISTEN, value: "{{ .Values.listenHost }}:7180" }
+            # An empty address closes a port that the image would open.
+            - { name: CIRRUS_REDIS_LISTEN, value: "{{ if .Values.redis.enabled }}{{ .Values.listenHost }}:6379{{ end }}" }
+            - { name: CIRRUS_MEMCACHED_LISTEN, value: "{{ if .Values.memcached.enabled }}{{ .Values.listenHost }}:11211{{ end }}" }
             - { name: CIRRUS_HTTP_HOSTS, value: {{ concat $hosts (.Values.service.hosts | default list) | join "," | quote }} }
             # Commands in this container act as the node.
             - { name: CIRRUS_CREDENTIALS, value: /var/lib/cirrus/data/tls }
@@ -70,6 +73,12 @@ spec:
           ports:
             - { name: grpc, containerPort: 7100 }
             - { name: http, containerPort: 7180 }
+            {{- if .Values.redis.enabled }}
+            - { name: redis, containerPort: 6379 }
+            {{- end }}
+            {{- if .Values.memcached.enabled }}
+            - { name: memcached, containerPort: 11211 }
+            {{- end }}
           readinessProbe: { httpGet: { path: /readyz, port: http }, periodSeconds: 2, timeoutSeconds: 2, failureThreshold: 3 }
           livenessProbe: { httpGet: { path: /livez, port: http }, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6 }
           lifecycle:
