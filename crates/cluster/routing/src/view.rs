@@ -393,6 +393,24 @@ impl ClusterView {
             .is_some_and(|catalog| catalog.leader().borrow().leader.is_some())
     }
 
+    /// Whether this node is without a quorum: it has failed or is shut out, or none of its replicas
+    /// has had a leader for longer than an election takes.
+    pub fn is_cut_off(&self) -> bool {
+        let replication = &self.replication;
+        if replication.outdated().is_some() || replication.failed().is_some() {
+            return true;
+        }
+        // This spares a healthy node the visit to all its shards.
+        if self.catalog_has_leader() {
+            return false;
+        }
+
+        let shards = replication.shards();
+        shards
+            .values()
+            .all(|shard| shard.leader().borrow().is_overdue)
+    }
+
     /// Whether a node was removed from the cluster.
     pub fn was_removed(&self, node_id: u64) -> bool {
         self.snapshot

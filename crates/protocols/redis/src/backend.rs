@@ -49,6 +49,8 @@ pub trait Backend: Send + Sync {
     /// Whether this node's copy of the rights lets the caller run a script with this stored key.
     /// The shard's leader decides again.
     fn may_run_script(&self, key: &[u8]) -> bool;
+    /// Whether this node has been without a quorum for longer than an election takes.
+    fn is_cut_off(&self) -> bool;
     /// Counts a command that this node answers by itself, once the caller's credentials, share and
     /// quota allow it.
     async fn admit(&self) -> Result<(), Failure>;

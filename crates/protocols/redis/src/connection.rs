@@ -49,7 +49,7 @@ use crate::session::Session;
 use crate::socket::{Closed, Socket};
 use crate::subscriptions::Subscriptions;
 use crate::transaction::Transaction;
-use crate::{blocking, client_commands, introspection, keyspace};
+use crate::{blocking, client_commands, introspection, keyspace, quorum};
 
 /// After a command that has taken this long on this node, other tasks get the thread.
 const SLOW_FROM: Duration = Duration::from_micros(100);
@@ -481,6 +481,11 @@ impl<'c> Connection<'c> {
     /// Runs a command on this node, after all earlier ones.
     async fn run_here(&mut self, command: &Command) -> Result<(), Closed> {
         self.run_pipeline().await?;
+
+        if let Err(error) = quorum::check_health(&self.session, command) {
+            self.reply(Err(error));
+            return Ok(());
+        }
 
         // WATCH is counted by the shard that it asks.
         if !command.changes_login()

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::backend::Backend;
+use crate::quorum;
 
 const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(50));
 
@@ -117,6 +118,7 @@ impl Feeds {
         loop {
             let failure = tokio::select! {
                 Err(failure) = &mut reading => Some(failure),
+                failure = quorum::lost(&*self.backend) => Some(failure),
                 () = state.closed() => None,
             };
 

@@ -43,6 +43,7 @@ mod matching;
 mod metering;
 mod pipeline;
 mod port;
+mod quorum;
 mod refusal;
 mod script_cache;
 mod service;

@@ -118,6 +118,10 @@ impl Backend for LoggedIn {
         self.session.may_run_script(key)
     }
 
+    fn is_cut_off(&self) -> bool {
+        self.session.is_cut_off()
+    }
+
     async fn admit(&self) -> Result<(), Failure> {
         self.session.admit().await
     }

@@ -107,6 +107,11 @@ impl Session {
             .allowed
     }
 
+    /// Whether the client's node has been without a quorum for longer than an election takes.
+    pub fn is_cut_off(&self) -> bool {
+        self.shared.gateway.node.cluster().is_cut_off()
+    }
+
     /// Admits a command that the protocol answers without a shard: checks the credentials, and
     /// waits until the client's share and its user's quota allow another request.
     ///

@@ -7,6 +7,7 @@ mod connections;
 mod differential;
 mod limits;
 mod memory;
+mod quorum;
 mod refusals;
 mod scripts;
 mod stopping;

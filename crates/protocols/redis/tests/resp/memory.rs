@@ -50,6 +50,7 @@ pub(crate) struct Standing {
     pub(crate) is_over_quota: bool,
     /// Whether commands have waited for the quota in vain.
     pub(crate) is_refused: bool,
+    pub(crate) is_cut_off: bool,
     pub(crate) erasures: u32,
 }
 
@@ -164,6 +165,10 @@ impl Backend for Node {
 
     fn may_run_script(&self, _: &[u8]) -> bool {
         true
+    }
+
+    fn is_cut_off(&self) -> bool {
+        self.standing.lock().is_cut_off
     }
 
     async fn admit(&self) -> Result<(), Failure> {
