@@ -67,6 +67,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "ArchiveEnd",
         "StoredAccess",
         "StoredEncryption",
+        "RedisPeerResponse",
     ];
     let builder = tonic_prost_build::configure()
         .codec_path("crate::codec::SizedCodec")
@@ -114,6 +115,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "QueryResult.kind.sql_try_upgrade",
         "SqlCommit.step.change",
         "LinkFrame.body.ping",
+        "RedisExecute.audience",
+        "ExecuteRequest.kind.redis",
+        "ExecuteResponse.kind.redis",
     ];
     let builder = boxed.iter().fold(builder, |builder, field| {
         builder.boxed(format!(".cirrus.internal.v1.{field}"))

@@ -93,7 +93,7 @@ impl RedisClient {
         Ok(())
     }
 
-    /// Waits until this many of the node's clients are blocked.
+    /// Waits until this many clients are blocked, on all nodes together.
     pub async fn await_blocked(&mut self, count: usize) -> Result<()> {
         crate::wait::within(TIMEOUT, "the clients are blocked", async || {
             let info = show(&self.call("INFO clients").await?);

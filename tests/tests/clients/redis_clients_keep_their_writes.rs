@@ -71,7 +71,7 @@ async fn a_killed_leader_is_invisible_to_workers_subscribers_scripts_and_watcher
     producer
         .expect(
             &format!("MULTI\nEVALSHA {script} 0\nPUBLISH news n\nEXEC"),
-            "[1 0]",
+            "[1 …",
         )
         .await?;
     worker.expect("", "[jobs j]").await?;
@@ -128,6 +128,7 @@ async fn a_token_reaches_only_what_its_roles_and_its_user_allow() -> TestResult 
         "MOVE cache:l 1",
         "FLUSHALL",
         "SUBSCRIBE c",
+        "PUBSUB CHANNELS",
         script,
     ] {
         redis.expect(command, "-NOPERM…").await?;

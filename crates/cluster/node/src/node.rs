@@ -19,7 +19,9 @@ use cirrus_platform::tasks::Tasks;
 use cirrus_proto::Failure;
 use cirrus_releases::Releases;
 use cirrus_replication::Replication;
-use cirrus_routing::{Calls, ClusterView, Databases, PeerClient, ReplicaReader, Router};
+use cirrus_routing::{
+    Calls, ClusterView, Databases, PeerClient, RedisPeers, ReplicaReader, Router,
+};
 use cirrus_security_admin::Security;
 use cirrus_transactions::{Coordinator, Resolver};
 
@@ -39,6 +41,7 @@ pub struct ClusterNode {
     rollouts: Arc<Rollouts>,
     releases: Arc<Releases>,
     calls: Arc<Calls>,
+    redis_peers: Arc<RedisPeers>,
     timers: Arc<Timers>,
     backstop: Arc<Backstop>,
     status: Arc<LocalStatus>,
@@ -99,6 +102,11 @@ impl ClusterNode {
         let timers = Timers::new(&cluster, &router);
         let serving = Tasks::default();
         Coordinator::start(&cluster, &router, &replication, &serving);
+        let redis_peers = RedisPeers::new(&cluster, &replication, &peers);
+        serving.spawn(
+            "reaching absent nodes for Redis's clients",
+            redis_peers.clone().follow_absent_nodes(),
+        );
 
         // The parts that report their health, and the status that they report to.
         let security_config = Arc::new(config.security.clone());
@@ -268,6 +276,7 @@ impl ClusterNode {
             rollouts,
             releases,
             calls,
+            redis_peers,
             timers,
             backstop,
             status,
@@ -372,6 +381,12 @@ impl ClusterNode {
     #[inline]
     pub fn calls(&self) -> &Arc<Calls> {
         &self.calls
+    }
+
+    /// Returns the part that connects the nodes' services for Redis's clients.
+    #[inline]
+    pub fn redis_peers(&self) -> &Arc<RedisPeers> {
+        &self.redis_peers
     }
 
     /// Returns the part that lists, retries, drops, pauses and imports timers and messages.

@@ -4,6 +4,7 @@
 //! | module | part | what it does |
 //! | --- | --- | --- |
 //! | `calls`, `databases` | [`Calls`], [`Databases`] | requests that concern several nodes or shards, such as lists |
+//! | `redis_peers` | [`RedisPeers`] | asks the other nodes about their Redis clients |
 //! | `replica_reader` | [`ReplicaReader`] | reads a shard's log and state from any replica |
 //! | `router` | [`Router`] | the shard map, leaders, forwarding and its retries |
 //! | `view` | [`ClusterView`] | what this node has read from the catalog |
@@ -22,6 +23,7 @@
 mod calls;
 mod databases;
 mod peers;
+mod redis_peers;
 mod replica_reader;
 mod request_stream;
 mod router;
@@ -32,6 +34,7 @@ mod view;
 pub use calls::Calls;
 pub use databases::Databases;
 pub use peers::PeerClient;
+pub use redis_peers::{RedisPeers, RedisResponder};
 pub use replica_reader::{REQUEST_TIMEOUT, ReplicaReader, check_cursor, read_page};
 pub use request_stream::{RequestHandler, RequestReceiver};
 pub use router::command_shard::shard_of_command;

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_kv::{KeyScope, Transaction, Value, check_key};
 use cirrus_platform::chance::{Generator, Source};
+use cirrus_proto::internal::v1::RedisAudience;
 use cirrus_proto::v1::{RedisWait, ValueType};
 use cirrus_proto::{Failure, Reason};
 
@@ -39,6 +40,8 @@ pub struct Context<'a, 'v> {
     pub script_time: Duration,
     /// `None` in a procedure.
     pub(crate) cursors: Option<&'a mut Cursors>,
+    /// `None` unless the commands come from the port for Redis's clients, and may publish.
+    pub(crate) audience: Option<&'a RedisAudience>,
     /// Set by a blocking command that has found nothing.
     pub(crate) wait: Option<RedisWait>,
     /// Whether this is a [large unit](crate::large). Its work then only counts while it holds
@@ -71,6 +74,7 @@ impl<'a, 'v> Context<'a, 'v> {
             resp3: false,
             script_time: Duration::ZERO,
             cursors: None,
+            audience: None,
             wait: None,
             is_large: false,
             may_stream: false,

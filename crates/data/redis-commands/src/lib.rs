@@ -18,6 +18,7 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 pub mod arguments;
+mod audience;
 mod blocked;
 mod commands;
 mod context;

@@ -252,6 +252,7 @@ impl<S: Scripts> Runner<S> {
             Context::new(transaction, run.scope, run.unit_work_max).with_time_limit(&run.clock);
         context.prefix = run.prefix.clone();
         context.resp3 = unit.resp3;
+        context.audience = run.request.audience.as_deref();
         context.cursors = Some(&mut self.cursors);
         context.tracker = self.wait_queues.tracker_for(job);
 

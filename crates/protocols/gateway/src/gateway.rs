@@ -15,7 +15,7 @@ use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::CallRequest;
 use cirrus_proto::{Failure, Principal, Reason};
-use cirrus_routing::Routed;
+use cirrus_routing::{RedisPeers, Routed};
 use cirrus_security_admin::AuditLog;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -166,6 +166,11 @@ impl Gateway {
             parsers,
             deadlines,
         }
+    }
+
+    /// Returns the way to the other nodes' services for Redis's clients.
+    pub fn redis_peers(&self) -> &RedisPeers {
+        self.node.redis_peers()
     }
 
     /// Finds out who sends a request. Call this before reading its body. `request_name` names it

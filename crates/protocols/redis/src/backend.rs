@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use cirrus_limiter::{Limiter, Reservation, Tenant};
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{Caller, RedisExecute};
+use cirrus_proto::internal::v1::{Caller, RedisExecute, RedisPeerRequest, RedisPeerResponse};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{
     KeyValuePair, RedisExecuteResponse, ScanRequest, StatusResponse, WatchRequest, WatchResponse,
@@ -46,9 +46,13 @@ pub trait Backend: Send + Sync {
     fn erasures(&self) -> u32;
     /// Returns why the caller's credentials no longer count, if that is so.
     fn revocation(&self) -> Option<Failure>;
-    /// Whether this node's copy of the rights lets the caller run a script with this stored key.
-    /// The shard's leader decides again.
-    fn may_run_script(&self, key: &[u8]) -> bool;
+    /// Whether this node's copy of the rights lets the caller read a stored key.
+    fn may_read(&self, key: &[u8]) -> bool;
+    /// Returns how many nodes have a lower id than this one.
+    fn node_rank(&self) -> u64;
+    /// Passes a request to [`Service::answer_peer`](crate::Service::answer_peer) on all other nodes
+    /// that are reached.
+    async fn ask_others(&self, request: &RedisPeerRequest) -> Vec<RedisPeerResponse>;
     /// Whether this node has been without a quorum for longer than an election takes.
     fn is_cut_off(&self) -> bool;
     /// Counts a command that this node answers by itself, once the caller's credentials, share and

@@ -5,9 +5,10 @@ use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cirrus_proto::internal::v1::RedisFamily;
 use cirrus_proto::routing::{key_of_user, routing_key};
 use cirrus_proto::v1::KeyValuePair;
-use cirrus_redis_commands::{Error, Reply, names, request};
+use cirrus_redis_commands::{Reply, names, request};
 use parking_lot::Mutex;
 
 use crate::backend::Backend;
@@ -26,6 +27,21 @@ pub(crate) enum Family {
 
 impl Family {
     pub(crate) const ALL: [Family; 3] = [Family::Channel, Family::Pattern, Family::ShardChannel];
+
+    pub(crate) fn encode(self) -> i32 {
+        let encoded = match self {
+            Family::Channel => RedisFamily::Channel,
+            Family::Pattern => RedisFamily::Pattern,
+            Family::ShardChannel => RedisFamily::ShardChannel,
+        };
+        encoded.into()
+    }
+
+    pub(crate) fn decode(encoded: i32) -> Option<Family> {
+        Family::ALL
+            .into_iter()
+            .find(|family| family.encode() == encoded)
+    }
 
     /// Returns the family of a command with this name in lower case.
     pub(crate) fn of(command: &str) -> Family {
@@ -117,20 +133,22 @@ impl Channels {
         }
     }
 
-    fn names(&self, family: Family) -> Vec<Bytes> {
+    pub(crate) fn count_names(&self, family: Family) -> usize {
+        self.subscribers.lock()[family].len()
+    }
+
+    pub(crate) fn names(&self, family: Family) -> Vec<Bytes> {
         self.subscribers.lock()[family].keys().cloned().collect()
     }
 
-    fn count_subscribers(&self, family: Family, name: &[u8]) -> usize {
+    pub(crate) fn count_subscribers(&self, family: Family, name: &[u8]) -> usize {
         let subscribers = self.subscribers.lock();
         subscribers[family].get(name).map_or(0, BTreeMap::len)
     }
 
     /// Returns the topics that a PUBLISH or an SPUBLISH concerns: its channel, and the patterns
     /// that match it.
-    async fn topics(&self, backend: &dyn Backend, publish: &Command) -> Vec<Topic> {
-        let family = Family::of(publish.spec.name);
-        let channel = &publish.words[1];
+    async fn topics(&self, backend: &dyn Backend, family: Family, channel: &Bytes) -> Vec<Topic> {
         let mut topics = vec![Topic {
             family,
             name: channel.clone(),
@@ -155,9 +173,14 @@ impl Channels {
         topics
     }
 
-    pub(crate) async fn count_receivers(&self, backend: &dyn Backend, publish: &Command) -> usize {
+    pub(crate) async fn count_receivers(
+        &self,
+        backend: &dyn Backend,
+        family: Family,
+        channel: &Bytes,
+    ) -> usize {
         let mut receivers = 0;
-        for topic in self.topics(backend, publish).await {
+        for topic in self.topics(backend, family, channel).await {
             receivers += self.count_subscribers(topic.family, &topic.name);
         }
         receivers
@@ -169,7 +192,8 @@ impl Channels {
             return;
         };
 
-        for topic in self.topics(backend, &publish).await {
+        let family = Family::of(publish.spec.name);
+        for topic in self.topics(backend, family, &publish.words[1]).await {
             let message = topic.message(&publish);
             let mut next_id = 0;
             while let Some(id) = self.send_to_next(backend, &topic, next_id, &message) {
@@ -193,50 +217,6 @@ impl Channels {
         let (id, client) = clients.range(id_min..).next()?;
         client.send(backend, message);
         Some(*id)
-    }
-
-    /// Answers PUBSUB.
-    pub(crate) async fn describe(
-        &self,
-        backend: &dyn Backend,
-        command: &Command,
-    ) -> Result<Reply, Error> {
-        let family = Family::of(command.spec.name);
-        match command.spec.name {
-            "pubsub|numpat" => Ok(self.names(family).len().into()),
-            "pubsub|numsub" | "pubsub|shardnumsub" => {
-                Ok(self.list_counts(family, command.arguments()))
-            }
-            _ => self.list_channels(backend, family, command).await,
-        }
-    }
-
-    /// `PUBSUB NUMSUB | SHARDNUMSUB [channel ...]`
-    fn list_counts(&self, family: Family, channels: &[Bytes]) -> Reply {
-        let mut elements = Vec::new();
-        for channel in channels {
-            elements.push(channel.into());
-            elements.push(self.count_subscribers(family, channel).into());
-        }
-        Reply::Array(elements)
-    }
-
-    /// `PUBSUB CHANNELS | SHARDCHANNELS [pattern]`
-    async fn list_channels(
-        &self,
-        backend: &dyn Backend,
-        family: Family,
-        command: &Command,
-    ) -> Result<Reply, Error> {
-        let glob: &[u8] = match command.arguments() {
-            [] => b"*",
-            [glob] => glob,
-            _ => return Err(Error::arity(command.spec.name)),
-        };
-        matching::check_length(glob)?;
-
-        let channels = matching::filter_names(backend, self.names(family), glob).await;
-        Ok(Reply::array(channels))
     }
 }
 

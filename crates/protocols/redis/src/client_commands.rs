@@ -1,19 +1,24 @@
-//! CLIENT. It reaches only the connections to this node that have the same credentials.
+//! CLIENT. It reaches only the connections that have the same credentials, on any node.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cirrus_proto::internal::v1::redis_peer_request::Kind;
+use cirrus_proto::internal::v1::{RedisClientCommand, RedisPeerResponse};
+use cirrus_proto::{Failure, Reason};
 use cirrus_redis_commands::arguments::{Words, integer, is, lower};
 use cirrus_redis_commands::{Error, Reply, fail};
 
 use crate::client::Client;
+use crate::peers;
 use crate::session::Session;
+use crate::tenant::Tenant;
 
 const NAME_BYTES_MAX: usize = 1024;
 const ARGUMENTS_MAX: usize = 1024;
 
-pub(crate) fn run(
+pub(crate) async fn run(
     session: &Session,
     subcommand: &str,
     arguments: &[Bytes],
@@ -29,13 +34,62 @@ pub(crate) fn run(
         ("getname", _) => Ok(get_name(client)),
         ("setname", [name]) => set_name(client, name),
         ("setinfo", [attribute, value]) => set_info(client, attribute, value),
-        ("list", filters) => list(session, filters),
-        ("kill", [address]) => kill_by_address(session, address),
-        ("kill", filters) => kill_by_filters(session, filters),
-        ("unblock", [id]) => unblock(session, id, b"timeout"),
-        ("unblock", [id, reason]) => unblock(session, id, reason),
+        ("list" | "kill" | "unblock", _) => run_on_all_nodes(session, subcommand, arguments).await,
         _ => Err(Error::SYNTAX),
     }
+}
+
+async fn run_on_all_nodes(
+    session: &Session,
+    subcommand: &str,
+    arguments: &[Bytes],
+) -> Result<Reply, Error> {
+    let command = RedisClientCommand {
+        sender_id: session.client.id,
+        subcommand: subcommand.to_owned(),
+        arguments: arguments.to_vec(),
+    };
+    let mut all = run_on_node(&session.tenant, &command)?;
+    for response in peers::try_ask(&session.tenant, Kind::ClientCommand(command)).await? {
+        all.client_lines.extend(response.client_lines);
+        all.affected_clients += response.affected_clients;
+    }
+
+    match (subcommand, arguments) {
+        ("list", _) => Ok(Reply::text(&String::from_iter(
+            all.client_lines.into_values(),
+        ))),
+        ("kill", [_address]) if all.affected_clients == 0 => fail("No such client"),
+        ("kill", [_address]) => Ok(Reply::OK),
+        _ => Ok(all.affected_clients.into()),
+    }
+}
+
+/// Applies LIST, KILL or UNBLOCK to this node's clients.
+pub(crate) fn run_on_node(
+    tenant: &Tenant,
+    command: &RedisClientCommand,
+) -> Result<RedisPeerResponse, Error> {
+    let sender = Sender {
+        tenant,
+        id: command.sender_id,
+    };
+    let mut response = RedisPeerResponse::default();
+    match (command.subcommand.as_str(), &command.arguments[..]) {
+        ("list", filters) => response.client_lines = list(&sender, filters)?,
+        ("kill", [address]) => response.affected_clients = kill_by_address(&sender, address),
+        ("kill", filters) => response.affected_clients = kill_by_filters(&sender, filters)?,
+        ("unblock", [id]) => response.affected_clients = unblock(tenant, id, b"timeout")?,
+        ("unblock", [id, reason]) => response.affected_clients = unblock(tenant, id, reason)?,
+        _ => return Err(Error::SYNTAX),
+    }
+    Ok(response)
+}
+
+/// The client that has sent a command, possibly to another node.
+struct Sender<'t> {
+    tenant: &'t Tenant,
+    id: u64,
 }
 
 /// Reads the name of a client, or the name or version of its library.
@@ -81,52 +135,56 @@ fn set_info(client: &Client, attribute: &[u8], value: &[u8]) -> Result<Reply, Er
 }
 
 /// `CLIENT LIST [filter ...]`
-fn list(session: &Session, filters: &[Bytes]) -> Result<Reply, Error> {
+fn list(sender: &Sender<'_>, filters: &[Bytes]) -> Result<BTreeMap<u64, String>, Error> {
     let mut selection = Selection::default();
     selection.add_filters(filters)?;
 
-    let clients = selection.clients(session);
-    let lines: String = clients.iter().map(|client| client.describe()).collect();
-    Ok(Reply::text(&lines))
+    let limit = sender.tenant.backend.limits().call_reply_bytes;
+    let mut lines = BTreeMap::new();
+    let mut bytes = 0;
+    for client in selection.clients(sender) {
+        let line = client.describe();
+        bytes += line.len();
+        if bytes > limit {
+            return Err(Failure::too_large(Reason::ResultTooLarge, "reply", bytes, limit).into());
+        }
+        lines.insert(client.id, line);
+    }
+    Ok(lines)
 }
 
 /// `CLIENT KILL address`, the old form, which does not spare the client that sends it.
-fn kill_by_address(session: &Session, address: &[u8]) -> Result<Reply, Error> {
+fn kill_by_address(sender: &Sender<'_>, address: &[u8]) -> u64 {
     let selection = Selection {
         filters: vec![Filter::Address(lower(address))],
         skips_own: false,
     };
 
-    let killed = kill(session, &selection);
-    if killed == 0 {
-        return fail("No such client");
-    }
-    Ok(Reply::OK)
+    kill(sender, &selection)
 }
 
 /// `CLIENT KILL filter [filter ...]`
-fn kill_by_filters(session: &Session, filters: &[Bytes]) -> Result<Reply, Error> {
+fn kill_by_filters(sender: &Sender<'_>, filters: &[Bytes]) -> Result<u64, Error> {
     let mut selection = Selection {
         filters: Vec::new(),
         skips_own: true,
     };
     selection.add_filters(filters)?;
 
-    let killed = kill(session, &selection);
-    Ok(killed.into())
+    Ok(kill(sender, &selection))
 }
 
 /// Returns how many clients were selected.
-fn kill(session: &Session, selection: &Selection) -> usize {
-    let clients = selection.clients(session);
+fn kill(sender: &Sender<'_>, selection: &Selection) -> u64 {
+    let clients = selection.clients(sender);
     for client in &clients {
         client.killed.notify_one();
     }
-    clients.len()
+    clients.len() as u64
 }
 
 /// `CLIENT UNBLOCK id [TIMEOUT | ERROR]`
-fn unblock(session: &Session, id: &[u8], reason: &[u8]) -> Result<Reply, Error> {
+fn unblock(tenant: &Tenant, id: &[u8], reason: &[u8]) -> Result<u64, Error> {
     let reply = match lower(reason).as_str() {
         "timeout" => Reply::NullArray,
         "error" => Reply::Error("UNBLOCKED client unblocked via CLIENT UNBLOCK".to_owned()),
@@ -134,7 +192,7 @@ fn unblock(session: &Session, id: &[u8], reason: &[u8]) -> Result<Reply, Error> 
     };
     let id = integer(id)? as u64;
 
-    let client = session.tenant.clients.lock().get(&id).cloned();
+    let client = tenant.clients.lock().get(&id).cloned();
     let sender = client.and_then(|client| client.details.lock().unblock.take());
     let was_blocked = match sender {
         // Sending fails if the blocking command has ended already.
@@ -174,13 +232,13 @@ impl Selection {
         Ok(())
     }
 
-    fn clients(&self, session: &Session) -> Vec<Arc<Client>> {
-        let mut clients = session.tenant.clients();
+    fn clients(&self, sender: &Sender<'_>) -> Vec<Arc<Client>> {
+        let mut clients = sender.tenant.clients();
         for filter in &self.filters {
             clients.retain(|client| filter.accepts(client));
         }
         if self.skips_own {
-            clients.retain(|client| client.id != session.client.id);
+            clients.retain(|client| client.id != sender.id);
         }
         clients
     }

@@ -3,8 +3,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use cirrus_proto::internal::v1::redis_peer_request::Kind;
+use cirrus_proto::internal::v1::{RedisMergeSettings, RedisSetting};
 use cirrus_redis_commands::arguments::{Words, integer, is, lower};
 use cirrus_redis_commands::{Error, Reply, fail, pattern};
+
+use crate::peers;
+use crate::tenant::Tenant;
 
 /// What Redis's settings would be on a server that behaves like this one.
 const FIXED: [(&str, &str); 8] = [
@@ -35,14 +40,58 @@ const THRESHOLDS: [(&str, i64); 11] = [
 ];
 const PATTERNS_MAX: usize = 100;
 
+/// `CONFIG GET pattern [pattern ...]`
+pub(crate) async fn get(tenant: &Tenant, patterns: &[Bytes]) -> Result<Reply, Error> {
+    exchange(tenant).await?;
+    tenant.config.lock().get(patterns)
+}
+
+/// `CONFIG SET name value [name value ...]`
+pub(crate) async fn set(tenant: &Tenant, arguments: &[Bytes]) -> Result<Reply, Error> {
+    // The new versions must be above those of all nodes, whatever their clocks say.
+    exchange(tenant).await?;
+    tenant
+        .config
+        .lock()
+        .set(Words(arguments), tenant.backend.now_ms())?;
+    exchange(tenant).await?;
+    Ok(Reply::OK)
+}
+
+/// Gives this node's settings to the others, and adopts their newer ones.
+async fn exchange(tenant: &Tenant) -> Result<(), Error> {
+    let settings = tenant.config.lock().changes();
+    let request = Kind::MergeSettings(RedisMergeSettings { settings });
+    for response in peers::try_ask(tenant, request).await? {
+        tenant.config.lock().merge(response.settings);
+    }
+    Ok(())
+}
+
 #[derive(Default)]
 pub(crate) struct Config {
-    changed_thresholds: BTreeMap<&'static str, i64>,
+    changed_thresholds: BTreeMap<String, RedisSetting>,
 }
 
 impl Config {
-    /// `CONFIG GET pattern [pattern ...]`
-    pub(crate) fn get(&self, patterns: &[Bytes]) -> Result<Reply, Error> {
+    pub(crate) fn changes(&self) -> Vec<RedisSetting> {
+        self.changed_thresholds.values().cloned().collect()
+    }
+
+    /// Adopts the settings that are newer than its own.
+    pub(crate) fn merge(&mut self, settings: Vec<RedisSetting>) {
+        // Between concurrent changes, the value decides, so that all nodes choose the same.
+        let order = |setting: &RedisSetting| (setting.version, setting.value);
+        for setting in settings {
+            let own = self.changed_thresholds.get(&setting.name);
+            if own.is_none_or(|own| order(own) < order(&setting)) {
+                self.changed_thresholds
+                    .insert(setting.name.clone(), setting);
+            }
+        }
+    }
+
+    fn get(&self, patterns: &[Bytes]) -> Result<Reply, Error> {
         if patterns.len() > PATTERNS_MAX {
             return fail(format!(
                 "{} patterns, above the limit of {PATTERNS_MAX}",
@@ -68,7 +117,10 @@ impl Config {
             settings.insert(name.to_owned(), value.to_owned());
         }
         for (name, default) in THRESHOLDS {
-            let value = self.changed_thresholds.get(name).unwrap_or(&default);
+            let value = self
+                .changed_thresholds
+                .get(name)
+                .map_or(default, |setting| setting.value);
             let old_name = name.replace("listpack", "ziplist");
             settings.insert(name.to_owned(), value.to_string());
             settings.insert(old_name, value.to_string());
@@ -76,8 +128,7 @@ impl Config {
         settings
     }
 
-    /// `CONFIG SET name value [name value ...]`
-    pub(crate) fn set(&mut self, mut words: Words<'_>) -> Result<Reply, Error> {
+    fn set(&mut self, mut words: Words<'_>, now_ms: u64) -> Result<(), Error> {
         // All settings are checked first, so that a bad one changes nothing.
         let mut changes = BTreeMap::new();
         while let Some(name) = words.keyword() {
@@ -89,8 +140,15 @@ impl Config {
             }
         }
 
-        self.changed_thresholds.append(&mut changes);
-        Ok(Reply::OK)
+        for (name, value) in changes {
+            let setting = self.changed_thresholds.entry(name.to_owned()).or_default();
+            *setting = RedisSetting {
+                name: name.to_owned(),
+                value,
+                version: now_ms.max(setting.version + 1),
+            };
+        }
+        Ok(())
     }
 }
 

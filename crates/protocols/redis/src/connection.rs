@@ -28,7 +28,7 @@ use bytes::Bytes;
 use cirrus_gateway::drain::Phase;
 use cirrus_platform::Stream;
 use cirrus_proto::{Failure, Reason};
-use cirrus_redis_commands::arguments::{Words, flush_mode, is};
+use cirrus_redis_commands::arguments::is;
 use cirrus_redis_commands::{Error, Reply, fail};
 use futures::FutureExt as _;
 use tokio::time::Instant;
@@ -43,13 +43,12 @@ use crate::lanes::PendingUnit;
 use crate::metering::{measured, pause};
 use crate::pipeline::{LocalReply, Pipeline, PreparedUnit, ReplyShape};
 use crate::refusal::{BadRequest, BadRequestKind};
-use crate::script_cache::ScriptCache;
 use crate::service::Service;
 use crate::session::Session;
 use crate::socket::{Closed, Socket};
 use crate::subscriptions::Subscriptions;
 use crate::transaction::Transaction;
-use crate::{blocking, client_commands, introspection, keyspace, quorum};
+use crate::{blocking, client_commands, config, introspection, keyspace, pubsub, quorum, scripts};
 
 /// After a command that has taken this long on this node, other tasks get the thread.
 const SLOW_FROM: Duration = Duration::from_micros(100);
@@ -67,7 +66,7 @@ pub async fn serve(
     }
 
     let until_answered = service.drain.hold();
-    let id = service.connections.fetch_add(1, Relaxed) + 1;
+    let mut client_id = None;
     let mut socket = Socket::new(
         stream,
         service.drain.watch(),
@@ -83,8 +82,14 @@ pub async fn serve(
         socket.payer = Some(backend.clone());
         socket.unmute();
 
+        let is_new = client_id.is_none();
+        let id = *client_id.get_or_insert_with(|| service.next_client_id(&*backend));
         let client = Client::new(id, address.clone());
         let session = Session::new(service.clone(), backend, client);
+        if is_new {
+            session.tenant.counters.connections.fetch_add(1, Relaxed);
+        }
+
         let mut connection = Connection::new(&mut socket, login, session);
         if connection.run(unanswered).await.is_err() {
             break;
@@ -360,6 +365,7 @@ impl<'c> Connection<'c> {
             received: Instant::now(),
         };
         self.session.client.details.lock().last_command = Some(last_command);
+        self.session.tenant.counters.commands.fetch_add(1, Relaxed);
 
         if self.only_listens()
             && !command.changes_subscriptions()
@@ -607,16 +613,16 @@ impl<'c> Connection<'c> {
             }
 
             "client" if subcommand == "reply" => self.set_reply_mode(&arguments[0]),
-            "client" => client_commands::run(session, subcommand, arguments),
-            "config" if subcommand == "get" => tenant.config.lock().get(arguments),
-            "config" => tenant.config.lock().set(Words(arguments)),
-            "script" if subcommand == "exists" => Ok(self.scripts_exist(arguments)),
-            "script" => self.flush_scripts(arguments),
+            "client" => client_commands::run(session, subcommand, arguments).await,
+            "config" if subcommand == "get" => config::get(tenant, arguments).await,
+            "config" => config::set(tenant, arguments).await,
+            "script" if subcommand == "exists" => Ok(scripts::exist(tenant, arguments).await),
+            "script" => scripts::flush(tenant, arguments).await,
 
             "role" => Ok(introspection::role()),
             "command" => introspection::command(subcommand, arguments),
             "info" => introspection::info(session, arguments).await,
-            "pubsub" => tenant.channels.describe(session.backend(), command).await,
+            "pubsub" => pubsub::describe(session, command).await,
             _ if keyspace::runs_here(session, name) => keyspace::run(session, command).await,
 
             // Only the commands of the group "cluster" are left.
@@ -653,21 +659,6 @@ impl<'c> Connection<'c> {
         } else {
             return Err(Error::SYNTAX);
         }
-        Ok(Reply::OK)
-    }
-
-    /// `SCRIPT EXISTS sha1 [sha1 ...]`
-    fn scripts_exist(&self, hashes: &[Bytes]) -> Reply {
-        let scripts = &self.session.tenant.scripts;
-        Reply::array(hashes.iter().map(|sha1| scripts.lock().get(sha1).is_some()))
-    }
-
-    /// `SCRIPT FLUSH [ASYNC | SYNC]`
-    fn flush_scripts(&self, options: &[Bytes]) -> Result<Reply, Error> {
-        if flush_mode(options).is_err() {
-            return fail("SCRIPT FLUSH only support SYNC|ASYNC option");
-        }
-        *self.session.tenant.scripts.lock() = ScriptCache::default();
         Ok(Reply::OK)
     }
 

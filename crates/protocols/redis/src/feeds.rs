@@ -33,6 +33,7 @@ enum State {
 
 /// Keeps a stream open.
 pub(crate) struct Feed {
+    pub(crate) prefix: Bytes,
     state: watch::Receiver<State>,
 }
 
@@ -97,7 +98,10 @@ impl Feeds {
         if let State::Failed(failure) = settled {
             return Err(failure);
         }
-        Ok(Feed { state })
+        Ok(Feed {
+            prefix: Bytes::copy_from_slice(prefix),
+            state,
+        })
     }
 
     /// Returns the state of a prefix's stream, which is started if necessary.

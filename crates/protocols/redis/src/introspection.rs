@@ -1,17 +1,16 @@
 //! What a node says about itself: HELLO's reply, ROLE, INFO and COMMAND.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use bytes::Bytes;
+use cirrus_proto::internal::v1::RedisTotals;
 use cirrus_proto::v1::StatusResponse;
 use cirrus_redis_commands::arguments::{is, lower};
 use cirrus_redis_commands::names::VERSION;
 use cirrus_redis_commands::{Error, Keys, Kind, Reply, Spec, fail, table};
 
-use crate::client::Client;
-use crate::keyspace;
 use crate::session::Session;
+use crate::{keyspace, totals};
 
 const SECONDS_PER_DAY: u64 = 86_400;
 /// The arity of a command that is only a container: its name, and at least a subcommand.
@@ -67,7 +66,7 @@ impl Section {
 /// `INFO [section ...]`
 pub(crate) async fn info(session: &Session, wanted: &[Bytes]) -> Result<Reply, Error> {
     let status = session.backend().status().await?;
-    let clients = session.tenant.clients();
+    let clients = totals::of_all_nodes(session).await;
     let cluster_enabled = u8::from(session.is_cluster());
 
     let mut sections = vec![
@@ -112,9 +111,9 @@ fn server_section(session: &Session, status: &StatusResponse) -> Section {
     Section::new("Server", lines)
 }
 
-fn clients_section(clients: &[Arc<Client>]) -> Section {
-    let connected = clients.len();
-    let blocked = clients.iter().filter(|client| client.is_blocked()).count();
+fn clients_section(clients: &RedisTotals) -> Section {
+    let connected = clients.connected_clients;
+    let blocked = clients.blocked_clients;
 
     let lines = format!("connected_clients:{connected}\nblocked_clients:{blocked}");
     Section::new("Clients", lines)

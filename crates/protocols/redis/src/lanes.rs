@@ -20,7 +20,7 @@
 //!   arrival. Within a request, those of blocked clients come first.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{RedisExecute, RedisJob};
@@ -33,7 +33,9 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::backend::Backend;
+use crate::peer_work::{self, PeerWork};
 use crate::socket::Closed;
+use crate::tenant::Tenant;
 
 /// A request takes no further job once it has this many units or bytes.
 pub(crate) const UNITS_TARGET: usize = 512;
@@ -60,6 +62,7 @@ pub(crate) struct PendingUnit {
     pub(crate) unit: RedisUnit,
     /// The sources for its EVALSHAs.
     pub(crate) scripts: Vec<RedisScript>,
+    pub(crate) peer_work: Option<Box<PeerWork>>,
 }
 
 impl PendingUnit {
@@ -110,14 +113,17 @@ struct Lane {
 
 pub(crate) struct Lanes {
     backend: Arc<dyn Backend>,
+    /// It owns the lanes, and lives as long as any connection waits for them.
+    tenant: Weak<Tenant>,
     /// The jobs that their lane's task has not taken yet.
     waiting: Mutex<HashMap<Lane, VecDeque<Job>>>,
 }
 
 impl Lanes {
-    pub(crate) fn new(backend: Arc<dyn Backend>) -> Arc<Lanes> {
+    pub(crate) fn new(backend: Arc<dyn Backend>, tenant: Weak<Tenant>) -> Arc<Lanes> {
         Arc::new(Lanes {
             backend,
+            tenant,
             waiting: Mutex::default(),
         })
     }
@@ -278,10 +284,13 @@ impl Lanes {
         units.truncate(self.backend.limits().operations);
         let may_write = units.iter().any(|unit| unit.may_write());
 
-        let response = self
-            .backend
-            .execute(request_for(&units, jobs), may_write)
-            .await?;
+        let request = request_for(&units, jobs);
+        let has_peer_work = units.iter().any(|unit| unit.peer_work.is_some());
+        let response = if has_peer_work && let Some(tenant) = self.tenant.upgrade() {
+            Box::pin(peer_work::execute(&tenant, &units, request, may_write)).await?
+        } else {
+            self.backend.execute(request, may_write).await?
+        };
         Ok(response.results)
     }
 }

@@ -5,7 +5,8 @@
 //! socket ─► connection ─┬─► pipeline ─► lanes: one request for many connections ─► Backend ─► the shard's leader
 //!                       ├─► blocking ◄─ waiters ◄──────┐
 //!                       ├─► subscriptions ◄─ channels ◄┴─ feeds ◄─ Backend ◄─ the shards' logs
-//!                       └─► keyspace, cluster, introspection, client_commands: answered by this node
+//!                       ├─► pubsub, scripts, client_commands, config ─► peers ─► other nodes
+//!                       └─► keyspace, cluster, introspection: answered by this node
 //! ```
 //!
 //! Invariants:
@@ -39,18 +40,24 @@ mod handshake;
 mod introspection;
 mod keyspace;
 mod lanes;
+mod listeners;
 mod matching;
 mod metering;
+mod peer_work;
+mod peers;
 mod pipeline;
 mod port;
+mod pubsub;
 mod quorum;
 mod refusal;
 mod script_cache;
+mod scripts;
 mod service;
 mod session;
 mod socket;
 mod subscriptions;
 mod tenant;
+mod totals;
 mod transaction;
 mod waiters;
 

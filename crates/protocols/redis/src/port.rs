@@ -4,22 +4,46 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use cirrus_gateway::{Gateway, Messages, Session, Sessions, Transport};
+use cirrus_gateway::{Gateway, Messages, RedisResponder, Session, Sessions, Transport};
 use cirrus_limiter::{Limiter, Tenant};
 use cirrus_platform::Stream;
-use cirrus_proto::internal::v1::{Caller, RedisExecute};
+use cirrus_proto::internal::v1::{Caller, RedisExecute, RedisPeerRequest, RedisPeerResponse};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, v1};
+use futures::future::BoxFuture;
 
 use crate::{Backend, Login, Service, Settings};
 
 /// The port for Redis's clients.
 #[derive(Clone)]
 pub struct Port {
+    shared: Arc<Shared>,
+}
+
+/// What serves both the clients and the other nodes.
+struct Shared {
     service: Arc<Service>,
     gateway: Arc<Gateway>,
     sessions: Arc<Sessions>,
     buffers: Limiter,
+}
+
+impl Shared {
+    fn backend_for(&self, session: Session) -> Arc<dyn Backend> {
+        Arc::new(LoggedIn {
+            session,
+            gateway: self.gateway.clone(),
+            buffers: self.buffers.clone(),
+        })
+    }
+}
+
+impl RedisResponder for Shared {
+    fn answer(&self, mut request: RedisPeerRequest) -> BoxFuture<'_, RedisPeerResponse> {
+        let caller = request.caller.take().unwrap_or_default();
+        let backend = self.backend_for(self.sessions.open_for_peer(caller));
+        Box::pin(self.service.answer_peer(backend, request))
+    }
 }
 
 impl Port {
@@ -27,20 +51,25 @@ impl Port {
     /// the large replies that wait, of all connections together.
     pub fn new(gateway: &Arc<Gateway>, settings: Settings) -> Port {
         let buffer_bytes = gateway.limits().answer_bytes;
-        Port {
+        let shared = Arc::new(Shared {
             service: Service::new(settings, gateway.drain().clone()),
             gateway: gateway.clone(),
             sessions: Sessions::new(gateway.clone(), "Redis"),
             buffers: Limiter::with_metric("KiB of Redis buffers", buffer_bytes >> 10),
-        }
+        });
+
+        let responder: Arc<dyn RedisResponder> = shared.clone();
+        gateway.redis_peers().attach(&responder);
+        Port { shared }
     }
 
     /// Empties the caches of users who are erased, until the future is dropped.
     pub async fn forget_erased_users(self) {
-        let mut erasures = self.gateway.erasures();
+        let mut erasures = self.shared.gateway.erasures();
         loop {
             erasures.changed().await;
-            self.service
+            self.shared
+                .service
                 .forget_users(&|user| erasures.of_user(user) > 0);
         }
     }
@@ -51,7 +80,7 @@ impl Port {
             port: self,
             transport,
         };
-        crate::serve(self.service.clone(), stream, address, &login).await;
+        crate::serve(self.shared.service.clone(), stream, address, &login).await;
     }
 }
 
@@ -64,12 +93,13 @@ struct Accepted<'a> {
 #[async_trait]
 impl Login for Accepted<'_> {
     async fn log_in(&self, secret: Option<[&[u8]; 2]>) -> Result<Arc<dyn Backend>, Failure> {
-        let session = self.port.sessions.log_in(self.transport, secret).await?;
-        Ok(Arc::new(LoggedIn {
-            session,
-            gateway: self.port.gateway.clone(),
-            buffers: self.port.buffers.clone(),
-        }))
+        let session = self
+            .port
+            .shared
+            .sessions
+            .log_in(self.transport, secret)
+            .await?;
+        Ok(self.port.shared.backend_for(session))
     }
 }
 
@@ -114,8 +144,16 @@ impl Backend for LoggedIn {
         self.session.revocation()
     }
 
-    fn may_run_script(&self, key: &[u8]) -> bool {
-        self.session.may_run_script(key)
+    fn may_read(&self, key: &[u8]) -> bool {
+        self.session.may_read(key)
+    }
+
+    fn node_rank(&self) -> u64 {
+        self.gateway.redis_peers().node_rank()
+    }
+
+    async fn ask_others(&self, request: &RedisPeerRequest) -> Vec<RedisPeerResponse> {
+        self.gateway.redis_peers().ask_others(request).await
     }
 
     fn is_cut_off(&self) -> bool {

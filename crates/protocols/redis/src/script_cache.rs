@@ -1,32 +1,57 @@
-//! The scripts that EVALSHA can name. They stay with the connection's node, so that a new leader
-//! needs none.
+//! One node's copy of the scripts that a caller's EVALSHA can name.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_limiter::Reservation;
 use cirrus_proto::Failure;
 use cirrus_proto::v1::RedisScript;
 use cirrus_redis_commands::arguments::lower;
-use cirrus_redis_commands::names;
 use hashlink::LinkedHashMap;
+use tokio::time::Instant;
 
 use crate::backend::Backend;
 
 const BYTES_MAX: usize = 8 << 20;
 /// What a script counts as, besides its source.
 const SCRIPT_BYTES: usize = 256;
+/// Longer than a flush takes to reach the other nodes.
+const FLUSH_SPREADS_WITHIN: Duration = Duration::from_secs(5);
+
+#[derive(Clone)]
+pub(crate) struct CachedScript {
+    pub(crate) script: RedisScript,
+    pub(crate) may_publish: bool,
+}
+
+impl CachedScript {
+    pub(crate) fn new(script: RedisScript) -> CachedScript {
+        let mut windows = script.source.windows(b"publish".len());
+        let may_publish = windows.any(|window| window.eq_ignore_ascii_case(b"publish"));
+        CachedScript {
+            script,
+            may_publish,
+        }
+    }
+}
 
 #[derive(Default)]
 pub(crate) struct ScriptCache {
     /// By their hashes. The one that was used last comes last.
-    scripts: LinkedHashMap<String, RedisScript>,
+    scripts: LinkedHashMap<String, CachedScript>,
     bytes: usize,
     reservation: Reservation,
+    flushed: Option<Instant>,
 }
 
 impl ScriptCache {
-    pub(crate) fn add(&mut self, backend: &dyn Backend, source: &[u8]) -> Result<(), Failure> {
-        backend.limits().check_source("script", source)?;
-        let sha1 = names::sha1_hex(source);
+    pub(crate) fn add(
+        &mut self,
+        backend: &dyn Backend,
+        script: &RedisScript,
+    ) -> Result<(), Failure> {
+        let source = &script.source;
+        let sha1 = lower(&script.sha1);
         if self.scripts.to_back(&sha1).is_some() {
             return Ok(());
         }
@@ -34,7 +59,7 @@ impl ScriptCache {
         while self.bytes > BYTES_MAX
             && let Some((_, oldest)) = self.scripts.pop_front()
         {
-            self.bytes -= oldest.source.len() + SCRIPT_BYTES;
+            self.bytes -= oldest.script.source.len() + SCRIPT_BYTES;
         }
 
         let bytes = self.bytes + source.len() + SCRIPT_BYTES;
@@ -45,15 +70,32 @@ impl ScriptCache {
             sha1: sha1.clone().into(),
             source: Bytes::copy_from_slice(source),
         };
-        self.scripts.insert(sha1, script);
+        self.scripts.insert(sha1, CachedScript::new(script));
         Ok(())
+    }
+
+    pub(crate) fn flush(&mut self) {
+        *self = ScriptCache {
+            flushed: Some(Instant::now()),
+            ..ScriptCache::default()
+        };
+    }
+
+    /// Whether other nodes may still have scripts that were flushed here.
+    pub(crate) fn is_flush_spreading(&self) -> bool {
+        self.flushed
+            .is_some_and(|flushed| flushed.elapsed() < FLUSH_SPREADS_WITHIN)
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     pub(crate) fn count(&self) -> usize {
         self.scripts.len()
     }
 
-    pub(crate) fn get(&mut self, sha1: &[u8]) -> Option<RedisScript> {
+    pub(crate) fn get(&mut self, sha1: &[u8]) -> Option<CachedScript> {
         self.scripts.to_back(&lower(sha1)).cloned()
     }
 }

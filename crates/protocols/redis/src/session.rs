@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cirrus_proto::routing::{key_of_user, slot};
-use cirrus_proto::v1::{RedisScript, RedisUnit};
+use cirrus_proto::v1::RedisUnit;
 use cirrus_redis_commands::{Error, Kind, Reply, names};
 
 use crate::backend::Backend;
@@ -12,7 +12,8 @@ use crate::client::Client;
 use crate::cluster::Routing;
 use crate::command::Command;
 use crate::lanes::{PendingUnit, Target};
-use crate::pipeline::{LocalReply, PreparedUnit, ReplyShape};
+use crate::peer_work::UnitNeeds;
+use crate::pipeline::{PreparedUnit, ReplyShape};
 use crate::service::Service;
 use crate::tenant::Tenant;
 
@@ -90,22 +91,9 @@ impl Session {
         commands: &[Command],
         routing: Routing,
     ) -> Result<PreparedUnit, Error> {
-        // Scripts and subscribers belong to this node, so it does its part of such commands first.
-        let mut scripts = Vec::new();
-        let mut shape = ReplyShape::default();
+        let mut needs = UnitNeeds::default();
         for (index, command) in commands.iter().enumerate() {
-            match command.spec.name {
-                "eval" | "eval_ro" => self.cache_script(command, &command.words[1])?,
-                "script|load" => self.cache_script(command, &command.words[2])?,
-                "evalsha" | "evalsha_ro" => scripts.extend(self.cached_script(&command.words[1])),
-                "publish" | "spublish" => {
-                    let channels = &self.tenant.channels;
-                    let count = Box::pin(channels.count_receivers(self.backend(), command)).await;
-                    let reply = self.encode(Ok(count.into()));
-                    shape.local_replies.push(LocalReply { index, reply });
-                }
-                _ => {}
-            }
+            needs.note(&self.tenant, index, command)?;
         }
 
         let first_key = commands.iter().flat_map(Command::keys).next().cloned();
@@ -132,26 +120,11 @@ impl Session {
                 watched: Vec::new(),
                 abort_on_error: false,
             },
-            scripts,
+            scripts: needs.scripts,
+            peer_work: needs.peer_work,
         };
+        let shape = ReplyShape::default();
         Ok(PreparedUnit { pending, shape })
-    }
-
-    fn cached_script(&self, sha1: &[u8]) -> Option<RedisScript> {
-        self.tenant.scripts.lock().get(sha1)
-    }
-
-    /// Keeps a script's source for EVALSHA, unless the shard's leader is going to refuse it.
-    fn cache_script(&self, command: &Command, source: &Bytes) -> Result<(), Error> {
-        let key = match command.keys().next() {
-            Some(first) => names::stored(&self.prefix, first),
-            None if self.is_cluster() => names::FIRST_DATABASE,
-            None => self.prefix.clone(),
-        };
-        if self.backend().may_run_script(&key) {
-            self.tenant.scripts.lock().add(self.backend(), source)?;
-        }
-        Ok(())
     }
 
     /// Finds the shard of some commands in a Redis Cluster.

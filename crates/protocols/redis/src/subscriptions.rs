@@ -12,6 +12,7 @@ use crate::channels::{ByFamily, Family};
 use crate::client::Client;
 use crate::command::Command;
 use crate::feeds::Feed;
+use crate::listeners::Registration;
 use crate::matching;
 use crate::tenant::Tenant;
 
@@ -28,6 +29,8 @@ pub(crate) struct Subscriptions {
     reservation: Reservation,
     /// It stays after the last subscription, since some clients subscribe for each job.
     pub(crate) feed: Option<Feed>,
+    /// Lets publishers count the subscribers that the feed serves.
+    registration: Option<Registration>,
 }
 
 impl Subscriptions {
@@ -39,6 +42,7 @@ impl Subscriptions {
             bytes: 0,
             reservation: Reservation::default(),
             feed: None,
+            registration: None,
         }
     }
 
@@ -79,6 +83,7 @@ impl Subscriptions {
         }
 
         let feed = self.follow_messages(prefix).await?;
+        self.registration = Some(Registration::new(&self.tenant, &feed.prefix));
         self.feed = Some(feed);
 
         self.tenant.backend.reserve(&mut self.reservation, bytes)?;

@@ -1,5 +1,4 @@
-//! What the connections with the same credentials share on one node. They share nothing with
-//! others, except for stored data.
+//! What the connections with the same credentials share on one node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,11 +13,19 @@ use crate::client::Client;
 use crate::config::Config;
 use crate::feeds::{Feeds, Sink};
 use crate::lanes::Lanes;
+use crate::listeners::Listeners;
 use crate::script_cache::ScriptCache;
+use crate::service::Service;
+use crate::totals::Counters;
 use crate::waiters::Waiters;
 
 pub(crate) struct Tenant {
     pub(crate) backend: Arc<dyn Backend>,
+    /// Whether the caller sees all nodes as one server, rather than as a Redis Cluster.
+    pub(crate) spans_nodes: bool,
+    /// The subscribers of all callers on this node.
+    pub(crate) listeners: Arc<Listeners>,
+    pub(crate) counters: Arc<Counters>,
     pub(crate) lanes: Arc<Lanes>,
     pub(crate) waiters: Arc<Waiters>,
     /// They wake the waiters.
@@ -34,7 +41,7 @@ pub(crate) struct Tenant {
 }
 
 impl Tenant {
-    pub(crate) fn new(backend: Arc<dyn Backend>) -> Arc<Tenant> {
+    pub(crate) fn new(service: &Service, backend: Arc<dyn Backend>) -> Arc<Tenant> {
         let waiters = Arc::<Waiters>::default();
         let channels = Arc::<Channels>::default();
         let changes = Feeds::new(backend.clone(), waking_sink(waiters.clone()));
@@ -43,8 +50,11 @@ impl Tenant {
             delivering_sink(channels.clone(), backend.clone()),
         );
 
-        Arc::new(Tenant {
-            lanes: Lanes::new(backend.clone()),
+        Arc::new_cyclic(|tenant| Tenant {
+            spans_nodes: !service.settings.is_cluster || !backend.caller().only_user.is_empty(),
+            listeners: service.listeners.clone(),
+            counters: service.counters_for(backend.caller()),
+            lanes: Lanes::new(backend.clone(), tenant.clone()),
             erasures: AtomicU32::new(backend.erasures()),
             backend,
             waiters,
@@ -69,7 +79,7 @@ impl Tenant {
         let mut scripts = self.scripts.lock();
         if self.erasures.load(Ordering::Relaxed) < erasures {
             self.erasures.store(erasures, Ordering::Relaxed);
-            *scripts = ScriptCache::default();
+            scripts.flush();
         }
     }
 

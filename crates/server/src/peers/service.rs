@@ -164,6 +164,10 @@ impl NodeService {
                 let response = Box::pin(peers.answer_recovery(shard_id, request, deadline)).await?;
                 execute_response::Kind::Recovery(response)
             }
+            Some(execute_request::Kind::Redis(request)) => {
+                let response = Box::pin(node.redis_peers().answer(*request)).await;
+                execute_response::Kind::Redis(Box::new(response))
+            }
             Some(execute_request::Kind::Archiving(request)) => {
                 execute_response::Kind::Archiving(node.archivers().describe_archiving(request))
             }

@@ -31,6 +31,7 @@ impl Description for RedisExecute {
             needs_no_space: false,
             scripts: Vec::new(),
             jobs: Vec::new(),
+            audience: None,
             ..self.clone()
         }))
     }

@@ -5,7 +5,7 @@ use cirrus_kv::Value;
 use cirrus_proto::{Failure, Reason};
 
 use crate::arguments::integer;
-use crate::{Context, Error, Reply, Result, names, request};
+use crate::{Context, Error, Reply, Result, audience, names, request};
 
 /// `PING [message]` and `ECHO message`
 pub(crate) fn ping(_: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
@@ -43,8 +43,9 @@ pub(crate) fn publish(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Res
     };
     context.write_stored(stored_key, Some(message))?;
 
-    // The leader knows no subscribers. The node with the publisher's connection counts its own.
-    Ok(Reply::Integer(0))
+    // Null is better than an invented number.
+    let receivers = audience::count_receivers(context, &arguments[0], &arguments[1])?;
+    Ok(receivers.into())
 }
 
 fn check_channel(channel: &[u8]) -> Result<()> {

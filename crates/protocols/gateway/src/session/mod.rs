@@ -9,7 +9,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_auth::{Action, Resource};
 use cirrus_evaluator::{Claim, Shares};
+use cirrus_limiter::Tenant;
 use cirrus_platform::retry::RetryPolicy;
+use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1::{
     KeyValuePair, RequestId, ScanRequest, StatusRequest, StatusResponse, StatusScope,
 };
@@ -71,7 +73,19 @@ impl Sessions {
     ) -> Result<Session, Failure> {
         let attempt = |_| login::log_in(&self.gateway, transport, self.protocol, secret);
         let client = retrying(self.gateway.drain(), attempt).await?;
-        Ok(Session {
+        Ok(self.open(client))
+    }
+
+    /// Opens a session for a caller whose credentials another node of the cluster has verified.
+    pub fn open_for_peer(self: &Arc<Self>, caller: Caller) -> Session {
+        self.open(Authenticated {
+            tenant: Tenant::of_caller(&caller),
+            caller,
+        })
+    }
+
+    fn open(self: &Arc<Self>, client: Authenticated) -> Session {
+        Session {
             shared: self.clone(),
             head: RequestHead {
                 client,
@@ -80,7 +94,7 @@ impl Sessions {
                 origin: None,
                 trace: None,
             },
-        })
+        }
     }
 }
 
@@ -99,11 +113,11 @@ impl Session {
             .filter(|failure| failure.reason == Reason::Unauthenticated)
     }
 
-    /// Whether the client may run one of Redis's scripts with this key. A refusal is not audited.
-    pub fn may_run_script(&self, key: &[u8]) -> bool {
+    /// Whether the client may read a key. A refusal is not audited.
+    pub fn may_read(&self, key: &[u8]) -> bool {
         let policy = self.shared.gateway.authorizer.rights().policy();
         policy
-            .decide(self.client().caller(), Action::Call, &Resource::Script(key))
+            .decide(self.client().caller(), Action::Read, &Resource::Key(key))
             .allowed
     }
 

@@ -7,6 +7,7 @@ mod connections;
 mod differential;
 mod limits;
 mod memory;
+mod nodes;
 mod quorum;
 mod refusals;
 mod scripts;

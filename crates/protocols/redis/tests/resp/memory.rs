@@ -1,5 +1,6 @@
 //! A backend with one shard in memory.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -9,7 +10,7 @@ use async_trait::async_trait;
 use cirrus_gateway::drain::Drain;
 use cirrus_kv::{AnyKey, MemoryShard, ShardHead, Transaction, Value};
 use cirrus_limiter::{Limiter, Tenant};
-use cirrus_proto::internal::v1::{Caller, RedisExecute};
+use cirrus_proto::internal::v1::{Caller, RedisExecute, RedisPeerRequest, RedisPeerResponse};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason, v1};
 use cirrus_redis::{Backend, Login, Service, Settings};
@@ -30,6 +31,10 @@ struct Shard {
 #[derive(Clone)]
 pub(crate) struct Node {
     service: Arc<Service>,
+    rank: u64,
+    /// Those of all running nodes, by their ranks.
+    services: Arc<Mutex<BTreeMap<u64, Arc<Service>>>>,
+    pub(crate) peer_requests: Arc<AtomicUsize>,
     pub(crate) drain: Drain,
     shard: Arc<Mutex<Shard>>,
     caller: Caller,
@@ -64,6 +69,9 @@ impl Node {
         let drain = Drain::default();
         Node {
             service: Service::new(settings, drain.clone()),
+            rank: 0,
+            services: Arc::default(),
+            peer_requests: Arc::default(),
             drain,
             shard: Default::default(),
             caller: Default::default(),
@@ -92,6 +100,27 @@ impl Node {
         self.shard.lock().runner = Runner::default();
     }
 
+    /// Returns three nodes that share a shard.
+    pub(crate) fn three() -> [Node; 3] {
+        let template = Node::new();
+        [0, 1, 2].map(|rank| {
+            let mut node = Node {
+                rank,
+                ..template.clone()
+            };
+            node.restart();
+            node
+        })
+    }
+
+    /// Replaces the service with one that remembers nothing.
+    pub(crate) fn restart(&mut self) {
+        let fresh = Node::new();
+        self.service = fresh.service;
+        self.drain = fresh.drain;
+        self.services.lock().insert(self.rank, self.service.clone());
+    }
+
     pub(crate) fn accept(&self, stream: Box<dyn cirrus_platform::Stream>) {
         let node = self.clone();
         tokio::spawn(async move {
@@ -114,6 +143,7 @@ impl Login for Node {
         Ok(Arc::new(Node {
             caller: Caller {
                 only_user,
+                name: secret.unwrap_or_default()[0].to_vec().into(),
                 ..Caller::default()
             },
             ..self.clone()
@@ -163,8 +193,29 @@ impl Backend for Node {
             .then(|| Failure::new(Reason::Unauthenticated, "the token was revoked"))
     }
 
-    fn may_run_script(&self, _: &[u8]) -> bool {
+    fn may_read(&self, _: &[u8]) -> bool {
         true
+    }
+
+    fn node_rank(&self) -> u64 {
+        self.rank
+    }
+
+    async fn ask_others(&self, request: &RedisPeerRequest) -> Vec<RedisPeerResponse> {
+        self.peer_requests.fetch_add(1, Relaxed);
+        let mut others = self.services.lock().clone();
+        others.remove(&self.rank);
+
+        let mut responses = Vec::new();
+        for (rank, service) in others {
+            let backend = Arc::new(Node {
+                rank,
+                service: service.clone(),
+                ..self.clone()
+            });
+            responses.push(service.answer_peer(backend, request.clone()).await);
+        }
+        responses
     }
 
     fn is_cut_off(&self) -> bool {

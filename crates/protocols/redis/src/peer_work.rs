@@ -1,0 +1,295 @@
+//! What a request to a shard needs from the other nodes. It is noted for each unit, and done once
+//! for the whole request, so pipelines and concurrent clients share the round trips.
+//!
+//! 1. The scripts that this node lacks are fetched.
+//! 2. Subscribers are counted. Later, one might have left because of the very message.
+//! 3. The shard runs the request.
+//! 4. The new scripts that have compiled are kept, here and on the other nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::{RedisAudience, RedisExecute, RedisTopic};
+use cirrus_proto::v1::{RedisExecuteResponse, RedisResult, RedisScript};
+use cirrus_redis_commands::arguments::{integer, is};
+use cirrus_redis_commands::{Error, Reply, names};
+
+use crate::channels::Family;
+use crate::command::Command;
+use crate::lanes::PendingUnit;
+use crate::script_cache::CachedScript;
+use crate::tenant::Tenant;
+use crate::{pubsub, scripts};
+
+/// This many of a script's keys and arguments are taken for possible channels.
+const GUESSED_CHANNELS_MAX: usize = 16;
+/// The same for all scripts of a request, in bytes.
+const GUESSED_BYTES_MAX: usize = 256 << 10;
+/// How the errors begin that EVAL and SCRIPT LOAD return before their script has compiled.
+const NOT_COMPILED: [&str; 5] = [
+    "-ERR Error compiling script",
+    "-ERR Number of keys can't",
+    "-ERR Unexpected engine in script shebang",
+    "-ERR Unexpected flag in script shebang",
+    "-ERR Unknown lua shebang option",
+];
+
+/// What one unit needs.
+#[derive(Clone, Default)]
+pub(crate) struct PeerWork {
+    /// Their hashes, in lower case.
+    missing_scripts: Vec<Bytes>,
+    new_scripts: Vec<NewScript>,
+    /// Those of PUBLISH and SPUBLISH.
+    channels: Vec<RedisTopic>,
+    has_publishing_script: bool,
+    /// Where its scripts probably publish, in case there are too many subscriptions to send all.
+    guessed_channels: Vec<Bytes>,
+}
+
+#[derive(Clone)]
+struct NewScript {
+    /// The index of its command in the unit.
+    index: usize,
+    script: RedisScript,
+    /// Whether the command is SCRIPT LOAD, which has no other effect.
+    is_only_loaded: bool,
+}
+
+/// Collects what a unit's commands need besides their words.
+#[derive(Default)]
+pub(crate) struct UnitNeeds {
+    /// The sources for its EVALSHAs.
+    pub(crate) scripts: Vec<RedisScript>,
+    pub(crate) peer_work: Option<Box<PeerWork>>,
+}
+
+impl UnitNeeds {
+    #[inline]
+    pub(crate) fn note(
+        &mut self,
+        tenant: &Tenant,
+        index: usize,
+        command: &Command,
+    ) -> Result<(), Error> {
+        match command.spec.name {
+            "eval" | "eval_ro" | "script|load" => self.note_source(tenant, index, command)?,
+            "evalsha" | "evalsha_ro" => self.note_hash(tenant, command),
+            // Only the leader has a function's source.
+            "fcall" => self.note_publishing_script(command),
+            "publish" | "spublish" => {
+                let channel = pubsub::topic(Family::of(command.spec.name), &command.words[1]);
+                self.work().channels.push(channel);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn work(&mut self) -> &mut PeerWork {
+        self.peer_work.get_or_insert_default()
+    }
+
+    fn note_source(
+        &mut self,
+        tenant: &Tenant,
+        index: usize,
+        command: &Command,
+    ) -> Result<(), Error> {
+        let source = command.arguments()[0].clone();
+        tenant.backend.limits().check_source("script", &source)?;
+        let sha1 = Bytes::from(names::sha1_hex(&source));
+        let script = RedisScript { sha1, source };
+
+        // SCRIPT LOAD also spreads a known script, since other nodes may have restarted.
+        let is_only_loaded = command.spec.name == "script|load";
+        if !is_only_loaded {
+            if let Some(cached) = tenant.scripts.lock().get(&script.sha1) {
+                self.note_run(&cached, command);
+                return Ok(());
+            }
+            // The leader refuses such a number of keys before it looks at the script.
+            if integer(&command.words[2]).is_err() {
+                return Ok(());
+            }
+            self.note_run(&CachedScript::new(script.clone()), command);
+        }
+
+        self.work().new_scripts.push(NewScript {
+            index,
+            script,
+            is_only_loaded,
+        });
+        Ok(())
+    }
+
+    fn note_hash(&mut self, tenant: &Tenant, command: &Command) {
+        let sha1 = &command.words[1];
+        let Some(cached) = tenant.scripts.lock().get(sha1) else {
+            self.work()
+                .missing_scripts
+                .push(sha1.to_ascii_lowercase().into());
+            // Its source is not known yet.
+            self.note_publishing_script(command);
+            return;
+        };
+        self.note_run(&cached, command);
+        self.scripts.push(cached.script);
+    }
+
+    fn note_run(&mut self, script: &CachedScript, command: &Command) {
+        // Some libraries pass the command's name as an argument.
+        let names_publish = |word: &Bytes| is(word, "publish") || is(word, "spublish");
+        if script.may_publish || command.words[3..].iter().any(names_publish) {
+            self.note_publishing_script(command);
+        }
+    }
+
+    fn note_publishing_script(&mut self, command: &Command) {
+        let work = self.work();
+        work.has_publishing_script = true;
+        for word in command.words[3..].iter().take(GUESSED_CHANNELS_MAX) {
+            if word.len() <= names::CHANNEL_BYTES_MAX {
+                work.guessed_channels.push(word.clone());
+            }
+        }
+    }
+}
+
+/// Runs the request for some units, or for the first of them.
+pub(crate) async fn execute(
+    tenant: &Tenant,
+    units: &[&PendingUnit],
+    mut request: RedisExecute,
+    may_write: bool,
+) -> Result<RedisExecuteResponse, Failure> {
+    let units = &units[..count_independent(units)];
+    request.units.truncate(units.len());
+    let work: Vec<&PeerWork> = units
+        .iter()
+        .filter_map(|unit| unit.peer_work.as_deref())
+        .collect();
+    let erasures = tenant.backend.erasures();
+
+    request.scripts.extend(missing_scripts(tenant, &work).await);
+    if may_write {
+        request.audience = audience(tenant, &units[0].target.prefix, &work)
+            .await
+            .map(Box::new);
+    }
+
+    let mut response = tenant.backend.execute(request, may_write).await?;
+
+    if tenant.backend.erasures() == erasures {
+        let compiled = keep_compiled(tenant, units, &mut response.results);
+        scripts::spread(tenant, compiled).await;
+    }
+    Ok(response)
+}
+
+/// Returns how many units can run together. One that names the new script of an earlier one must
+/// wait until it is known whether that compiles.
+fn count_independent(units: &[&PendingUnit]) -> usize {
+    let mut new_hashes = BTreeSet::<&Bytes>::new();
+    for (index, unit) in units.iter().enumerate() {
+        let Some(work) = &unit.peer_work else {
+            continue;
+        };
+        if work
+            .missing_scripts
+            .iter()
+            .any(|sha1| new_hashes.contains(sha1))
+        {
+            return index;
+        }
+        new_hashes.extend(work.new_scripts.iter().map(|new| &new.script.sha1));
+    }
+    units.len()
+}
+
+async fn missing_scripts(tenant: &Tenant, work: &[&PeerWork]) -> Vec<RedisScript> {
+    let mut sources = Vec::new();
+    let mut hashes = Vec::new();
+    for unit in work {
+        // A transaction may load the script that it runs.
+        let mut missing = BTreeSet::from_iter(unit.missing_scripts.iter().cloned());
+        for new in &unit.new_scripts {
+            if missing.remove(&new.script.sha1) {
+                sources.push(new.script.clone());
+            }
+        }
+        hashes.extend(missing);
+    }
+
+    let found = scripts::find(tenant, &hashes).await;
+    sources.extend(found.into_values().map(|cached| cached.script));
+    sources
+}
+
+async fn audience(tenant: &Tenant, prefix: &Bytes, work: &[&PeerWork]) -> Option<RedisAudience> {
+    // A script can compute its channels.
+    let has_publishing_script = work.iter().any(|unit| unit.has_publishing_script);
+    if has_publishing_script && let Some(audience) = pubsub::whole_audience(tenant, prefix).await {
+        return Some(audience);
+    }
+
+    let channels = named_channels(work);
+    if channels.is_empty() {
+        return None;
+    }
+    Some(pubsub::audience_of(tenant, prefix, channels).await)
+}
+
+fn named_channels(work: &[&PeerWork]) -> Vec<RedisTopic> {
+    let mut channels = Vec::new();
+    let mut guessed_bytes = 0;
+    for unit in work {
+        channels.extend_from_slice(&unit.channels);
+        for name in &unit.guessed_channels {
+            guessed_bytes += name.len();
+            if guessed_bytes <= GUESSED_BYTES_MAX {
+                channels.push(pubsub::topic(Family::Channel, name));
+                channels.push(pubsub::topic(Family::ShardChannel, name));
+            }
+        }
+    }
+    channels
+}
+
+/// Adds the new scripts that the leader has compiled to this node's cache, and returns them.
+fn keep_compiled(
+    tenant: &Tenant,
+    units: &[&PendingUnit],
+    results: &mut [RedisResult],
+) -> Vec<RedisScript> {
+    let mut kept = BTreeMap::new();
+    for (unit, result) in units.iter().zip(results) {
+        for new in unit.peer_work.iter().flat_map(|work| &work.new_scripts) {
+            if !has_compiled(result, new.index) {
+                continue;
+            }
+
+            // An EVAL has run, so it keeps its reply even if the cache has no room.
+            let added = tenant.scripts.lock().add(&*tenant.backend, &new.script);
+            if new.is_only_loaded
+                && let Err(failure) = added
+            {
+                result.replies[new.index] = Reply::from(Error::from(failure)).to_bytes(false);
+            } else {
+                kept.insert(&new.script.sha1, &new.script);
+            }
+        }
+    }
+    kept.into_values().cloned().collect()
+}
+
+fn has_compiled(result: &RedisResult, index: usize) -> bool {
+    if result.is_aborted {
+        return false;
+    }
+    let reply = &result.replies[index];
+    !NOT_COMPILED
+        .iter()
+        .any(|error| reply.starts_with(error.as_bytes()))
+}

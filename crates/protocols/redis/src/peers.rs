@@ -1,0 +1,126 @@
+//! Makes the nodes one Redis. Each keeps its own connections, and a command that concerns those of
+//! all nodes asks the others on behalf of its caller (docs/decisions/0127).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_proto::internal::v1::redis_peer_request::Kind;
+use cirrus_proto::internal::v1::{RedisPeerRequest, RedisPeerResponse};
+use cirrus_redis_commands::{Error, fail};
+
+use crate::backend::Backend;
+use crate::metering::measured;
+use crate::service::Service;
+use crate::tenant::Tenant;
+use crate::{client_commands, totals};
+
+/// Less than the sender waits, so that one caller's costly request cannot make this node count as
+/// absent for all callers.
+const WORK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns the responses of the other nodes that are reached; none in a Redis Cluster.
+pub(crate) async fn ask(tenant: &Tenant, kind: Kind) -> Vec<RedisPeerResponse> {
+    if !tenant.spans_nodes {
+        return Vec::new();
+    }
+
+    let backend = &tenant.backend;
+    let request = RedisPeerRequest {
+        caller: Some(backend.caller().clone()),
+        erasures: backend.erasures(),
+        kind: Some(kind),
+    };
+    backend.ask_others(&request).await
+}
+
+/// Like [`ask`], but fails if a node refuses the request.
+pub(crate) async fn try_ask(tenant: &Tenant, kind: Kind) -> Result<Vec<RedisPeerResponse>, Error> {
+    let responses = ask(tenant, kind).await;
+    match responses.iter().find(|response| !response.error.is_empty()) {
+        Some(refusal) => Err(Error::Reply(refusal.error.clone().into())),
+        None => Ok(responses),
+    }
+}
+
+impl Service {
+    /// Answers another node. `backend` must be that of the request's caller.
+    pub async fn answer_peer(
+        &self,
+        backend: Arc<dyn Backend>,
+        request: RedisPeerRequest,
+    ) -> RedisPeerResponse {
+        let visit = Visit {
+            service: self,
+            tenant: self.join(backend.clone()),
+        };
+        let work = measured(&*backend, visit.answer(request));
+        let outcome = match tokio::time::timeout(WORK_TIMEOUT, work).await {
+            Ok(outcome) => outcome,
+            Err(_) => fail(format!(
+                "a node needs more than the limit of {WORK_TIMEOUT:?} for this command"
+            )),
+        };
+        outcome.unwrap_or_else(|error| RedisPeerResponse {
+            error: error.into_text(),
+            ..RedisPeerResponse::default()
+        })
+    }
+}
+
+/// Holds a tenant for another node's request, as a connection would.
+struct Visit<'s> {
+    service: &'s Service,
+    tenant: Arc<Tenant>,
+}
+
+impl Visit<'_> {
+    async fn answer(&self, request: RedisPeerRequest) -> Result<RedisPeerResponse, Error> {
+        let tenant = &*self.tenant;
+        let backend = &*tenant.backend;
+        let mut response = RedisPeerResponse::default();
+        let Some(kind) = request.kind else {
+            return Ok(response);
+        };
+
+        tenant.forget_scripts_if_erased();
+        match kind {
+            Kind::CountSubscribers(query) => {
+                response.topics = tenant.listeners.count(backend, &query).await
+            }
+            Kind::ListTopics(query) => {
+                response.topics = tenant.listeners.list(backend, &query).await?
+            }
+
+            // One of the two nodes still has the scripts of a user who is erased.
+            Kind::KeepScripts(_) | Kind::FindScripts(_)
+                if request.erasures != backend.erasures() => {}
+            Kind::KeepScripts(keep) => {
+                for script in &keep.scripts {
+                    tenant.scripts.lock().add(backend, script)?;
+                }
+            }
+            Kind::FindScripts(find) => {
+                for sha1 in &find.hashes {
+                    let cached = tenant.scripts.lock().get(sha1);
+                    response.scripts.extend(cached.map(|cached| cached.script));
+                }
+            }
+            Kind::FlushScripts(_) => tenant.scripts.lock().flush(),
+
+            Kind::ClientCommand(command) => return client_commands::run_on_node(tenant, &command),
+            Kind::MergeSettings(merge) => {
+                let mut config = tenant.config.lock();
+                config.merge(merge.settings);
+                response.settings = config.changes();
+            }
+            Kind::GetTotals(_) => response.totals = Some(totals::of_node(self.service, tenant)),
+        }
+        Ok(response)
+    }
+}
+
+impl Drop for Visit<'_> {
+    fn drop(&mut self) {
+        self.service.leave(&self.tenant);
+    }
+}

@@ -1,0 +1,170 @@
+//! Adds up the subscribers of all nodes, for PUBSUB and for the replies to PUBLISH.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use cirrus_proto::internal::v1::redis_peer_request::Kind;
+use cirrus_proto::internal::v1::{
+    RedisAudience, RedisCountSubscribers, RedisListTopics, RedisPeerResponse, RedisTopic,
+};
+use cirrus_proto::{Failure, Reason};
+use cirrus_redis_commands::{Error, Reply, names};
+
+use crate::channels::Family;
+use crate::command::Command;
+use crate::session::Session;
+use crate::tenant::Tenant;
+use crate::{matching, peers};
+
+/// A request with a script carries all subscriptions only if each node's fit into this size.
+const AUDIENCE_BYTES_MAX: u64 = 32 << 10;
+
+pub(crate) fn topic(family: Family, name: &Bytes) -> RedisTopic {
+    RedisTopic {
+        family: family.encode(),
+        name: name.clone(),
+        subscribers: 0,
+    }
+}
+
+/// Returns the hash tag of a session's messages. Those of a Redis Cluster are in database 0.
+fn home(prefix: &Bytes) -> Bytes {
+    if prefix.is_empty() {
+        names::FIRST_DATABASE
+    } else {
+        prefix.clone()
+    }
+}
+
+/// `PUBSUB subcommand [argument ...]`
+pub(crate) async fn describe(session: &Session, command: &Command) -> Result<Reply, Error> {
+    let prefix = home(&session.prefix);
+    if !session
+        .backend()
+        .may_read(&names::stored(names::MESSAGES, &prefix))
+    {
+        let problem = "PUBSUB needs the right to subscribe";
+        return Err(Failure::new(Reason::PermissionDenied, problem).into());
+    }
+
+    let family = Family::of(command.spec.name);
+    if command.spec.name.ends_with("numsub") {
+        return list_counts(&session.tenant, prefix, family, command.arguments()).await;
+    }
+
+    let glob = match command.arguments() {
+        [] => None,
+        [glob] => {
+            matching::check_length(glob)?;
+            Some(glob.clone())
+        }
+        _ => return Err(Error::arity(command.spec.name)),
+    };
+    let query = RedisListTopics {
+        prefix,
+        family: family.encode(),
+        glob,
+        bytes_max: session.backend().limits().call_reply_bytes as u64,
+    };
+    let topics = list_topics(&session.tenant, query).await?;
+
+    if family == Family::Pattern {
+        return Ok(topics.len().into());
+    }
+    Ok(Reply::array(topics.into_iter().map(|topic| topic.name)))
+}
+
+/// `PUBSUB NUMSUB | SHARDNUMSUB [channel ...]`
+async fn list_counts(
+    tenant: &Tenant,
+    prefix: Bytes,
+    family: Family,
+    channels: &[Bytes],
+) -> Result<Reply, Error> {
+    let query = RedisCountSubscribers {
+        prefix,
+        channels: channels.iter().map(|name| topic(family, name)).collect(),
+        with_patterns: false,
+    };
+    let mut topics = tenant.listeners.count(&*tenant.backend, &query).await;
+    add_counts(
+        &mut topics,
+        peers::try_ask(tenant, Kind::CountSubscribers(query)).await?,
+    );
+
+    let mut elements = Vec::new();
+    for topic in topics {
+        elements.push(topic.name.into());
+        elements.push(topic.subscribers.into());
+    }
+    Ok(Reply::Array(elements))
+}
+
+/// Returns all subscriptions, unless they are too many to go with a request.
+pub(crate) async fn whole_audience(tenant: &Tenant, prefix: &Bytes) -> Option<RedisAudience> {
+    let query = RedisListTopics {
+        prefix: home(prefix),
+        bytes_max: AUDIENCE_BYTES_MAX,
+        ..RedisListTopics::default()
+    };
+    let topics = list_topics(tenant, query).await.ok()?;
+    Some(RedisAudience {
+        topics,
+        is_complete: true,
+    })
+}
+
+/// Counts the receivers of some channels.
+pub(crate) async fn audience_of(
+    tenant: &Tenant,
+    prefix: &Bytes,
+    channels: Vec<RedisTopic>,
+) -> RedisAudience {
+    let query = RedisCountSubscribers {
+        prefix: home(prefix),
+        channels: merged(channels),
+        with_patterns: true,
+    };
+    let mut topics = tenant.listeners.count(&*tenant.backend, &query).await;
+    // A node that cannot count in time must not keep the message from being published.
+    add_counts(
+        &mut topics,
+        peers::ask(tenant, Kind::CountSubscribers(query)).await,
+    );
+    RedisAudience {
+        topics,
+        is_complete: false,
+    }
+}
+
+/// Adds the other nodes' counts, which are in the same order.
+fn add_counts(topics: &mut [RedisTopic], responses: Vec<RedisPeerResponse>) {
+    for response in responses {
+        for (sum, counted) in topics.iter_mut().zip(response.topics) {
+            sum.subscribers += counted.subscribers;
+        }
+    }
+}
+
+async fn list_topics(tenant: &Tenant, query: RedisListTopics) -> Result<Vec<RedisTopic>, Error> {
+    let mut topics = tenant.listeners.list(&*tenant.backend, &query).await?;
+    for response in peers::try_ask(tenant, Kind::ListTopics(query)).await? {
+        topics.extend(response.topics);
+    }
+    Ok(merged(topics))
+}
+
+/// Sorts topics by family and name, and joins equal ones.
+fn merged(topics: Vec<RedisTopic>) -> Vec<RedisTopic> {
+    let mut sums = BTreeMap::new();
+    for topic in topics {
+        *sums.entry((topic.family, topic.name)).or_insert(0) += topic.subscribers;
+    }
+    sums.into_iter()
+        .map(|((family, name), subscribers)| RedisTopic {
+            family,
+            name,
+            subscribers,
+        })
+        .collect()
+}

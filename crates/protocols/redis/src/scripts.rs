@@ -1,0 +1,75 @@
+//! Keeps the nodes' script caches alike. A new script goes to all nodes before its client gets the
+//! reply, and a node that lacks one asks the others.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use cirrus_proto::internal::v1::redis_peer_request::Kind;
+use cirrus_proto::internal::v1::{RedisFindScripts, RedisFlushScripts, RedisKeepScripts};
+use cirrus_proto::v1::RedisScript;
+use cirrus_redis_commands::arguments::flush_mode;
+use cirrus_redis_commands::{Error, Reply, fail};
+
+use crate::peers;
+use crate::script_cache::CachedScript;
+use crate::tenant::Tenant;
+
+const SHA1_DIGITS: usize = 40;
+
+/// `SCRIPT EXISTS sha1 [sha1 ...]`
+pub(crate) async fn exist(tenant: &Tenant, hashes: &[Bytes]) -> Reply {
+    let found = find(tenant, hashes).await;
+    Reply::array(
+        hashes
+            .iter()
+            .map(|sha1| found.contains_key(&sha1.to_ascii_lowercase()[..])),
+    )
+}
+
+/// `SCRIPT FLUSH [ASYNC | SYNC]`
+pub(crate) async fn flush(tenant: &Tenant, options: &[Bytes]) -> Result<Reply, Error> {
+    if flush_mode(options).is_err() {
+        return fail("SCRIPT FLUSH only support SYNC|ASYNC option");
+    }
+    tenant.scripts.lock().flush();
+    peers::try_ask(tenant, Kind::FlushScripts(RedisFlushScripts {})).await?;
+    Ok(Reply::OK)
+}
+
+/// Returns those of some scripts that any node has, by their hashes in lower case.
+pub(crate) async fn find(tenant: &Tenant, hashes: &[Bytes]) -> BTreeMap<Bytes, CachedScript> {
+    let mut found = BTreeMap::new();
+    let mut missing = BTreeSet::new();
+    for sha1 in hashes {
+        if let Some(cached) = tenant.scripts.lock().get(sha1) {
+            found.insert(cached.script.sha1.clone(), cached);
+        } else if sha1.len() == SHA1_DIGITS {
+            missing.insert(Bytes::from(sha1.to_ascii_lowercase()));
+        }
+    }
+    if missing.is_empty() {
+        return found;
+    }
+
+    let hashes = missing.into_iter().collect();
+    let responses = peers::ask(tenant, Kind::FindScripts(RedisFindScripts { hashes })).await;
+
+    let mut cache = tenant.scripts.lock();
+    for script in responses.into_iter().flat_map(|response| response.scripts) {
+        if !cache.is_flush_spreading() {
+            // Without room for it, this node asks again the next time.
+            let _ = cache.add(&*tenant.backend, &script);
+        }
+        found
+            .entry(script.sha1.clone())
+            .or_insert_with(|| CachedScript::new(script));
+    }
+    found
+}
+
+/// Gives scripts to the other nodes. One that misses or refuses them asks when it needs them.
+pub(crate) async fn spread(tenant: &Tenant, scripts: Vec<RedisScript>) {
+    if !scripts.is_empty() {
+        peers::ask(tenant, Kind::KeepScripts(RedisKeepScripts { scripts })).await;
+    }
+}

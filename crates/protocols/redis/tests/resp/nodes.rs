@@ -1,0 +1,167 @@
+//! A client cannot tell which node it has.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use anyhow::Result;
+use cirrus_redis_commands::names::sha1_hex;
+use cirrus_tests::redis::show;
+
+use crate::client::connect;
+use crate::memory::Node;
+
+#[tokio::test]
+async fn subscribers_count_on_all_nodes_and_with_any_credentials() -> Result<()> {
+    let nodes = Node::three();
+    let [mut publisher, mut first, mut second] = nodes.each_ref().map(connect);
+    let mut ada = connect(&nodes[1]);
+    first
+        .call("SUBSCRIBE room\nPSUBSCRIBE r*\nSSUBSCRIBE room")
+        .await?;
+    second
+        .call("AUTH other \"\"\nSELECT 3\nSUBSCRIBE room\nPSUBSCRIBE r*")
+        .await?;
+    ada.call("AUTH ada\nSUBSCRIBE room\nSUBSCRIBE private")
+        .await?;
+
+    for (command, reply) in [
+        (
+            "PUBSUB NUMSUB room private room",
+            "[room 2 private 0 room 2]",
+        ),
+        ("PUBSUB NUMPAT", "1"),
+        ("PUBSUB CHANNELS", "[room]"),
+        ("PUBSUB SHARDCHANNELS x*", "[]"),
+        ("PUBSUB SHARDNUMSUB room", "[room 1]"),
+        ("MULTI\nPUBLISH room m\nSPUBLISH room m\nEXEC", "[4 1]"),
+        (
+            "EVAL \"return redis.call('Publish', 'ro' .. 'om', 'm')\" 0",
+            "4",
+        ),
+        (
+            "EVAL \"return redis.call(unpack(ARGV))\" 0 SPUBLISH room m",
+            "1",
+        ),
+        ("AUTH ada\nPUBLISH room m", "1"),
+    ] {
+        publisher.expect(command, reply).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn among_many_channels_a_script_gets_a_true_count_or_none() -> Result<()> {
+    let [mut publisher, mut subscriber, _] = Node::three().each_ref().map(connect);
+    let subscriptions = (0..3000).map(|number| format!("SUBSCRIBE c{number}\n"));
+    subscriber.call(&String::from_iter(subscriptions)).await?;
+
+    let script = "return redis.call('publish', ARGV[1] or 'c1', 'm')";
+    publisher
+        .expect(&format!("EVAL {script:?} 0 c1"), "1")
+        .await?;
+    publisher.expect(&format!("EVAL {script:?} 0"), "nil").await
+}
+
+#[tokio::test]
+async fn pipelines_share_their_questions_and_known_scripts_ask_none() -> Result<()> {
+    let [node, ..] = Node::three();
+    let mut client = connect(&node);
+    client.expect(&"PUBLISH c m\n".repeat(1000), "0").await?;
+    let sha1 = show(&client.call("SCRIPT LOAD \"return 7\"").await?);
+    assert!(node.peer_requests.swap(0, Relaxed) < 50);
+
+    client
+        .expect(
+            &format!("SET k v\nEVAL \"return 7\" 0\nEVALSHA {sha1} 0"),
+            "7",
+        )
+        .await?;
+    assert_eq!(node.peer_requests.load(Relaxed), 0);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_script_outlives_its_node_until_it_is_flushed_or_erased() -> Result<()> {
+    let mut nodes = Node::three();
+    let sha1 = sha1_hex(b"return 7");
+    let load = "EVAL \"return 7\" 0";
+    let run = format!("MULTI\nEVALSHA {sha1} 0\nEXEC");
+    let exists = format!("SCRIPT EXISTS {}", sha1.to_uppercase());
+    connect(&nodes[0]).expect(load, "7").await?;
+    nodes[0].restart();
+    nodes[1].restart();
+
+    let [mut first, mut second, mut third] = nodes.each_ref().map(connect);
+    first.expect(&run, "[7]").await?;
+    second.expect(&exists, "[1]").await?;
+    third.expect("SCRIPT FLUSH", "OK").await?;
+    first.expect(&run, "[-NOSCRIPT…").await?;
+
+    first.expect(load, "7").await?;
+    nodes[0].standing.lock().erasures += 1;
+    second.expect(&exists, "[0]").await
+}
+
+#[tokio::test]
+async fn a_script_exists_as_soon_as_it_has_compiled_and_only_then() -> Result<()> {
+    let mut client = connect(&Node::new());
+    for (source, reply) in [
+        ("return 1", "1"),
+        ("return redis.error_reply('MY error')", "-MY error"),
+        ("return (", "-NOSCRIPT…"),
+        ("#!js\nreturn", "-NOSCRIPT…"),
+        ("#!lua x\nreturn", "-NOSCRIPT…"),
+        ("#!lua flags=x\nreturn", "-NOSCRIPT…"),
+    ] {
+        let sha1 = sha1_hex(source.as_bytes());
+        for load in [
+            format!("SCRIPT LOAD {source:?}"),
+            format!("EVAL {source:?} 0"),
+        ] {
+            client
+                .expect(&format!("SCRIPT FLUSH\n{load}\nEVALSHA {sha1} 0"), reply)
+                .await?;
+        }
+    }
+
+    let sha1 = sha1_hex(b"return 2");
+    let transaction = format!("MULTI\nSCRIPT LOAD \"return 2\"\nEVALSHA {sha1} 0\nEXEC");
+    client.expect(&transaction, &format!("[{sha1} 2]")).await
+}
+
+#[tokio::test]
+async fn clients_of_other_nodes_are_listed_unblocked_and_killed() -> Result<()> {
+    let [mut admin, mut worker, mut ada] = Node::three().each_ref().map(connect);
+    let id = show(&worker.call("CLIENT SETNAME worker\nCLIENT ID").await?);
+    assert_ne!(id, show(&admin.call("CLIENT ID").await?));
+    worker.send("BLPOP jobs 0").await?;
+    admin.await_blocked(1).await?;
+    assert!(show(&admin.call("CLIENT LIST").await?).contains("name=worker"));
+
+    ada.expect(&format!("AUTH ada\nCLIENT KILL ID {id}"), "0")
+        .await?;
+    ada.await_blocked(0).await?;
+
+    admin.expect(&format!("CLIENT UNBLOCK {id}"), "1").await?;
+    worker.expect("", "nil").await?;
+    admin.expect(&format!("CLIENT KILL ID {id}"), "1").await?;
+    assert_eq!(
+        worker.read().await.unwrap_err().to_string(),
+        "the connection is closed"
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_last_config_set_holds_on_all_nodes() -> Result<()> {
+    let mut nodes = Node::three();
+    let name = "list-compress-depth";
+    for (node, value) in nodes.iter_mut().zip([9, 5]) {
+        connect(node)
+            .expect(&format!("CONFIG SET {name} {value}"), "OK")
+            .await?;
+        node.restart();
+    }
+    connect(&nodes[1])
+        .expect(&format!("CONFIG GET {name}"), &format!("[{name} 5]"))
+        .await
+}
