@@ -5,6 +5,7 @@ local globals, block, fill, cursor, now, fixed_now = ...
 
 local select, type, floor, read_double = select, type, math.floor, buffer.readf64
 local read_word, write_word = buffer.readu32, buffer.writeu32
+local tonumber, new_buffer, write_double = tonumber, buffer.create, buffer.writef64
 local random, randomseed = math.random, math.randomseed
 local time, date, clock = os.time, os.date, os.clock
 
@@ -12,6 +13,8 @@ local DOUBLE_BYTES = 8
 local BLOCK_BYTES = buffer.len(block)
 -- Luau's own function takes all whole numbers up to this size as they are.
 local BOUND_MAX = 2 ^ 31 - 1
+-- Its product with a word is still exact.
+local FOLDING_PRIME = 1000003
 
 -- The positions of the two words in `cursor`, which `inputs.rs` sets to 0 for each request. The first counts the bytes at the start of
 -- `block` that are still unused. The second is 1 once the call has chosen a seed, and gets the sequence of Luau's own generator.
@@ -54,8 +57,20 @@ function globals.math.random(...)
     return low + floor(next_fraction() * (high - low + 1))
 end
 
+-- Luau's own function takes all larger seeds for the same one. So the 64 bits of such a number, for example of a time in milliseconds, are
+-- folded into 32.
+local function folded(seed)
+    local number = tonumber(seed)
+    if number == nil or (-BOUND_MAX - 1 <= number and number <= BOUND_MAX) then
+        return seed
+    end
+    local bits = new_buffer(DOUBLE_BYTES)
+    write_double(bits, 0, number)
+    return (read_word(bits, 0) + read_word(bits, 4) * FOLDING_PRIME) % 2 ^ 32 - 2 ^ 31
+end
+
 function globals.math.randomseed(seed)
-    randomseed(seed)
+    randomseed(folded(seed))
     write_word(cursor, HAS_OWN_SEED, 1)
 end
 

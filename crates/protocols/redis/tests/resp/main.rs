@@ -1,6 +1,7 @@
 //! Real connections and real commands, on one shard in memory.
 #![allow(clippy::unwrap_used)]
 
+mod answers;
 mod blocked;
 mod client;
 mod connections;
