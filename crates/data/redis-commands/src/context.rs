@@ -105,8 +105,8 @@ impl<'a, 'v> Context<'a, 'v> {
         self.transaction.now_ms()
     }
 
-    /// Returns the time for TIME and for streams, in Unix milliseconds. A script may make keys from
-    /// it, so it can be that of an earlier run.
+    /// Returns the time for streams, in Unix milliseconds. A script may make keys from it, so it
+    /// can be that of an earlier run.
     pub(crate) fn request_time_ms(&self) -> u64 {
         self.transaction.note_time_read();
         self.transaction.request_time_ms()

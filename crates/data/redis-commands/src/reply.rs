@@ -64,9 +64,9 @@ impl Reply {
     }
 
     /// Creates the reply to TIME: seconds and microseconds.
-    pub fn time(now_ms: u64) -> Reply {
-        let seconds = now_ms / 1000;
-        let microseconds = now_ms % 1000 * 1000;
+    pub fn time(now_us: u64) -> Reply {
+        let seconds = now_us / 1_000_000;
+        let microseconds = now_us % 1_000_000;
         Reply::pair(seconds.to_string(), microseconds.to_string())
     }
 

@@ -335,7 +335,7 @@ table! {
         "flushdb" -1 Free, NONE => scan::flushdb;
         "info" -1 Local, NONE => server::info;
         "role" 1 Local, NONE;
-        "time" 1 Local, NONE => server::time;
+        "time" 1 Read, NONE => server::time;
     }
     "cluster" {
         "asking" 1 Local, NONE;

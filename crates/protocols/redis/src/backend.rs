@@ -48,6 +48,8 @@ pub trait Backend: Send + Sync {
     fn revocation(&self) -> Option<Failure>;
     /// Whether this node's copy of the rights lets the caller read a stored key.
     fn may_read(&self, key: &[u8]) -> bool;
+    /// The same for reading the stored keys with this prefix.
+    fn may_read_prefix(&self, prefix: &[u8]) -> bool;
     /// Returns how many nodes have a lower id than this one.
     fn node_rank(&self) -> u64;
     /// Passes a request to [`Service::answer_peer`](crate::Service::answer_peer) on all other nodes

@@ -48,7 +48,9 @@ use crate::session::Session;
 use crate::socket::{Closed, Socket};
 use crate::subscriptions::Subscriptions;
 use crate::transaction::Transaction;
-use crate::{blocking, client_commands, config, introspection, keyspace, pubsub, quorum, scripts};
+use crate::{
+    blocking, client_commands, config, introspection, keyspace, pubsub, quorum, scripts, time,
+};
 
 /// After a command that has taken this long on this node, other tasks get the thread.
 const SLOW_FROM: Duration = Duration::from_micros(100);
@@ -403,6 +405,7 @@ impl<'c> Connection<'c> {
             "exec" => refuse("EXEC without MULTI"),
             "discard" => refuse("DISCARD without MULTI"),
             "watch" | "quit" | "reset" => Action::RunHere,
+            "time" if !time::may_ask_shard(&self.session) => Action::RunHere,
             _ if command.is_local() || keyspace::runs_here(&self.session, name) => Action::RunHere,
             _ => Action::SendToShard,
         }
@@ -597,7 +600,7 @@ impl<'c> Connection<'c> {
         match name {
             "ping" => self.ping(arguments),
             "echo" => Ok(Reply::from(&arguments[0])),
-            "time" => Ok(Reply::time(session.backend().now_ms())),
+            "time" => Ok(session.service.time.reply(session.backend().now_ms())),
             "select" => self.session.select(&arguments[0]),
             "auth" | "hello" => self.shake_hands(command).await,
             "reset" => {

@@ -57,6 +57,7 @@ mod session;
 mod socket;
 mod subscriptions;
 mod tenant;
+mod time;
 mod totals;
 mod transaction;
 mod waiters;

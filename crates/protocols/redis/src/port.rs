@@ -160,6 +160,10 @@ impl Backend for LoggedIn {
         self.session.is_cut_off()
     }
 
+    fn may_read_prefix(&self, prefix: &[u8]) -> bool {
+        self.session.may_read_prefix(prefix)
+    }
+
     async fn admit(&self) -> Result<(), Failure> {
         self.session.admit().await
     }

@@ -16,6 +16,7 @@ use crate::client::Client;
 use crate::cluster::Topology;
 use crate::listeners::Listeners;
 use crate::tenant::Tenant;
+use crate::time::NodeTime;
 use crate::totals::Counters;
 
 /// A node keeps the scripts and settings of this many callers who have no connection to it.
@@ -42,6 +43,7 @@ pub struct Service {
     pub(crate) settings: Settings,
     pub(crate) drain: Drain,
     pub(crate) started: Instant,
+    pub(crate) time: NodeTime,
     pub(crate) listeners: Arc<Listeners>,
     /// Those of all callers but end users.
     counters: Arc<Counters>,
@@ -111,6 +113,7 @@ impl Service {
             settings,
             drain,
             started: Instant::now(),
+            time: NodeTime::default(),
             listeners: Arc::default(),
             counters: Arc::default(),
             last_client_number: Mutex::default(),

@@ -22,6 +22,8 @@ pub struct Moment {
 pub struct ShardHead {
     /// The latest time at which a command was evaluated, in Unix milliseconds.
     pub clock_ms: u64,
+    /// The latest result of [`next_time_us`](crate::Transaction::next_time_us); 0 if there is none.
+    pub shown_time_us: u64,
     /// The version of the value that was written last. Increases by one with each written value.
     pub revision: u64,
     /// A node may evaluate this shard's procedure calls only after its replica of the catalog
@@ -93,6 +95,7 @@ impl ShardHead {
             .map_err(|error| Failure::internal(format!("the stored head: {error}")))?;
         Ok(ShardHead {
             clock_ms: stored.clock_ms,
+            shown_time_us: stored.shown_time_us,
             revision: stored.revision,
             catalog_index: stored.catalog_index,
             security_index: stored.security_index,
@@ -112,6 +115,7 @@ impl ShardHead {
     pub fn effect(&self) -> Effect {
         let stored = StoredHead {
             clock_ms: self.clock_ms,
+            shown_time_us: self.shown_time_us,
             revision: self.revision,
             catalog_index: self.catalog_index,
             security_index: self.security_index,
@@ -157,6 +161,7 @@ mod tests {
         assert_eq!(ShardHead::load(&view).unwrap(), ShardHead::default());
         let head = ShardHead {
             clock_ms: 5,
+            shown_time_us: 5001,
             revision: 6,
             catalog_index: 7,
             expiring_values: 8,

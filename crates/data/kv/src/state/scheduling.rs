@@ -16,6 +16,11 @@ pub trait Scheduling {
 
     /// Whether somebody holds the lock with this key in the leader's memory.
     fn is_locked(&self, key: &[u8]) -> bool;
+
+    /// Reads the node's clock, in Unix microseconds, if the scheduler has one.
+    fn node_time_us(&self) -> Option<u64> {
+        None
+    }
 }
 
 /// The scheduling of a transaction outside an executor. It has its thread to itself, and meets no

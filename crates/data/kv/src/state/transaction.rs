@@ -27,6 +27,9 @@ use crate::{ExpiryCheck, ShardHead, View, Visit, page_sets};
 const READ_PER_WRITTEN_BYTE: usize = 16;
 /// A command moves from a shared thread to its shard's own once it has read more bytes than this.
 const SHARED_READ_BYTES_MAX: usize = 1 << 20;
+/// A time in microseconds follows the node's clock this far into its command's millisecond. The
+/// rest is room for the later times of the same batch.
+const MEASURED_US_MAX: u64 = 900;
 
 /// A view of the applied state, with the effects in flight and the command's own writes on top.
 ///
@@ -56,6 +59,8 @@ pub struct Transaction<'v> {
     seed: Option<Seed>,
     /// See [`Self::fix_time`].
     fixed_time_ms: Option<u64>,
+    /// How often [`Self::next_time_us`] has read a fixed time.
+    fixed_time_reads: u32,
     /// How many generators each source of chance has taken. A rollback does not lower them.
     generator_counts: [Cell<u32>; Source::COUNT],
     /// The total size of the values that were looked up.
@@ -98,6 +103,7 @@ impl<'v> Transaction<'v> {
             durable_clock_ms: u64::MAX,
             seed: None,
             fixed_time_ms: None,
+            fixed_time_reads: 0,
             generator_counts: Default::default(),
             read_bytes: Cell::new(0),
             scheduling: &Unscheduled,
@@ -207,6 +213,39 @@ impl<'v> Transaction<'v> {
     #[inline]
     pub fn request_time_ms(&self) -> u64 {
         self.fixed_time_ms().unwrap_or(self.head.clock_ms)
+    }
+
+    /// Returns the [request's time](Self::request_time_ms) in Unix microseconds, and notes that it
+    /// was read. Unless the time is fixed, the result is above all earlier ones that the head has
+    /// recorded.
+    pub fn next_time_us(&mut self) -> u64 {
+        self.note_time_read();
+        let start_us = self.request_time_ms().saturating_mul(1000);
+
+        let time_us = if self.fixed_time_ms().is_some() {
+            // Each run must see the same times, whatever other commands have seen in between.
+            let earlier_reads = self.fixed_time_reads;
+            self.fixed_time_reads = earlier_reads.saturating_add(1);
+            start_us.saturating_add(earlier_reads.into())
+        } else {
+            let measured_us = start_us.saturating_add(self.microseconds_since(start_us));
+            measured_us.max(self.head.shown_time_us.saturating_add(1))
+        };
+
+        self.head.shown_time_us = self.head.shown_time_us.max(time_us);
+        time_us
+    }
+
+    /// Returns how far the node's clock is into the millisecond that begins at `start_us`.
+    fn microseconds_since(&self, start_us: u64) -> u64 {
+        match self.scheduling.node_time_us() {
+            // A run across shards may have to be repeated with its time, which is only remembered
+            // in milliseconds.
+            Some(node_us) if !self.is_across_shards() => {
+                node_us.saturating_sub(start_us).min(MEASURED_US_MAX)
+            }
+            _ => 0,
+        }
     }
 
     /// Notes that users' code has read the time. That discards a run across shards whose clocks are

@@ -24,7 +24,7 @@ pub(crate) fn select(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Resu
 
 /// `TIME`
 pub(crate) fn time(context: &mut Context<'_, '_>, _: &[Bytes]) -> Result<Reply> {
-    Ok(Reply::time(context.request_time_ms()))
+    Ok(Reply::time(context.transaction.next_time_us()))
 }
 
 /// `PUBLISH channel message` and `SPUBLISH channel message`

@@ -126,6 +126,18 @@ impl Session {
         self.shared.gateway.node.cluster().is_cut_off()
     }
 
+    /// Whether the client may read the keys with this prefix. A refusal is not audited.
+    pub fn may_read_prefix(&self, prefix: &[u8]) -> bool {
+        let policy = self.shared.gateway.authorizer.rights().policy();
+        policy
+            .decide(
+                self.client().caller(),
+                Action::Read,
+                &Resource::Prefix(prefix),
+            )
+            .allowed
+    }
+
     /// Admits a command that the protocol answers without a shard: checks the credentials, and
     /// waits until the client's share and its user's quota allow another request.
     ///

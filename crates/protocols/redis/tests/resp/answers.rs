@@ -25,3 +25,24 @@ async fn large_seeds_give_sequences_of_their_own() -> Result<()> {
     assert_eq!(drawn.len(), 24);
     Ok(())
 }
+
+#[tokio::test]
+async fn time_rises_strictly_between_commands_transactions_and_scripts() -> Result<()> {
+    let mut client = connect(&Node::new());
+    let round = "TIME\nMULTI\nTIME\nEXEC\nEVAL \"return redis.call('TIME')\" 0\n";
+    client.send(&round.repeat(100)).await?;
+
+    let mut times = Vec::new();
+    for _ in 0..500 {
+        let reply = show(&client.read().await?);
+        if let Some((seconds, microseconds)) = reply.trim_matches(['[', ']']).split_once(' ') {
+            times.push(seconds.parse::<u64>()? * 1_000_000 + microseconds.parse::<u64>()?);
+        }
+    }
+    assert_eq!(times.len(), 300);
+    assert!(
+        times.is_sorted_by(|earlier, later| earlier < later),
+        "{times:?}"
+    );
+    Ok(())
+}

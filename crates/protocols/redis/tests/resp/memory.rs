@@ -222,6 +222,10 @@ impl Backend for Node {
         self.standing.lock().is_cut_off
     }
 
+    fn may_read_prefix(&self, _: &[u8]) -> bool {
+        true
+    }
+
     async fn admit(&self) -> Result<(), Failure> {
         if self.standing.lock().is_refused {
             return Err(Failure::new(Reason::QuotaExceeded, "too many requests"));

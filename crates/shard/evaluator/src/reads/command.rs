@@ -132,8 +132,10 @@ impl CommandRead<'_> {
                 transaction,
                 RunMode::Read,
             );
-            has_tried_to_write =
-                matches!(&response, Err(failure) if failure.reason == Reason::ReadOnly);
+            // TIME changes the head, so that no later one can show the same time.
+            let has_shown_time = transaction.head().shown_time_us != self.head.shown_time_us;
+            has_tried_to_write = has_shown_time
+                || matches!(&response, Err(failure) if failure.reason == Reason::ReadOnly);
             response.map(reply::Kind::Redis)
         });
 

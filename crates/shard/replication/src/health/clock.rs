@@ -257,6 +257,16 @@ impl ShardClock {
         }
     }
 
+    /// Returns the node's time, in Unix microseconds. The shard's may be ahead of it.
+    pub(crate) fn node_time_us(&self) -> u64 {
+        let reading = self.node.own.load();
+        let elapsed_us = reading.at.elapsed().as_micros() as u64;
+        reading
+            .unix_ms
+            .saturating_mul(1000)
+            .saturating_add(elapsed_us)
+    }
+
     /// Returns the shard's head (its clock and counters) for a read. The head's clock is set to the
     /// current time.
     ///

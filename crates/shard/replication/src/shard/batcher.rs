@@ -155,6 +155,10 @@ impl Scheduling for CommandScheduling<'_> {
     fn is_locked(&self, key: &[u8]) -> bool {
         self.local_locks.holder(key).is_some()
     }
+
+    fn node_time_us(&self) -> Option<u64> {
+        Some(self.clock.node_time_us())
+    }
 }
 
 /// Runs `work`. If it panics, returns the panic's message.
@@ -728,8 +732,8 @@ impl Batch {
     ///
     /// Later leaders need to know which catalog index the shard requires, so a new index must be
     /// stored even if there are no other effects. They also need the clock if a reply treats a
-    /// value as expired that has not expired according to the stored clock. In all other cases, a
-    /// batch without effects stores nothing.
+    /// value as expired that has not expired according to the stored clock, and the latest time
+    /// that Redis's TIME has shown. In all other cases, a batch without effects stores nothing.
     fn store_head_if_needed(&mut self, leading: &mut Leadership, before: &ShardHead) {
         // A batch without replies is not proposed.
         if self.replies.is_empty() {
@@ -740,6 +744,7 @@ impl Batch {
         let changes_what_leaders_need = head.catalog_index != before.catalog_index
             || head.security_index != before.security_index
             || head.next_timer_ms != before.next_timer_ms
+            || head.shown_time_us != before.shown_time_us
             || head.timer_holds != before.timer_holds;
         let relies_on_clock = self.expiry_ms > leading.stored_clock_ms;
 
