@@ -34,3 +34,23 @@ async fn time_rises_strictly_across_nodes_and_leaders() -> TestResult {
     assert!(seen.is_sorted_by(|earlier, later| earlier < later));
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flush_on_one_master_leaves_no_key_on_any() -> TestResult {
+    let cluster = TestCluster::start(ClusterOptions {
+        config: "[redis]\ncluster = true\n".to_owned(),
+        ..Default::default()
+    })
+    .await?;
+    cluster.wait_spread().await?;
+    let client = cluster.client(true).await?;
+    for number in 0..30 {
+        client.put(format!("key{number}"), "v").await?;
+    }
+
+    cluster.redis(1).await?.expect("FLUSHALL", "OK").await?;
+    for number in 0..30 {
+        assert_eq!(client.get(format!("key{number}")).await?, None);
+    }
+    Ok(())
+}

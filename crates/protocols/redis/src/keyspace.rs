@@ -27,7 +27,7 @@ pub(crate) fn runs_here(session: &Session, name: &str) -> bool {
     }
 }
 
-/// The stored keys with a prefix. In a Redis Cluster, only those in this node's slots.
+/// The stored keys with a prefix, in some slots.
 struct Walk<'s> {
     session: &'s Session,
     prefix: Bytes,
@@ -38,7 +38,8 @@ struct Walk<'s> {
 
 impl<'s> Walk<'s> {
     /// Begins a walk over the keys that start with `prefix` and the literal beginning of `glob`.
-    /// The caller must still match them against `glob`.
+    /// The caller must still match them against `glob`. In a Redis Cluster, it has this node's
+    /// slots.
     async fn new(session: &'s Session, prefix: &[u8], glob: &[u8]) -> Result<Self, Error> {
         matching::check_length(glob)?;
         let slots = if session.is_cluster() {
@@ -49,12 +50,16 @@ impl<'s> Walk<'s> {
         };
 
         let prefix = names::stored(prefix, pattern::literal_prefix(glob));
-        Ok(Walk {
+        Ok(Walk::within(session, prefix, slots))
+    }
+
+    fn within(session: &'s Session, prefix: Bytes, slots: Vec<SlotRange>) -> Self {
+        Walk {
             session,
             next: Some(prefix.clone()),
             prefix,
             slots,
-        })
+        }
     }
 
     /// Reads up to `count` keys, and returns those that belong to the walk. So a page may be empty
@@ -213,13 +218,25 @@ async fn flush(session: &Session, prefixes: Vec<Bytes>, options: &[Bytes]) -> Re
     Ok(Reply::OK)
 }
 
+/// In a Redis Cluster, this also deletes the keys of other masters. Leaders move, and a command
+/// without keys gets no MOVED, so a client cannot know whether it has asked all of them.
 async fn delete_prefix(session: &Session, prefix: &[u8]) -> Result<(), Error> {
-    let mut walk = Walk::new(session, prefix, b"").await?;
+    let mut walk = Walk::within(
+        session,
+        Bytes::copy_from_slice(prefix),
+        vec![SlotRange::ALL],
+    );
+    let mut ranges = Vec::new();
+    if session.is_cluster() {
+        let shards = session.backend().status().await?.shards;
+        ranges.extend(shards.into_iter().flat_map(|shard| shard.slots));
+    }
+
     while let Some(pairs) = walk.page(DELETED_AT_ONCE).await? {
-        // The keys in one range of slots have one shard.
+        // The keys in one range of slots have one shard, and so have those of one database.
         let mut by_range = BTreeMap::<_, Vec<Bytes>>::new();
         for KeyValuePair { key, .. } in pairs {
-            let range_index = walk.slots.iter().position(|range| range.has_key(&key));
+            let range_index = ranges.iter().position(|range| range.has_key(&key));
             by_range.entry(range_index).or_default().push(key);
         }
 
