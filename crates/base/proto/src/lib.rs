@@ -23,6 +23,7 @@ pub mod feature_level;
 mod hex;
 pub mod history;
 pub mod json;
+mod key_count;
 pub mod latency_counts;
 pub mod limits;
 pub mod merge;

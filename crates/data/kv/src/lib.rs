@@ -9,7 +9,8 @@
 //!   command ──► validate ──► mailbox ──► sessions::admit ──► evaluate ──► sessions::remember ──► finish
 //!               (no state)               └───────────── one Transaction ──────────────────┘       │
 //!                                                                              effects + new head
-//!   reads of a Transaction:  its own writes  ⊕  Overlay (in-flight effects)  ⊕  View (applied state)
+//!   reads of a Transaction:  its own writes  ⊕  Overlay (in-flight effects)  ⊕  View (applied
+//!   state)
 //! ```
 //!
 //! Invariants:
@@ -48,6 +49,7 @@ pub mod collections;
 mod commands;
 pub mod erasures;
 mod evaluate;
+pub mod key_counts;
 mod key_scope;
 mod number;
 pub mod page_sets;

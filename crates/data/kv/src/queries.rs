@@ -1,12 +1,12 @@
 //! Describes each query, once.
 
 use cirrus_proto::internal::v1::query::Kind;
-use cirrus_proto::internal::v1::{Fetch, Query, Validate};
+use cirrus_proto::internal::v1::{CountKeys, Fetch, Query, Validate};
 use cirrus_proto::routing::key_of_user;
 use cirrus_proto::v1::{CallRequest, SlotRange};
 
 use crate::transactions::Footprint;
-use crate::{Right, Scope};
+use crate::{Right, Scope, key_counts};
 
 /// What a client would need to send a query of the nodes.
 const INTERNAL: Right<'static> = Right::Internal("a query of the cluster itself");
@@ -35,6 +35,8 @@ pub enum Source<'q> {
     Fetch(&'q Fetch),
     /// The shard's log, which tells such a read whether its data has changed.
     Log(&'q Validate),
+    /// The counts of keys that the leader keeps.
+    KeyCounts(&'q CountKeys),
 }
 
 /// Returns a query's description.
@@ -51,6 +53,11 @@ pub fn describe_query(query: &Query) -> QueryDescription<'_> {
             scope: Scope::Slots(scan.slots),
             right: Right::ReadPrefix(&scan.prefix),
             source: Source::State,
+        },
+        Some(Kind::CountKeys(count)) => QueryDescription {
+            scope: Scope::Slots(count.slots),
+            right: Right::ReadPrefix(&count.prefix),
+            source: Source::KeyCounts(count),
         },
         // A call's other keys are checked while it runs.
         Some(Kind::Call(request)) => QueryDescription {
@@ -157,6 +164,10 @@ pub fn footprint_of_query(query: &Query) -> Option<Footprint> {
             users: validate.users.iter().cloned().collect(),
             has_range: !validate.ranges.is_empty(),
         }),
+        (Source::KeyCounts(count), _) => {
+            let end = key_counts::end_of(&count.prefix);
+            Some(Footprint::of_scan(&count.prefix, end.as_deref()))
+        }
         (Source::State | Source::Procedure(_), _) => None,
     }
 }

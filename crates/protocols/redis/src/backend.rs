@@ -6,7 +6,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use cirrus_limiter::{Limiter, Reservation, Tenant};
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{Caller, RedisExecute, RedisPeerRequest, RedisPeerResponse};
+use cirrus_proto::internal::v1::{
+    Caller, CountKeys, KeyCount, RedisExecute, RedisPeerRequest, RedisPeerResponse,
+};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{
     KeyValuePair, RedisExecuteResponse, ScanRequest, StatusResponse, WatchRequest, WatchResponse,
@@ -73,6 +75,8 @@ pub trait Backend: Send + Sync {
     ) -> Result<RedisExecuteResponse, Failure>;
     /// Returns all pairs of a scan, which must have a limit.
     async fn scan(&self, request: ScanRequest) -> Result<Vec<KeyValuePair>, Failure>;
+    /// Counts the keys that a scan would return.
+    async fn count_keys(&self, request: CountKeys) -> Result<KeyCount, Failure>;
     /// See `KeyValue.Watch`.
     async fn watch(
         &self,

@@ -1,6 +1,7 @@
 //! What a node says about itself: HELLO's reply, ROLE, INFO and COMMAND.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::RedisTotals;
@@ -13,6 +14,8 @@ use crate::session::Session;
 use crate::{keyspace, totals};
 
 const SECONDS_PER_DAY: u64 = 86_400;
+/// How long INFO waits for the counts of keys, unless it names their section.
+const KEYSPACE_WAIT: Duration = Duration::from_secs(3);
 /// The arity of a command that is only a container: its name, and at least a subcommand.
 const CONTAINER_ARITY: i64 = -2;
 
@@ -77,11 +80,7 @@ pub(crate) async fn info(session: &Session, wanted: &[Bytes]) -> Result<Reply, E
         Section::new("Replication", "role:master\nconnected_slaves:0"),
         Section::new("Cluster", format!("cluster_enabled:{cluster_enabled}")),
     ];
-    // This reads all keys, and clients ask for the other sections whenever they connect.
-    if wanted.iter().any(|word| is(word, "keyspace")) {
-        let lines = keyspace::describe(session).await?;
-        sections.push(Section::new("Keyspace", lines));
-    }
+    sections.extend(keyspace_section(session, wanted).await?);
 
     let mut shown = Vec::new();
     for section in sections {
@@ -91,6 +90,27 @@ pub(crate) async fn info(session: &Session, wanted: &[Bytes]) -> Result<Reply, E
     }
     let text = shown.join("\n").replace('\n', "\r\n");
     Ok(Reply::text(&text))
+}
+
+/// Asks the shards for their keys, if that section is wanted.
+async fn keyspace_section(session: &Session, wanted: &[Bytes]) -> Result<Option<Section>, Error> {
+    let empty = Section::new("Keyspace", "");
+    if !empty.is_among(wanted) {
+        return Ok(None);
+    }
+
+    let counting = keyspace::describe(session);
+    let lines = if wanted.iter().any(|word| is(word, empty.title)) {
+        counting.await?
+    } else {
+        // Clients send INFO when they connect, which must work while some shard does not. The
+        // section is then absent, and `INFO keyspace` gives the reason.
+        match tokio::time::timeout(KEYSPACE_WAIT, counting).await {
+            Ok(Ok(lines)) => lines,
+            Ok(Err(_)) | Err(_) => None,
+        }
+    };
+    Ok(lines.map(|lines| Section::new(empty.title, lines)))
 }
 
 fn server_section(session: &Session, status: &StatusResponse) -> Section {

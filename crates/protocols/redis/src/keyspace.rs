@@ -1,14 +1,16 @@
-//! Commands over all keys. They go page by page, so they hold up no shard, and are not atomic.
+//! Commands over all keys. Apart from the counts, they go page by page, so they hold up no shard,
+//! and are not atomic.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use cirrus_limiter::Reservation;
-use cirrus_proto::internal::v1::RedisExecute;
+use cirrus_proto::internal::v1::{CountKeys, KeyCount, RedisExecute};
 use cirrus_proto::v1::{KeyValuePair, RedisUnit, ScanRequest, SlotRange};
 use cirrus_proto::{Failure, Reason};
 use cirrus_redis_commands::arguments::flush_mode;
 use cirrus_redis_commands::{Error, Reply, ScanOptions, names, pattern, request};
+use futures::future::try_join_all;
 
 use crate::command::Command;
 use crate::matching;
@@ -16,6 +18,7 @@ use crate::session::Session;
 
 const PAGE_KEYS: usize = 1000;
 const DELETED_AT_ONCE: usize = 250;
+const SHARDS_COUNTED_AT_ONCE: usize = 16;
 const LISTED_BYTES_MAX: usize = 64 << 20;
 
 /// Whether this node runs a command that is not in a transaction.
@@ -105,12 +108,33 @@ pub(crate) async fn run(session: &Session, command: &Command) -> Result<Reply, E
 
 /// `DBSIZE`
 async fn database_size(session: &Session) -> Result<Reply, Error> {
-    let mut walk = Walk::new(session, &session.prefix, b"").await?;
-    let mut count = 0;
-    while let Some(pairs) = walk.page(PAGE_KEYS).await? {
-        count += pairs.len();
+    let count = count_keys(session, &session.prefix).await?;
+    Ok(count.keys.into())
+}
+
+/// Counts a database's keys. In a Redis Cluster, only those in this node's slots.
+async fn count_keys(session: &Session, prefix: &Bytes) -> Result<KeyCount, Failure> {
+    let backend = session.backend();
+    let ranges = if session.is_cluster() {
+        session.service.topology.own_slots(backend).await?
+    } else {
+        vec![SlotRange::of_key(prefix)]
+    };
+
+    let mut total = KeyCount::default();
+    for chunk in ranges.chunks(SHARDS_COUNTED_AT_ONCE) {
+        let mut requests = Vec::new();
+        for slots in chunk {
+            requests.push(backend.count_keys(CountKeys {
+                prefix: prefix.clone(),
+                slots: Some(*slots),
+            }));
+        }
+        for count in try_join_all(requests).await? {
+            total += count;
+        }
     }
-    Ok(count.into())
+    Ok(total)
 }
 
 /// `RANDOMKEY` in a Redis Cluster. It chooses from the first page that has any keys.
@@ -190,23 +214,37 @@ fn all_prefixes(session: &Session) -> Vec<Bytes> {
     }
 }
 
-/// Returns the lines of INFO's section "Keyspace".
-pub(crate) async fn describe(session: &Session) -> Result<String, Error> {
-    let mut lines = Vec::new();
-    for (index, prefix) in all_prefixes(session).iter().enumerate() {
-        let mut walk = Walk::new(session, prefix, b"").await?;
-        let mut keys = 0;
-        let mut expires = 0;
-        while let Some(pairs) = walk.page(PAGE_KEYS).await? {
-            keys += pairs.len();
-            expires += pairs.iter().filter(|pair| pair.expires_at_ms != 0).count();
-        }
-
-        if keys > 0 {
-            lines.push(format!("db{index}:keys={keys},expires={expires},avg_ttl=0"));
+/// Returns the lines of INFO's section "Keyspace", for the databases that the caller may read.
+/// `None` if there are no such databases.
+pub(crate) async fn describe(session: &Session) -> Result<Option<String>, Failure> {
+    let mut requests = Vec::new();
+    for prefix in all_prefixes(session) {
+        if session.backend().may_read_prefix(&prefix) {
+            requests.push(describe_database(session, prefix));
         }
     }
-    Ok(lines.join("\n"))
+    if requests.is_empty() {
+        return Ok(None);
+    }
+
+    let lines = Vec::from_iter(try_join_all(requests).await?.into_iter().flatten());
+    Ok(Some(lines.join("\n")))
+}
+
+/// Returns a database's line in INFO. An empty one has none.
+async fn describe_database(session: &Session, prefix: Bytes) -> Result<Option<String>, Failure> {
+    let count = count_keys(session, &prefix).await?;
+    if count.keys == 0 {
+        return Ok(None);
+    }
+
+    let index = names::database_of(&prefix).unwrap_or(0);
+    let keys = count.keys;
+    let expires = count.expiring_keys;
+    let ttl_ms = (count.total_ttl_ms / expires.max(1) as f64) as i64;
+    Ok(Some(format!(
+        "db{index}:keys={keys},expires={expires},avg_ttl={ttl_ms}"
+    )))
 }
 
 /// `FLUSHDB` and `FLUSHALL`

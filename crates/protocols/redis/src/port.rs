@@ -7,7 +7,9 @@ use async_trait::async_trait;
 use cirrus_gateway::{Gateway, Messages, RedisResponder, Session, Sessions, Transport};
 use cirrus_limiter::{Limiter, Tenant};
 use cirrus_platform::Stream;
-use cirrus_proto::internal::v1::{Caller, RedisExecute, RedisPeerRequest, RedisPeerResponse};
+use cirrus_proto::internal::v1::{
+    Caller, CountKeys, KeyCount, RedisExecute, RedisPeerRequest, RedisPeerResponse,
+};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, v1};
 use futures::future::BoxFuture;
@@ -195,6 +197,10 @@ impl Backend for LoggedIn {
 
     async fn scan(&self, request: v1::ScanRequest) -> Result<Vec<v1::KeyValuePair>, Failure> {
         self.session.scan(request).await
+    }
+
+    async fn count_keys(&self, request: CountKeys) -> Result<KeyCount, Failure> {
+        self.session.read(request).await
     }
 
     async fn watch(

@@ -43,7 +43,8 @@ use crate::pool::ReadPool;
 use crate::procedure_settings::ProcedureSettings;
 use crate::quotas::{Shares, StoredBytes};
 use crate::reads::{
-    QueryStream, ReadCalls, ReadOutcome, ReadRun, Reader, ScanPageCounters, SnapshotRead, SqlReads,
+    KeyCounts, QueryStream, ReadCalls, ReadOutcome, ReadRun, Reader, ScanPageCounters,
+    SnapshotRead, SqlReads,
 };
 use crate::redis::LargeUnits;
 use crate::rights::{Rights, RightsSettings};
@@ -106,6 +107,7 @@ impl Evaluators {
             databases: SqlReads::new(settings.sql, &context, large_changes.clone()),
             rights: context.rights.clone(),
             shares: context.shares.clone(),
+            key_counts: KeyCounts::new(&context),
             disk: ReadPool::new("read"),
             scan_pages: ScanPageCounters::new(),
         };
@@ -140,12 +142,13 @@ impl Evaluators {
         self.context.catalog.set(replication, shard_count);
     }
 
-    /// Periodically drops idle entries of the governor and the shares, and what is cached of erased
-    /// users, until the node stops.
+    /// Periodically drops idle entries of the governor, the shares and the counts of keys, and what
+    /// is cached of erased users, until the node stops.
     pub async fn evict_periodically(self: Arc<Self>) {
         tokio::join!(
             governor::evict_periodically(&self.context.governor),
             self.context.shares.evict_periodically(),
+            self.reader.key_counts.evict_periodically(),
             self.forget_erased_users()
         );
     }

@@ -291,6 +291,12 @@ impl OwnedSnapshot {
             SnapshotView(pinned.snapshot(), state.cipher())
         }))
     }
+
+    /// Returns the last log entry whose effects it contains.
+    pub fn applied_log_id(&self) -> Result<Option<LogId>, ViewError> {
+        let SnapshotView(snapshot, _) = self.0.borrow_dependent();
+        Ok(snapshot.applied().map_err(view_error)?.log_id)
+    }
 }
 
 impl View for OwnedSnapshot {

@@ -1,5 +1,5 @@
 //! Commands that walk through keys or members. Outside transactions and scripts, a connection's own
-//! node runs KEYS, DBSIZE and the flushes, page by page.
+//! node runs KEYS and the flushes, page by page, and takes DBSIZE from the leader's count.
 
 use std::ops::ControlFlow;
 

@@ -22,6 +22,7 @@ use crate::observation::MethodMetrics;
 
 /// A request that [`Gateway::serve`] can serve: those of `cirrus.v1`,
 /// [`RedisExecute`](cirrus_proto::internal::v1::RedisExecute),
+/// [`CountKeys`](cirrus_proto::internal::v1::CountKeys),
 /// [`Pipeline`](crate::Pipeline), [`Import`](crate::Import),
 /// [`LibsqlStatement`](crate::LibsqlStatement), [`LibsqlBatch`](crate::LibsqlBatch) and
 /// [`SphivedbCall`](crate::SphivedbCall). No other crate can implement or run one, since it cannot

@@ -1,7 +1,9 @@
 //! Redis's commands, from gRPC and from the port for Redis's clients.
 
 use bytes::Bytes;
-use cirrus_proto::internal::v1::{RedisExecute, RedisJob, command, reply};
+use cirrus_proto::internal::v1::{
+    CountKeys, KeyCount, RedisExecute, RedisJob, command, query, query_result, reply,
+};
 use cirrus_proto::{Failure, feature_level, v1};
 use cirrus_redis_commands::{Kind, POSTPONED_RETRY, POSTPONEMENT_MAX, request, table};
 use cirrus_routing::Routed;
@@ -12,12 +14,47 @@ use crate::context::RequestContext;
 use crate::gateway::Gateway;
 use crate::parsing::LARGE_REQUEST_BYTES;
 
-// Both count under one name in the metrics and in the audit log.
+// All count under one name in the metrics and in the audit log.
 operations! {
     "Redis/Execute": v1::RedisExecuteRequest => routed v1::RedisExecuteResponse, Need::Data,
         |gateway, context, request| execute(gateway, context, from_public(request)).await;
     "Redis/Execute": RedisExecute => routed v1::RedisExecuteResponse, Need::Data,
         |gateway, context, request| execute(gateway, context, request).await;
+    "Redis/Execute": CountKeys => one KeyCount, Need::Data,
+        |gateway, context, request| count_keys(gateway, context, request).await;
+}
+
+/// Asks the shards that have the request's slots. That is one, unless it was split just now.
+async fn count_keys(
+    gateway: &Gateway,
+    context: &RequestContext,
+    request: CountKeys,
+) -> Result<KeyCount, Failure> {
+    let cluster = gateway.node.cluster();
+    cluster.check_feature_level(feature_level::TRANSACTIONS)?;
+
+    let wanted = request.slots.unwrap_or(v1::SlotRange::ALL);
+    let shards = Vec::from_iter(gateway.shards.router().shard_map()?.shards());
+    let mut total = KeyCount::default();
+    for (shard_id, slots) in shards {
+        let first = slots.first.max(wanted.first);
+        let last = slots.last.min(wanted.last);
+        if first > last {
+            continue;
+        }
+
+        let part = query::Kind::CountKeys(CountKeys {
+            prefix: request.prefix.clone(),
+            slots: Some(v1::SlotRange { first, last }),
+        });
+        let consistency = v1::ReadConsistency::Linearizable.into();
+        let answer = gateway
+            .shards
+            .query(context, shard_id, part, consistency)
+            .await?;
+        total += answer_of!(query_result::Kind::KeyCount, answer)?.value;
+    }
+    Ok(total)
 }
 
 async fn execute(

@@ -8,9 +8,12 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use async_trait::async_trait;
 use cirrus_gateway::drain::Drain;
+use cirrus_kv::key_counts::{Selection, Tally};
 use cirrus_kv::{AnyKey, MemoryShard, ShardHead, Transaction, Value};
 use cirrus_limiter::{Limiter, Tenant};
-use cirrus_proto::internal::v1::{Caller, RedisExecute, RedisPeerRequest, RedisPeerResponse};
+use cirrus_proto::internal::v1::{
+    Caller, CountKeys, KeyCount, RedisExecute, RedisPeerRequest, RedisPeerResponse,
+};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason, v1};
 use cirrus_redis::{Backend, Login, Service, Settings};
@@ -314,6 +317,15 @@ impl Backend for Node {
             },
         )?;
         Ok(pairs)
+    }
+
+    async fn count_keys(&self, request: CountKeys) -> Result<KeyCount, Failure> {
+        let selection = Selection {
+            prefix: &request.prefix,
+            filter: &|_| true,
+        };
+        let shard = self.shard.lock();
+        Ok(Tally::scan(&shard.memory.view, selection, self.now_ms())?.count())
     }
 
     async fn watch(

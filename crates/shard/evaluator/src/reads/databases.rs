@@ -354,6 +354,7 @@ fn answer(
         | query::Kind::SqlTryUpgrade(_)
         | query::Kind::Fetch(_)
         | query::Kind::Validate(_)
+        | query::Kind::CountKeys(_)
         | query::Kind::Scan(_)
         | query::Kind::ListLibraries(_)
         | query::Kind::GetLibrary(_)

@@ -25,6 +25,7 @@ use tokio::time::Instant;
 
 use super::calls::ReadCalls;
 use super::databases::SqlReads;
+use super::key_counts::KeyCounts;
 use super::outcome::ReadOutcome;
 use super::timed::{ReadTime, Timed};
 use crate::pool::ReadPool;
@@ -36,6 +37,7 @@ pub(crate) struct Reader {
     pub(crate) limits: Limits,
     pub(crate) calls: ReadCalls,
     pub(crate) databases: SqlReads,
+    pub(crate) key_counts: KeyCounts,
     /// Reads that need the disk, and long scans.
     pub(crate) disk: ReadPool<()>,
     pub(crate) scan_pages: ScanPageCounters,
@@ -186,6 +188,14 @@ impl Reader {
                 let validated = Box::pin(shard.validate(validate)).await?;
                 Ok(Timed {
                     answer: Ok(query_result::Kind::Validated(validated).into()),
+                    relies_on_clock: false,
+                })
+            }
+            Source::KeyCounts(request) => {
+                let count =
+                    Box::pin(self.key_counts.count(shard, query, request, deadline)).await?;
+                Ok(Timed {
+                    answer: Ok(query_result::Kind::KeyCount(count).into()),
                     relies_on_clock: false,
                 })
             }
@@ -387,6 +397,7 @@ fn query_state(
             | Kind::SqlTryUpgrade(_)
             | Kind::Fetch(_)
             | Kind::Validate(_)
+            | Kind::CountKeys(_)
             | Kind::ListLibraries(_)
             | Kind::GetLibrary(_)
             | Kind::ListLibraryVersions(_)

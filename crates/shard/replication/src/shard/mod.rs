@@ -35,6 +35,7 @@ pub(crate) mod transactions;
 pub(crate) mod waves;
 pub(crate) mod window;
 mod writes;
+mod written_keys;
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -8,11 +8,12 @@ use std::sync::Arc;
 use cirrus_kv::transactions::WatchedData;
 use cirrus_platform::threads;
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{LogId, Validate, Validated};
+use cirrus_proto::internal::v1::{Validate, Validated};
 use cirrus_storage::EncodedEntry;
 
 use crate::shard::Shard;
 use crate::shard::history::proposal_in;
+use crate::shard::written_keys::entries_between;
 
 /// Entries up to this size in all are looked at on the caller's thread, if they are in memory.
 const BRIEF_BYTES_MAX: usize = 256 << 10;
@@ -63,15 +64,6 @@ impl Shard {
             .await
             .map_err(Failure::internal)?
     }
-}
-
-/// Returns the indexes after `since`, up to `applied`. Returns `None` unless both are of one term,
-/// since a recovery may have replaced the log in between.
-fn entries_between(since: Option<LogId>, applied: Option<LogId>) -> Option<Range<u64>> {
-    let since = since?;
-    let applied = applied?;
-    let is_continuation = since.term == applied.term && since.index <= applied.index;
-    is_continuation.then(|| since.index + 1..applied.index + 1)
 }
 
 /// Whether a read of the log has returned all entries that it asked for.
