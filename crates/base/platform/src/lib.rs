@@ -26,7 +26,7 @@ pub use connections::{Connector, DialFn, Socket, Stream};
 pub use disk::{Disk, DiskFile, DiskUsage, Entry, Kind, OpenMode};
 pub use faulty_disk::FaultyDisk;
 pub use idle_processors::IdleProcessors;
-pub use resource_limits::{ResourceLimits, processors};
+pub use resource_limits::{ResourceLimits, processors, resident_bytes};
 pub use system_disk::SystemDisk;
 
 /// A machine, as a node sees it.

@@ -69,6 +69,20 @@ impl ResourceLimits {
     }
 }
 
+/// Returns the memory that this process uses; `None` in a simulation, or without Linux's `/proc`.
+pub fn resident_bytes() -> Option<u64> {
+    if crate::threads::are_simulated() {
+        return None;
+    }
+
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let figure = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"))?;
+    let kibibytes: u64 = figure.trim().parse().ok()?;
+    Some(kibibytes << 10)
+}
+
 /// Finds the machine's memory in the text of `/proc/meminfo`, whose "kB" are KiB.
 fn total_bytes(meminfo: &str) -> Option<u64> {
     let total = meminfo

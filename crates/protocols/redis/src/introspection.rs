@@ -11,6 +11,7 @@ use cirrus_redis_commands::names::VERSION;
 use cirrus_redis_commands::{Error, Keys, Kind, Reply, Spec, fail, table};
 
 use crate::session::Session;
+use crate::totals::Statistics;
 use crate::{keyspace, totals};
 
 const SECONDS_PER_DAY: u64 = 86_400;
@@ -69,14 +70,15 @@ impl Section {
 /// `INFO [section ...]`
 pub(crate) async fn info(session: &Session, wanted: &[Bytes]) -> Result<Reply, Error> {
     let status = session.backend().status().await?;
-    let clients = totals::of_all_nodes(session).await;
+    let totals = totals::of_all_nodes(session).await;
     let cluster_enabled = u8::from(session.is_cluster());
 
     let mut sections = vec![
         server_section(session, &status),
-        clients_section(&clients),
+        clients_section(&totals),
         memory_section(session, &status),
         Section::new("Persistence", "loading:0"),
+        stats_section(&totals),
         Section::new("Replication", "role:master\nconnected_slaves:0"),
         Section::new("Cluster", format!("cluster_enabled:{cluster_enabled}")),
     ];
@@ -139,12 +141,22 @@ fn clients_section(clients: &RedisTotals) -> Section {
     Section::new("Clients", lines)
 }
 
+fn stats_section(totals: &RedisTotals) -> Section {
+    let connections = totals.connections_received;
+    let commands = totals.commands_processed;
+
+    let lines = format!(
+        "total_connections_received:{connections}\n\
+         total_commands_processed:{commands}\n\
+         evicted_keys:0"
+    );
+    Section::new("Stats", lines)
+}
+
 fn memory_section(session: &Session, status: &StatusResponse) -> Section {
-    let bytes: u64 = status
-        .shards
-        .iter()
-        .map(|shard| shard.state_memory_bytes)
-        .sum();
+    // Libraries need this field. If the system does not tell, only the write buffers are known.
+    let buffers = status.shards.iter().map(|shard| shard.state_memory_bytes);
+    let bytes = cirrus_platform::resident_bytes().unwrap_or_else(|| buffers.sum());
     let mebibytes = bytes as f64 / f64::from(1 << 20);
     let scripts = session.tenant.scripts.lock().count();
 

@@ -46,3 +46,25 @@ async fn time_rises_strictly_between_commands_transactions_and_scripts() -> Resu
     );
     Ok(())
 }
+
+#[tokio::test]
+async fn info_counts_keys_commands_and_connections() -> Result<()> {
+    let node = Node::new();
+    connect(&node)
+        .call("SET a 1\nSELECT 3\nSET b 1 EX 9999")
+        .await?;
+
+    let mut client = connect(&node);
+    for (sections, commands) in ["", "default", "all", "everything"].into_iter().zip(4..) {
+        let info = show(&client.call(&format!("INFO {sections}")).await?);
+        for expected in [
+            "db0:keys=1,expires=0,avg_ttl=0\r",
+            "db3:keys=1,expires=1,avg_ttl=9",
+            "total_connections_received:2\r",
+            &format!("total_commands_processed:{commands}\r"),
+        ] {
+            assert!(info.contains(expected), "{expected} is not in {info}");
+        }
+    }
+    Ok(())
+}
