@@ -334,6 +334,7 @@ table! {
         "flushall" -1 Free, NONE => scan::flushall;
         "flushdb" -1 Free, NONE => scan::flushdb;
         "info" -1 Local, NONE => server::info;
+        "memory|usage" -3 Read, SECOND => memory::usage;
         "role" 1 Local, NONE;
         "time" 1 Read, NONE => server::time;
     }

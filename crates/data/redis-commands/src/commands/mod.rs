@@ -15,6 +15,7 @@ pub(crate) mod key;
 pub(crate) mod lcs;
 pub(crate) mod list;
 pub(crate) mod members;
+pub(crate) mod memory;
 pub(crate) mod pop;
 pub(crate) mod scan;
 pub(crate) mod server;

@@ -52,6 +52,7 @@
 
 mod bulk;
 mod page;
+mod size;
 #[cfg(test)]
 mod tests;
 

@@ -68,3 +68,24 @@ async fn info_counts_keys_commands_and_connections() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn memory_usage_is_close_to_what_a_key_stores() -> Result<()> {
+    let mut client = connect(&Node::new());
+    client.expect("MEMORY USAGE k", "nil").await?;
+    client.expect("SET k abcd\nMEMORY USAGE k", "10").await?;
+    client
+        .expect("MEMORY USAGE k SAMPLES -1", "-ERR syntax error")
+        .await?;
+
+    let elements = format!(" {}", "x".repeat(100)).repeat(100);
+    for _ in 0..100 {
+        client.call(&format!("RPUSH list{elements}")).await?;
+    }
+    for option in ["", "SAMPLES 1", "SAMPLES 0"] {
+        let reply = client.call(&format!("MEMORY USAGE list {option}")).await?;
+        let bytes: u64 = show(&reply).parse()?;
+        assert!((1_000_000..1_300_000).contains(&bytes), "{option}: {bytes}");
+    }
+    Ok(())
+}
