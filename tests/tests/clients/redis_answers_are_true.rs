@@ -124,3 +124,14 @@ async fn counts_leave_out_what_the_caller_may_not_read() -> TestResult {
     redis.expect("SELECT 1\nDBSIZE", "-NOPERM…").await?;
     Ok(redis.expect("TIME", "[…").await?)
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn wait_counts_the_followers_in_a_quorum() -> TestResult {
+    let cluster = TestCluster::start(ClusterOptions::failover(1)).await?;
+    let mut redis = cluster.redis(1).await?;
+    eventually("all replicas vote", async || {
+        redis.expect("SET k v\nWAIT 1 0", "1").await
+    })
+    .await?;
+    Ok(())
+}

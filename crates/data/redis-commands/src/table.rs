@@ -132,7 +132,7 @@ table! {
         "ttl" 2 Read, ONE => expiry::ttl(Seconds);
         "type" 2 Read, ONE => key::value_type;
         "unlink" -2 Free, ALL => key::del;
-        "wait" 3 Read, NONE => server::wait;
+        "wait" 3 Local, NONE => server::wait;
     }
     "hash" {
         "hdel" -3 Free, ONE => members::remove_many(Hash);

@@ -39,6 +39,8 @@ pub(crate) struct Details {
     pub(crate) library_version: String,
     pub(crate) database: i64,
     pub(crate) resp3: bool,
+    /// Whether it is between MULTI and EXEC.
+    pub(crate) is_in_transaction: bool,
     pub(crate) last_command: Option<LastCommand>,
     pub(crate) subscription_counts: ByFamily<usize>,
     /// Ends its blocking command with a reply. It is closed once that has ended.
@@ -106,13 +108,14 @@ impl Client {
         }
     }
 
-    /// Returns its line in CLIENT LIST. The fields from `multi` to `tot-mem` are not measured, but
-    /// redis-py 5 fails without them.
+    /// Returns its line in CLIENT LIST.
     pub(crate) fn describe(&self) -> String {
         let flags = if self.is_blocked() {
             'b'
         } else if self.is_subscriber() {
             'P'
+        } else if self.details.lock().is_in_transaction {
+            'x'
         } else {
             'N'
         };
@@ -143,8 +146,7 @@ impl Client {
 
         format!(
             "id={id} addr={address} name={name} age={age} idle={idle} flags={flags} db={database} \
-             sub={channels} psub={patterns} ssub={shard_channels} multi=-1 qbuf=0 qbuf-free=0 \
-             argv-mem=0 obl=0 oll=0 omem=0 tot-mem=0 cmd={command} resp={protocol} \
+             sub={channels} psub={patterns} ssub={shard_channels} cmd={command} resp={protocol} \
              lib-name={library_name} lib-ver={library_version}\n"
         )
     }

@@ -30,7 +30,6 @@ pub(crate) async fn run(
     let client = &session.client;
     match (subcommand, arguments) {
         ("id", _) => Ok(client.id.into()),
-        ("info", _) => Ok(Reply::text(&client.describe())),
         ("getname", _) => Ok(get_name(client)),
         ("setname", [name]) => set_name(client, name),
         ("setinfo", [attribute, value]) => set_info(client, attribute, value),

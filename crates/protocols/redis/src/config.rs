@@ -12,10 +12,9 @@ use crate::peers;
 use crate::tenant::Tenant;
 
 /// What Redis's settings would be on a server that behaves like this one.
-const FIXED: [(&str, &str); 8] = [
+const FIXED: [(&str, &str); 7] = [
     ("appendfsync", "always"),
     ("appendonly", "yes"),
-    ("databases", "16"),
     ("maxmemory", "0"),
     ("maxmemory-policy", "noeviction"),
     ("notify-keyspace-events", ""),
@@ -41,9 +40,13 @@ const THRESHOLDS: [(&str, i64); 11] = [
 const PATTERNS_MAX: usize = 100;
 
 /// `CONFIG GET pattern [pattern ...]`
-pub(crate) async fn get(tenant: &Tenant, patterns: &[Bytes]) -> Result<Reply, Error> {
+pub(crate) async fn get(
+    tenant: &Tenant,
+    patterns: &[Bytes],
+    databases: usize,
+) -> Result<Reply, Error> {
     exchange(tenant).await?;
-    tenant.config.lock().get(patterns)
+    tenant.config.lock().get(patterns, databases)
 }
 
 /// `CONFIG SET name value [name value ...]`
@@ -91,7 +94,7 @@ impl Config {
         }
     }
 
-    fn get(&self, patterns: &[Bytes]) -> Result<Reply, Error> {
+    fn get(&self, patterns: &[Bytes], databases: usize) -> Result<Reply, Error> {
         if patterns.len() > PATTERNS_MAX {
             return fail(format!(
                 "{} patterns, above the limit of {PATTERNS_MAX}",
@@ -100,7 +103,7 @@ impl Config {
         }
 
         let mut elements = Vec::new();
-        for (name, value) in self.settings() {
+        for (name, value) in self.settings(databases) {
             let matches = |glob: &Bytes| pattern::matches(lower(glob).as_bytes(), name.as_bytes());
             if patterns.iter().any(matches) {
                 elements.push(name.into());
@@ -111,8 +114,9 @@ impl Config {
     }
 
     /// Returns the current values, by their names.
-    fn settings(&self) -> BTreeMap<String, String> {
+    fn settings(&self, databases: usize) -> BTreeMap<String, String> {
         let mut settings = BTreeMap::new();
+        settings.insert("databases".to_owned(), databases.to_string());
         for (name, value) in FIXED {
             settings.insert(name.to_owned(), value.to_owned());
         }

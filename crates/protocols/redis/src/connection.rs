@@ -338,6 +338,7 @@ impl<'c> Connection<'c> {
             Action::Refuse(error) => self.reply(Err(error)),
             Action::BeginTransaction => {
                 self.transaction.begin();
+                self.session.client.details.lock().is_in_transaction = true;
                 self.reply(Ok(Reply::OK));
             }
             Action::Queue => Box::pin(self.queue(&command)).await,
@@ -435,6 +436,7 @@ impl<'c> Connection<'c> {
     /// `EXEC`
     async fn execute_transaction(&mut self) -> Result<(), Closed> {
         let transaction = std::mem::take(&mut self.transaction);
+        self.session.client.details.lock().is_in_transaction = false;
         let prepared = match transaction.prepare(&self.session).await {
             Ok(prepared) => prepared,
             Err(error) => {
@@ -612,17 +614,23 @@ impl<'c> Connection<'c> {
             "watch" => self.transaction.watch(session, command).await,
             "unwatch" | "discard" | "quit" => {
                 self.transaction = Transaction::default();
+                session.client.details.lock().is_in_transaction = false;
                 Ok(Reply::OK)
             }
 
+            "client" if subcommand == "info" => Ok(self.client_info(command)),
             "client" if subcommand == "reply" => self.set_reply_mode(&arguments[0]),
             "client" => client_commands::run(session, subcommand, arguments).await,
-            "config" if subcommand == "get" => config::get(tenant, arguments).await,
+            "config" if subcommand == "get" => {
+                let databases = keyspace::all_prefixes(session).len();
+                config::get(tenant, arguments, databases).await
+            }
             "config" => config::set(tenant, arguments).await,
             "script" if subcommand == "exists" => Ok(scripts::exist(tenant, arguments).await),
             "script" => scripts::flush(tenant, arguments).await,
 
             "role" => Ok(introspection::role()),
+            "wait" => introspection::wait(session, arguments).await,
             "command" => introspection::command(subcommand, arguments),
             "info" => introspection::info(session, arguments).await,
             "pubsub" => pubsub::describe(session, command).await,
@@ -648,6 +656,16 @@ impl<'c> Connection<'c> {
             return Ok(Reply::pair("pong", message.unwrap_or_default()));
         }
         Ok(message.map_or(Reply::status("PONG"), Reply::Bulk))
+    }
+
+    /// `CLIENT INFO`: the line of CLIENT LIST, and the buffers, which only the connection itself
+    /// can measure. redis-py 5 fails without these fields.
+    fn client_info(&self, command: &Command) -> Reply {
+        let line = self.session.client.describe();
+        let argument_bytes = command.words.iter().map(Bytes::len).sum();
+        let buffers = self.socket.describe_buffers(argument_bytes);
+        // No command is queued while this one runs.
+        Reply::text(&format!("{} multi=-1 {buffers}\n", line.trim_end()))
     }
 
     /// `CLIENT REPLY ON | OFF | SKIP`

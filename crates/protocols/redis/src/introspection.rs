@@ -1,4 +1,4 @@
-//! What a node says about itself: HELLO's reply, ROLE, INFO and COMMAND.
+//! What a node says about itself: HELLO's reply, ROLE, WAIT, INFO and COMMAND.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -6,12 +6,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_proto::internal::v1::RedisTotals;
 use cirrus_proto::v1::StatusResponse;
-use cirrus_redis_commands::arguments::{is, lower};
+use cirrus_redis_commands::arguments::{integer, is, lower};
 use cirrus_redis_commands::names::VERSION;
 use cirrus_redis_commands::{Error, Keys, Kind, Reply, Spec, fail, table};
 
 use crate::session::Session;
-use crate::totals::Statistics;
 use crate::{keyspace, totals};
 
 const SECONDS_PER_DAY: u64 = 86_400;
@@ -44,6 +43,20 @@ pub(crate) fn hello(session: &Session) -> Reply {
 /// `ROLE`: a master at replication offset 0, without replicas.
 pub(crate) fn role() -> Reply {
     Reply::Array(vec!["master".into(), Reply::Integer(0), Reply::EMPTY])
+}
+
+/// `WAIT numreplicas timeout`: how many replicas besides the leader are certain to have the
+/// client's writes. Each has reached a quorum before its reply, so this does not wait.
+pub(crate) async fn wait(session: &Session, arguments: &[Bytes]) -> Result<Reply, Error> {
+    integer(&arguments[0])?;
+    if integer(&arguments[1])? < 0 {
+        return fail("timeout is negative");
+    }
+
+    let status = session.backend().status().await?;
+    let data_shards = status.shards.iter().filter(|shard| !shard.slots.is_empty());
+    let followers = data_shards.map(|shard| shard.voters.len() / 2).min();
+    Ok(followers.unwrap_or(0).into())
 }
 
 /// A section of INFO.
@@ -193,11 +206,35 @@ fn command_keys(words: &[Bytes]) -> Result<Reply, Error> {
         return fail("Invalid command specified");
     };
 
-    let keys = Reply::array(spec.keys_of(words));
+    let keys = Reply::array(
+        spec.keys_of(words)
+            .chain(destination_in_options(spec, words)),
+    );
     if keys == Reply::EMPTY {
         return fail("The command has no key arguments");
     }
     Ok(keys)
+}
+
+/// Returns where a command's options begin, if they may name a destination.
+fn start_of_options(spec: &Spec) -> Option<usize> {
+    let may_store = matches!(spec.name, "sort" | "georadius" | "georadiusbymember");
+    may_store.then_some(spec.arity.unsigned_abs() as usize)
+}
+
+/// Returns the key after the last STORE or STOREDIST.
+fn destination_in_options<'w>(spec: &Spec, words: &'w [Bytes]) -> Option<&'w Bytes> {
+    let mut options = words[start_of_options(spec)?..].iter();
+    let mut destination = None;
+    while let Some(option) = options.next() {
+        if is(option, "store") || is(option, "storedist") {
+            destination = options.next();
+        } else if is(option, "by") || is(option, "get") {
+            // A pattern may look like an option.
+            options.next();
+        }
+    }
+    destination
 }
 
 fn command_info(names: &[Bytes]) -> Result<Reply, Error> {
@@ -267,7 +304,7 @@ fn flags(spec: &Spec) -> Vec<Reply> {
         ("blocking", spec.blocks),
         (
             "movablekeys",
-            !matches!(spec.keys, Keys::None | Keys::Range(..)),
+            !matches!(spec.keys, Keys::None | Keys::Range(..)) || start_of_options(spec).is_some(),
         ),
     ];
 

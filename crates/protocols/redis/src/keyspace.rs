@@ -207,7 +207,7 @@ async fn scan(session: &Session, options: ScanOptions<'_>) -> Result<Reply, Erro
 }
 
 /// Returns the prefixes of all databases that the session can select.
-fn all_prefixes(session: &Session) -> Vec<Bytes> {
+pub(crate) fn all_prefixes(session: &Session) -> Vec<Bytes> {
     match names::database_of(&session.prefix) {
         Some(_) => (0..names::DATABASES).map(names::database_prefix).collect(),
         None => vec![session.prefix.clone()],

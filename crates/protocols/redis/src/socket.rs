@@ -76,6 +76,19 @@ impl Socket {
         }
     }
 
+    /// Returns the fields of CLIENT INFO about memory. All replies are in one buffer, so Redis's
+    /// list of further ones (`oll` and `omem`) is empty.
+    pub(crate) fn describe_buffers(&self, argument_bytes: usize) -> String {
+        let input = self.input.len();
+        let free = self.input.capacity() - input;
+        let output = self.output.len();
+        let total = self.input.capacity() + argument_bytes + self.output.capacity();
+        format!(
+            "qbuf={input} qbuf-free={free} argv-mem={argument_bytes} obl={output} oll=0 omem=0 \
+             tot-mem={total}"
+        )
+    }
+
     pub(crate) fn into_stream(self) -> TrackedStream<Box<dyn Stream>> {
         self.stream
     }

@@ -63,8 +63,7 @@ pub(crate) fn wait(_: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply
         integer(number)?;
     }
 
-    // Every write has reached a quorum before its reply. Replicas in Redis's sense, which could
-    // lag, do not exist.
+    // A script's writes have reached no replica yet. A connection's node answers other WAITs.
     Ok(Reply::Integer(0))
 }
 

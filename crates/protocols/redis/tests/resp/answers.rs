@@ -89,3 +89,29 @@ async fn memory_usage_is_close_to_what_a_key_stores() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn clients_settings_and_commands_are_described_as_they_are() -> Result<()> {
+    let node = Node::new();
+    let [mut client, mut other] = [&node; 2].map(connect);
+    for (command, is_flagged) in [("MULTI", true), ("EXEC", false)] {
+        other.call(command).await?;
+        let list = show(&client.call("CLIENT LIST").await?);
+        assert_eq!(list.contains("flags=x"), is_flagged, "{list}");
+    }
+    let info = show(&client.call("CLIENT INFO").await?);
+    assert!(
+        info.contains(" argv-mem=10 ") && !info.contains("tot-mem=0"),
+        "{info}"
+    );
+
+    client
+        .expect("COMMAND GETKEYS SORT a BY store STORE b", "[a b]")
+        .await?;
+    client
+        .expect("CONFIG GET databases", "[databases 16]")
+        .await?;
+    client
+        .expect("AUTH ada\nCONFIG GET databases", "[databases 1]")
+        .await
+}

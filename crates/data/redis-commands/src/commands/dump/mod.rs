@@ -118,9 +118,14 @@ impl RestoreOptions {
             match keyword.as_str() {
                 "replace" => options.replaces = true,
                 "absttl" => options.ttl_form = TimeForm::UnixMilliseconds,
-                // They only matter for eviction.
-                "idletime" | "freq" => {
-                    integer(words.value()?)?;
+                // They only matter for eviction. Redis also ignores the one that its policy lacks.
+                "idletime" => {
+                    let seconds = integer(words.value()?)?;
+                    ensure(seconds >= 0, "Invalid IDLETIME value, must be >= 0")?;
+                }
+                "freq" => {
+                    let is_valid = (0..=255).contains(&integer(words.value()?)?);
+                    ensure(is_valid, "Invalid FREQ value, must be >= 0 and <= 255")?;
                 }
                 _ => return Err(Error::SYNTAX),
             }
