@@ -9,6 +9,8 @@ use super::payments::Route;
 
 /// What `savings.lua` puts into each pocket.
 const OPENING_BALANCE: i64 = 1_000;
+/// What it puts into the collection of a new customer.
+const BLANK_RECEIPTS: [&str; 3] = ["blank"; 3];
 
 /// How often the books show each step of one payment.
 #[derive(Debug, Default)]
@@ -54,8 +56,22 @@ fn check_has_existed(statement: &Statement) -> Result<()> {
         statement.last
     );
 
+    check_receipts(statement)?;
     check_balance(&statement.keys).context("in the keys")?;
     check_balance(&statement.database).context("in the database")
+}
+
+fn check_receipts(statement: &Statement) -> Result<()> {
+    let mut expected = BLANK_RECEIPTS.to_vec();
+    for booking in statement.journal() {
+        expected.push(&booking.id);
+    }
+    ensure!(
+        statement.receipts == expected,
+        "the collection has the receipts {:?} instead of {expected:?}",
+        statement.receipts
+    );
+    Ok(())
 }
 
 fn check_balance(account: &Account) -> Result<()> {
@@ -170,6 +186,7 @@ mod tests {
             last: LastBooking::default(),
             keys: opened.clone(),
             database: opened,
+            receipts: BLANK_RECEIPTS.map(String::from).to_vec(),
         };
         for payment in payments {
             let previous = statement.last;
@@ -177,6 +194,7 @@ mod tests {
                 position: previous.position + 1,
                 id: format!("id-{}", payment.number),
             };
+            statement.receipts.push(statement.last.id.clone());
             statement.database.balance += amount;
             statement.database.bookings.push(Booking {
                 position: statement.last.position,
@@ -235,7 +253,9 @@ mod tests {
     fn the_audit_finds_a_state_that_never_existed() {
         let first = &payment(1, Route::Direct);
         let second = &payment(2, Route::Direct);
-        let damages: [fn(&mut Statement); 4] = [
+        let damages: [fn(&mut Statement); 6] = [
+            |statement| drop(statement.receipts.remove(0)),
+            |statement| statement.receipts.push("undone".to_owned()),
             |statement| drop(statement.database.bookings.remove(0)),
             |statement| drop(statement.database.bookings.pop()),
             |statement| statement.database.bookings[0].id = "undone".to_owned(),

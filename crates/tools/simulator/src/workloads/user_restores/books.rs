@@ -42,12 +42,14 @@ pub(super) struct Account {
     pub(super) bookings: Vec<Booking>,
 }
 
-/// A customer's keys and database.
+/// A customer's keys, database and collection.
 #[derive(Clone, Debug, Deserialize)]
 pub(super) struct Statement {
     pub(super) last: LastBooking,
     pub(super) keys: Account,
     pub(super) database: Account,
+    /// The ids of bookings that the collection holds, in their order, after some blank ones.
+    pub(super) receipts: Vec<String>,
 }
 
 impl Statement {

@@ -9,7 +9,7 @@
 //! | `savings.lua`, `promotion.lua` | the bank's procedures, and a bad version |
 //! | `payments` | the tellers, who move money directly, with timers and with messages |
 //! | `commands` | the requests of `cirrus restore-user` |
-//! | `books` | reads all keys, databases, timers and messages at one instant |
+//! | `books` | reads all keys, databases, collections, timers and messages at one instant |
 //! | `audit` | checks the total, and that each customer has a state that existed |
 //! | `history` | checks that a restore has led to the right one of these states |
 //! | `coverage` | counts what the restores have done |

@@ -1,14 +1,67 @@
 -- The bank whose customers are restored. Each customer has two pockets with money: keys, and a
 -- database. Each change of a pocket adds a booking to it, which names the customer's previous one.
+-- Each booking also leaves a receipt in the customer's collection.
 local OPENING_BALANCE = 1000
 -- A page of a database holds only a few bookings.
 local MEMO = string.rep("x", 900)
+local TYPES = { "list", "set", "zset", "hash", "stream" }
+-- With these, a collection has pages from the start.
+local BLANK_RECEIPTS = 3
 
 local function key_of(customer, name) return "{" .. customer .. "}." .. name end
 local function database_of(customer) return { user = customer, dbname = "savings" } end
 
 -- A list of timers and messages shows their keys, and so which payments wait.
 local function payment_key(customer, payment) return key_of(customer, "payment." .. payment.number) end
+
+-- Names end with a digit, so each of the five traders has another type.
+local function type_of(customer) return TYPES[tonumber(string.sub(customer, -1)) % #TYPES + 1] end
+
+local function add_receipt(customer, number, id)
+    local kind = type_of(customer)
+    local key = key_of(customer, "receipts")
+    local receipt = string.format("%06d %s %s", number, id, MEMO)
+    if kind == "list" then
+        redis.call("RPUSH", key, receipt)
+    elseif kind == "set" then
+        redis.call("SADD", key, receipt)
+        -- Replaces all pages, so that restores bring back some that were to be swept.
+        redis.call("SUNIONSTORE", key, key)
+    elseif kind == "zset" then
+        redis.call("ZADD", key, number, receipt)
+    elseif kind == "hash" then
+        redis.call("HSET", key, number, receipt)
+    else
+        redis.call("XADD", key, number, "receipt", receipt)
+    end
+end
+
+-- Returns the ids on all receipts, in the order of their numbers.
+local function read_receipts(customer)
+    local kind = type_of(customer)
+    local key = key_of(customer, "receipts")
+    local receipts = {}
+    if kind == "list" then
+        receipts = redis.call("LRANGE", key, 0, -1)
+    elseif kind == "set" then
+        receipts = redis.call("SMEMBERS", key)
+    elseif kind == "zset" then
+        receipts = redis.call("ZRANGE", key, 0, -1)
+    elseif kind == "hash" then
+        receipts = redis.call("HVALS", key)
+    else
+        for _, entry in ipairs(redis.call("XRANGE", key, "-", "+")) do
+            table.insert(receipts, entry[2][2])
+        end
+    end
+    table.sort(receipts)
+
+    local ids = json.array({})
+    for _, receipt in ipairs(receipts) do
+        table.insert(ids, string.match(receipt, " (%w+) "))
+    end
+    return ids
+end
 
 local function book(customer, payment, amount)
     local last = json.decode(kv.get(key_of(customer, "last")))
@@ -21,6 +74,7 @@ local function book(customer, payment, amount)
         amount = amount,
     }
     kv.put(key_of(customer, "last"), json.encode({ position = booking.position, id = booking.id }))
+    add_receipt(customer, BLANK_RECEIPTS + booking.position, booking.id)
 
     if payment.pocket == "keys" then
         kv.put(key_of(customer, "booking." .. booking.position), json.encode(booking))
@@ -40,6 +94,9 @@ function open(customer)
         return
     end
     kv.put(key_of(customer, "last"), json.encode({ position = 0, id = "" }))
+    for number = 1, BLANK_RECEIPTS do
+        add_receipt(customer, number, "blank")
+    end
     sql.exec(database_of(customer), {
         "CREATE TABLE bookings (id TEXT UNIQUE, booking TEXT, memo TEXT)",
         "CREATE TABLE account (balance INTEGER)",
@@ -100,7 +157,7 @@ function receive(_key, message)
     book(message.payment.payee, message.payment, message.payment.amount)
 end
 
---- Returns all that a customer's keys and database hold, as JSON.
+--- Returns all that a customer's keys, database and collection hold, as JSON.
 ---@procedure statement
 ---@read_only
 function statement(customer)
@@ -120,5 +177,6 @@ function statement(customer)
         last = json.decode(kv.get(key_of(customer, "last"))),
         keys = { balance = tonumber(kv.get(key_of(customer, "balance"))), bookings = in_keys },
         database = { balance = account.balance, bookings = in_database },
+        receipts = read_receipts(customer),
     })
 end
