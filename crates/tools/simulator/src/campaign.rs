@@ -39,7 +39,7 @@ const COVERING_SEEDS_MIN: u64 = 50;
 /// Counters of rare events. Each should be reached by some seed. `cirrus_proposals_skipped_total`
 /// is not among them: openraft already refuses the proposals of a deposed leader, so that its fence
 /// is only a second barrier.
-const RARE_PATHS: [(&str, &str); 49] = [
+const RARE_PATHS: [(&str, &str); 51] = [
     ("serving_majorities", "majorities that served during faults"),
     ("bank_transfers", "transfers in the bank"),
     ("bank_totals", "readings of the bank's total"),
@@ -77,6 +77,8 @@ const RARE_PATHS: [(&str, &str); 49] = [
         "interrupted_releases",
         "deploys and rollbacks without a verdict",
     ),
+    ("redis_scripts", "Redis scripts that ran"),
+    ("redis_messages", "messages that subscribers got"),
     ("watched_changes", "changes that watchers saw"),
     (
         "cirrus_watcher_log_reads_total",

@@ -16,7 +16,7 @@
 //! | `connections` | runs transactions that span requests, rollouts, and queries over all users | that each takes effect once, or not at all |
 //! | `withdrawals` | withdraws a schema's version while users write, and then undoes or repeats it | that no further database runs it, and that the status names exactly those that have |
 //! | `memcached` | counts through memcached's protocol | that the node's own retries count nothing twice |
-//! | `redis` | appends to lists in MULTI, and blocks a worker | that the history is strictly serializable, and the worker is woken |
+//! | `redis` | appends to lists in MULTI, blocks a worker, runs scripts, and publishes | that the history is strictly serializable, the worker is woken, TIME rises, and subscribers miss nothing |
 //! | `post` | sets timers and sends messages, pauses them, and drops some | that each takes effect once and in order, also in restores |
 //! | `contention` | lets writers compete for busy databases | that each takes effect once, and gets its turn when all is calm |
 //! | `overload` | sends more increments than the shards can serve | that the refused ones have had no effect |
