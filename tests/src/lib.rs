@@ -18,7 +18,7 @@
 //! - [`python`] creates environments for Python clients, and runs programs in them;
 //! - [`node_js`] installs the packages of programs in JavaScript;
 //! - [`haproxy`] puts a load balancer in front of a cluster;
-//! - [`redis`] speaks Redis's protocol, starts a real Redis, and checks histories of lists;
+//! - [`redis`] speaks Redis's protocol, compares with a real Redis, and checks histories of lists;
 //! - [`pages`] runs the commands in the documentation, as its readers would;
 //! - [`sql`] sends requests for SQLite databases to one node;
 //! - [`sql_logic`] runs SQL logic tests on a cluster and on plain SQLite, and compares the answers;

@@ -2,8 +2,11 @@
 
 mod appends;
 mod client;
+mod comparison;
+mod generator;
 mod real_server;
 
 pub use appends::Appends;
 pub use client::{RedisClient, show};
+pub use comparison::{COMMAND_TEMPLATES, Comparison};
 pub use real_server::RealRedis;

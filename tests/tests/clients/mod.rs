@@ -17,3 +17,4 @@ mod the_pages_for_clients_are_true;
 mod the_python_package_serves_programs;
 mod the_rust_client_serves_programs;
 mod three_nodes_are_one_redis;
+mod three_nodes_reply_like_a_real_redis;
