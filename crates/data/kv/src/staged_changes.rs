@@ -1,5 +1,5 @@
 //! Changes to one user's collections that are too large for a log entry
-//! ([decision 125](../../../../docs/decisions/0125-large-redis-commands-run-beside-the-executor.md)).
+//! ([decision 125](../../../../docs/decisions/0125-large-commands-are-staged.md)).
 //!
 //! Such a change runs on a snapshot, and copies each page on its first write. The copies have
 //! numbers above the collection's `last_page`, so they can be stored in many commands while
@@ -13,7 +13,8 @@
 //! sweep     4 3               4           1            3 4        -             -
 //! ```
 //!
-//! Without the commit, a sweep would have deleted page 4 and the list, since the key counts neither.
+//! Without the commit, a sweep would have deleted page 4 and the list, since the key counts
+//! neither.
 //!
 //! Invariants:
 //! 1. Pages are only staged while their set's owner has the version of the snapshot, so they
@@ -169,6 +170,7 @@ impl StagedChange {
                 .collect(),
             writes,
             revision: head.revision,
+            shown_time_us: head.shown_time_us,
         };
         let fits = fits_one_command(&commit, user, limits);
         Ok(fits.then_some(StagedChange {
@@ -322,6 +324,9 @@ pub fn commit(
 
     // The change's stamps were made from its revisions, which later writes must not use again.
     restoring::continue_above(commit.revision, transaction)?;
+    let head = transaction.head_mut();
+    head.shown_time_us = head.shown_time_us.max(commit.shown_time_us);
+
     // The plan has checked the size of the keys. What depends on them must not fail the commit.
     transaction.raise_limits(usize::MAX);
 

@@ -15,7 +15,7 @@ use crate::{Error, Reply, Result, fail};
 /// Maximum length of an inline command, as in Redis.
 pub(crate) const LINE_BYTES_MAX: usize = 64 << 10;
 const HEADER_BYTES_MAX: usize = 32;
-const WORDS_MAX: i64 = 1 << 18;
+const WORDS_MAX: i64 = 1 << 20;
 /// Redis takes greater numbers than these two for a sign that the request is malformed.
 const ANNOUNCED_WORDS_MAX: i64 = i32::MAX as i64;
 const BULK_BYTES_MAX: i64 = 512 << 20;

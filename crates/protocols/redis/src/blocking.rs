@@ -9,7 +9,7 @@ use cirrus_limiter::Reservation;
 use cirrus_proto::Failure;
 use cirrus_proto::routing::{key_of_user, routing_key};
 use cirrus_proto::v1::{RedisResult, RedisWait};
-use cirrus_redis_commands::Reply;
+use cirrus_redis_commands::{Error, Reply};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -37,11 +37,23 @@ pub(crate) async fn run(
     command_name: &str,
     pending: PendingUnit,
     feeds: &mut Vec<Feed>,
-) -> Result<Bytes, Closed> {
+) -> Result<(), Closed> {
     let mut attempts = Attempts::new(&session.tenant, pending);
     let outcome = wait_for_reply(session, socket, command_name, &mut attempts, feeds).await;
     attempts.withdraw();
-    outcome
+
+    let lanes = &session.tenant.lanes;
+    ReplyShape::default()
+        .send(outcome?, &attempts.pending, lanes, socket)
+        .await
+}
+
+/// Returns the result of a command that this node ends.
+fn own_result(session: &Session, outcome: Result<Reply, Error>) -> RedisResult {
+    RedisResult {
+        replies: vec![session.encode(outcome)],
+        ..RedisResult::default()
+    }
 }
 
 async fn wait_for_reply(
@@ -50,13 +62,13 @@ async fn wait_for_reply(
     command_name: &str,
     attempts: &mut Attempts<'_>,
     feeds: &mut Vec<Feed>,
-) -> Result<Bytes, Closed> {
+) -> Result<RedisResult, Closed> {
     let Session { tenant, client, .. } = session;
     let began = Instant::now();
 
     let mut result = first_result(session, socket, attempts).await?;
     let Some(mut wait) = result.wait.take() else {
-        return Ok(ReplyShape::default().reply(result));
+        return Ok(result);
     };
     drop(result);
     prepare_for_retries(&mut attempts.pending, &mut wait);
@@ -69,7 +81,7 @@ async fn wait_for_reply(
     };
     let _reservation = match following {
         Ok(reservation) => reservation,
-        Err(failure) => return Ok(session.encode(Err(failure.into()))),
+        Err(failure) => return Ok(own_result(session, Err(failure.into()))),
     };
     let waiter = tenant.waiters.add(&wait, attempts.number());
     // A timeout of 0 means to wait forever.
@@ -85,7 +97,7 @@ async fn wait_for_reply(
     loop {
         if let Some(result) = attempts.run().await? {
             if !keeps_waiting(command_name, &result) {
-                return Ok(ReplyShape::default().reply(result));
+                return Ok(result);
             }
             waiter.note_nothing_found();
         }
@@ -102,9 +114,9 @@ async fn wait_for_reply(
             closed = socket.closed() => return Err(closed),
             () = client.killed.notified() => return Err(Closed),
             () = Feed::any_ended(feeds) => return Err(Closed),
-            Ok(reply) = &mut unblocked => return Ok(session.encode(Ok(reply))),
+            Ok(reply) = &mut unblocked => return Ok(own_result(session, Ok(reply))),
             () = tokio::time::sleep_until(deadline.unwrap_or(began)), if deadline.is_some() => {
-                return Ok(session.encode(Ok(Reply::NullArray)));
+                return Ok(own_result(session, Ok(Reply::NullArray)));
             }
             () = waiter.changed.notified() => {}
             () = attempts.due() => {}
@@ -141,7 +153,8 @@ fn keeps_waiting(command_name: &str, result: &RedisResult) -> bool {
         return true;
     }
     // As in Redis, XREAD waits on while its key holds something else.
-    command_name == "xread" && result.replies[0].starts_with(b"-WRONGTYPE")
+    let is_wrong_type = |reply: &Bytes| reply.starts_with(b"-WRONGTYPE");
+    command_name == "xread" && result.replies.first().is_some_and(is_wrong_type)
 }
 
 fn prepare_for_retries(pending: &mut PendingUnit, wait: &mut RedisWait) {

@@ -419,10 +419,8 @@ impl<'c> Connection<'c> {
         drop(command);
         self.run_pipeline().await?;
 
-        let reply =
-            blocking::run(&self.session, self.socket, name, pending, &mut self.feeds).await?;
-        self.pipeline.reply(self.socket, reply);
-        Ok(())
+        blocking::run(&self.session, self.socket, name, pending, &mut self.feeds).await?;
+        self.socket.flush_if_full().await
     }
 
     async fn queue(&mut self, command: &Command) {
@@ -460,8 +458,8 @@ impl<'c> Connection<'c> {
             self.answer_local_commands(commands, &mut shape).await;
         }
 
-        self.pipeline.reply(self.socket, shape.reply(result));
-        Ok(())
+        let lanes = &self.session.tenant.lanes;
+        shape.send(result, &pending, lanes, self.socket).await
     }
 
     /// Runs a transaction's local commands, and adds their replies to its shape. Once these exceed

@@ -13,6 +13,9 @@
 //! | B submits `b2` again while the lane's task yields | `c1 b2` | |
 //! | C and B get their results, and the lane closes | | |
 //!
+//! A unit that is large, or must wait for a large one, would hold up its lane. The leader therefore
+//! reroutes it, and its connection sends it in a request of its own.
+//!
 //! Invariants:
 //! - A lane has an entry in the map exactly while it has a task.
 //! - A job has at least one unit, and all its units have the lane's target.
@@ -24,7 +27,7 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{RedisExecute, RedisJob};
-use cirrus_proto::v1::{RedisResult, RedisScript, RedisUnit};
+use cirrus_proto::v1::{RedisResult, RedisRoute, RedisScript, RedisUnit};
 use cirrus_proto::{Failure, Reason};
 use cirrus_redis_commands::{Error, Kind, POSTPONED_RETRY, POSTPONEMENT_MAX, Reply, names};
 use hashbrown::HashMap;
@@ -112,7 +115,7 @@ struct Lane {
 }
 
 pub(crate) struct Lanes {
-    backend: Arc<dyn Backend>,
+    pub(crate) backend: Arc<dyn Backend>,
     /// It owns the lanes, and lives as long as any connection waits for them.
     tenant: Weak<Tenant>,
     /// The jobs that their lane's task has not taken yet.
@@ -169,11 +172,24 @@ impl Lanes {
         units: &[PendingUnit],
         job: RedisJob,
     ) -> Result<Vec<RedisResult>, Closed> {
+        // A unit that exceeds a log entry could not even be sent with others.
+        let count = units
+            .iter()
+            .take_while(|unit| self.fits_entry(unit))
+            .count();
+        if count == 0 {
+            return Box::pin(self.run_alone(&units[0], job, RedisRoute::Large)).await;
+        }
+        let units = &units[..count];
+
         let Ok(outcome) = self.submit(units, job).await else {
             return Err(Closed);
         };
         let failure = match outcome {
-            Ok(results) => return Ok(without_postponed(results)),
+            Ok(results) => match results.first().and_then(new_route) {
+                Some(route) => return Box::pin(self.run_alone(&units[0], job, route)).await,
+                None => return Ok(only_finished(results)),
+            },
             Err(failure) => failure,
         };
 
@@ -181,17 +197,39 @@ impl Lanes {
         // even if another unit exceeds the quota. So the first unit is retried in a request of its
         // own.
         if failure.is_rejection() {
-            let alone = RedisJob {
-                unit_count: 1,
-                ..job
-            };
-            return match Box::pin(self.execute(vec![&units[0]], vec![alone])).await {
-                Ok(results) => Ok(without_postponed(results)),
-                Err(failure) => Ok(vec![aborted_result(failure, units)?]),
-            };
+            return Box::pin(self.run_alone(&units[0], job, RedisRoute::Batched)).await;
         }
 
         Ok(vec![aborted_result(failure, units)?; units.len()])
+    }
+
+    fn fits_entry(&self, pending: &PendingUnit) -> bool {
+        let bytes = pending.unit.commands.len();
+        bytes <= BYTES_TARGET || bytes <= self.backend.limits().write_set_bytes
+    }
+
+    /// Like [`Self::try_run`], for one unit outside the lanes. The leader only reroutes it to later
+    /// ones of the routes Batched, Alone, Large and Unspecified.
+    async fn run_alone(
+        &self,
+        unit: &PendingUnit,
+        job: RedisJob,
+        mut route: RedisRoute,
+    ) -> Result<Vec<RedisResult>, Closed> {
+        let job = RedisJob {
+            unit_count: 1,
+            ..job
+        };
+        loop {
+            let results = match self.execute(vec![unit], vec![job], route).await {
+                Ok(results) => results,
+                Err(failure) => vec![aborted_result(failure, std::slice::from_ref(unit))?],
+            };
+            match results.first().and_then(new_route) {
+                Some(next_route) => route = next_route,
+                None => return Ok(only_finished(results)),
+            }
+        }
     }
 
     pub(crate) async fn run_one(
@@ -249,7 +287,7 @@ impl Lanes {
 
             let units = jobs.iter().flat_map(|job| &job.units).collect();
             let descriptions = jobs.iter().map(|job| job.description).collect();
-            let outcome = self.execute(units, descriptions).await;
+            let outcome = self.execute(units, descriptions, RedisRoute::Batched).await;
             jobs = finish_jobs(jobs, outcome);
         }
     }
@@ -280,11 +318,17 @@ impl Lanes {
     }
 
     /// Sends as many of the units as one request may have.
-    async fn execute(&self, mut units: Vec<&PendingUnit>, jobs: Vec<RedisJob>) -> Outcome {
+    async fn execute(
+        &self,
+        mut units: Vec<&PendingUnit>,
+        jobs: Vec<RedisJob>,
+        route: RedisRoute,
+    ) -> Outcome {
         units.truncate(self.backend.limits().operations);
         let may_write = units.iter().any(|unit| unit.may_write());
 
-        let request = request_for(&units, jobs);
+        let mut request = request_for(&units, jobs);
+        request.set_route(route);
         let has_peer_work = units.iter().any(|unit| unit.peer_work.is_some());
         let response = if has_peer_work && let Some(tenant) = self.tenant.upgrade() {
             Box::pin(peer_work::execute(&tenant, &units, request, may_write)).await?
@@ -296,9 +340,14 @@ impl Lanes {
 }
 
 /// Returns the results of those of a job's units that have run.
-fn without_postponed(mut results: Vec<RedisResult>) -> Vec<RedisResult> {
-    results.truncate(results.partition_point(|result| !result.is_postponed));
+fn only_finished(mut results: Vec<RedisResult>) -> Vec<RedisResult> {
+    let has_run = |result: &RedisResult| !result.is_postponed && result.reroute.is_none();
+    results.truncate(results.partition_point(has_run));
     results
+}
+
+fn new_route(result: &RedisResult) -> Option<RedisRoute> {
+    result.reroute.is_some().then(|| result.reroute())
 }
 
 fn request_for(units: &[&PendingUnit], jobs: Vec<RedisJob>) -> RedisExecute {

@@ -40,6 +40,7 @@ mod handshake;
 mod introspection;
 mod keyspace;
 mod lanes;
+mod large_reply;
 mod listeners;
 mod matching;
 mod metering;

@@ -288,7 +288,10 @@ fn has_compiled(result: &RedisResult, index: usize) -> bool {
     if result.is_aborted {
         return false;
     }
-    let reply = &result.replies[index];
+    let Some(reply) = result.replies.get(index) else {
+        // The unit was postponed, or its replies are large. A compiler's error is not.
+        return result.next_part.is_some_and(|part| part.reply_count == 1);
+    };
     !NOT_COMPILED
         .iter()
         .any(|error| reply.starts_with(error.as_bytes()))

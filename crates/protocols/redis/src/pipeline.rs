@@ -8,6 +8,7 @@ use bytes::Bytes;
 use cirrus_proto::v1::RedisResult;
 
 use crate::lanes::{BYTES_TARGET, Lanes, PendingUnit, UNITS_TARGET};
+use crate::large_reply::LargeReply;
 use crate::socket::{Closed, Socket};
 
 /// An empty pipeline keeps room for this many units.
@@ -23,6 +24,7 @@ pub(crate) struct PreparedUnit {
 #[derive(Default)]
 pub(crate) struct ReplyShape {
     pub(crate) is_transaction: bool,
+    /// In the order of their commands.
     pub(crate) local_replies: Vec<LocalReply>,
 }
 
@@ -34,6 +36,30 @@ pub(crate) struct LocalReply {
 }
 
 impl ReplyShape {
+    /// Passes a unit's reply to the socket, in parts if it is large.
+    pub(crate) async fn send(
+        self,
+        result: RedisResult,
+        unit: &PendingUnit,
+        lanes: &Lanes,
+        socket: &mut Socket,
+    ) -> Result<(), Closed> {
+        let Some(first_part) = result.next_part else {
+            socket.reply(&self.reply(result));
+            return Ok(());
+        };
+        Box::pin(LargeReply::new(&lanes.backend, unit, first_part).send(self, socket)).await
+    }
+
+    /// Returns what replaces the shard's reply to a command.
+    pub(crate) fn local_reply(&self, index: usize) -> Option<&Bytes> {
+        let found = self
+            .local_replies
+            .binary_search_by_key(&index, |local| local.index);
+        Some(&self.local_replies[found.ok()?].reply)
+    }
+
+    /// Returns the reply for a result that has no further parts.
     pub(crate) fn reply(self, result: RedisResult) -> Bytes {
         let mut replies = result.replies;
         // An aborted unit has one reply, however many commands it has.
@@ -109,7 +135,7 @@ impl Pipeline {
             let count = self.units.iter().take_while(shares_target).count();
 
             let results = lanes.run(&self.units[..count]).await?;
-            self.complete(results, socket);
+            self.complete(results, lanes, socket).await?;
             socket.flush_if_full().await?;
         }
 
@@ -120,19 +146,27 @@ impl Pipeline {
     }
 
     /// Removes the first units, one for each result, and passes their replies to the socket.
-    fn complete(&mut self, results: Vec<RedisResult>, socket: &mut Socket) {
+    async fn complete(
+        &mut self,
+        results: Vec<RedisResult>,
+        lanes: &Lanes,
+        socket: &mut Socket,
+    ) -> Result<(), Closed> {
         debug_assert_eq!(
             self.units.len(),
             self.slots.len(),
             "each unit must have one slot"
         );
 
-        self.units.drain(..results.len());
-        for (slot, result) in self.slots.drain(..results.len()).zip(results) {
-            socket.reply(&slot.shape.reply(result));
+        let count = results.len();
+        for (unit, result) in self.units.iter().zip(results) {
+            let slot = self.slots.pop_front().expect("each unit has a slot");
+            slot.shape.send(result, unit, lanes, socket).await?;
             for reply in &slot.later_replies {
                 socket.reply(reply);
             }
         }
+        self.units.drain(..count);
+        Ok(())
     }
 }

@@ -183,8 +183,14 @@ impl Backend for LoggedIn {
         request: RedisExecute,
         may_write: bool,
     ) -> Result<v1::RedisExecuteResponse, Failure> {
+        let is_slow = matches!(
+            request.route(),
+            v1::RedisRoute::Alone | v1::RedisRoute::Large
+        );
+        let slow_session = is_slow.then(|| Box::new(self.session.with_longest_deadline()));
+        let session = slow_session.as_deref().unwrap_or(&self.session);
         if !may_write {
-            return self.session.read(request).await;
+            return session.read(request).await;
         }
 
         let attempt = |id, is_first_attempt| RedisExecute {
@@ -192,7 +198,7 @@ impl Backend for LoggedIn {
             is_first_attempt,
             ..request.clone()
         };
-        self.session.write(attempt).await
+        session.write(attempt).await
     }
 
     async fn scan(&self, request: v1::ScanRequest) -> Result<Vec<v1::KeyValuePair>, Failure> {

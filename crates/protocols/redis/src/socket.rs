@@ -307,11 +307,19 @@ impl Socket {
 
     /// Adds a command's reply to what is sent next, unless the client does not want it.
     pub(crate) fn reply(&mut self, encoded: &[u8]) {
-        if self.muted_replies > 0 {
-            self.muted_replies -= 1;
-        } else {
+        if self.begin_reply() {
             self.output.extend_from_slice(encoded);
         }
+    }
+
+    /// Counts a reply, and returns whether the client wants it.
+    #[inline]
+    pub(crate) fn begin_reply(&mut self) -> bool {
+        if self.muted_replies == 0 {
+            return true;
+        }
+        self.muted_replies -= 1;
+        false
     }
 
     /// Drops all further replies.

@@ -34,8 +34,7 @@ use cirrus_proto::internal::v1::{
     Caller, Command, ExecuteRequest, ExecuteResponse, Query, QueryResult, ReadCall, RemoteRead,
     Reply, command, execute_request, execute_response, query, query_result, reply,
 };
-use cirrus_proto::v1::ReadConsistency;
-use cirrus_proto::v1::RedisRoute;
+use cirrus_proto::v1::{ReadConsistency, RedisRoute};
 use cirrus_proto::{
     CALLER_METADATA, CATALOG_SHARD, FORWARDED_METADATA, Failure, Principal, Reason, ShardMap,
     feature_level,

@@ -8,6 +8,7 @@ use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{RedisExecuteResponse, RedisResult, RedisRoute};
 
 use super::{RequestRun, RunMode, Runner, Scope, ScriptSupervisor, Scripts, UnitRun, aborted};
+use crate::arguments::is;
 use crate::context::ELEMENT_WORK;
 use crate::large::{Answer, Replies, rerouted};
 use crate::{Context, Error, request, table};
@@ -35,6 +36,7 @@ impl<S: Scripts> Runner<S> {
             Context::new(transaction, scope, run.unit_work_max).with_time_limit(&run.clock);
         context.prefix = run.prefix.clone();
         context.resp3 = unit.resp3;
+        context.audience = request.audience.as_deref();
         context.cursors = Some(&mut self.cursors);
         context.is_large = true;
 
@@ -45,8 +47,6 @@ impl<S: Scripts> Runner<S> {
             missing_keys: &mut self.missing_keys,
         };
         match unit_run.execute_large(&mut context) {
-            // Only the executor's runner can tell whether a missing key has stayed so.
-            Ok(_) if !self.missing_keys.is_empty() => Ok(rerouted(RedisRoute::Unspecified).into()),
             Ok(answer) => Ok(answer),
             Err(Error::Failure(failure)) if failure.is_node_fault() => Err(*failure),
             Err(error) => Ok(aborted(&error.into(), unit).into()),
@@ -111,6 +111,11 @@ impl UnitRun<'_> {
         while !commands.is_empty() {
             context.spend(request::announced_words(&commands) * ELEMENT_WORK)?;
             let words = request::take(&mut commands)?;
+
+            // Only the executor's runner can tell whether a missing key has stayed so.
+            if is(&words[0], "watch") {
+                return Ok(rerouted(RedisRoute::Unspecified).into());
+            }
 
             // The commands within a script must return their elements to it.
             context.may_stream = table::find(&words).is_ok_and(|spec| spec.is_callable());

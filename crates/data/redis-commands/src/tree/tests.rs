@@ -1,6 +1,8 @@
 use std::collections::BTreeMap;
 
+use cirrus_kv::staged_changes::{self, ReadSet, StagedChange};
 use cirrus_kv::{AnyKey, MemoryShard};
+use cirrus_proto::limits::Limits;
 use prost::Message as _;
 use rand::prelude::*;
 
@@ -200,4 +202,117 @@ fn the_pages_of_a_locked_user_stay_until_the_lock_is_released() {
     shard.call("del {u}list");
     shard.memory.head.lock_buckets = u64::MAX;
     assert_eq!(shard.memory.view.count(Table::Objects), shard.sweep());
+}
+
+/// Changes a tree and its model in the same way. The tree is left with at least one element.
+fn change_at_random(
+    context: &mut Context<'_, '_>,
+    model: &mut Model,
+    random: &mut StdRng,
+) -> Result<()> {
+    // A later command must know which pages an earlier one has copied.
+    for _ in 0..2 {
+        let mut tree = Tree::open(context, b"k", ValueType::Hash)?;
+        let keys = (0..random.random_range(0..300)).map(|_| random_key(random).to_vec());
+        tree.remove_keys(context, keys.collect(), &mut |key, _| {
+            drop(model.remove(key))
+        })?;
+
+        for _ in 0..random.random_range(1..80) {
+            let key = random_key(random);
+            let value = Bytes::from(random.random::<u64>().to_string());
+            tree.put(context, &key, &value)?;
+            model.insert(key, value);
+        }
+        tree.save(context)?;
+    }
+    Ok(())
+}
+
+/// A staged change on its way, and what the tree contains if it commits.
+struct Pending {
+    change: StagedChange,
+    model: Model,
+}
+
+impl Pending {
+    fn plan(shard: &Shard, mut model: Model, random: &mut StdRng) -> Pending {
+        let reads = ReadSet::new(&shard.memory.view, shard.memory.head.clock_ms);
+        let mut transaction = shard.memory.begin_over(&reads);
+        let mut context = Context::new(&mut transaction, &AnyKey, usize::MAX);
+        context.is_large = true;
+        change_at_random(&mut context, &mut model, random).unwrap();
+
+        let limits = Limits {
+            write_set_bytes: 128 << 10,
+            ..Limits::DEFAULT
+        };
+        let change = StagedChange::plan(b"k", random.random(), transaction, &reads, &limits);
+        Pending {
+            change: change.unwrap().unwrap(),
+            model,
+        }
+    }
+}
+
+#[test]
+fn rival_and_abandoned_staged_changes_neither_damage_a_tree_nor_leak_a_page() {
+    let mut shard = Shard::default();
+    let mut model = Model::new();
+    let mut random = StdRng::seed_from_u64(1);
+    shard.run(|context| change_at_random(context, &mut model, &mut random));
+
+    let mut rivals: [Option<Pending>; 2] = [None, None];
+    let mut commit_count = 0;
+    let mut refusal_count = 0;
+    for step in 1..=1500 {
+        let rival = &mut rivals[usize::from(random.random_ratio(1, 8))];
+        match (random.random_range(0..30), rival.take()) {
+            (0, _abandoned) => {}
+            (_, None) => *rival = Some(Pending::plan(&shard, model.clone(), &mut random)),
+            (_, Some(mut pending)) if !pending.change.parts.is_empty() => {
+                let part = pending.change.parts.remove(0);
+                match shard
+                    .memory
+                    .try_run(|state| staged_changes::stage(b"k", &part, state))
+                {
+                    Ok(()) => *rival = Some(pending),
+                    Err(_) => refusal_count += 1,
+                }
+            }
+            (_, Some(pending)) => {
+                let commit = &pending.change.commit;
+                if shard
+                    .memory
+                    .try_run(|state| staged_changes::commit(b"k", commit, state))
+                    .is_ok()
+                {
+                    model = pending.model;
+                    commit_count += 1;
+                }
+            }
+        }
+
+        match random.random_range(0..30) {
+            0 => shard.run(|context| change_at_random(context, &mut model, &mut random)),
+            1 => {
+                shard.memory.try_run(collections::sweep).unwrap();
+            }
+            _ => {}
+        }
+
+        let page_count = shard.run(|context| {
+            let tree = Tree::open(context, b"k", ValueType::Hash)?;
+            Ok(check_tree(&tree, context, &model))
+        });
+        if step % 50 == 0 {
+            // After a day, whatever is staged counts as abandoned.
+            shard.memory.head.clock_ms += 86_400_000;
+            assert_eq!(shard.sweep(), page_count);
+        }
+    }
+    assert!(
+        commit_count > 30 && refusal_count > 30,
+        "{commit_count} {refusal_count}"
+    );
 }

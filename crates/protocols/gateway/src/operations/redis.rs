@@ -66,7 +66,7 @@ async fn execute(
     cluster.check_feature_level(feature_level::TRANSACTIONS)?;
 
     // Whoever names jobs repeats the postponed ones.
-    if request.jobs.is_empty() {
+    if request.jobs.is_empty() && !request.units.is_empty() {
         return Box::pin(execute_first_units(gateway, context, request)).await;
     }
 

@@ -72,7 +72,7 @@ impl Sessions {
         secret: Option<[&[u8]; 2]>,
     ) -> Result<Session, Failure> {
         let attempt = |_| login::log_in(&self.gateway, transport, self.protocol, secret);
-        let client = retrying(self.gateway.drain(), attempt).await?;
+        let client = retrying(self.gateway.drain(), RETRIES_TIMEOUT, attempt).await?;
         Ok(self.open(client))
     }
 
@@ -102,6 +102,24 @@ impl Session {
     /// Returns who has logged in.
     pub fn client(&self) -> &Authenticated {
         &self.head.client
+    }
+
+    /// Returns a session for slow operations. An attempt has the longest deadline that the node
+    /// allows, and is retried for that much longer.
+    #[must_use]
+    pub fn with_longest_deadline(&self) -> Session {
+        let timeout = Duration::from_millis(self.shared.gateway.limits().deadline_max_ms);
+        Session {
+            shared: self.shared.clone(),
+            head: RequestHead {
+                timeout: Some(timeout),
+                ..self.head.clone()
+            },
+        }
+    }
+
+    fn retries_timeout(&self) -> Duration {
+        RETRIES_TIMEOUT + self.head.timeout.unwrap_or_default()
     }
 
     /// Returns why the client's credentials no longer count, if they have expired or were revoked
@@ -145,7 +163,7 @@ impl Session {
     /// Like [`Session::read`].
     pub async fn admit(&self) -> Result<(), Failure> {
         let deadline = Instant::now() + RETRIES_TIMEOUT;
-        retrying(self.drain(), |_| async {
+        retrying(self.drain(), self.retries_timeout(), |_| async {
             self.check_caller()?;
             // It needs no shard, so it does not queue behind requests that wait for one.
             self.shares().await_credit(self.claim(), deadline).await?;
@@ -195,7 +213,10 @@ impl Session {
         &self,
         operation: O,
     ) -> Result<O::Response, Failure> {
-        retrying(self.drain(), |_| self.serve(operation.clone())).await
+        retrying(self.drain(), self.retries_timeout(), |_| {
+            self.serve(operation.clone())
+        })
+        .await
     }
 
     /// Returns the cluster's status with the nodes' addresses, even to an end user. The protocol of
@@ -219,7 +240,7 @@ impl Session {
     /// # Errors
     /// Like [`Session::read`].
     pub async fn scan(&self, request: ScanRequest) -> Result<Vec<KeyValuePair>, Failure> {
-        retrying(self.drain(), |_| async {
+        retrying(self.drain(), self.retries_timeout(), |_| async {
             self.serve(request.clone())
                 .await?
                 .map_ok(|page| page.pairs)
@@ -238,7 +259,7 @@ impl Session {
         make: impl Fn(RequestId, bool) -> O + Sync,
     ) -> Result<O::Response, Failure> {
         let id = self.take_request_id();
-        let outcome = retrying(self.drain(), |is_first| {
+        let outcome = retrying(self.drain(), self.retries_timeout(), |is_first| {
             self.serve(make(id.clone(), is_first))
         })
         .await;
@@ -276,9 +297,10 @@ impl Session {
 /// has the whole.
 async fn retrying<T, F: Future<Output = Result<T, Failure>>>(
     drain: &Drain,
+    timeout: Duration,
     attempt: impl Fn(bool) -> F,
 ) -> Result<T, Failure> {
-    let mut retries = RETRY.start_until(Instant::now() + RETRIES_TIMEOUT);
+    let mut retries = RETRY.start_until(Instant::now() + timeout);
     let mut unknown_outcome = None;
     loop {
         let is_first = retries.attempt() == 1;

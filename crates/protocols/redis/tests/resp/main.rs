@@ -6,6 +6,7 @@ mod blocked;
 mod client;
 mod connections;
 mod differential;
+mod large;
 mod limits;
 mod memory;
 mod nodes;

@@ -9,15 +9,20 @@ use std::time::{Duration, UNIX_EPOCH};
 use async_trait::async_trait;
 use cirrus_gateway::drain::Drain;
 use cirrus_kv::key_counts::{Selection, Tally};
-use cirrus_kv::{AnyKey, MemoryShard, ShardHead, Transaction, Value};
+use cirrus_kv::staged_changes::ReadSet;
+use cirrus_kv::{AnyKey, MemoryShard, MemoryView, ShardHead, Transaction, Value};
 use cirrus_limiter::{Limiter, Tenant};
+use cirrus_lua_redis::Interpreter;
+use cirrus_proto::internal::v1::redis_commit::Step;
 use cirrus_proto::internal::v1::{
-    Caller, CountKeys, KeyCount, RedisExecute, RedisPeerRequest, RedisPeerResponse,
+    Caller, CountKeys, KeyCount, RedisCommit, RedisExecute, RedisFinish, RedisPeerRequest,
+    RedisPeerResponse,
 };
 use cirrus_proto::limits::Limits;
+use cirrus_proto::routing::routing_key;
 use cirrus_proto::{Failure, Reason, v1};
 use cirrus_redis::{Backend, Login, Service, Settings};
-use cirrus_redis_commands::{RunMode, Runner};
+use cirrus_redis_commands::{RunMode, Runner, Unsupervised, large};
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
@@ -27,8 +32,109 @@ use tokio::time::Instant;
 #[derive(Default)]
 struct Shard {
     memory: MemoryShard,
-    runner: Runner<cirrus_lua_redis::Interpreter>,
+    runner: Runner<Interpreter>,
+    large_replies: BTreeMap<u64, (large::Replies, MemoryView)>,
     watchers: Vec<(bytes::Bytes, mpsc::UnboundedSender<Vec<v1::ChangedKey>>)>,
+}
+
+type Response = Result<v1::RedisExecuteResponse, Failure>;
+
+impl Shard {
+    fn evaluate(
+        &mut self,
+        command: impl FnOnce(&mut Runner<Interpreter>, &mut Transaction<'_>) -> Response,
+    ) -> Response {
+        let Shard {
+            memory,
+            runner,
+            watchers,
+            ..
+        } = self;
+
+        let mut transaction = memory.begin();
+        let start = transaction.savepoint();
+        runner.begin_command(&transaction);
+        let response = command(runner, &mut transaction)?;
+        runner.end_command(&transaction, start);
+
+        let written = transaction.values_written_after(start)?;
+        watchers.retain(|(prefix, watcher)| {
+            let own = written
+                .iter()
+                .filter(|(key, _)| key.starts_with(prefix))
+                .cloned();
+            let keys = own.map(|(key, value)| v1::ChangedKey {
+                removed: value.is_none(),
+                pair: Some(pair(&key, value.unwrap_or_default())),
+            });
+            watcher.send(keys.collect()).is_ok()
+        });
+
+        let (effects, head) = transaction.finish();
+        memory.apply(effects, head);
+        Ok(response)
+    }
+
+    /// Takes all steps of a large unit at once, or serves its replies.
+    fn serve_large(&mut self, request: &RedisExecute) -> Result<v1::RedisResult, Failure> {
+        let limits = Limits::DEFAULT;
+        if let Some(part) = &request.fetches {
+            let (replies, snapshot) = self.large_replies.get_mut(&part.reply_id).unwrap();
+            // As if the first response was lost.
+            replies.part(part.index, snapshot, &limits)?;
+            return replies.part(part.index, snapshot, &limits);
+        }
+        if self.large_replies.remove(&request.closes_reply).is_some() {
+            return Ok(v1::RedisResult::default());
+        }
+
+        let head = self.memory.head;
+        let reads = ReadSet::new(&self.memory.view, head.clock_ms);
+        let mut transaction = Transaction::new(&reads, head, &large::limits(&limits));
+        let answer = Runner::<Interpreter>::default().run_large(
+            request,
+            &mut transaction,
+            &AnyKey,
+            &Unsupervised,
+        );
+        let large::Outcome { answer, change } = large::Outcome::new(
+            routing_key(&request.key),
+            answer,
+            transaction,
+            &reads,
+            &limits,
+        )?;
+        if let (Some(part), Some(replies)) = (answer.result.next_part, answer.replies) {
+            self.large_replies
+                .insert(part.reply_id, (replies, self.memory.view.clone()));
+        }
+
+        let change = change.unwrap_or_default();
+        let finish = RedisFinish {
+            watches: Some(v1::RedisUnit {
+                commands: Default::default(),
+                ..request.units[0].clone()
+            }),
+            commit: Some(change.commit),
+            result: Some(answer.result),
+        };
+        let mut take = |step| {
+            let command = RedisCommit {
+                key: request.key.clone(),
+                step: Some(step),
+                ..Default::default()
+            };
+            self.evaluate(|runner, transaction| runner.take_step(&command, transaction))
+        };
+        for part in change.parts {
+            take(Step::Stage(part))?;
+        }
+        let mut response = take(Step::Finish(Box::new(finish)))?;
+
+        // A page that was freed by mistake is missed at once.
+        while self.memory.try_run(cirrus_kv::collections::sweep)?.more {}
+        Ok(response.results.remove(0))
+    }
 }
 
 #[derive(Clone)]
@@ -54,6 +160,7 @@ pub(crate) struct Node {
 /// What holds for all callers.
 #[derive(Default)]
 pub(crate) struct Standing {
+    pub(crate) are_all_units_large: bool,
     pub(crate) is_revoked: bool,
     pub(crate) is_over_quota: bool,
     /// Whether commands have waited for the quota in vain.
@@ -264,36 +371,23 @@ impl Backend for Node {
             tokio::time::sleep(latency).await;
         }
 
-        let Shard {
-            memory,
-            runner,
-            watchers,
-        } = &mut *self.shard.lock();
-        memory.advance_to(self.now_ms());
-
-        let mut transaction = memory.begin();
-        transaction.set_read_only(!may_write);
-        let start = transaction.savepoint();
-        runner.begin_command(&transaction);
-        let response = runner.run(&request, &mut transaction, &AnyKey, RunMode::OwnThread)?;
-        runner.end_command(&transaction, start);
-
-        let written = transaction.values_written_after(start)?;
-        watchers.retain(|(prefix, watcher)| {
-            let own = written
-                .iter()
-                .filter(|(key, _)| key.starts_with(prefix))
-                .cloned();
-            let keys = own.map(|(key, value)| v1::ChangedKey {
-                removed: value.is_none(),
-                pair: Some(pair(&key, value.unwrap_or_default())),
-            });
-            watcher.send(keys.collect()).is_ok()
-        });
-
-        let (effects, head) = transaction.finish();
-        memory.apply(effects, head);
-        Ok(response)
+        let mut shard = self.shard.lock();
+        shard.memory.advance_to(self.now_ms());
+        let result = match request.route() {
+            v1::RedisRoute::Large => shard.serve_large(&request)?,
+            v1::RedisRoute::Batched if self.standing.lock().are_all_units_large => {
+                large::rerouted(v1::RedisRoute::Large)
+            }
+            _ => {
+                return shard.evaluate(|runner, transaction| {
+                    transaction.set_read_only(!may_write);
+                    runner.run(&request, transaction, &AnyKey, RunMode::OwnThread)
+                });
+            }
+        };
+        Ok(v1::RedisExecuteResponse {
+            results: vec![result],
+        })
     }
 
     async fn scan(&self, request: v1::ScanRequest) -> Result<Vec<v1::KeyValuePair>, Failure> {

@@ -31,7 +31,7 @@ async fn the_neighbours_of_an_oversized_request_run_once() -> Result<()> {
     let many_bytes = request::to_bytes(&["SET", "k", &oversized_word(), "NX"]);
     expect_lone_error(&node, &many_bytes, "-ERR WRITE_SET_TOO_LARGE…").await?;
 
-    let many_words = request::to_bytes(&vec!["DEL"; 300_000]);
+    let many_words = request::to_bytes(&vec!["DEL"; 1_100_000]);
     expect_lone_error(&node, &many_words, "-ERR TOO_MANY_OPERATIONS…").await
 }
 
