@@ -13,6 +13,7 @@ use std::time::Duration;
 use cirrus_node::{ClusterNode, NodeConfig};
 use cirrus_platform::Machine;
 use cirrus_proto::CATALOG_SHARD;
+use cirrus_proto::limits::Limits;
 use cirrus_quarantine::Incidents;
 use cirrus_security_admin::ClusterKeys;
 use cirrus_server::{AfterStop, ServerConfig, SimulatedNode};
@@ -133,6 +134,8 @@ pub(crate) struct Settings {
     pub(crate) splits: u32,
     /// How long a shard keeps replies for clients that do not return, in milliseconds.
     pub(crate) session_idle_ms: u64,
+    pub(crate) write_set_bytes: usize,
+    pub(crate) call_reply_bytes: usize,
     /// How far the clients' clock is ahead, in milliseconds.
     pub(crate) clients_ahead_ms: i64,
     /// Whether an operator makes backups, which are restored at the end.
@@ -171,6 +174,8 @@ impl Settings {
             shards: 3,
             splits: 0,
             session_idle_ms: config.limits.session_idle_ms,
+            write_set_bytes: config.limits.write_set_bytes,
+            call_reply_bytes: config.limits.call_reply_bytes,
             clients_ahead_ms: 0,
             archives: false,
             encrypts: false,
@@ -215,6 +220,8 @@ impl Settings {
                 0
             },
             session_idle_ms: dice.one_of(&[10_000, 600_000]),
+            write_set_bytes: Limits::DEFAULT.write_set_bytes,
+            call_reply_bytes: Limits::DEFAULT.call_reply_bytes,
             clients_ahead_ms: dice.one_of(&[0, 0, 0, 3_600_000, -3_600_000]),
             idle_heartbeats: dice.one_of(&[1, 20]),
             scrub_interval_seconds: Dice::new(seed, "scrub").one_of(&[10, 20]),
@@ -559,6 +566,8 @@ impl NodeHost {
             }
         }
         config.limits.session_idle_ms = self.settings.session_idle_ms;
+        config.limits.write_set_bytes = self.settings.write_set_bytes;
+        config.limits.call_reply_bytes = self.settings.call_reply_bytes;
         config.storage.disk_reserve_mib = 64;
         config.storage.scrub_interval_seconds = self.settings.scrub_interval_seconds;
         config

@@ -309,3 +309,8 @@ fn whoever_dies_during_a_deploy_no_call_sees_a_part_of_it() {
 fn a_leader_with_a_lagging_catalog_runs_no_old_library_on_a_migrated_database() {
     holds("lagging-catalog");
 }
+
+#[test]
+fn large_redis_units_stay_atomic_through_crashes_hand_overs_and_a_split() {
+    holds("large-units");
+}

@@ -111,7 +111,7 @@ pub(super) fn in_nodes(cluster: &mut Cluster) -> Result<()> {
 }
 
 /// Whether the first nodes know that the shard has been split.
-fn has_split(cluster: &Cluster) -> bool {
+pub(super) fn has_split(cluster: &Cluster) -> bool {
     NODES.into_iter().all(|id| {
         let layout = cluster.node(id).map(|node| node.cluster().layout());
         layout.is_some_and(|layout| !layout.splits.is_empty())

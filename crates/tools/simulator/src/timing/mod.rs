@@ -14,6 +14,7 @@ mod deploys;
 mod drain;
 mod growth;
 mod lagging_catalog;
+mod large_units;
 mod lock_free_reads;
 mod networks;
 mod overload;
@@ -176,6 +177,8 @@ pub(crate) enum Scenario {
     InterruptedDeploys,
     /// A new leader's catalog lacks the release that has migrated one of its databases.
     LaggingCatalog,
+    /// Large Redis scripts and replies meet crashes of their leader, hand-overs and a split.
+    LargeUnits,
 }
 
 impl Scenario {
@@ -196,6 +199,11 @@ impl Scenario {
             Scenario::GrowthInSize | Scenario::GrowthInLoad | Scenario::GrowthInNodes
         ) {
             settings.shards = ServerConfig::default().shards;
+        }
+        if matches!(self, Scenario::LargeUnits) {
+            settings.shards = 1;
+            settings.write_set_bytes = large_units::PART_BYTES;
+            settings.call_reply_bytes = large_units::PART_BYTES;
         }
         if matches!(self, Scenario::GrowthInNodes) {
             settings.late_nodes = growth::LATE_NODES.len();
@@ -291,6 +299,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::ReadsAcrossShards => lock_free_reads::run(cluster),
             Scenario::InterruptedDeploys => deploys::run(cluster),
             Scenario::LaggingCatalog => lagging_catalog::run(cluster),
+            Scenario::LargeUnits => large_units::run(cluster, seed),
         }
     });
     Outcome {
