@@ -39,7 +39,7 @@ const COVERING_SEEDS_MIN: u64 = 50;
 /// Counters of rare events. Each should be reached by some seed. `cirrus_proposals_skipped_total`
 /// is not among them: openraft already refuses the proposals of a deposed leader, so that its fence
 /// is only a second barrier.
-const RARE_PATHS: [(&str, &str); 51] = [
+const RARE_PATHS: [(&str, &str); 52] = [
     ("serving_majorities", "majorities that served during faults"),
     ("bank_transfers", "transfers in the bank"),
     ("bank_totals", "readings of the bank's total"),
@@ -78,6 +78,7 @@ const RARE_PATHS: [(&str, &str); 51] = [
         "deploys and rollbacks without a verdict",
     ),
     ("redis_scripts", "Redis scripts that ran"),
+    ("cirrus_redis_large_commands_total", "large Redis units"),
     ("redis_messages", "messages that subscribers got"),
     ("watched_changes", "changes that watchers saw"),
     (

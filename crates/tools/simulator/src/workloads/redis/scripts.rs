@@ -1,5 +1,5 @@
 //! Runs scripts that append their number and the time to a list. Half of them are loaded through
-//! one node, and called by their hash through another.
+//! one node, and called by their hash through another. A third of them are large units.
 
 use std::collections::BTreeSet;
 
@@ -13,10 +13,20 @@ use tokio::time::timeout;
 use super::{ATTEMPT_TIMEOUT, Outcome, Site, call, connect_to, shuffled_nodes};
 use crate::progress::PATIENCE;
 
+/// Counts as more work than the executor allows, although it takes little time, and stores nothing.
+const MUCH_WORK: &str = "redis.call('SETRANGE', 'ballast', 250000, 'x') \
+                         for _ = 1, 150 do redis.call('STRLEN', 'ballast') end \
+                         redis.call('DEL', 'ballast')";
+
 /// Each script has a text of its own, so that no node knows it yet.
 fn source(number: usize) -> String {
+    let work = if number.is_multiple_of(3) {
+        MUCH_WORK
+    } else {
+        ""
+    };
     format!(
-        "local now = redis.call('TIME') \
+        "{work} local now = redis.call('TIME') \
          return redis.call('RPUSH', KEYS[1], string.format('{number} %s%06d', now[1], now[2]))"
     )
 }
