@@ -45,7 +45,9 @@ use cirrus_proto::v1::{
 use cirrus_proto::{Failure, Principal, Reason, feature_level};
 use cirrus_quarantine::{Leak, Quarantine, Suspect};
 use cirrus_redis_commands::RunMode;
-use cirrus_replication::{Attempt, Evaluated, Evaluator, Outcome, Stopped, ThreadKind};
+use cirrus_replication::{
+    Attempt, Deferral, Evaluated, Evaluator, Outcome, Stopped, ThreadKind, WaitLimit,
+};
 use prost::Message as _;
 
 use self::fences::Fences;
@@ -467,12 +469,19 @@ impl ShardEvaluator {
             .take_step(step, transaction)
     }
 
-    /// Locks users for another shard's transaction, once their databases allow that.
+    /// Locks users for another shard's transaction, once their databases and large units allow
+    /// that.
     fn lock(
         &mut self,
         request: &pb::Lock,
         transaction: &mut Transaction<'_>,
-    ) -> Result<reply::Kind, Failure> {
+    ) -> Result<reply::Kind, Stopped> {
+        if let Some(redis) = &self.redis
+            && let Some(key) = redis.key_locks.find_held(&request.users, transaction)
+        {
+            let limit = WaitLimit::Deadline;
+            return Err(Deferral::LocalLock { key, limit }.into());
+        }
         if let Some(gate) = &mut self.sql.gate {
             gate.check_lock(request, transaction)?;
         }

@@ -1,8 +1,8 @@
 //! Makes the writers of a large unit's keys wait.
 //!
-//! The unit holds a lock in the leader's memory, of which each user has one. This module knows which
-//! keys that lock covers. It only keeps the unit from failing: the commit checks by itself that
-//! nothing has changed.
+//! The unit holds a lock in the leader's memory, of which each user has one. This module knows
+//! which keys that lock covers. It only keeps the unit from failing: the commit checks by itself
+//! that nothing has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -74,6 +74,13 @@ impl KeyLocks {
         let mut writes = transaction.written_after(start, Table::Data);
         let (key, _) = writes.find(|(key, _)| self.covers(key))?;
         Some(lock_name(routing_key(key)))
+    }
+
+    /// Returns the name of a lock that is held on any keys of these users.
+    pub fn find_held(&self, users: &[Bytes], transaction: &Transaction<'_>) -> Option<Bytes> {
+        let known = users.iter().filter(|user| self.keys.contains_key(*user));
+        let mut names = known.map(|user| lock_name(user));
+        names.find(|name| transaction.scheduling().is_locked(name))
     }
 
     fn covers(&self, key: &[u8]) -> bool {

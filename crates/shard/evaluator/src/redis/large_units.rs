@@ -209,14 +209,19 @@ impl Unit {
         let unit = self.clone();
         let finding = threads::spawn_blocking(move || large::named_keys(&unit.request));
         let named_keys = finding.await.map_err(Failure::internal)?;
-        match self.execute_locked(named_keys).await {
-            // Somebody has changed a key that the unit uses without naming it.
-            Err(failure) if failure.reason == Reason::ConditionFailed => {
-                let all_keys = RedisKeyLock::default();
-                self.execute_locked(all_keys).await
+
+        // Somebody may change a key that the unit uses without naming it.
+        let all_keys = RedisKeyLock::default();
+        for keys in [named_keys, all_keys] {
+            match self.execute_locked(keys).await {
+                Err(failure) if failure.reason == Reason::ConditionFailed => {}
+                outcome => return outcome,
             }
-            outcome => outcome,
         }
+
+        // No lock keeps keys from expiring, but in the executor, time stands still.
+        self.finish(large::rerouted(RedisRoute::Unspecified), None)
+            .await
     }
 
     async fn execute_locked(self: &Arc<Self>, keys: RedisKeyLock) -> Result<RedisResult, Failure> {
