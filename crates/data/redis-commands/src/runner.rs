@@ -276,7 +276,12 @@ impl<S: Scripts> Runner<S> {
                 .is_some()
         {
             transaction.rollback_to(unit_start);
-            return Ok(rerouted(RedisRoute::Alone));
+
+            // A blocked client must wait on its own node, which notices if it leaves.
+            return Ok(match job.waiter {
+                Some(_) => postponed(),
+                None => rerouted(RedisRoute::Alone),
+            });
         }
 
         if let Some(notes) = notes {

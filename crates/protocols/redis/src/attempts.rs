@@ -4,8 +4,8 @@
 use cirrus_platform::retry::Retries;
 use cirrus_proto::internal::v1::redis_waiter::Step;
 use cirrus_proto::internal::v1::{RedisJob, RedisWaiter};
-use cirrus_proto::v1::{RedisResult, RedisUnit};
-use cirrus_redis_commands::{Kind, POSTPONED_RETRY, POSTPONEMENT_MAX};
+use cirrus_proto::v1::RedisResult;
+use cirrus_redis_commands::{POSTPONED_RETRY, POSTPONEMENT_MAX};
 use tokio::time::Instant;
 
 use crate::lanes::PendingUnit;
@@ -76,7 +76,7 @@ impl<'t> Attempts<'t> {
             let renewal = self
                 .tenant
                 .lanes
-                .submit(&[self.empty_unit()], self.job(Step::Renew));
+                .submit(&[self.pending.without_commands()], self.job(Step::Renew));
 
             // A failure must not end the client's wait. The next renewal makes up for it.
             if let Ok(Ok(results)) = renewal.await
@@ -90,9 +90,7 @@ impl<'t> Attempts<'t> {
     /// Gives up the client's place, if it still has one.
     pub(crate) fn withdraw(&self) {
         if self.has_place {
-            // The client need not wait for the outcome. After a failure, the place expires.
-            let job = self.job(Step::Withdraw);
-            drop(self.tenant.lanes.submit(&[self.empty_unit()], job));
+            self.tenant.lanes.withdraw(&self.pending, self.waiter);
         }
     }
 
@@ -104,15 +102,6 @@ impl<'t> Attempts<'t> {
         RedisJob {
             waiter: Some(waiter),
             ..RedisJob::default()
-        }
-    }
-
-    /// Returns a unit without commands for the command's shard.
-    fn empty_unit(&self) -> PendingUnit {
-        PendingUnit {
-            kind: Kind::Read,
-            unit: RedisUnit::default(),
-            ..self.pending.clone()
         }
     }
 }

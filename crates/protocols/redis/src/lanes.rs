@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use cirrus_proto::internal::v1::{RedisExecute, RedisJob};
+use cirrus_proto::internal::v1::{RedisExecute, RedisJob, RedisWaiter, redis_waiter};
 use cirrus_proto::v1::{RedisResult, RedisRoute, RedisScript, RedisUnit};
 use cirrus_proto::{Failure, Reason};
 use cirrus_redis_commands::{Error, Kind, POSTPONED_RETRY, POSTPONEMENT_MAX, Reply, names};
@@ -69,6 +69,15 @@ pub(crate) struct PendingUnit {
 }
 
 impl PendingUnit {
+    /// Returns an empty unit for the same shard.
+    pub(crate) fn without_commands(&self) -> PendingUnit {
+        PendingUnit {
+            kind: Kind::Read,
+            unit: RedisUnit::default(),
+            ..self.clone()
+        }
+    }
+
     fn may_write(&self) -> bool {
         self.kind > Kind::Read
     }
@@ -211,7 +220,7 @@ impl Lanes {
     /// Like [`Self::try_run`], for one unit outside the lanes. The leader only reroutes it to later
     /// ones of the routes Batched, Alone, Large and Unspecified.
     async fn run_alone(
-        &self,
+        self: &Arc<Self>,
         unit: &PendingUnit,
         job: RedisJob,
         mut route: RedisRoute,
@@ -225,11 +234,28 @@ impl Lanes {
                 Ok(results) => results,
                 Err(failure) => vec![aborted_result(failure, std::slice::from_ref(unit))?],
             };
+
+            // The executor, which keeps a blocked client's place, has not seen this attempt.
+            if route == RedisRoute::Large
+                && let Some(waiter) = job.waiter
+            {
+                self.withdraw(unit, waiter);
+            }
             match results.first().and_then(new_route) {
                 Some(next_route) => route = next_route,
                 None => return Ok(only_finished(results)),
             }
         }
+    }
+
+    /// Gives up a blocked client's place. Nobody waits for that, since places also expire.
+    pub(crate) fn withdraw(self: &Arc<Self>, unit: &PendingUnit, mut waiter: RedisWaiter) {
+        waiter.set_step(redis_waiter::Step::Withdraw);
+        let job = RedisJob {
+            waiter: Some(waiter),
+            ..RedisJob::default()
+        };
+        drop(self.submit(&[unit.without_commands()], job));
     }
 
     pub(crate) async fn run_one(
