@@ -16,7 +16,8 @@ use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::redis_commit::Step;
 use cirrus_proto::internal::v1::{
-    ChangePart, ChangeSets, Command, RedisCommit, RedisExecute, RedisFinish, RedisKeyLock, reply,
+    ChangePart, ChangeSets, Command, Done, RedisCommit, RedisExecute, RedisFinish, RedisKeyLock,
+    reply,
 };
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{RedisExecuteResponse, RedisReplyPart, RedisResult, RedisRoute, RedisUnit};
@@ -42,6 +43,10 @@ const RUNNING_MAX: usize = 4;
 const REPLY_MEMORY_FACTOR: usize = 2;
 /// Once a unit runs, it goes on beyond its request's deadline, and each step may take this long.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a reply may wait until the replaced pages are freed.
+const SWEEP_TIMEOUT: Duration = Duration::from_secs(2);
+/// A unit whose replies have found no room runs again, so it must not come back at once.
+const NO_ROOM_PAUSE: Duration = Duration::from_secs(2);
 /// The longest pause between two staged parts.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
@@ -149,8 +154,8 @@ impl Unit {
         self.request.request_id.is_some()
     }
 
-    /// Returns a part of an earlier unit's replies. This does not wait for the caller's share, since
-    /// the replies may have elements that exist nowhere else.
+    /// Returns a part of an earlier unit's replies. This does not wait for the caller's share,
+    /// since the replies may have elements that exist nowhere else.
     async fn fetch(self: Arc<Self>, part: RedisReplyPart) -> Result<RedisResult, Failure> {
         let open = self.node.replies.get(part.reply_id);
         let Some(open) = open.filter(|open| open.erasures == self.erasures) else {
@@ -383,7 +388,8 @@ impl Unit {
         let memory = self
             .node
             .reply_memory
-            .try_acquire_many(tenant, replies.memory_bytes())?;
+            .try_acquire_many(tenant, replies.memory_bytes())
+            .map_err(|failure| failure.retry_after(NO_ROOM_PAUSE))?;
         Ok(OpenReply {
             replies: Mutex::new(replies),
             snapshot,
@@ -426,6 +432,7 @@ impl Unit {
         if !finished.as_ref().is_ok_and(|result| !result.is_aborted) {
             self.discard(staged_sets).await;
         }
+        self.sweep_for_quota().await;
         finished
     }
 
@@ -446,6 +453,28 @@ impl Unit {
         let step = self.step(Step::Finish(Box::new(finish)));
         let executed = self.shard.execute(step, step_deadline()).await?;
         result_of(executed).ok_or_else(|| Failure::internal("a large unit has no result"))
+    }
+
+    /// Frees the replaced pages at once if they count towards a quota. A removal would otherwise
+    /// take its user above that.
+    async fn sweep_for_quota(&self) {
+        let has_quota = {
+            let policy = self.node.context.rights.policy();
+            policy
+                .quota(self.user())
+                .is_some_and(|quota| quota.stored_bytes > 0)
+        };
+
+        // The periodic sweep does whatever is left, also after a failure.
+        let deadline = Instant::now() + SWEEP_TIMEOUT;
+        while has_quota && Instant::now() < deadline {
+            let sweep = Command::own(Kind::SweepPages(Done {}));
+            let swept = self.shard.execute(sweep, deadline).await;
+            match swept.map(|executed| executed.reply.kind) {
+                Ok(Some(reply::Kind::Sweep(outcome))) if outcome.more => {}
+                _ => return,
+            }
+        }
     }
 
     async fn discard(&self, sets: ChangeSets) {
