@@ -284,21 +284,21 @@ impl Machine {
     }
 
     /// Charges the command's CPU time to `context`. Fails if the command has exceeded its limit of
-    /// time or work, whatever it has returned.
+    /// time, whatever it has returned.
     pub(crate) fn end(&self, context: &mut Context<'_, '_>) -> Result<()> {
         let used = self.vm.budget().used();
         context.script_time += used;
 
-        // The work is counted in any case, but a timeout is the error that the client gets.
+        // A script that has reached its end must not be run again as a large one.
         let work = (used.as_nanos() / NANOSECONDS_PER_WORK) as usize;
-        let spent = context.spend_time(work);
+        context.note_time_spent(work);
         if self.vm.budget().is_exhausted() {
             let limit_ms = context.transaction().limits().call_cpu_ms * SCRIPT_CPU_FACTOR;
             let message =
                 format!("the script was killed after {limit_ms} ms, and has changed nothing");
             return Err(Failure::new(Reason::CallTimeout, message).into());
         }
-        spent
+        Ok(())
     }
 
     /// Returns the main function of a source, which is only compiled if it is not in the cache.

@@ -207,6 +207,13 @@ impl Context<'_, '_> {
         self.check_time(bytes)
     }
 
+    /// Like [`Self::spend_time`], but only a later step can fail for it.
+    pub fn note_time_spent(&self, bytes: usize) {
+        if !self.is_large {
+            self.work_spent.set(self.work_spent().saturating_add(bytes));
+        }
+    }
+
     /// Notes that the memory of all work is free again that came after this much was spent.
     #[inline]
     pub(crate) fn release_work(&self, work_spent: usize) {

@@ -170,7 +170,7 @@ pub(crate) fn lrange(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Resu
     let list = open(context, &arguments[1])?;
 
     let ranks = ranks::from_indexes(first, last, list.len());
-    if list.is_streamed(context) {
+    if list.is_streamed(context, &ranks) {
         let shape = Shape::Array(|element| element.value.into());
         return Ok(stream_range(context, list, ranks, End::Front, shape));
     }

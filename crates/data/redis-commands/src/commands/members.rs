@@ -375,7 +375,7 @@ impl Members {
 
     /// Like [`Tree::is_streamed`].
     pub(super) fn is_streamed(&self, context: &Context<'_, '_>) -> bool {
-        self.tree.is_streamed(context)
+        self.tree.is_streamed(context, &(0..self.len()))
     }
 
     /// Streams the index by name as the command's reply.
@@ -490,10 +490,17 @@ impl Members {
 
         let mut decisions = is_picked.into_iter();
         let mut members = Vec::with_capacity(ranks.len());
+        let mut work_kept = context.work_spent();
         let mut pick = |element: Element| {
             if decisions.next() == Some(true) {
-                members.push(Member::decode(element));
+                // Copies let go of the pages.
+                members.push(Member::decode(Element {
+                    key: Bytes::copy_from_slice(&element.key),
+                    value: Bytes::copy_from_slice(&element.value),
+                }));
+                work_kept = context.work_spent();
             }
+            context.release_work(work_kept);
             Ok(ControlFlow::Continue(()))
         };
         self.tree
@@ -617,8 +624,8 @@ impl SortedSet {
     }
 
     /// Like [`Tree::is_streamed`].
-    pub(super) fn is_streamed(&self, context: &Context<'_, '_>) -> bool {
-        self.members.is_streamed(context)
+    pub(super) fn is_streamed(&self, context: &Context<'_, '_>, ranks: &Range<u64>) -> bool {
+        self.members.tree.is_streamed(context, ranks)
     }
 
     /// Streams a range of the index by score as the command's reply.

@@ -177,7 +177,7 @@ impl<'a> Query<'a> {
     fn reply(&self, context: &mut Context<'_, '_>) -> Result<Reply> {
         let set = SortedSet::open(context, self.key)?;
         let ranks = self.select(context, &set)?;
-        if !set.is_streamed(context) {
+        if !set.is_streamed(context, &ranks) {
             let members = set.range(context, ranks, self.from)?;
             return Ok(zset::reply(context, members, self.listing));
         }

@@ -38,7 +38,10 @@ pub(crate) fn stream_range(
     from: End,
     shape: Shape,
 ) -> Reply {
-    debug_assert!(tree.is_streamed(context), "the snapshot must have the tree");
+    debug_assert!(
+        tree.is_streamed(context, &ranks),
+        "the snapshot must have the tree"
+    );
     let range = StreamedRange {
         tree,
         ranks,

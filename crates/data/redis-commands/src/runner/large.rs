@@ -14,8 +14,9 @@ use crate::large::{Answer, Replies, rerouted};
 use crate::{Context, Error, request, table};
 
 impl<S: Scripts> Runner<S> {
-    /// Runs a request's only unit on a snapshot, with a runner of its own. The transaction must have
-    /// the [limits of large units](crate::large::limits). Watched keys are checked by the last step.
+    /// Runs a request's only unit on a snapshot, with a runner of its own. The transaction must
+    /// have the [limits of large units](crate::large::limits). Watched keys are checked by the last
+    /// step.
     ///
     /// # Errors
     /// INTERNAL, NOT_READY. Other failures abort the unit.
@@ -112,8 +113,9 @@ impl UnitRun<'_> {
             context.spend(request::announced_words(&commands) * ELEMENT_WORK)?;
             let words = request::take(&mut commands)?;
 
-            // Only the executor's runner can tell whether a missing key has stayed so.
-            if is(&words[0], "watch") {
+            // Only the executor's runner can tell whether a missing key has stayed so, and a node
+            // only keeps a script if it finds SCRIPT LOAD's reply in the result.
+            if is(&words[0], "watch") || is(&words[0], "script") {
                 return Ok(rerouted(RedisRoute::Unspecified).into());
             }
 

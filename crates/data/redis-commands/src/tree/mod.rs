@@ -82,8 +82,9 @@ const SMALL_LEAF_BYTES: usize = PAGE_BYTES / 4;
 /// A leaf below this size has room for a small one.
 const ROOMY_LEAF_BYTES: usize = PAGE_BYTES / 2;
 
-/// A lower tree is read at once, so that a small hash or set keeps the order that it has in Redis.
-const STREAMED_FROM_LEVEL: u8 = 2;
+/// A reply with more elements is streamed. Fewer ones fit into memory whatever their size, and then
+/// have the order of Redis's small collections.
+const UNSTREAMED_ELEMENTS_MAX: u64 = 128;
 
 /// An odd factor, which spreads consecutive revisions over all stamps.
 const STAMP_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -327,9 +328,9 @@ impl Tree {
 
     /// Whether a reply with its elements is streamed. That reads the unit's snapshot later, which
     /// lacks the unit's own writes.
-    pub(crate) fn is_streamed(&self, context: &Context<'_, '_>) -> bool {
+    pub(crate) fn is_streamed(&self, context: &Context<'_, '_>, ranks: &Range<u64>) -> bool {
         context.may_stream
-            && page::level(&self.collection.root) >= STREAMED_FROM_LEVEL
+            && ranks.end - ranks.start > UNSTREAMED_ELEMENTS_MAX
             && !context
                 .transaction
                 .has_written(Table::Data, &self.stored_key)

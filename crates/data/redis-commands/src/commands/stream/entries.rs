@@ -167,7 +167,7 @@ pub(crate) fn xrange(
 
     let in_range = stream.ranks_between(context, Region::ENTRIES, first, last)?;
     let ranks = ranks::take(in_range, count, from);
-    if stream.tree.is_streamed(context) {
+    if stream.tree.is_streamed(context, &ranks) {
         let shape = Shape::Array(decode_entry);
         return Ok(stream_range(context, stream.tree, ranks, from, shape));
     }
