@@ -7,6 +7,7 @@ mod collections_belong_to_their_users;
 mod http_conditions_and_ranges_follow_the_standard;
 mod job_queues_lose_no_job;
 mod keys_and_procedures_over_http;
+mod large_collections_trap_nobody;
 mod live_queries_stay_current;
 mod memcached_clients_use_the_same_keys;
 mod pages_can_use_the_whole_api;
