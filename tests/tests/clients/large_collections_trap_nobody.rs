@@ -261,6 +261,12 @@ async fn writers_of_its_key_lose_nothing_and_do_not_starve_a_large_change() -> T
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn calls_from_another_shard_do_not_starve_a_large_change() -> TestResult {
+    // This user and `db0` are in different halves of the slots.
+    change_beside_writers("db2").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_user_at_its_quota_can_make_a_large_removal_but_no_large_copy() -> TestResult {
     let cluster = TestCluster::secure(1, 1, LOW_LIMITS).await?;
     let cirrus = cluster.command_line();
