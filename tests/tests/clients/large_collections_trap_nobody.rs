@@ -388,3 +388,17 @@ async fn a_command_above_the_limit_on_memory_is_told_so_and_changes_nothing() ->
     // The refusals have left no lock behind.
     Ok(as_large(&cluster, redis.expect("COPY k copy", "1")).await?)
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_reply_leaves_no_request_that_holds_up_a_stop() -> TestResult {
+    let mut cluster = TestCluster::start(one_shard(1, LOW_LIMITS)).await?;
+    let mut redis = cluster.redis(1).await?;
+    build(&mut redis, Type::List, COUNT).await?;
+    as_large(&cluster, read(&mut redis, Type::List)).await?;
+    drop(redis);
+
+    cluster.stop(1).await?;
+    let log = cluster.log_of(1)?;
+    assert!(!log.contains("their answers were cut off"), "{log}");
+    Ok(())
+}
