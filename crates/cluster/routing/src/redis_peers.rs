@@ -108,6 +108,13 @@ impl RedisPeers {
         if !is_absent {
             match self.ask(node, request.clone()).await {
                 Ok(response) => return Some(response),
+                // The node has answered, so only this request's caller is concerned.
+                Err(rejection) if rejection.reason != Reason::NoLeader => {
+                    return Some(RedisPeerResponse {
+                        error: format!("ERR {rejection}"),
+                        ..RedisPeerResponse::default()
+                    });
+                }
                 Err(failure) => {
                     tracing::debug!(node = node.node_id, %failure, "is absent for Redis's clients");
                 }

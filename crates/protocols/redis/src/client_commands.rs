@@ -17,6 +17,8 @@ use crate::tenant::Tenant;
 
 const NAME_BYTES_MAX: usize = 1024;
 const ARGUMENTS_MAX: usize = 1024;
+/// The limit for all arguments of a command that goes to the other nodes.
+const ARGUMENT_BYTES_MAX: usize = 64 << 10;
 
 pub(crate) async fn run(
     session: &Session,
@@ -43,6 +45,14 @@ async fn run_on_all_nodes(
     subcommand: &str,
     arguments: &[Bytes],
 ) -> Result<Reply, Error> {
+    let bytes = arguments.iter().map(Bytes::len).sum();
+    Failure::check_size(
+        Reason::ValueTooLarge,
+        "list of arguments",
+        bytes,
+        ARGUMENT_BYTES_MAX,
+    )?;
+
     let command = RedisClientCommand {
         sender_id: session.client.id,
         subcommand: subcommand.to_owned(),

@@ -15,6 +15,10 @@ use crate::script_cache::CachedScript;
 use crate::tenant::Tenant;
 
 const SHA1_DIGITS: usize = 40;
+/// One request to the other nodes names or carries at most this many scripts.
+const SCRIPTS_AT_ONCE: usize = 1024;
+/// The limit for the sources in such a request.
+const SPREAD_BYTES_MAX: usize = 8 << 20;
 
 /// `SCRIPT EXISTS sha1 [sha1 ...]`
 pub(crate) async fn exist(tenant: &Tenant, hashes: &[Bytes]) -> Reply {
@@ -47,11 +51,15 @@ pub(crate) async fn find(tenant: &Tenant, hashes: &[Bytes]) -> BTreeMap<Bytes, C
             missing.insert(Bytes::from(sha1.to_ascii_lowercase()));
         }
     }
-    if missing.is_empty() {
-        return found;
-    }
 
-    let hashes = missing.into_iter().collect();
+    for hashes in Vec::from_iter(missing).chunks(SCRIPTS_AT_ONCE) {
+        fetch(tenant, hashes.to_vec(), &mut found).await;
+    }
+    found
+}
+
+/// Adds the scripts that other nodes have to `found`, and to this node's cache.
+async fn fetch(tenant: &Tenant, hashes: Vec<Bytes>, found: &mut BTreeMap<Bytes, CachedScript>) {
     let responses = peers::ask(tenant, Kind::FindScripts(RedisFindScripts { hashes })).await;
 
     let mut cache = tenant.scripts.lock();
@@ -64,11 +72,17 @@ pub(crate) async fn find(tenant: &Tenant, hashes: &[Bytes]) -> BTreeMap<Bytes, C
             .entry(script.sha1.clone())
             .or_insert_with(|| CachedScript::new(script));
     }
-    found
 }
 
 /// Gives scripts to the other nodes. One that misses or refuses them asks when it needs them.
-pub(crate) async fn spread(tenant: &Tenant, scripts: Vec<RedisScript>) {
+pub(crate) async fn spread(tenant: &Tenant, mut scripts: Vec<RedisScript>) {
+    scripts.truncate(SCRIPTS_AT_ONCE);
+    let mut bytes = 0;
+    scripts.retain(|script| {
+        bytes += script.source.len();
+        bytes <= SPREAD_BYTES_MAX
+    });
+
     if !scripts.is_empty() {
         peers::ask(tenant, Kind::KeepScripts(RedisKeepScripts { scripts })).await;
     }
