@@ -24,8 +24,6 @@ use crate::{pubsub, scripts};
 
 /// This many of a script's keys and arguments are taken for possible channels.
 const GUESSED_CHANNELS_MAX: usize = 16;
-/// The same for all scripts of a request, in bytes.
-const GUESSED_BYTES_MAX: usize = 256 << 10;
 /// How the errors begin that EVAL and SCRIPT LOAD return before their script has compiled.
 const NOT_COMPILED: [&str; 5] = [
     "-ERR Error compiling script",
@@ -78,7 +76,8 @@ impl UnitNeeds {
             "evalsha" | "evalsha_ro" => self.note_hash(tenant, command),
             // Only the leader has a function's source.
             "fcall" => self.note_publishing_script(command),
-            "publish" | "spublish" => {
+            // The leader refuses a longer channel.
+            "publish" | "spublish" if command.words[1].len() <= names::CHANNEL_BYTES_MAX => {
                 let channel = pubsub::topic(Family::of(command.spec.name), &command.words[1]);
                 self.work().channels.push(channel);
             }
@@ -241,20 +240,27 @@ async fn audience(tenant: &Tenant, prefix: &Bytes, work: &[&PeerWork]) -> Option
     Some(pubsub::audience_of(tenant, prefix, channels).await)
 }
 
+/// Returns as many different channels as may be counted. The guessed ones come last.
 fn named_channels(work: &[&PeerWork]) -> Vec<RedisTopic> {
-    let mut channels = Vec::new();
-    let mut guessed_bytes = 0;
-    for unit in work {
-        channels.extend_from_slice(&unit.channels);
-        for name in &unit.guessed_channels {
-            guessed_bytes += name.len();
-            if guessed_bytes <= GUESSED_BYTES_MAX {
-                channels.push(pubsub::topic(Family::Channel, name));
-                channels.push(pubsub::topic(Family::ShardChannel, name));
-            }
-        }
-    }
-    channels
+    let certain = work.iter().flat_map(|unit| &unit.channels).cloned();
+    let guessed = work
+        .iter()
+        .flat_map(|unit| &unit.guessed_channels)
+        .flat_map(|name| {
+            [Family::Channel, Family::ShardChannel].map(|family| pubsub::topic(family, name))
+        });
+
+    let mut seen = BTreeSet::new();
+    let mut bytes = 0;
+    certain
+        .chain(guessed)
+        .filter(|topic| seen.insert((topic.family, topic.name.clone())))
+        .take(pubsub::COUNTED_CHANNELS_MAX)
+        .take_while(|topic| {
+            bytes += topic.name.len();
+            bytes <= pubsub::COUNTED_BYTES_MAX
+        })
+        .collect()
 }
 
 /// Adds the new scripts that the leader has compiled to this node's cache, and returns them.

@@ -18,6 +18,10 @@ use crate::{matching, peers};
 
 /// A request with a script carries all subscriptions only if each node's fit into this size.
 const AUDIENCE_BYTES_MAX: u64 = 32 << 10;
+/// One request counts the subscribers of at most this many channels.
+pub(crate) const COUNTED_CHANNELS_MAX: usize = 10_000;
+/// The limit for all their names together.
+pub(crate) const COUNTED_BYTES_MAX: usize = 1 << 20;
 
 pub(crate) fn topic(family: Family, name: &Bytes) -> RedisTopic {
     RedisTopic {
@@ -81,6 +85,19 @@ async fn list_counts(
     family: Family,
     channels: &[Bytes],
 ) -> Result<Reply, Error> {
+    let count = channels.len();
+    if count > COUNTED_CHANNELS_MAX {
+        let problem = format!("{count} channels, above the limit of {COUNTED_CHANNELS_MAX}");
+        return Err(Failure::new(Reason::TooManyOperations, problem).into());
+    }
+    let bytes = channels.iter().map(Bytes::len).sum();
+    Failure::check_size(
+        Reason::ValueTooLarge,
+        "list of channels",
+        bytes,
+        COUNTED_BYTES_MAX,
+    )?;
+
     let query = RedisCountSubscribers {
         prefix,
         channels: channels.iter().map(|name| topic(family, name)).collect(),

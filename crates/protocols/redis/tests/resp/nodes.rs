@@ -165,3 +165,15 @@ async fn the_last_config_set_holds_on_all_nodes() -> Result<()> {
         .expect(&format!("CONFIG GET {name}"), &format!("[{name} 5]"))
         .await
 }
+
+#[tokio::test]
+async fn oversized_questions_reach_no_other_node() -> Result<()> {
+    let [node, ..] = Node::three();
+    let mut client = connect(&node);
+    let numsub = format!("PUBSUB NUMSUB{}", " c".repeat(10_001));
+    client.expect(&numsub, "-ERR TOO_MANY_OPERATIONS…").await?;
+    let publish = format!("PUBLISH {} m", "c".repeat(1025));
+    client.expect(&publish, "-ERR KEY_TOO_LARGE…").await?;
+    assert_eq!(node.peer_requests.load(Relaxed), 0);
+    Ok(())
+}
