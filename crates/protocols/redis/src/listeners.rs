@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use crate::backend::Backend;
 use crate::channels::{Channels, Family};
-use crate::matching;
+use crate::matching::{self, MatchBudget};
 use crate::tenant::Tenant;
 
 /// What a topic in a list counts as, besides its name.
@@ -48,17 +48,20 @@ impl Listeners {
         reached
     }
 
-    /// Returns the query's channels with their numbers of subscribers.
+    /// Returns the query's channels with their numbers of subscribers. Fails if the patterns are
+    /// too costly to match.
     pub(crate) async fn count(
         &self,
         backend: &dyn Backend,
         query: &RedisCountSubscribers,
-    ) -> Vec<RedisTopic> {
+    ) -> Result<Vec<RedisTopic>, Failure> {
+        let mut budget = MatchBudget::default();
         let mut topics = query.channels.clone();
         for channels in self.reached_from(&query.prefix) {
             for topic in &mut topics {
                 let family = Family::decode(topic.family).unwrap_or(Family::Channel);
-                let count = if query.with_patterns {
+                let count = if query.with_patterns && family == Family::Channel {
+                    budget.spend(&channels.names(Family::Pattern), &topic.name)?;
                     channels.count_receivers(backend, family, &topic.name).await
                 } else {
                     channels.count_subscribers(family, &topic.name)
@@ -67,7 +70,7 @@ impl Listeners {
                 tokio::task::consume_budget().await;
             }
         }
-        topics
+        Ok(topics)
     }
 
     /// Returns the topics that have subscribers, once for each caller.

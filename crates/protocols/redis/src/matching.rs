@@ -11,6 +11,28 @@ use crate::metering::pause;
 const STEPS_AT_ONCE: usize = 1 << 16;
 /// What each match counts as, besides the cost of its pattern.
 const STEPS_PER_MATCH: usize = 64;
+/// The limit for a [`MatchBudget`]. It takes about a tenth of a second.
+const BUDGET_STEPS: usize = 1 << 25;
+
+/// Bounds the matching for one request's counts, since other clients' writes wait behind it.
+#[derive(Default)]
+pub(crate) struct MatchBudget {
+    steps: usize,
+}
+
+impl MatchBudget {
+    /// Pays in advance for matching a name against patterns.
+    pub(crate) fn spend(&mut self, globs: &[Bytes], name: &[u8]) -> Result<(), Failure> {
+        for glob in globs {
+            self.steps += STEPS_PER_MATCH + pattern::cost(glob, name);
+            if self.steps > BUDGET_STEPS {
+                let problem = format!("patterns need more than the limit of {BUDGET_STEPS} steps");
+                return Err(Failure::new(Reason::TooManyOperations, problem));
+            }
+        }
+        Ok(())
+    }
+}
 
 /// Checks the length of a channel or a pattern, which bounds the time of one match.
 pub(crate) fn check_length(name: &[u8]) -> Result<(), Error> {

@@ -237,7 +237,7 @@ async fn audience(tenant: &Tenant, prefix: &Bytes, work: &[&PeerWork]) -> Option
     if channels.is_empty() {
         return None;
     }
-    Some(pubsub::audience_of(tenant, prefix, channels).await)
+    pubsub::audience_of(tenant, prefix, channels).await
 }
 
 /// Returns as many different channels as may be counted. The guessed ones come last.

@@ -85,7 +85,7 @@ impl Visit<'_> {
         tenant.forget_scripts_if_erased();
         match kind {
             Kind::CountSubscribers(query) => {
-                response.topics = tenant.listeners.count(backend, &query).await
+                response.topics = tenant.listeners.count(backend, &query).await?
             }
             Kind::ListTopics(query) => {
                 response.topics = tenant.listeners.list(backend, &query).await?

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use cirrus_proto::internal::v1::redis_peer_request::Kind;
 use cirrus_proto::internal::v1::{
-    RedisAudience, RedisCountSubscribers, RedisListTopics, RedisPeerResponse, RedisTopic,
+    RedisAudience, RedisCountSubscribers, RedisListTopics, RedisTopic,
 };
 use cirrus_proto::{Failure, Reason};
 use cirrus_redis_commands::{Error, Reply, names};
@@ -103,11 +103,7 @@ async fn list_counts(
         channels: channels.iter().map(|name| topic(family, name)).collect(),
         with_patterns: false,
     };
-    let mut topics = tenant.listeners.count(&*tenant.backend, &query).await;
-    add_counts(
-        &mut topics,
-        peers::try_ask(tenant, Kind::CountSubscribers(query)).await?,
-    );
+    let topics = count_on_all_nodes(tenant, query).await?;
 
     let mut elements = Vec::new();
     for topic in topics {
@@ -131,36 +127,37 @@ pub(crate) async fn whole_audience(tenant: &Tenant, prefix: &Bytes) -> Option<Re
     })
 }
 
-/// Counts the receivers of some channels.
+/// Counts the receivers of some channels; `None` if a node refuses to.
 pub(crate) async fn audience_of(
     tenant: &Tenant,
     prefix: &Bytes,
     channels: Vec<RedisTopic>,
-) -> RedisAudience {
+) -> Option<RedisAudience> {
     let query = RedisCountSubscribers {
         prefix: home(prefix),
         channels: merged(channels),
         with_patterns: true,
     };
-    let mut topics = tenant.listeners.count(&*tenant.backend, &query).await;
-    // A node that cannot count in time must not keep the message from being published.
-    add_counts(
-        &mut topics,
-        peers::ask(tenant, Kind::CountSubscribers(query)).await,
-    );
-    RedisAudience {
+    // A node that cannot count must not keep the message from being published.
+    let topics = count_on_all_nodes(tenant, query).await.ok()?;
+    Some(RedisAudience {
         topics,
         is_complete: false,
-    }
+    })
 }
 
-/// Adds the other nodes' counts, which are in the same order.
-fn add_counts(topics: &mut [RedisTopic], responses: Vec<RedisPeerResponse>) {
-    for response in responses {
+async fn count_on_all_nodes(
+    tenant: &Tenant,
+    query: RedisCountSubscribers,
+) -> Result<Vec<RedisTopic>, Error> {
+    let mut topics = tenant.listeners.count(&*tenant.backend, &query).await?;
+    for response in peers::try_ask(tenant, Kind::CountSubscribers(query)).await? {
+        // All nodes keep the query's order.
         for (sum, counted) in topics.iter_mut().zip(response.topics) {
             sum.subscribers += counted.subscribers;
         }
     }
+    Ok(topics)
 }
 
 async fn list_topics(tenant: &Tenant, query: RedisListTopics) -> Result<Vec<RedisTopic>, Error> {

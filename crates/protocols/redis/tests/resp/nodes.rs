@@ -177,3 +177,21 @@ async fn oversized_questions_reach_no_other_node() -> Result<()> {
     assert_eq!(node.peer_requests.load(Relaxed), 0);
     Ok(())
 }
+
+#[tokio::test]
+async fn costly_patterns_leave_the_count_unknown_on_any_node() -> Result<()> {
+    let nodes = Node::three();
+    let mut subscriber = connect(&nodes[0]);
+    let tail = "b".repeat(1000);
+    for number in 0..40 {
+        subscriber
+            .call(&format!("PSUBSCRIBE {number}*{tail}"))
+            .await?;
+    }
+
+    let publish = format!("PUBLISH {} m", "a".repeat(1000));
+    for node in &nodes {
+        connect(node).expect(&publish, "nil").await?;
+    }
+    Ok(())
+}
