@@ -6,6 +6,7 @@
 use bytes::BytesMut;
 use cirrus_redis_commands::arguments::is;
 use cirrus_redis_commands::{Error, Skipper};
+use tokio::time::Instant;
 
 /// A request that cannot be served.
 pub(crate) struct BadRequest {
@@ -34,17 +35,24 @@ impl From<Error> for BadRequest {
 pub(crate) struct Refusal {
     error: Error,
     skipper: Skipper,
+    deadline: Instant,
     /// Set once the request has ended.
     pub(crate) outcome: Option<BadRequest>,
 }
 
 impl Refusal {
-    pub(crate) fn new(error: Error) -> Refusal {
+    pub(crate) fn new(error: Error, deadline: Instant) -> Refusal {
         Refusal {
             error,
             skipper: Skipper::default(),
+            deadline,
             outcome: None,
         }
+    }
+
+    /// Returns by when the rest of the request must arrive; `None` once it has.
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        self.outcome.is_none().then_some(self.deadline)
     }
 
     /// Removes what has arrived of the request from the start of `input`.

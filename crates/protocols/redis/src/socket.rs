@@ -16,6 +16,7 @@ use cirrus_redis_commands::{Error, request};
 use futures::FutureExt as _;
 use futures::future::poll_fn;
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _};
+use tokio::time::Instant;
 
 use crate::backend::{Backend, FREE_BYTES};
 use crate::command::Request;
@@ -137,7 +138,7 @@ impl Socket {
     /// Begins to skip the first request in the input.
     #[cold]
     fn refuse(&mut self, error: Error) {
-        let mut refusal = Box::new(Refusal::new(error));
+        let mut refusal = Box::new(Refusal::new(error, Instant::now() + self.timeout));
         refusal.discard(&mut self.input);
         self.refusal = Some(refusal);
         self.framer = Framer::default();
@@ -158,6 +159,9 @@ impl Socket {
     fn make_room(&mut self) -> bool {
         if let Some(refusal) = &mut self.refusal {
             refusal.discard(&mut self.input);
+            if refusal.deadline().is_some_and(|end| end <= Instant::now()) {
+                return false;
+            }
         }
         let Err(no_room) = self.reserve_input() else {
             return true;
@@ -201,14 +205,15 @@ impl Socket {
             Phase::Overdue
         };
 
-        // A client may be silent for any time, unless it holds a large buffer.
-        if self.input.len() <= FREE_BYTES {
+        // A client may be silent for any time, unless it holds a large buffer or is being skipped.
+        let skip_deadline = self.refusal.as_deref().and_then(Refusal::deadline);
+        if self.input.len() <= FREE_BYTES && skip_deadline.is_none() {
             return poll_fn(|context| self.poll_read_until(context, closes_at)).await;
         }
 
-        let timeout = self.timeout;
+        let deadline = skip_deadline.unwrap_or_else(|| Instant::now() + self.timeout);
         let read = poll_fn(|context| self.poll_read_until(context, closes_at));
-        let read = tokio::time::timeout(timeout, read);
+        let read = tokio::time::timeout_at(deadline, read);
         read.await.unwrap_or(Err(Closed))
     }
 
