@@ -167,9 +167,14 @@ fn stats_section(totals: &RedisTotals) -> Section {
 }
 
 fn memory_section(session: &Session, status: &StatusResponse) -> Section {
-    // Libraries need this field. If the system does not tell, only the write buffers are known.
+    // The process's memory would tell an end user about the others. Their status is redacted.
+    let resident_bytes = match session.backend().caller().end_user() {
+        Some(_) => None,
+        None => cirrus_platform::resident_bytes(),
+    };
+    // Libraries need this field, so the write buffers in the status stand in for it.
     let buffers = status.shards.iter().map(|shard| shard.state_memory_bytes);
-    let bytes = cirrus_platform::resident_bytes().unwrap_or_else(|| buffers.sum());
+    let bytes = resident_bytes.unwrap_or_else(|| buffers.sum());
     let mebibytes = bytes as f64 / f64::from(1 << 20);
     let scripts = session.tenant.scripts.lock().count();
 
