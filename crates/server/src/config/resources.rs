@@ -82,6 +82,7 @@ fn shrink_to_memory(config: &mut ServerConfig, memory_mib: usize) {
         &mut limits.answer_bytes,
         &mut limits.answer_bytes_per_connection,
         &mut limits.pipeline_bytes,
+        &mut limits.redis_memory_bytes,
         &mut limits.watchers,
         &mut sql.open_bytes,
         &mut sql.transaction_bytes,
