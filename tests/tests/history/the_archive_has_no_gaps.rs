@@ -184,12 +184,15 @@ async fn an_outage_that_outlasts_the_log_is_reported_and_a_new_backup_follows() 
         Ok(())
     })
     .await?;
-    assert!(
-        cirrus
-            .fails(&["backup", "create", &url])
-            .await?
-            .contains("check its mount")
-    );
+    // The command tries again until its timeout, which may cut its last attempt short.
+    eventually("the error names the mount", async || {
+        let error = cirrus
+            .fails(&["backup", "create", &url, "--timeout-ms", "2000"])
+            .await?;
+        ensure!(error.contains("check its mount"), "{error}");
+        Ok(())
+    })
+    .await?;
     assert!(
         !std::path::Path::new(&url).exists(),
         "a missing mount must not be filled"
