@@ -53,9 +53,23 @@ impl Scripts for Interpreter {
 }
 
 /// `SCRIPT LOAD source`. It only checks the source, which the connection's node keeps.
-fn script_load(machine: &mut Machine, context: &Context<'_, '_>, source: &[u8]) -> Result<Reply> {
+fn script_load(
+    machine: &mut Machine,
+    context: &mut Context<'_, '_>,
+    source: &Bytes,
+) -> Result<Reply> {
     compile_script(machine, context, source)?;
-    Ok(sha1_hex(source).into())
+    Ok(Reply::Bulk(register(context, source)))
+}
+
+/// Makes a source that has compiled known to EVALSHA, and returns its hash.
+fn register(context: &mut Context<'_, '_>, source: &Bytes) -> Bytes {
+    let sha1 = Bytes::from(sha1_hex(source));
+    context.note_compiled(RedisScript {
+        sha1: sha1.clone(),
+        source: source.clone(),
+    });
+    sha1
 }
 
 fn compile_script(
@@ -112,17 +126,17 @@ fn invoke(
     };
 
     let (callable, name) = match spec.name {
-        "eval" | "eval_ro" => (
-            compile_script(machine, context, code)?,
-            sha1_hex(code).into(),
-        ),
+        "eval" | "eval_ro" => {
+            let callable = compile_script(machine, context, code)?;
+            (callable, register(context, code))
+        }
         "fcall" | "fcall_ro" => (functions::find(machine, context, code)?, code.clone()),
         _ => {
             // EVALSHA and EVALSHA_RO name the script by its hash.
-            let script = find_script(sources, code)?;
+            let script = find_script(context, sources, code)?;
             (
                 compile_script(machine, context, &script.source)?,
-                script.sha1.clone(),
+                script.sha1,
             )
         }
     };
@@ -147,9 +161,12 @@ fn invoke(
     machine.invoke(context, &invocation)
 }
 
-fn find_script<'s>(sources: &'s [RedisScript], sha1: &[u8]) -> Result<&'s RedisScript> {
-    sources
-        .iter()
-        .find(|script| script.sha1.eq_ignore_ascii_case(sha1))
+fn find_script(
+    context: &Context<'_, '_>,
+    sources: &[RedisScript],
+    sha1: &[u8],
+) -> Result<RedisScript> {
+    context
+        .find_script(sources, sha1)
         .ok_or_else(|| Error::Reply("NOSCRIPT No matching script. Please use EVAL.".into()))
 }

@@ -16,6 +16,7 @@ use cirrus_proto::{Failure, Reason};
 
 use crate::blocked::Tracker;
 use crate::large::StreamedRange;
+use crate::unit_scripts::UnitScripts;
 use crate::{Cursors, Error, Kind, Reply, Result, Spec, TimeLimit, fail, names};
 
 /// Looking up a key counts as reading this many bytes.
@@ -42,6 +43,10 @@ pub struct Context<'a, 'v> {
     pub(crate) cursors: Option<&'a mut Cursors>,
     /// `None` unless the commands come from the port for Redis's clients, and may publish.
     pub(crate) audience: Option<&'a RedisAudience>,
+    /// How many of its unit's commands have begun, not counting those within scripts.
+    pub(crate) begun_commands: u32,
+    /// `None` until the unit compiles or flushes scripts.
+    pub(crate) unit_scripts: Option<Box<UnitScripts>>,
     /// Set by a blocking command that has found nothing.
     pub(crate) wait: Option<RedisWait>,
     /// Whether this is a [large unit](crate::large). Its work then only counts while it holds
@@ -75,6 +80,8 @@ impl<'a, 'v> Context<'a, 'v> {
             script_time: Duration::ZERO,
             cursors: None,
             audience: None,
+            begun_commands: 0,
+            unit_scripts: None,
             wait: None,
             is_large: false,
             may_stream: false,

@@ -37,6 +37,7 @@ mod spec;
 pub mod table;
 mod time_limit;
 mod tree;
+mod unit_scripts;
 mod watches;
 
 pub use blocked::{POSTPONED_RETRY, POSTPONEMENT_MAX, RENEWAL_PERIOD};

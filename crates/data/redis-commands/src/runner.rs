@@ -16,6 +16,7 @@ use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{RedisExecuteResponse, RedisResult, RedisRoute, RedisScript, RedisUnit};
 use cirrus_proto::{Failure, Reason};
 
+use crate::arguments::flush_mode;
 use crate::blocked::{Jobs, Notes, Tracker, WaitQueues, postponed};
 use crate::context::ELEMENT_WORK;
 use crate::large::{KeyLocks, rerouted};
@@ -459,6 +460,7 @@ impl UnitRun<'_> {
         Ok(RedisResult {
             replies,
             wait: context.wait.take(),
+            compiled_commands: context.take_compiled_commands(),
             ..RedisResult::default()
         })
     }
@@ -466,6 +468,7 @@ impl UnitRun<'_> {
     fn run_command(&mut self, context: &mut Context<'_, '_>, words: &[Bytes]) -> Result<Reply> {
         // Only a unit's last command can make it wait.
         context.wait = None;
+        context.begun_commands += 1;
 
         let spec = table::find(words)?;
         if spec.kind == Kind::Write && self.run.request.needs_no_space {
@@ -476,6 +479,10 @@ impl UnitRun<'_> {
         if spec.is_callable() {
             context.call(spec, words)
         } else if spec.kind == Kind::Local {
+            // The connection's node flushes its cache afterwards, and replaces this reply.
+            if spec.name == "script|flush" && flush_mode(&words[2..]).is_ok() {
+                context.flush_scripts();
+            }
             fail(format!(
                 "'{}' needs a connection to the port for Redis's clients",
                 spec.name

@@ -27,6 +27,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_gateway::drain::Phase;
 use cirrus_platform::Stream;
+use cirrus_proto::v1::RedisResult;
 use cirrus_proto::{Failure, Reason};
 use cirrus_redis_commands::arguments::is;
 use cirrus_redis_commands::{Error, Reply, fail};
@@ -444,18 +445,28 @@ impl<'c> Connection<'c> {
         };
 
         let commands = transaction.commands();
-        if !commands.iter().any(Command::is_local) {
+        let needs_node =
+            |command: &Command| command.is_local() || command.spec.name == "script|load";
+        if !commands.iter().any(needs_node) {
             self.pipeline.push(prepared);
             return Ok(());
         }
 
         // The shard goes first, since an aborted transaction must have no effect on this node
         // either.
-        let PreparedUnit { pending, mut shape } = prepared;
+        let PreparedUnit {
+            mut pending,
+            mut shape,
+        } = prepared;
+        if let Some(work) = &mut pending.peer_work {
+            work.skip_new_scripts();
+        }
         self.run_pipeline().await?;
+        let erasures = self.session.backend().erasures();
         let result = self.session.tenant.lanes.run_one(&pending).await?;
         if !result.is_aborted {
-            self.answer_local_commands(commands, &mut shape).await;
+            self.answer_local_commands(commands, &result, erasures, &mut shape)
+                .await;
         }
 
         let lanes = &self.session.tenant.lanes;
@@ -464,9 +475,27 @@ impl<'c> Connection<'c> {
 
     /// Runs a transaction's local commands, and adds their replies to its shape. Once these exceed
     /// the limit for a reply, the remaining commands get an error instead.
-    async fn answer_local_commands(&mut self, commands: &[Command], shape: &mut ReplyShape) {
+    ///
+    /// Scripts enter the cache in their order among these commands, unless the caller's user has
+    /// been erased since the count of `erasures`.
+    async fn answer_local_commands(
+        &mut self,
+        commands: &[Command],
+        result: &RedisResult,
+        erasures: u32,
+        shape: &mut ReplyShape,
+    ) {
         let mut reply_bytes = 0;
         for (index, command) in commands.iter().enumerate() {
+            if scripts::has_compiled(result, index) && self.session.backend().erasures() == erasures
+            {
+                let kept = scripts::keep(&self.session.tenant, command).await;
+                if let Err(error) = kept {
+                    let reply = self.session.encode(Err(error));
+                    shape.local_replies.push(LocalReply { index, reply });
+                }
+                tokio::task::consume_budget().await;
+            }
             if !command.is_local() {
                 continue;
             }

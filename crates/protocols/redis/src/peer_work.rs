@@ -12,7 +12,7 @@ use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{RedisAudience, RedisExecute, RedisTopic};
 use cirrus_proto::v1::{RedisExecuteResponse, RedisResult, RedisScript};
-use cirrus_redis_commands::arguments::{integer, is};
+use cirrus_redis_commands::arguments::is;
 use cirrus_redis_commands::{Error, Reply, names};
 
 use crate::channels::Family;
@@ -24,14 +24,6 @@ use crate::{pubsub, scripts};
 
 /// This many of a script's keys and arguments are taken for possible channels.
 const GUESSED_CHANNELS_MAX: usize = 16;
-/// How the errors begin that EVAL and SCRIPT LOAD return before their script has compiled.
-const NOT_COMPILED: [&str; 5] = [
-    "-ERR Error compiling script",
-    "-ERR Number of keys can't",
-    "-ERR Unexpected engine in script shebang",
-    "-ERR Unexpected flag in script shebang",
-    "-ERR Unknown lua shebang option",
-];
 
 /// What one unit needs.
 #[derive(Clone, Default)]
@@ -44,6 +36,13 @@ pub(crate) struct PeerWork {
     has_publishing_script: bool,
     /// Where its scripts probably publish, in case there are too many subscriptions to send all.
     guessed_channels: Vec<Bytes>,
+}
+
+impl PeerWork {
+    /// Leaves it to the unit's connection to keep the scripts that compile.
+    pub(crate) fn skip_new_scripts(&mut self) {
+        self.new_scripts.clear();
+    }
 }
 
 #[derive(Clone)]
@@ -96,20 +95,17 @@ impl UnitNeeds {
         index: usize,
         command: &Command,
     ) -> Result<(), Error> {
-        let source = command.arguments()[0].clone();
-        tenant.backend.limits().check_source("script", &source)?;
-        let sha1 = Bytes::from(names::sha1_hex(&source));
-        let script = RedisScript { sha1, source };
+        tenant
+            .backend
+            .limits()
+            .check_source("script", &command.arguments()[0])?;
+        let script = scripts::of_command(command);
 
         // SCRIPT LOAD also spreads a known script, since other nodes may have restarted.
         let is_only_loaded = command.spec.name == "script|load";
         if !is_only_loaded {
             if let Some(cached) = tenant.scripts.lock().get(&script.sha1) {
                 self.note_run(&cached, command);
-                return Ok(());
-            }
-            // The leader refuses such a number of keys before it looks at the script.
-            if integer(&command.words[2]).is_err() {
                 return Ok(());
             }
             self.note_run(&CachedScript::new(script.clone()), command);
@@ -208,22 +204,13 @@ fn count_independent(units: &[&PendingUnit]) -> usize {
 }
 
 async fn missing_scripts(tenant: &Tenant, work: &[&PeerWork]) -> Vec<RedisScript> {
-    let mut sources = Vec::new();
-    let mut hashes = Vec::new();
-    for unit in work {
-        // A transaction may load the script that it runs.
-        let mut missing = BTreeSet::from_iter(unit.missing_scripts.iter().cloned());
-        for new in &unit.new_scripts {
-            if missing.remove(&new.script.sha1) {
-                sources.push(new.script.clone());
-            }
-        }
-        hashes.extend(missing);
-    }
-
+    let hashes: Vec<Bytes> = work
+        .iter()
+        .flat_map(|unit| &unit.missing_scripts)
+        .cloned()
+        .collect();
     let found = scripts::find(tenant, &hashes).await;
-    sources.extend(found.into_values().map(|cached| cached.script));
-    sources
+    found.into_values().map(|cached| cached.script).collect()
 }
 
 async fn audience(tenant: &Tenant, prefix: &Bytes, work: &[&PeerWork]) -> Option<RedisAudience> {
@@ -272,7 +259,7 @@ fn keep_compiled(
     let mut kept = BTreeMap::new();
     for (unit, result) in units.iter().zip(results) {
         for new in unit.peer_work.iter().flat_map(|work| &work.new_scripts) {
-            if !has_compiled(result, new.index) {
+            if !scripts::has_compiled(result, new.index) {
                 continue;
             }
 
@@ -280,25 +267,13 @@ fn keep_compiled(
             let added = tenant.scripts.lock().add(&*tenant.backend, &new.script);
             if new.is_only_loaded
                 && let Err(failure) = added
+                && let Some(reply) = result.replies.get_mut(new.index)
             {
-                result.replies[new.index] = Reply::from(Error::from(failure)).to_bytes(false);
+                *reply = Reply::from(Error::from(failure)).to_bytes(false);
             } else {
                 kept.insert(&new.script.sha1, &new.script);
             }
         }
     }
     kept.into_values().cloned().collect()
-}
-
-fn has_compiled(result: &RedisResult, index: usize) -> bool {
-    if result.is_aborted {
-        return false;
-    }
-    let Some(reply) = result.replies.get(index) else {
-        // The unit was postponed, or its replies are large. A compiler's error is not.
-        return result.next_part.is_some_and(|part| part.reply_count == 1);
-    };
-    !NOT_COMPILED
-        .iter()
-        .any(|error| reply.starts_with(error.as_bytes()))
 }

@@ -6,10 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use cirrus_proto::internal::v1::redis_peer_request::Kind;
 use cirrus_proto::internal::v1::{RedisFindScripts, RedisFlushScripts, RedisKeepScripts};
-use cirrus_proto::v1::RedisScript;
+use cirrus_proto::v1::{RedisResult, RedisScript};
 use cirrus_redis_commands::arguments::flush_mode;
-use cirrus_redis_commands::{Error, Reply, fail};
+use cirrus_redis_commands::{Error, Reply, fail, names};
 
+use crate::command::Command;
 use crate::peers;
 use crate::script_cache::CachedScript;
 use crate::tenant::Tenant;
@@ -19,6 +20,38 @@ const SHA1_DIGITS: usize = 40;
 const SCRIPTS_AT_ONCE: usize = 1024;
 /// The limit for the sources in such a request.
 const SPREAD_BYTES_MAX: usize = 8 << 20;
+
+/// Returns the script of an EVAL or a SCRIPT LOAD.
+pub(crate) fn of_command(command: &Command) -> RedisScript {
+    let source = command.arguments()[0].clone();
+    let sha1 = Bytes::from(names::sha1_hex(&source));
+    RedisScript { sha1, source }
+}
+
+/// Whether the leader has compiled the source in one of a unit's commands.
+pub(crate) fn has_compiled(result: &RedisResult, index: usize) -> bool {
+    result
+        .compiled_commands
+        .binary_search(&(index as u32))
+        .is_ok()
+}
+
+/// Keeps the script of an EVAL or a SCRIPT LOAD that has compiled, here and on the other nodes.
+pub(crate) async fn keep(tenant: &Tenant, command: &Command) -> Result<(), Error> {
+    let script = of_command(command);
+    let is_only_loaded = command.spec.name == "script|load";
+    if !is_only_loaded && tenant.scripts.lock().get(&script.sha1).is_some() {
+        return Ok(());
+    }
+
+    // An EVAL has run, so it keeps its reply even if the cache has no room.
+    let added = tenant.scripts.lock().add(&*tenant.backend, &script);
+    if is_only_loaded {
+        added?;
+    }
+    spread(tenant, vec![script]).await;
+    Ok(())
+}
 
 /// `SCRIPT EXISTS sha1 [sha1 ...]`
 pub(crate) async fn exist(tenant: &Tenant, hashes: &[Bytes]) -> Reply {

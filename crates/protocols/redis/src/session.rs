@@ -168,7 +168,9 @@ impl Drop for Session {
 /// their indexes.
 fn encode_for_shard(commands: &[Command]) -> Bytes {
     let encode = |command: &Command| {
-        if command.is_local() && !command.spec.is_callable() {
+        // The leader must see a flush, so that no later EVALSHA runs a flushed script.
+        let concerns_leader = || command.spec.is_callable() || command.spec.name == "script|flush";
+        if command.is_local() && !concerns_leader() {
             PLACEHOLDER
         } else {
             command.encoded.clone()

@@ -113,9 +113,8 @@ impl UnitRun<'_> {
             context.spend(request::announced_words(&commands) * ELEMENT_WORK)?;
             let words = request::take(&mut commands)?;
 
-            // Only the executor's runner can tell whether a missing key has stayed so, and a node
-            // only keeps a script if it finds SCRIPT LOAD's reply in the result.
-            if is(&words[0], "watch") || is(&words[0], "script") {
+            // Only the executor's runner can tell whether a missing key has stayed so.
+            if is(&words[0], "watch") {
                 return Ok(rerouted(RedisRoute::Unspecified).into());
             }
 
@@ -140,6 +139,7 @@ impl UnitRun<'_> {
 
         let result = RedisResult {
             wait: context.wait.take(),
+            compiled_commands: context.take_compiled_commands(),
             ..RedisResult::default()
         };
         Ok(replies.into_answer(result, context.transaction.limits()))

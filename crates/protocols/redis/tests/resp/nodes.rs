@@ -102,6 +102,44 @@ async fn a_script_outlives_its_node_until_it_is_flushed_or_erased() -> Result<()
 }
 
 #[tokio::test]
+async fn script_commands_act_in_their_order_within_a_transaction() -> Result<()> {
+    let sha1 = sha1_hex(b"return 7");
+    let load = "SCRIPT LOAD \"return 7\"";
+    let eval = "EVAL \"return 7\" 0";
+    let flush = "SCRIPT FLUSH";
+    let run: &str = &format!("EVALSHA {sha1} 0");
+    let exists: &str = &format!("SCRIPT EXISTS {sha1}");
+
+    for is_large in [false, true] {
+        let nodes = Node::three();
+        nodes[0].standing.lock().are_all_units_large = is_large;
+        let [mut client, mut other, _] = nodes.each_ref().map(connect);
+        let mut reference = connect(&Node::new());
+
+        for commands in [
+            [run, exists, load, run, exists],
+            [run, flush, run, exists, eval],
+            [flush, load, "SCRIPT FLUSH nonsense", run, exists],
+            [load, exists, flush, run, exists],
+            [run, "EVAL \"return 7\" 1", run, eval, run],
+        ] {
+            let mut replies = Vec::new();
+            for command in commands {
+                replies.push(show(&reference.call(command).await?));
+            }
+            let transaction = format!("MULTI\n{}\nEXEC", commands.join("\n"));
+            client
+                .expect(&transaction, &format!("[{}]", replies.join(" ")))
+                .await?;
+
+            let afterwards = show(&reference.call(exists).await?);
+            other.expect(exists, &afterwards).await?;
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_script_exists_as_soon_as_it_has_compiled_and_only_then() -> Result<()> {
     let mut client = connect(&Node::new());
     for (source, reply) in [
