@@ -48,6 +48,7 @@ mod peer_work;
 mod peers;
 mod pipeline;
 mod port;
+mod profiles;
 mod pubsub;
 mod quorum;
 mod refusal;

@@ -42,6 +42,8 @@ pub(crate) struct ScriptCache {
     bytes: usize,
     reservation: Reservation,
     flushed: Option<Instant>,
+    /// How often the caller's user had been erased when the scripts were last checked.
+    erasures: u32,
 }
 
 impl ScriptCache {
@@ -77,6 +79,7 @@ impl ScriptCache {
     pub(crate) fn flush(&mut self) {
         *self = ScriptCache {
             flushed: Some(Instant::now()),
+            erasures: self.erasures,
             ..ScriptCache::default()
         };
     }
@@ -85,6 +88,18 @@ impl ScriptCache {
     pub(crate) fn is_flush_spreading(&self) -> bool {
         self.flushed
             .is_some_and(|flushed| flushed.elapsed() < FLUSH_SPREADS_WITHIN)
+    }
+
+    /// Whether the scripts are older than the last of a user's erasures.
+    pub(crate) fn predates(&self, erasures: u32) -> bool {
+        self.erasures < erasures
+    }
+
+    pub(crate) fn forget_if_erased(&mut self, erasures: u32) {
+        if self.predates(erasures) {
+            self.erasures = erasures;
+            self.flush();
+        }
     }
 
     pub(crate) fn bytes(&self) -> usize {

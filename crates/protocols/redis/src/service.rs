@@ -7,7 +7,6 @@ use cirrus_gateway::drain::Drain;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_redis_commands::Cursors;
 use hashbrown::HashMap;
-use hashlink::LinkedHashMap;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -15,14 +14,11 @@ use crate::backend::Backend;
 use crate::client::Client;
 use crate::cluster::Topology;
 use crate::listeners::Listeners;
+use crate::profiles::Profiles;
 use crate::tenant::Tenant;
 use crate::time::NodeTime;
 use crate::totals::Counters;
 
-/// A node keeps the scripts and settings of this many callers who have no connection to it.
-const IDLE_TENANTS_MAX: usize = 1024;
-/// The limit for all their scripts together.
-const IDLE_SCRIPT_BYTES_MAX: usize = 32 << 20;
 /// The lowest bits of a client's id tell the nodes apart.
 const NODE_RANK_BITS: u32 = 10;
 
@@ -58,45 +54,7 @@ pub struct Service {
 #[derive(Default)]
 struct Tenants {
     active: HashMap<Caller, ActiveTenant>,
-    /// Those without connections, kept for their scripts and settings. The oldest comes first.
-    idle: LinkedHashMap<Caller, IdleTenant>,
-    /// The sum over `idle`.
-    idle_script_bytes: usize,
-}
-
-impl Tenants {
-    fn take_idle(&mut self, caller: &Caller) -> Option<Arc<Tenant>> {
-        let idle = self.idle.remove(caller)?;
-        self.idle_script_bytes -= idle.script_bytes;
-        Some(idle.tenant)
-    }
-
-    /// Keeps a tenant without connections, if it has anything to remember.
-    fn keep_idle(&mut self, caller: Caller, tenant: Arc<Tenant>) {
-        let script_bytes = tenant.scripts.lock().bytes();
-        if script_bytes == 0 && tenant.config.lock().changes().is_empty() {
-            return;
-        }
-        self.idle.insert(
-            caller,
-            IdleTenant {
-                tenant,
-                script_bytes,
-            },
-        );
-        self.idle_script_bytes += script_bytes;
-
-        while (self.idle.len() > IDLE_TENANTS_MAX || self.idle_script_bytes > IDLE_SCRIPT_BYTES_MAX)
-            && let Some((_, oldest)) = self.idle.pop_front()
-        {
-            self.idle_script_bytes -= oldest.script_bytes;
-        }
-    }
-}
-
-struct IdleTenant {
-    tenant: Arc<Tenant>,
-    script_bytes: usize,
+    profiles: Profiles,
 }
 
 struct ActiveTenant {
@@ -126,11 +84,10 @@ impl Service {
     pub fn forget_users(&self, is_erased: &dyn Fn(&[u8]) -> bool) {
         self.cursors.lock().forget_users(is_erased);
 
-        let tenants = self.tenants.lock();
-        let active = tenants.active.values().map(|active| &active.tenant);
-        let idle = tenants.idle.values().map(|idle| &idle.tenant);
-        for tenant in active.chain(idle) {
-            tenant.forget_scripts_if_erased();
+        let mut tenants = self.tenants.lock();
+        tenants.profiles.forget_erased();
+        for active in tenants.active.values() {
+            active.tenant.forget_scripts_if_erased();
         }
     }
 
@@ -169,11 +126,12 @@ impl Service {
     /// Counts a connection for a caller, until it leaves.
     pub(crate) fn join(&self, backend: Arc<dyn Backend>) -> Arc<Tenant> {
         let mut tenants = self.tenants.lock();
-        let idle = tenants.take_idle(backend.caller());
+        let Tenants { active, profiles } = &mut *tenants;
 
-        let entry = tenants.active.entry(backend.caller().clone());
+        let entry = active.entry(backend.caller().clone());
         let joined = entry.or_insert_with(|| {
-            let tenant = idle.unwrap_or_else(|| Tenant::new(self, backend));
+            let profile = profiles.acquire(&backend);
+            let tenant = Tenant::new(self, backend, profile);
             ActiveTenant {
                 tenant,
                 connections: 0,
@@ -195,7 +153,7 @@ impl Service {
             return;
         }
 
-        tenants.keep_idle(caller, left.tenant);
+        tenants.profiles.release(&caller);
     }
 }
 

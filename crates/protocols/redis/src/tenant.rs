@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use futures::FutureExt as _;
 use parking_lot::Mutex;
@@ -14,6 +13,7 @@ use crate::config::Config;
 use crate::feeds::{Feeds, Sink};
 use crate::lanes::Lanes;
 use crate::listeners::Listeners;
+use crate::profiles::Profile;
 use crate::script_cache::ScriptCache;
 use crate::service::Service;
 use crate::totals::Counters;
@@ -34,14 +34,17 @@ pub(crate) struct Tenant {
     /// They fill the channels.
     pub(crate) messages: Arc<Feeds>,
     pub(crate) clients: Mutex<BTreeMap<u64, Arc<Client>>>,
-    pub(crate) scripts: Mutex<ScriptCache>,
-    pub(crate) config: Mutex<Config>,
-    /// How often the caller's user had been erased when the scripts were last checked.
-    erasures: AtomicU32,
+    /// This and `config` are those of the caller's [`Profile`].
+    pub(crate) scripts: Arc<Mutex<ScriptCache>>,
+    pub(crate) config: Arc<Mutex<Config>>,
 }
 
 impl Tenant {
-    pub(crate) fn new(service: &Service, backend: Arc<dyn Backend>) -> Arc<Tenant> {
+    pub(crate) fn new(
+        service: &Service,
+        backend: Arc<dyn Backend>,
+        profile: Profile,
+    ) -> Arc<Tenant> {
         let waiters = Arc::<Waiters>::default();
         let channels = Arc::<Channels>::default();
         let changes = Feeds::new(backend.clone(), waking_sink(waiters.clone()));
@@ -55,15 +58,14 @@ impl Tenant {
             listeners: service.listeners.clone(),
             counters: service.counters_for(backend.caller()),
             lanes: Lanes::new(backend.clone(), tenant.clone()),
-            erasures: AtomicU32::new(backend.erasures()),
             backend,
             waiters,
             changes,
             channels,
             messages,
             clients: Mutex::default(),
-            scripts: Mutex::default(),
-            config: Mutex::default(),
+            scripts: profile.scripts,
+            config: profile.config,
         })
     }
 
@@ -72,14 +74,8 @@ impl Tenant {
     /// find.
     pub(crate) fn forget_scripts_if_erased(&self) {
         let erasures = self.backend.erasures();
-        if erasures == 0 {
-            return;
-        }
-
-        let mut scripts = self.scripts.lock();
-        if self.erasures.load(Ordering::Relaxed) < erasures {
-            self.erasures.store(erasures, Ordering::Relaxed);
-            scripts.flush();
+        if erasures > 0 {
+            self.scripts.lock().forget_if_erased(erasures);
         }
     }
 

@@ -146,7 +146,8 @@ pub(crate) struct Node {
     pub(crate) peer_requests: Arc<AtomicUsize>,
     pub(crate) drain: Drain,
     shard: Arc<Mutex<Shard>>,
-    caller: Caller,
+    /// Logins take all but the name and the user from it.
+    pub(crate) caller: Caller,
     /// The node's clock follows tokio's from here on, so that tests can pause it.
     started: Instant,
     started_since_epoch: Duration,
@@ -254,7 +255,7 @@ impl Login for Node {
             caller: Caller {
                 only_user,
                 name: secret.unwrap_or_default()[0].to_vec().into(),
-                ..Caller::default()
+                ..self.caller.clone()
             },
             ..self.clone()
         }))

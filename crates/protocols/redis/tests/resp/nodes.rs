@@ -140,6 +140,36 @@ async fn script_commands_act_in_their_order_within_a_transaction() -> Result<()>
 }
 
 #[tokio::test]
+async fn tokens_share_scripts_only_if_they_have_the_same_rights() -> Result<()> {
+    let mut node = Node::new();
+    let exists = format!("SCRIPT EXISTS {}", sha1_hex(b"return 7"));
+    connect(&node).expect("EVAL \"return 7\" 0", "7").await?;
+
+    node.caller.token_ids = vec![1];
+    node.caller.read_only = true;
+    connect(&node).expect(&exists, "[0]").await?;
+    connect(&node).expect("SCRIPT FLUSH", "OK").await?;
+
+    node.caller.read_only = false;
+    connect(&node).expect(&exists, "[1]").await
+}
+
+#[tokio::test]
+async fn a_user_with_many_credentials_evicts_no_scripts_of_others() -> Result<()> {
+    let mut client = connect(&Node::new());
+    client.expect("AUTH bob\nEVAL \"return 7\" 0", "7").await?;
+    for number in 0..1030 {
+        client
+            .expect(&format!("AUTH name{number} ada"), "OK")
+            .await?;
+        client.expect("EVAL \"return 1\" 0", "1").await?;
+    }
+
+    let run = format!("AUTH bob\nEVALSHA {} 0", sha1_hex(b"return 7"));
+    client.expect(&run, "7").await
+}
+
+#[tokio::test]
 async fn a_script_exists_as_soon_as_it_has_compiled_and_only_then() -> Result<()> {
     let mut client = connect(&Node::new());
     for (source, reply) in [
