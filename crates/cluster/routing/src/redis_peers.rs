@@ -147,10 +147,15 @@ impl RedisPeers {
         let mut absent = self.absent.lock();
         let missed = absent.entry(node_id).or_default();
 
-        // A node asks for the scripts and settings that it lacks, but cannot notice a flush.
-        let is_flush = matches!(request.kind, Some(Kind::FlushScripts(_)));
-        if is_flush && missed.len() < MISSED_FLUSHES_MAX && !missed.contains(request) {
-            missed.push_back(request.clone());
+        // A node asks for the scripts and settings that it lacks, but runs those scripts that it
+        // has without asking.
+        if matches!(request.kind, Some(Kind::FlushScripts(_))) {
+            missed.retain(|earlier| {
+                earlier.caller != request.caller || earlier.script_epoch > request.script_epoch
+            });
+            if missed.len() < MISSED_FLUSHES_MAX {
+                missed.push_back(request.clone());
+            }
         }
         self.has_absent.notify_one();
     }

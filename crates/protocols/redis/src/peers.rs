@@ -28,9 +28,15 @@ pub(crate) async fn ask(tenant: &Tenant, kind: Kind) -> Vec<RedisPeerResponse> {
     let request = RedisPeerRequest {
         caller: Some(backend.caller().clone()),
         erasures: backend.erasures(),
+        script_epoch: tenant.scripts.lock().epoch(),
         kind: Some(kind),
     };
-    backend.ask_others(&request).await
+    let responses = backend.ask_others(&request).await;
+
+    for response in &responses {
+        tenant.scripts.lock().advance_to(response.script_epoch);
+    }
+    responses
 }
 
 /// Like [`ask`], but fails if a node refuses the request.
@@ -83,6 +89,9 @@ impl Visit<'_> {
         };
 
         tenant.forget_scripts_if_erased();
+        response.script_epoch = tenant.scripts.lock().epoch();
+        tenant.scripts.lock().advance_to(request.script_epoch);
+
         match kind {
             Kind::CountSubscribers(query) => {
                 response.topics = tenant.listeners.count(backend, &query).await?
@@ -95,8 +104,11 @@ impl Visit<'_> {
             Kind::KeepScripts(_) | Kind::FindScripts(_)
                 if request.erasures != backend.erasures() => {}
             Kind::KeepScripts(keep) => {
-                for script in &keep.scripts {
-                    tenant.scripts.lock().add(backend, script)?;
+                let mut cache = tenant.scripts.lock();
+                if cache.epoch() == request.script_epoch {
+                    for script in &keep.scripts {
+                        cache.add(backend, script)?;
+                    }
                 }
             }
             Kind::FindScripts(find) => {
@@ -105,7 +117,8 @@ impl Visit<'_> {
                     response.scripts.extend(cached.map(|cached| cached.script));
                 }
             }
-            Kind::FlushScripts(_) => tenant.scripts.lock().flush(),
+            // The request's epoch has done it.
+            Kind::FlushScripts(_) => {}
 
             Kind::ClientCommand(command) => return client_commands::run_on_node(tenant, &command),
             Kind::MergeSettings(merge) => {

@@ -41,7 +41,7 @@ impl Profile {
     fn is_blank(&self) -> bool {
         let has_settings = !self.config.lock().changes().is_empty();
         let scripts = self.scripts.lock();
-        !has_settings && scripts.count() == 0
+        !has_settings && scripts.count() == 0 && scripts.epoch() == 0
     }
 }
 

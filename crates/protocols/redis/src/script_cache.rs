@@ -1,22 +1,17 @@
 //! One node's copy of the scripts that a caller's EVALSHA can name.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use cirrus_limiter::Reservation;
 use cirrus_proto::Failure;
 use cirrus_proto::v1::RedisScript;
 use cirrus_redis_commands::arguments::lower;
 use hashlink::LinkedHashMap;
-use tokio::time::Instant;
 
 use crate::backend::Backend;
 
 const BYTES_MAX: usize = 8 << 20;
 /// What a script counts as, besides its source.
 const SCRIPT_BYTES: usize = 256;
-/// Longer than a flush takes to reach the other nodes.
-const FLUSH_SPREADS_WITHIN: Duration = Duration::from_secs(5);
 
 #[derive(Clone)]
 pub(crate) struct CachedScript {
@@ -41,7 +36,8 @@ pub(crate) struct ScriptCache {
     scripts: LinkedHashMap<String, CachedScript>,
     bytes: usize,
     reservation: Reservation,
-    flushed: Option<Instant>,
+    /// Identifies the last SCRIPT FLUSH that this node knows of; 0 if there is none.
+    epoch: u64,
     /// How often the caller's user had been erased when the scripts were last checked.
     erasures: u32,
 }
@@ -76,18 +72,31 @@ impl ScriptCache {
         Ok(())
     }
 
-    pub(crate) fn flush(&mut self) {
+    /// Begins a new epoch, and returns it. It follows the clock, so that it also exceeds those that
+    /// this node has missed or forgotten.
+    pub(crate) fn flush(&mut self, now_ms: u64) -> u64 {
+        self.advance_to(now_ms.max(self.epoch + 1));
+        self.epoch
+    }
+
+    /// Drops all scripts if the epoch is newer than theirs.
+    pub(crate) fn advance_to(&mut self, epoch: u64) {
+        if epoch > self.epoch {
+            self.epoch = epoch;
+            self.clear();
+        }
+    }
+
+    pub(crate) fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
+    fn clear(&mut self) {
         *self = ScriptCache {
-            flushed: Some(Instant::now()),
+            epoch: self.epoch,
             erasures: self.erasures,
             ..ScriptCache::default()
         };
-    }
-
-    /// Whether other nodes may still have scripts that were flushed here.
-    pub(crate) fn is_flush_spreading(&self) -> bool {
-        self.flushed
-            .is_some_and(|flushed| flushed.elapsed() < FLUSH_SPREADS_WITHIN)
     }
 
     /// Whether the scripts are older than the last of a user's erasures.
@@ -98,7 +107,7 @@ impl ScriptCache {
     pub(crate) fn forget_if_erased(&mut self, erasures: u32) {
         if self.predates(erasures) {
             self.erasures = erasures;
-            self.flush();
+            self.clear();
         }
     }
 

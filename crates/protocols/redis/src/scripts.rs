@@ -1,5 +1,8 @@
 //! Keeps the nodes' script caches alike. A new script goes to all nodes before its client gets the
 //! reply, and a node that lacks one asks the others.
+//!
+//! Each SCRIPT FLUSH begins an epoch, which travels with the requests between nodes. Scripts pass
+//! only within an epoch, so a node that has missed a flush cannot bring any back.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +23,8 @@ const SHA1_DIGITS: usize = 40;
 const SCRIPTS_AT_ONCE: usize = 1024;
 /// The limit for the sources in such a request.
 const SPREAD_BYTES_MAX: usize = 8 << 20;
+/// A node that is behind, as after a restart, learns the others' epoch from its first attempt.
+const ATTEMPTS: usize = 2;
 
 /// Returns the script of an EVAL or a SCRIPT LOAD.
 pub(crate) fn of_command(command: &Command) -> RedisScript {
@@ -68,8 +73,17 @@ pub(crate) async fn flush(tenant: &Tenant, options: &[Bytes]) -> Result<Reply, E
     if flush_mode(options).is_err() {
         return fail("SCRIPT FLUSH only support SYNC|ASYNC option");
     }
-    tenant.scripts.lock().flush();
-    peers::try_ask(tenant, Kind::FlushScripts(RedisFlushScripts {})).await?;
+
+    for _ in 0..ATTEMPTS {
+        let epoch = tenant.scripts.lock().flush(tenant.backend.now_ms());
+        let responses = peers::try_ask(tenant, Kind::FlushScripts(RedisFlushScripts {})).await?;
+        if responses
+            .iter()
+            .all(|response| response.script_epoch < epoch)
+        {
+            break;
+        }
+    }
     Ok(Reply::OK)
 }
 
@@ -93,30 +107,53 @@ pub(crate) async fn find(tenant: &Tenant, hashes: &[Bytes]) -> BTreeMap<Bytes, C
 
 /// Adds the scripts that other nodes have to `found`, and to this node's cache.
 async fn fetch(tenant: &Tenant, hashes: Vec<Bytes>, found: &mut BTreeMap<Bytes, CachedScript>) {
-    let responses = peers::ask(tenant, Kind::FindScripts(RedisFindScripts { hashes })).await;
+    let erasures = tenant.backend.erasures();
+    let mut responses = peers::ask(tenant, Kind::FindScripts(RedisFindScripts { hashes })).await;
+    if tenant.backend.erasures() != erasures {
+        return;
+    }
 
     let mut cache = tenant.scripts.lock();
+    responses.retain(|response| response.script_epoch == cache.epoch());
     for script in responses.into_iter().flat_map(|response| response.scripts) {
-        if !cache.is_flush_spreading() {
-            // Without room for it, this node asks again the next time.
-            let _ = cache.add(&*tenant.backend, &script);
-        }
+        // Without room for it, this node asks again the next time.
+        let _ = cache.add(&*tenant.backend, &script);
         found
             .entry(script.sha1.clone())
             .or_insert_with(|| CachedScript::new(script));
     }
 }
 
-/// Gives scripts to the other nodes. One that misses or refuses them asks when it needs them.
-pub(crate) async fn spread(tenant: &Tenant, mut scripts: Vec<RedisScript>) {
-    scripts.truncate(SCRIPTS_AT_ONCE);
+/// Gives new scripts to the other nodes. One that misses or refuses them asks when it needs them.
+pub(crate) async fn spread(tenant: &Tenant, scripts: Vec<RedisScript>) {
+    if scripts.is_empty() {
+        return;
+    }
+
+    let erasures = tenant.backend.erasures();
+    for _ in 0..ATTEMPTS {
+        let epoch = tenant.scripts.lock().epoch();
+        peers::ask(tenant, keep_request(&scripts)).await;
+        if tenant.backend.erasures() != erasures || tenant.scripts.lock().epoch() == epoch {
+            return;
+        }
+
+        // Their clients have no reply yet, so the scripts count as loaded after that flush.
+        for script in &scripts {
+            // Without room for it, this node asks the others when it needs it.
+            let _ = tenant.scripts.lock().add(&*tenant.backend, script);
+        }
+    }
+}
+
+/// Returns a request with as many of the scripts as fit.
+fn keep_request(scripts: &[RedisScript]) -> Kind {
     let mut bytes = 0;
-    scripts.retain(|script| {
+    let fitting = scripts.iter().take(SCRIPTS_AT_ONCE).take_while(|script| {
         bytes += script.source.len();
         bytes <= SPREAD_BYTES_MAX
     });
-
-    if !scripts.is_empty() {
-        peers::ask(tenant, Kind::KeepScripts(RedisKeepScripts { scripts })).await;
-    }
+    Kind::KeepScripts(RedisKeepScripts {
+        scripts: fitting.cloned().collect(),
+    })
 }

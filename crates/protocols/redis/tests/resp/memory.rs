@@ -224,6 +224,16 @@ impl Node {
         })
     }
 
+    /// Decides whether the other nodes reach this one.
+    pub(crate) fn set_reachable(&self, is_reachable: bool) {
+        let mut services = self.services.lock();
+        if is_reachable {
+            services.insert(self.rank, self.service.clone());
+        } else {
+            services.remove(&self.rank);
+        }
+    }
+
     /// Replaces the service with one that remembers nothing.
     pub(crate) fn restart(&mut self) {
         let fresh = Node::new();

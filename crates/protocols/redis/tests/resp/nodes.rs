@@ -170,6 +170,29 @@ async fn a_user_with_many_credentials_evicts_no_scripts_of_others() -> Result<()
 }
 
 #[tokio::test]
+async fn a_missed_flush_neither_revives_old_scripts_nor_drops_new_ones() -> Result<()> {
+    let mut nodes = Node::three();
+    let load = "EVAL \"return 7\" 0";
+    let exists = format!("SCRIPT EXISTS {}", sha1_hex(b"return 7"));
+    connect(&nodes[0]).expect(load, "7").await?;
+
+    nodes[2].set_reachable(false);
+    connect(&nodes[0]).expect("SCRIPT FLUSH", "OK").await?;
+    nodes[0].restart();
+    nodes[2].set_reachable(true);
+    for node in &nodes {
+        connect(node).expect(&exists, "[0]").await?;
+    }
+
+    nodes[0].restart();
+    connect(&nodes[0]).expect(load, "7").await?;
+    nodes[0].restart();
+    connect(&nodes[1]).expect(&exists, "[1]").await?;
+    connect(&nodes[0]).expect("SCRIPT FLUSH", "OK").await?;
+    connect(&nodes[1]).expect(&exists, "[0]").await
+}
+
+#[tokio::test]
 async fn a_script_exists_as_soon_as_it_has_compiled_and_only_then() -> Result<()> {
     let mut client = connect(&Node::new());
     for (source, reply) in [
