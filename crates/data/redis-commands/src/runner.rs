@@ -249,12 +249,7 @@ impl<S: Scripts> Runner<S> {
         }
 
         let unit_start = transaction.savepoint();
-        let mut context =
-            Context::new(transaction, run.scope, run.unit_work_max).with_time_limit(&run.clock);
-        context.prefix = run.prefix.clone();
-        context.resp3 = unit.resp3;
-        context.audience = run.request.audience.as_deref();
-        context.cursors = Some(&mut self.cursors);
+        let mut context = run.context_for(unit, &mut self.cursors, transaction);
         context.tracker = self.wait_queues.tracker_for(job);
 
         let mut unit_run = UnitRun {
@@ -264,9 +259,9 @@ impl<S: Scripts> Runner<S> {
             missing_keys: &mut self.missing_keys,
         };
         let mut outcome = unit_run.execute(&mut context);
-        run.work_spent = run.work_spent.saturating_add(context.work_spent());
-
+        let unit_work = context.work_spent();
         let notes = context.tracker.map(Tracker::into_notes);
+        run.work_spent = run.work_spent.saturating_add(unit_work);
 
         // The units of other connections must not wait with this one.
         if run.route == RedisRoute::Batched
@@ -379,6 +374,22 @@ impl<'r> RequestRun<'r> {
         }
     }
 
+    #[inline]
+    fn context_for<'a, 'v>(
+        &'a self,
+        unit: &RedisUnit,
+        cursors: &'a mut Cursors,
+        transaction: &'a mut Transaction<'v>,
+    ) -> Context<'a, 'v> {
+        let mut context =
+            Context::new(transaction, self.scope, self.unit_work_max).with_time_limit(&self.clock);
+        context.prefix = self.prefix.clone();
+        context.resp3 = unit.resp3;
+        context.audience = self.request.audience.as_deref();
+        context.cursors = Some(cursors);
+        context
+    }
+
     /// Whether the sender takes back a unit that is too large for the executor.
     fn may_reroute(&self) -> bool {
         matches!(self.route, RedisRoute::Batched | RedisRoute::Alone)
@@ -431,14 +442,43 @@ impl UnitRun<'_> {
             return Ok(aborted(&Reply::NullArray, self.unit));
         }
 
-        let mut commands = self.unit.commands.clone();
+        let resp3 = self.unit.resp3;
         let mut replies = Vec::with_capacity(1);
         let mut reply_bytes = 0;
+        let mut result = self.run_commands(context, |context, reply| {
+            // Encoding cannot be stopped, so it only begins if the strings fit.
+            let limits = context.transaction.limits();
+            check_reply_bytes(reply_bytes + reply.bulk_bytes(), limits)?;
+            let encoded = reply.to_bytes(resp3);
+            reply_bytes += encoded.len();
+            replies.push(encoded);
+            check_reply_bytes(reply_bytes, limits)
+        })?;
+        result.replies = replies;
+        Ok(result)
+    }
+
+    /// Runs the unit's commands, and returns its result without their replies.
+    #[inline]
+    fn run_commands(
+        &mut self,
+        context: &mut Context<'_, '_>,
+        mut keep_reply: impl FnMut(&mut Context<'_, '_>, &Reply) -> Result<()>,
+    ) -> Result<RedisResult> {
+        let mut commands = self.unit.commands.clone();
         while !commands.is_empty() {
             // Splitting is work beside the command's own, and cannot be stopped. Counted in
             // advance, it runs on the clock, and a long one never on a shared thread.
             context.spend(request::announced_words(&commands) * ELEMENT_WORK)?;
             let words = request::take(&mut commands)?;
+
+            if context.is_large {
+                if large::needs_executor(&words) {
+                    return Ok(rerouted(RedisRoute::Unspecified));
+                }
+                // The commands within a script must return their elements to it.
+                context.may_stream = table::find(&words).is_ok_and(|spec| spec.is_callable());
+            }
 
             // One of Redis's errors is usually only that command's reply. A failure ends the unit.
             let reply = match self.run_command(context, &words) {
@@ -448,17 +488,10 @@ impl UnitRun<'_> {
                 Err(failure @ Error::Failure(_)) => return Err(failure),
             };
 
-            // Encoding cannot be stopped either, so it only begins if the strings fit.
-            let limits = context.transaction.limits();
-            check_reply_bytes(reply_bytes + reply.bulk_bytes(), limits)?;
-            let encoded = reply.to_bytes(self.unit.resp3);
-            reply_bytes += encoded.len();
-            check_reply_bytes(reply_bytes, limits)?;
-            replies.push(encoded);
+            keep_reply(context, &reply)?;
         }
 
         Ok(RedisResult {
-            replies,
             wait: context.wait.take(),
             compiled_commands: context.take_compiled_commands(),
             ..RedisResult::default()

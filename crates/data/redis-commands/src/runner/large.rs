@@ -1,17 +1,17 @@
 //! The runner's part in [large units](crate::large).
 
+use bytes::Bytes;
 use cirrus_kv::{AnyKey, Transaction, staged_changes};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::redis_commit::Step;
 use cirrus_proto::internal::v1::{RedisCommit, RedisExecute, RedisFinish};
 use cirrus_proto::routing::routing_key;
-use cirrus_proto::v1::{RedisExecuteResponse, RedisResult, RedisRoute};
+use cirrus_proto::v1::RedisExecuteResponse;
 
 use super::{RequestRun, RunMode, Runner, Scope, ScriptSupervisor, Scripts, UnitRun, aborted};
 use crate::arguments::is;
-use crate::context::ELEMENT_WORK;
-use crate::large::{Answer, Replies, rerouted};
-use crate::{Context, Error, request, table};
+use crate::large::{Answer, Replies};
+use crate::{Context, Error};
 
 impl<S: Scripts> Runner<S> {
     /// Runs a request's only unit on a snapshot, with a runner of its own. The transaction must
@@ -33,12 +33,7 @@ impl<S: Scripts> Runner<S> {
         let run = RequestRun::begin(request, transaction, scope, RunMode::OwnThread, supervisor);
         run.clock.allow(run.unit_time(transaction.limits()));
 
-        let mut context =
-            Context::new(transaction, scope, run.unit_work_max).with_time_limit(&run.clock);
-        context.prefix = run.prefix.clone();
-        context.resp3 = unit.resp3;
-        context.audience = request.audience.as_deref();
-        context.cursors = Some(&mut self.cursors);
+        let mut context = run.context_for(unit, &mut self.cursors, transaction);
         context.is_large = true;
 
         let mut unit_run = UnitRun {
@@ -107,41 +102,30 @@ impl<S: Scripts> Runner<S> {
 impl UnitRun<'_> {
     /// Like [`Self::execute`], but the replies are only limited by the unit's memory.
     fn execute_large(&mut self, context: &mut Context<'_, '_>) -> crate::Result<Answer> {
-        let mut commands = self.unit.commands.clone();
+        let resp3 = self.unit.resp3;
         let mut replies = Replies::default();
-        while !commands.is_empty() {
-            context.spend(request::announced_words(&commands) * ELEMENT_WORK)?;
-            let words = request::take(&mut commands)?;
-
-            // Only the executor's runner can tell whether a missing key has stayed so.
-            if is(&words[0], "watch") {
-                return Ok(rerouted(RedisRoute::Unspecified).into());
-            }
-
-            // The commands within a script must return their elements to it.
-            context.may_stream = table::find(&words).is_ok_and(|spec| spec.is_callable());
-            let reply = match self.run_command(context, &words) {
-                Ok(reply) => reply,
-                Err(error @ Error::Reply(_)) => error.into(),
-                Err(failure @ Error::Failure(_)) => return Err(failure),
-            };
-
+        let result = self.run_commands(context, |context, reply| {
             if let Some(range) = context.streamed.take() {
                 replies.push_streamed(range);
             } else {
                 // The strings are in memory twice while they are encoded.
                 context.release_work(replies.memory_bytes());
                 context.spend(2 * reply.bulk_bytes())?;
-                replies.push_encoded(reply.to_bytes(self.unit.resp3));
+                replies.push_encoded(reply.to_bytes(resp3));
             }
             context.release_work(replies.memory_bytes());
-        }
+            Ok(())
+        })?;
 
-        let result = RedisResult {
-            wait: context.wait.take(),
-            compiled_commands: context.take_compiled_commands(),
-            ..RedisResult::default()
-        };
+        if result.is_aborted {
+            return Ok(result.into());
+        }
         Ok(replies.into_answer(result, context.transaction.limits()))
     }
+}
+
+/// Whether a command cannot be part of a large unit.
+pub(super) fn needs_executor(words: &[Bytes]) -> bool {
+    // Only the executor's runner can tell whether a missing key has stayed so.
+    is(&words[0], "watch")
 }
