@@ -40,7 +40,7 @@ mod tree;
 mod unit_scripts;
 mod watches;
 
-pub use blocked::{POSTPONED_RETRY, POSTPONEMENT_MAX, RENEWAL_PERIOD};
+pub use blocked::{POSTPONEMENT_MAX, Postponement, RENEWAL_PERIOD, rank_of_job};
 pub use commands::scan::ScanOptions;
 pub use context::Context;
 pub use cursors::Cursors;

@@ -1,12 +1,10 @@
 //! What a node says to a shard's leader about one blocking command: its attempts, that its client
 //! still waits, and that it has left.
 
-use cirrus_platform::retry::Retries;
 use cirrus_proto::internal::v1::redis_waiter::Step;
 use cirrus_proto::internal::v1::{RedisJob, RedisWaiter};
 use cirrus_proto::v1::RedisResult;
-use cirrus_redis_commands::{POSTPONED_RETRY, POSTPONEMENT_MAX};
-use tokio::time::Instant;
+use cirrus_redis_commands::Postponement;
 
 use crate::lanes::PendingUnit;
 use crate::socket::Closed;
@@ -19,7 +17,7 @@ pub(crate) struct Attempts<'t> {
     /// Whether the leader may be keeping a place for the client.
     has_place: bool,
     /// Set while the attempts are postponed.
-    retries: Option<Retries>,
+    postponement: Option<Postponement>,
 }
 
 impl<'t> Attempts<'t> {
@@ -29,7 +27,7 @@ impl<'t> Attempts<'t> {
             pending,
             waiter: tenant.waiters.new_identity(),
             has_place: false,
-            retries: None,
+            postponement: None,
         }
     }
 
@@ -41,20 +39,18 @@ impl<'t> Attempts<'t> {
     pub(crate) async fn run(&mut self) -> Result<Option<RedisResult>, Closed> {
         let job = RedisJob {
             is_overdue: self
-                .retries
+                .postponement
                 .as_ref()
-                .is_some_and(|retries| !retries.can_retry()),
+                .is_some_and(Postponement::is_overdue),
             ..self.job(Step::Attempt)
         };
         let units = std::slice::from_ref(&self.pending);
         let Some(result) = self.tenant.lanes.try_run(units, job).await?.pop() else {
-            let deadline = Instant::now() + POSTPONEMENT_MAX;
-            self.retries
-                .get_or_insert(POSTPONED_RETRY.start_until(deadline));
+            self.postponement.get_or_insert_with(Postponement::begin);
             return Ok(None);
         };
 
-        self.retries = None;
+        self.postponement = None;
         if let Some(wait) = &result.wait {
             self.waiter.ticket = wait.ticket;
             self.has_place = true;
@@ -67,8 +63,8 @@ impl<'t> Attempts<'t> {
     /// Waits until an attempt is due although no key has changed: after a postponed one, or once
     /// the leader does not know the client. It takes nothing, and so may be cancelled.
     pub(crate) async fn due(&mut self) {
-        if let Some(retries) = &mut self.retries {
-            return retries.pause().await;
+        if let Some(postponement) = &mut self.postponement {
+            return postponement.pause().await;
         }
 
         loop {

@@ -29,11 +29,10 @@ use bytes::Bytes;
 use cirrus_proto::internal::v1::{RedisExecute, RedisJob, RedisWaiter, redis_waiter};
 use cirrus_proto::v1::{RedisResult, RedisRoute, RedisScript, RedisUnit};
 use cirrus_proto::{Failure, Reason};
-use cirrus_redis_commands::{Error, Kind, POSTPONED_RETRY, POSTPONEMENT_MAX, Reply, names};
+use cirrus_redis_commands::{Error, Kind, Postponement, Reply, names, rank_of_job};
 use hashbrown::HashMap;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
 
 use crate::backend::Backend;
 use crate::peer_work::{self, PeerWork};
@@ -100,14 +99,6 @@ impl Job {
         self.units.iter().map(weight).sum()
     }
 
-    /// Returns the ticket of its blocked client. Other jobs come after all tickets.
-    fn rank(&self) -> u64 {
-        match self.description.waiter {
-            Some(waiter) if waiter.ticket != 0 => waiter.ticket,
-            _ => u64::MAX,
-        }
-    }
-
     fn finish(self, outcome: Outcome) {
         // If sending fails, the node is stopping.
         let _ = self.done.send(outcome);
@@ -158,11 +149,11 @@ impl Lanes {
         self: &Arc<Self>,
         units: &[PendingUnit],
     ) -> Result<Vec<RedisResult>, Closed> {
-        let mut retries = POSTPONED_RETRY.start_until(Instant::now() + POSTPONEMENT_MAX);
+        let mut postponement = Postponement::begin();
         loop {
-            retries.pause().await;
+            postponement.pause().await;
             let job = RedisJob {
-                is_overdue: !retries.can_retry(),
+                is_overdue: postponement.is_overdue(),
                 ..RedisJob::default()
             };
 
@@ -334,7 +325,7 @@ impl Lanes {
             jobs.push(job);
         }
         // The leader would postpone whoever comes before a client that has waited longer.
-        jobs[left_over..].sort_by_key(Job::rank);
+        jobs[left_over..].sort_by_key(|job| rank_of_job(&job.description));
 
         // Jobs are submitted under this lock, so none can join a lane that is closing.
         if jobs.is_empty() {

@@ -131,6 +131,11 @@ impl RetryPolicy {
         }
     }
 
+    /// Like [`Self::start_until`], with a deadline that is `timeout` from now.
+    pub fn start_for(self, timeout: Duration) -> Retries {
+        self.start_until(Instant::now() + timeout)
+    }
+
     /// Returns the pause after the attempt with this number, without jitter.
     fn pause_after(&self, attempt: u32) -> Duration {
         debug_assert!(attempt >= 1, "attempts are counted from 1");

@@ -51,3 +51,13 @@ pub(crate) fn postponed() -> RedisResult {
         ..RedisResult::default()
     }
 }
+
+/// A job yields to the waiters whose tickets are below its rank. That is its own blocked client's
+/// ticket. Other jobs come after all tickets.
+#[inline]
+pub fn rank_of_job(job: &RedisJob) -> u64 {
+    match job.waiter {
+        Some(waiter) if waiter.ticket != 0 => waiter.ticket,
+        _ => u64::MAX,
+    }
+}

@@ -28,16 +28,37 @@ mod tracker;
 
 use std::time::Duration;
 
-use cirrus_platform::retry::RetryPolicy;
+use cirrus_platform::retry::{Retries, RetryPolicy};
 
+pub use self::jobs::rank_of_job;
 pub(crate) use self::jobs::{Jobs, postponed};
 pub(crate) use self::queues::WaitQueues;
 pub(crate) use self::tracker::{Notes, Tracker};
 
 /// How a node repeats a postponed unit.
-pub const POSTPONED_RETRY: RetryPolicy =
+const POSTPONED_RETRY: RetryPolicy =
     RetryPolicy::exponential(Duration::from_millis(1), Duration::from_millis(16));
 /// A unit that has been postponed for this long is overdue, and runs whoever waits.
 pub const POSTPONEMENT_MAX: Duration = Duration::from_secs(2);
 /// How often a node renews the places of its blocked clients.
 pub const RENEWAL_PERIOD: Duration = Duration::from_secs(5);
+
+/// Paces the further attempts of a unit that was postponed.
+pub struct Postponement(Retries);
+
+impl Postponement {
+    /// Starts the time after which the unit is overdue.
+    pub fn begin() -> Postponement {
+        Postponement(POSTPONED_RETRY.start_for(POSTPONEMENT_MAX))
+    }
+
+    /// Sleeps until the next attempt is due. It may be cancelled.
+    pub async fn pause(&mut self) {
+        self.0.pause().await;
+    }
+
+    /// Whether the next attempt is to run whoever waits.
+    pub fn is_overdue(&self) -> bool {
+        !self.0.can_retry()
+    }
+}

@@ -11,8 +11,8 @@ use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{RedisResult, RedisWait};
 use hashbrown::{DefaultHashBuilder, HashMap};
 
-use super::RENEWAL_PERIOD;
 use super::tracker::{Claim, Loss, Notes, Tracker};
+use super::{RENEWAL_PERIOD, rank_of_job};
 
 /// How long others wait for a waiter's attempt.
 pub(super) const GRACE_MS: u64 = 500;
@@ -173,14 +173,11 @@ impl WaitQueues {
 
     fn first_claimant(&mut self, key_hash: u64, loss: &Loss, job: &RedisJob) -> Option<WaiterId> {
         let own_id = job.waiter.as_ref().map(WaiterId::of);
-        let own_ticket = match job.waiter {
-            Some(waiter) if waiter.ticket != 0 => waiter.ticket,
-            _ => u64::MAX,
-        };
+        let own_rank = rank_of_job(job);
 
         for (place, claim) in self.queues.get(&key_hash)? {
             // A first attempt that is repeated may have a place without knowing its ticket.
-            if place.ticket >= own_ticket || Some(place.id) == own_id {
+            if place.ticket >= own_rank || Some(place.id) == own_id {
                 break;
             }
             self.work += CLAIM_WORK;

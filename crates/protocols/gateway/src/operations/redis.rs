@@ -5,9 +5,8 @@ use cirrus_proto::internal::v1::{
     CountKeys, KeyCount, RedisExecute, RedisJob, command, query, query_result, reply,
 };
 use cirrus_proto::{Failure, feature_level, v1};
-use cirrus_redis_commands::{Kind, POSTPONED_RETRY, POSTPONEMENT_MAX, request, table};
+use cirrus_redis_commands::{Kind, Postponement, request, table};
 use cirrus_routing::Routed;
-use tokio::time::Instant;
 
 use crate::authorization::Need;
 use crate::context::RequestContext;
@@ -81,7 +80,7 @@ async fn execute_first_units(
     context: &RequestContext,
     mut request: RedisExecute,
 ) -> Result<Routed<v1::RedisExecuteResponse>, Failure> {
-    let mut retries = POSTPONED_RETRY.start_until(Instant::now() + POSTPONEMENT_MAX);
+    let mut postponement = Postponement::begin();
     loop {
         let command = command::Kind::Redis(request.clone());
         let executed = gateway.shards.command(context, command).await?;
@@ -90,8 +89,8 @@ async fn execute_first_units(
             return Ok(response);
         }
 
-        retries.pause().await;
-        if !retries.can_retry() {
+        postponement.pause().await;
+        if postponement.is_overdue() {
             request.jobs = vec![RedisJob {
                 unit_count: request.units.len() as u32,
                 is_overdue: true,
