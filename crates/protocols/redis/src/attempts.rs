@@ -45,7 +45,8 @@ impl<'t> Attempts<'t> {
             ..self.job(Step::Attempt)
         };
         let units = std::slice::from_ref(&self.pending);
-        let Some(result) = self.tenant.lanes.try_run(units, job).await?.pop() else {
+        let mut progress = self.tenant.lanes.try_run(units, job).await?;
+        let Some(result) = progress.results.pop() else {
             self.postponement.get_or_insert_with(Postponement::begin);
             return Ok(None);
         };

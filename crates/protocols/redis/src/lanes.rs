@@ -85,6 +85,27 @@ impl PendingUnit {
 /// The results of the first of some units, or why there are none.
 type Outcome = Result<Vec<RedisResult>, Failure>;
 
+/// How far some units have come.
+pub(crate) struct Progress {
+    /// Those of the first units, which have run.
+    pub(crate) results: Vec<RedisResult>,
+    /// Set if the leader has rerouted the next unit.
+    pub(crate) next_route: Option<RedisRoute>,
+}
+
+impl Progress {
+    fn of(mut results: Vec<RedisResult>) -> Progress {
+        let has_run = |result: &RedisResult| !result.is_postponed && result.reroute.is_none();
+        let count = results.partition_point(has_run);
+        let next_route = results.get(count).and_then(new_route);
+        results.truncate(count);
+        Progress {
+            results,
+            next_route,
+        }
+    }
+}
+
 /// One connection's units.
 struct Job {
     units: Vec<PendingUnit>,
@@ -133,22 +154,30 @@ impl Lanes {
 
     /// Runs units with one target, in order. Returns the results of the first ones, at least one.
     /// Fails if an outcome is unknown.
-    pub(crate) async fn run(
-        self: &Arc<Self>,
-        units: &[PendingUnit],
-    ) -> Result<Vec<RedisResult>, Closed> {
-        let results = self.try_run(units, RedisJob::default()).await?;
-        if results.is_empty() {
+    pub(crate) async fn run(self: &Arc<Self>, units: &[PendingUnit]) -> Result<Progress, Closed> {
+        let progress = self.try_run(units, RedisJob::default()).await?;
+        if progress.results.is_empty() {
             return Box::pin(self.run_postponed(units)).await;
         }
-        Ok(results)
+        Ok(progress)
+    }
+
+    /// Like [`Self::run`], for a unit that the leader has rerouted. In its lane, it would only use
+    /// up the executor's time once more.
+    pub(crate) async fn run_rerouted(
+        self: &Arc<Self>,
+        unit: &PendingUnit,
+        route: RedisRoute,
+    ) -> Result<Progress, Closed> {
+        let progress = self.run_alone(unit, RedisJob::default(), route).await?;
+        if progress.results.is_empty() {
+            return self.run_postponed(std::slice::from_ref(unit)).await;
+        }
+        Ok(progress)
     }
 
     /// Repeats units until the first one is no longer postponed.
-    async fn run_postponed(
-        self: &Arc<Self>,
-        units: &[PendingUnit],
-    ) -> Result<Vec<RedisResult>, Closed> {
+    async fn run_postponed(self: &Arc<Self>, units: &[PendingUnit]) -> Result<Progress, Closed> {
         let mut postponement = Postponement::begin();
         loop {
             postponement.pause().await;
@@ -158,9 +187,9 @@ impl Lanes {
             };
 
             // The others would only fill requests that they share with other connections.
-            let results = self.try_run(&units[..1], job).await?;
-            if !results.is_empty() {
-                return Ok(results);
+            let progress = self.try_run(&units[..1], job).await?;
+            if !progress.results.is_empty() {
+                return Ok(progress);
             }
         }
     }
@@ -171,7 +200,7 @@ impl Lanes {
         self: &Arc<Self>,
         units: &[PendingUnit],
         job: RedisJob,
-    ) -> Result<Vec<RedisResult>, Closed> {
+    ) -> Result<Progress, Closed> {
         // A unit that exceeds a log entry could not even be sent with others.
         let count = units
             .iter()
@@ -188,7 +217,7 @@ impl Lanes {
         let failure = match outcome {
             Ok(results) => match results.first().and_then(new_route) {
                 Some(route) => return Box::pin(self.run_alone(&units[0], job, route)).await,
-                None => return Ok(only_finished(results)),
+                None => return Ok(Progress::of(results)),
             },
             Err(failure) => failure,
         };
@@ -200,7 +229,8 @@ impl Lanes {
             return Box::pin(self.run_alone(&units[0], job, RedisRoute::Batched)).await;
         }
 
-        Ok(vec![aborted_result(failure, units)?; units.len()])
+        let result = aborted_result(failure, units)?;
+        Ok(Progress::of(vec![result; units.len()]))
     }
 
     fn fits_entry(&self, pending: &PendingUnit) -> bool {
@@ -215,7 +245,7 @@ impl Lanes {
         unit: &PendingUnit,
         job: RedisJob,
         mut route: RedisRoute,
-    ) -> Result<Vec<RedisResult>, Closed> {
+    ) -> Result<Progress, Closed> {
         let job = RedisJob {
             unit_count: 1,
             ..job
@@ -234,7 +264,7 @@ impl Lanes {
             }
             match results.first().and_then(new_route) {
                 Some(next_route) => route = next_route,
-                None => return Ok(only_finished(results)),
+                None => return Ok(Progress::of(results)),
             }
         }
     }
@@ -253,8 +283,8 @@ impl Lanes {
         self: &Arc<Self>,
         unit: &PendingUnit,
     ) -> Result<RedisResult, Closed> {
-        let mut results = self.run(std::slice::from_ref(unit)).await?;
-        results.pop().ok_or(Closed)
+        let mut progress = self.run(std::slice::from_ref(unit)).await?;
+        progress.results.pop().ok_or(Closed)
     }
 
     /// Adds a job to its lane, which is opened if necessary.
@@ -354,13 +384,6 @@ impl Lanes {
         };
         Ok(response.results)
     }
-}
-
-/// Returns the results of those of a job's units that have run.
-fn only_finished(mut results: Vec<RedisResult>) -> Vec<RedisResult> {
-    let has_run = |result: &RedisResult| !result.is_postponed && result.reroute.is_none();
-    results.truncate(results.partition_point(has_run));
-    results
 }
 
 fn new_route(result: &RedisResult) -> Option<RedisRoute> {

@@ -129,13 +129,18 @@ impl Pipeline {
         lanes: &Arc<Lanes>,
         socket: &mut Socket,
     ) -> Result<(), Closed> {
+        let mut next_route = None;
         while let Some(first) = self.units.first() {
             // Only neighbours go together, so that the commands take effect in their order.
             let shares_target = |unit: &&PendingUnit| unit.target == first.target;
             let count = self.units.iter().take_while(shares_target).count();
 
-            let results = lanes.run(&self.units[..count]).await?;
-            self.complete(results, lanes, socket).await?;
+            let progress = match next_route {
+                Some(route) => Box::pin(lanes.run_rerouted(first, route)).await?,
+                None => lanes.run(&self.units[..count]).await?,
+            };
+            next_route = progress.next_route;
+            self.complete(progress.results, lanes, socket).await?;
             socket.flush_if_full().await?;
         }
 

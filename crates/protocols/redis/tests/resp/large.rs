@@ -1,5 +1,7 @@
 //! Whatever could be built in small steps can be read, trimmed and deleted in one.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use anyhow::Result;
 use cirrus_tests::redis::{COMMAND_TEMPLATES, Comparison, RealRedis, RedisClient, show};
 
@@ -106,6 +108,24 @@ async fn what_exceeds_a_log_entry_runs_between_its_neighbours() -> Result<()> {
 
     let popped = client.call("BLMPOP 0 1 l LEFT COUNT 2500").await?;
     assert_eq!(popped.elements()[1].elements().len(), 2500);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_large_unit_behind_others_tries_the_executor_only_once() -> Result<()> {
+    let node = Node::new();
+    let mut client = connect(&node);
+    client.expect("SETRANGE k 999999 x", "1000000").await?;
+    let large = format!("MULTI\nINCR n\n{}EXEC", "GET k\n".repeat(6));
+
+    let mut request_counts = Vec::new();
+    for earlier in ["", "INCR n\n"] {
+        node.requests.store(0, Relaxed);
+        client.call(&format!("{earlier}{large}")).await?;
+        client.expect("EXISTS n", "1").await?;
+        request_counts.push(node.requests.load(Relaxed));
+    }
+    assert_eq!(request_counts[0], request_counts[1]);
     Ok(())
 }
 
