@@ -694,7 +694,7 @@ fn uses_request_id(command: &Command, reply: &Reply, transaction: &Transaction<'
             !matches!(commit.step, Some(pb::sql_commit::Step::Begin(_)))
         }
         Some(Kind::RedisCommit(commit)) => {
-            !matches!(commit.step, Some(pb::redis_commit::Step::Lock(_)))
+            !matches!(commit.step, Some(pb::redis_commit::Step::Lock(_))) && !is_postponed(reply)
         }
         Some(Kind::SqlOneShotStatement(_)) => one_shot::has_committed(reply),
         Some(Kind::SqlOneShotBatch(batch)) => one_shot::may_write(batch),
@@ -706,6 +706,14 @@ fn uses_request_id(command: &Command, reply: &Reply, transaction: &Transaction<'
         Some(Kind::Redis(request)) if request.is_first_attempt => transaction.write_set_bytes() > 0,
         _ => true,
     }
+}
+
+/// Whether a large unit's step has yielded to blocked clients. It comes again with the same id.
+fn is_postponed(reply: &Reply) -> bool {
+    let Some(reply::Kind::Redis(response)) = &reply.kind else {
+        return false;
+    };
+    response.results.iter().any(|result| result.is_postponed)
 }
 
 fn has_no_results(reply: &Reply) -> bool {

@@ -5,6 +5,7 @@ use std::hash::BuildHasher as _;
 
 use cirrus_kv::Transaction;
 use cirrus_limiter::{FairCache, Limiter, Permit, Tenant};
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::redis_waiter::Step;
 use cirrus_proto::internal::v1::{RedisJob, RedisWaiter};
 use cirrus_proto::routing::routing_key;
@@ -139,6 +140,20 @@ impl WaitQueues {
             }
         }
         must_postpone
+    }
+
+    /// Whether a waiter goes before a job that may take anything from a key. Its grace then begins.
+    pub(crate) fn must_yield_key(
+        &mut self,
+        job: &RedisJob,
+        stored_key: &[u8],
+        transaction: &Transaction<'_>,
+    ) -> Result<bool, Failure> {
+        if job.is_overdue || !self.is_awaited(stored_key) {
+            return Ok(false);
+        }
+        let loss = Loss::total(transaction.get_any(stored_key)?);
+        Ok(self.call_claimant(self.hash(stored_key), &loss, job, transaction.now_ms()))
     }
 
     /// Begins the grace of the first waiter who has a claim to what a job has taken, after dropping

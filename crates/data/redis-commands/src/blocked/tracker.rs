@@ -41,6 +41,15 @@ pub(super) struct Loss {
 }
 
 impl Loss {
+    /// Returns the loss of all that a key has.
+    pub(super) fn total(before: Option<Value>) -> Loss {
+        Loss {
+            before,
+            is_unspecific: true,
+            ..Loss::default()
+        }
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         let has_taken = self.is_unspecific
             || self.highest_removed.is_some()

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use cirrus_kv::{Savepoint, Transaction};
-use cirrus_proto::internal::v1::{RedisExecute, RedisKeyLock, Table};
+use cirrus_proto::internal::v1::{RedisExecute, RedisJob, RedisKeyLock, Table};
 use cirrus_proto::routing::routing_key;
 
 use crate::runner::prefix_of;
@@ -41,20 +41,38 @@ pub fn named_keys(request: &RedisExecute) -> RedisKeyLock {
     }
     RedisKeyLock {
         keys: Vec::from_iter(keys),
+        ..RedisKeyLock::default()
     }
 }
 
 /// The locks that large units have taken in one shard. Some may have been released since.
 #[derive(Default)]
 pub struct KeyLocks {
-    /// The stored keys, by their users. An empty set stands for all.
-    keys: BTreeMap<Bytes, BTreeSet<Bytes>>,
+    by_user: BTreeMap<Bytes, KeyLock>,
+}
+
+struct KeyLock {
+    /// As they are stored. An empty set stands for all.
+    keys: BTreeSet<Bytes>,
+    job: RedisJob,
 }
 
 impl KeyLocks {
     pub(crate) fn add(&mut self, user: &[u8], lock: &RedisKeyLock) {
-        let keys = lock.keys.iter().cloned().collect();
-        self.keys.insert(Bytes::copy_from_slice(user), keys);
+        let lock = KeyLock {
+            keys: lock.keys.iter().cloned().collect(),
+            job: lock.job.unwrap_or_default(),
+        };
+        self.by_user.insert(Bytes::copy_from_slice(user), lock);
+    }
+
+    pub(crate) fn remove(&mut self, user: &[u8]) {
+        self.by_user.remove(user);
+    }
+
+    /// Returns the job of the unit that has last taken a user's lock.
+    pub(crate) fn holder(&self, user: &[u8]) -> Option<RedisJob> {
+        self.by_user.get(user).map(|lock| lock.job)
     }
 
     /// Returns the name of a lock that covers one of the keys that were written since `start`.
@@ -64,11 +82,11 @@ impl KeyLocks {
         transaction: &Transaction<'_>,
         start: Savepoint,
     ) -> Option<Bytes> {
-        if self.keys.is_empty() {
+        if self.by_user.is_empty() {
             return None;
         }
         let scheduling = transaction.scheduling();
-        self.keys
+        self.by_user
             .retain(|user, _| scheduling.is_locked(&lock_name(user)));
 
         let mut writes = transaction.written_after(start, Table::Data);
@@ -78,13 +96,13 @@ impl KeyLocks {
 
     /// Returns the name of a lock that is held on any keys of these users.
     pub fn find_held(&self, users: &[Bytes], transaction: &Transaction<'_>) -> Option<Bytes> {
-        let known = users.iter().filter(|user| self.keys.contains_key(*user));
+        let known = users.iter().filter(|user| self.by_user.contains_key(*user));
         let mut names = known.map(|user| lock_name(user));
         names.find(|name| transaction.scheduling().is_locked(name))
     }
 
     fn covers(&self, key: &[u8]) -> bool {
-        let locked = self.keys.get(routing_key(key));
-        locked.is_some_and(|keys| keys.is_empty() || keys.contains(key))
+        let locked = self.by_user.get(routing_key(key));
+        locked.is_some_and(|lock| lock.keys.is_empty() || lock.keys.contains(key))
     }
 }

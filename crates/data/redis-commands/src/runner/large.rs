@@ -1,15 +1,18 @@
 //! The runner's part in [large units](crate::large).
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use cirrus_kv::{AnyKey, Transaction, staged_changes};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::redis_commit::Step;
-use cirrus_proto::internal::v1::{RedisCommit, RedisExecute, RedisFinish};
+use cirrus_proto::internal::v1::{RedisCommit, RedisExecute, RedisFinish, RedisJob, RedisKeyLock};
 use cirrus_proto::routing::routing_key;
-use cirrus_proto::v1::RedisExecuteResponse;
+use cirrus_proto::v1::{RedisExecuteResponse, RedisResult, RedisWait};
 
 use super::{RequestRun, RunMode, Runner, Scope, ScriptSupervisor, Scripts, UnitRun, aborted};
 use crate::arguments::is;
+use crate::blocked::postponed;
 use crate::large::{Answer, Replies};
 use crate::{Context, Error};
 
@@ -49,7 +52,8 @@ impl<S: Scripts> Runner<S> {
         }
     }
 
-    /// Takes a step of a large unit in the executor. Only the last one has a result.
+    /// Takes a step of a large unit in the executor. Only the last one has a result, and one that
+    /// is postponed.
     ///
     /// # Errors
     /// CONDITION_FAILED if the unit's keys have changed since its snapshot.
@@ -60,7 +64,7 @@ impl<S: Scripts> Runner<S> {
     ) -> Result<RedisExecuteResponse, Failure> {
         let user = routing_key(&command.key);
         match &command.step {
-            Some(Step::Lock(lock)) => self.key_locks.add(user, lock),
+            Some(Step::Lock(lock)) => return self.lock(user, lock, transaction),
             Some(Step::Stage(part)) => staged_changes::stage(user, part, transaction)?,
             Some(Step::Finish(finish)) => return self.finish(command, finish, transaction),
             Some(Step::Discard(sets)) => {
@@ -69,6 +73,58 @@ impl<S: Scripts> Runner<S> {
             None => return Err(Failure::invalid_field("step", "one must be set")),
         }
         Ok(RedisExecuteResponse::default())
+    }
+
+    fn lock(
+        &mut self,
+        user: &[u8],
+        lock: &RedisKeyLock,
+        transaction: &Transaction<'_>,
+    ) -> Result<RedisExecuteResponse, Failure> {
+        // Blocked clients go before the lock, since they could not pop while it is held.
+        let job = lock.job.unwrap_or_default();
+        let keys = lock.keys.iter().chain(&lock.claimed_keys);
+        let own_keys = keys.filter(|key| routing_key(key) == user);
+        if let Some(response) = self.yield_to_waiters(&job, own_keys, transaction)? {
+            // The user's lock is granted for a moment, and must not cover an earlier unit's keys.
+            self.key_locks.remove(user);
+            return Ok(response);
+        }
+
+        self.key_locks.add(user, lock);
+        Ok(RedisExecuteResponse::default())
+    }
+
+    /// Returns the response of a postponed step if one of the keys has data for a blocked client.
+    fn yield_to_waiters<'k>(
+        &mut self,
+        job: &RedisJob,
+        keys: impl Iterator<Item = &'k Bytes>,
+        transaction: &Transaction<'_>,
+    ) -> Result<Option<RedisExecuteResponse>, Failure> {
+        let mut claimed_keys = BTreeSet::new();
+        for key in keys {
+            if self.wait_queues.must_yield_key(job, key, transaction)? {
+                claimed_keys.insert(key.clone());
+            }
+        }
+        // The next request must not pay for this search.
+        self.wait_queues.take_work();
+        if claimed_keys.is_empty() {
+            return Ok(None);
+        }
+
+        let result = RedisResult {
+            is_aborted: true,
+            wait: Some(RedisWait {
+                keys: Vec::from_iter(claimed_keys),
+                ..RedisWait::default()
+            }),
+            ..postponed()
+        };
+        Ok(Some(RedisExecuteResponse {
+            results: vec![result],
+        }))
     }
 
     fn finish(
@@ -91,7 +147,15 @@ impl<S: Scripts> Runner<S> {
         }
 
         if let Some(commit) = &finish.commit {
-            staged_changes::commit(routing_key(&command.key), commit, transaction)?;
+            // A script may have written keys that it has not named.
+            let user = routing_key(&command.key);
+            let written_keys = commit.writes.iter().map(|write| &write.key);
+            if let Some(job) = self.key_locks.holder(user)
+                && let Some(response) = self.yield_to_waiters(&job, written_keys, transaction)?
+            {
+                return Ok(response);
+            }
+            staged_changes::commit(user, commit, transaction)?;
         }
         Ok(RedisExecuteResponse {
             results: Vec::from_iter(finish.result.clone()),

@@ -155,6 +155,26 @@ async fn follow_model(mut random: StdRng) -> Result<()> {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_blocked_client_is_served_before_a_large_unit_takes_its_data() -> Result<()> {
+    let cases = [
+        ("BLPOP k 0", "RPUSH k a", "[k a]"),
+        (READ, "XADD k 1 f v", ENTRY),
+    ];
+    for (block, add, expected) in cases {
+        for removal in ["DEL k", "EVAL \"return redis.call('del', 'k')\" 0"] {
+            let node = Node::new();
+            node.standing.lock().are_all_units_large = true;
+            let mut reader = waiting(&node.peer(LATENCY), block).await?;
+
+            let commands = format!("{add}\n{removal}\nEXISTS k");
+            assert!(time_of(&mut connect(&node), &commands, "0").await? < GRACE);
+            reader.expect("", expected).await?;
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_who_takes_a_waiters_data_waits_for_it() -> Result<()> {
     let node = Node::new();
     let hung = node.peer(LATENCY);

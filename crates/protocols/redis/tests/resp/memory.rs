@@ -126,6 +126,12 @@ impl Shard {
             };
             self.evaluate(|runner, transaction| runner.take_step(&command, transaction))
         };
+        // Unlike a real leader, this one leaves it to the node to repeat a postponed unit.
+        let mut lock = large::named_keys(request);
+        lock.job = request.jobs.first().copied();
+        if let Some(postponed) = take(Step::Lock(lock))?.results.pop() {
+            return Ok(postponed);
+        }
         for part in change.parts {
             take(Step::Stage(part))?;
         }

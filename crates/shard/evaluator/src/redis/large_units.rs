@@ -22,6 +22,7 @@ use cirrus_proto::internal::v1::{
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{RedisExecuteResponse, RedisReplyPart, RedisResult, RedisRoute, RedisUnit};
 use cirrus_proto::{Failure, Reason};
+use cirrus_redis_commands::Postponement;
 use cirrus_redis_commands::large::{self, Outcome, Replies};
 use cirrus_replication::{
     Executed, LocalLock, LockOutcome, OwnedSnapshot, Shard, TransactionPermit,
@@ -218,7 +219,7 @@ impl Unit {
         // Somebody may change a key that the unit uses without naming it.
         let all_keys = RedisKeyLock::default();
         for keys in [named_keys, all_keys] {
-            match self.execute_locked(keys).await {
+            match self.execute_after_waiters(keys).await {
                 Err(failure) if failure.reason == Reason::ConditionFailed => {}
                 outcome => return outcome,
             }
@@ -229,6 +230,27 @@ impl Unit {
             .await
     }
 
+    /// Repeats the unit while it is postponed for blocked clients. It holds no lock in between.
+    async fn execute_after_waiters(
+        self: &Arc<Self>,
+        mut lock: RedisKeyLock,
+    ) -> Result<RedisResult, Failure> {
+        let mut job = self.request.jobs.first().copied().unwrap_or_default();
+        let mut postponement = None;
+        loop {
+            lock.job = Some(job);
+            let result = self.execute_locked(lock.clone()).await?;
+            if !result.is_postponed {
+                return Ok(result);
+            }
+            lock.claimed_keys = result.wait.unwrap_or_default().keys;
+
+            let postponement = postponement.get_or_insert_with(Postponement::begin);
+            postponement.pause().await;
+            job.is_overdue = postponement.is_overdue();
+        }
+    }
+
     async fn execute_locked(self: &Arc<Self>, keys: RedisKeyLock) -> Result<RedisResult, Failure> {
         match self.lock(keys).await? {
             ControlFlow::Continue(_lock) => self.run_and_finish().await,
@@ -236,7 +258,7 @@ impl Unit {
         }
     }
 
-    /// Takes the user's lock, unless an earlier attempt has finished.
+    /// Takes the user's lock, unless an earlier attempt has finished, or the unit is postponed.
     async fn lock(
         &self,
         keys: RedisKeyLock,
