@@ -18,7 +18,7 @@ use crate::quotas::Claim;
 
 impl ShardEvaluator {
     /// Runs a command if its caller may send it, and charges it. The cluster's own commands only
-    /// wait for the rights and the keys.
+    /// wait for the rights and the keys, and its handlers for large units.
     pub(super) fn run_guarded(
         &mut self,
         command: &Command,
@@ -28,7 +28,7 @@ impl ShardEvaluator {
         let thread = attempt.thread;
         let policy = self.required_policy(transaction, thread)?;
         let Principal::Client(caller) = command.principal() else {
-            return self.run_unguarded(command, transaction, thread);
+            return self.run_own(command, transaction, thread);
         };
         self.rights
             .check_quietly(&policy, caller, |check| needs::of_command(command, check))?;
@@ -46,13 +46,9 @@ impl ShardEvaluator {
         };
 
         let is_of_large_unit = matches!(command.kind, Some(Kind::RedisCommit(_)));
-        if let Some(redis) = &mut self.redis
-            && !is_of_large_unit
-            && let Some(key) = redis.key_locks.find_conflict(transaction, before)
-        {
+        if !is_of_large_unit && let Some(deferral) = self.wait_for_large_unit(transaction, before) {
             transaction.discard();
-            let limit = WaitLimit::Deadline;
-            return Err(Deferral::LocalLock { key, limit }.into());
+            return Err(deferral.into());
         }
 
         // What it has written counts towards its users' quotas and its caller's share.
@@ -78,6 +74,38 @@ impl ShardEvaluator {
             describe(command).redact(reply, &may_read);
         }
         Ok(evaluated)
+    }
+
+    /// Runs one of the cluster's own commands.
+    fn run_own(
+        &mut self,
+        command: &Command,
+        transaction: &mut Transaction<'_>,
+        thread: ThreadKind,
+    ) -> Outcome {
+        let before = transaction.savepoint();
+        let evaluated = self.run_unguarded(command, transaction, thread)?;
+
+        let is_handler = matches!(command.kind, Some(Kind::RunTimer(_) | Kind::RunSchedule(_)));
+        if is_handler && let Some(deferral) = self.wait_for_large_unit(transaction, before) {
+            self.uncount_stored(command, transaction, before)?;
+            transaction.discard();
+            return Err(deferral.into());
+        }
+        Ok(evaluated)
+    }
+
+    /// Returns what to wait for if a large unit has locked a key that was written since `start`.
+    #[inline]
+    fn wait_for_large_unit(
+        &mut self,
+        transaction: &Transaction<'_>,
+        start: Savepoint,
+    ) -> Option<Deferral> {
+        let redis = self.redis.as_mut()?;
+        let key = redis.key_locks.find_conflict(transaction, start)?;
+        let limit = WaitLimit::Deadline;
+        Some(Deferral::LocalLock { key, limit })
     }
 
     /// Takes what a command has written since `start` off its users' quotas again, since it is
