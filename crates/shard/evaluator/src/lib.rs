@@ -36,6 +36,7 @@ mod reads;
 mod redis;
 mod rights;
 mod sql_transactions;
+mod staging;
 mod token_bucket;
 
 pub use calls::read_recorder::READ_USERS_MAX;

@@ -96,6 +96,12 @@ impl Rights {
         self.policy.load_full()
     }
 
+    /// Returns how much a user may store, or 0 if there is no limit.
+    pub(crate) fn quota_bytes(&self, user: &[u8]) -> u64 {
+        let policy = self.policy();
+        policy.quota(user).map_or(0, |quota| quota.stored_bytes)
+    }
+
     /// Returns the queue of audit events.
     pub fn audit(&self) -> &Audit {
         &self.audit

@@ -37,6 +37,7 @@ use crate::pool::ReadPool;
 use crate::quotas::Claim;
 use crate::reads::check_rights;
 use crate::sql_transactions::erasures_of;
+use crate::staging::{pause_after_part, without_effect};
 
 /// Maximum number of large units that run or are staged at once on a node.
 const RUNNING_MAX: usize = 4;
@@ -48,8 +49,6 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(2);
 /// A unit whose replies have found no room runs again, so it must not come back at once.
 const NO_ROOM_PAUSE: Duration = Duration::from_secs(2);
-/// The longest pause between two staged parts.
-const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// The large units on a node.
 pub struct LargeUnits {
@@ -464,9 +463,7 @@ impl Unit {
             self.shard
                 .execute(self.step(Step::Stage(part)), step_deadline())
                 .await?;
-
-            // Without a pause, the replicas have no time to flush, and other users wait.
-            tokio::time::sleep((began.elapsed() / 2).min(PAUSE_MAX)).await;
+            pause_after_part(began).await;
         }
         Ok(())
     }
@@ -480,12 +477,7 @@ impl Unit {
     /// Frees the replaced pages at once if they count towards a quota. A removal would otherwise
     /// take its user above that.
     async fn sweep_for_quota(&self) {
-        let has_quota = {
-            let policy = self.node.context.rights.policy();
-            policy
-                .quota(self.user())
-                .is_some_and(|quota| quota.stored_bytes > 0)
-        };
+        let has_quota = self.node.context.rights.quota_bytes(self.user()) > 0;
 
         // The periodic sweep does whatever is left, also after a failure.
         let deadline = Instant::now() + SWEEP_TIMEOUT;
@@ -533,17 +525,6 @@ fn result_of(executed: Executed) -> Option<RedisResult> {
     match executed.reply.kind? {
         reply::Kind::Redis(mut response) => response.results.pop(),
         _ => None,
-    }
-}
-
-/// Converts the failure of a step before the last. The unit has had no effect, and can be retried.
-fn without_effect(failure: Failure) -> Failure {
-    match failure.reason {
-        Reason::OutcomeUnknown => Failure {
-            reason: Reason::NoLeader,
-            ..failure
-        },
-        _ => failure,
     }
 }
 

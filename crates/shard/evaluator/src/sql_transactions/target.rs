@@ -27,13 +27,12 @@ use crate::databases::messages::database_message;
 use crate::pool::ReadPool;
 use crate::quotas::{Claim, Shares, StoredBytes};
 use crate::rights::Rights;
+use crate::staging::{pause_after_part, without_effect};
 
 /// Statements may take seconds, and a few of those must not keep the short ones waiting.
 const THREADS_PER_CORE: usize = 8;
 /// A waiter gives up this long before its deadline, so that its client learns why.
 const REFUSAL_MARGIN: Duration = Duration::from_millis(50);
-/// The longest pause between two staged parts.
-const PAUSE_MAX: Duration = Duration::from_millis(100);
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// A simulation's databases are small, so one of this many changes is staged all the same.
 const SIMULATED_STAGING_INTERVAL: u64 = 4;
@@ -265,12 +264,7 @@ impl Target {
                 earlier_reply: stored_reply(*executed),
             }),
             Ok(LockOutcome::Busy) => Err(busy()),
-            // This step changes nothing, so the request can simply be retried.
-            Err(failure) if failure.reason == Reason::OutcomeUnknown => Err(Failure {
-                reason: Reason::NoLeader,
-                ..failure
-            }),
-            Err(failure) => Err(failure),
+            Err(failure) => Err(without_effect(failure)),
         }
     }
 
@@ -380,7 +374,7 @@ impl Target {
     /// Checks a large change against the user's storage quota, so that no pages are replicated for
     /// a commit that the executor would refuse. Returns the change unmodified. Upgrades are exempt.
     async fn check_quota(&self, change: PendingChange) -> Result<PendingChange, Failure> {
-        let limit_bytes = self.quota_bytes();
+        let limit_bytes = self.context.rights.quota_bytes(&self.id.user);
         let has_quota = limit_bytes > 0;
         if !has_quota || self.is_upgrade() {
             return Ok(change);
@@ -398,14 +392,6 @@ impl Target {
             Ok(change)
         };
         self.blocking(check).await
-    }
-
-    /// Returns how much the user may store, or 0 if there is no limit.
-    fn quota_bytes(&self) -> u64 {
-        let policy = self.context.rights.policy();
-        policy
-            .quota(&self.id.user)
-            .map_or(0, |quota| quota.stored_bytes)
     }
 
     /// Records in the database's entry why its upgrade has failed.
@@ -501,11 +487,7 @@ impl StagedSet {
             let began = Instant::now();
             let command = self.command(Step::Stage(part));
             target.shard.execute(command, target.deadline).await?;
-
-            // Parts without a pause between them leave the replicas no time to flush, and then
-            // other users wait.
-            let pause = (began.elapsed() / 2).min(PAUSE_MAX);
-            tokio::time::sleep(pause).await;
+            pause_after_part(began).await;
         }
     }
 
