@@ -402,3 +402,20 @@ async fn a_large_reply_leaves_no_request_that_holds_up_a_stop() -> TestResult {
     assert!(!log.contains("their answers were cut off"), "{log}");
     Ok(())
 }
+
+/// A large script's heap may take 16 MB, and all large commands together 64 MB.
+const LOW_MEMORY: &str = "[limits]\nredis_memory_bytes = 32000000\ncall_memory_bytes = 4000000\n";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_quick_script_gets_the_large_heap_and_is_told_its_limit() -> TestResult {
+    let cluster = TestCluster::start(one_shard(1, LOW_MEMORY)).await?;
+    let mut redis = cluster.redis(1).await?;
+    let allocate = |bytes: usize| format!("EVAL \"return #string.rep('x', {bytes})\" 0");
+    redis.expect(&allocate(5_000_000), "5000000").await?;
+
+    let error = show(&redis.call(&allocate(20_000_000)).await?);
+    for expected in ["heap", "limits.redis_memory_bytes", "16000000"] {
+        assert!(error.contains(expected), "{error}");
+    }
+    Ok(())
+}

@@ -1,6 +1,7 @@
 //! Converts what a script returns, by the rules in "Redis Lua API reference".
 
 use bytes::Bytes;
+use cirrus_lua::sandbox::{LuaErrorKind, classify};
 use cirrus_proto::{Failure, Reason};
 use cirrus_redis_commands::{Context, Error, Reply, Result};
 use mlua::{LuaString, Table, Value};
@@ -30,7 +31,22 @@ const FORMAT_BYTES: usize = 3;
 /// Converts an error that a script could not catch.
 pub(crate) fn failure(error: mlua::Error) -> Error {
     let message = format!("the script was stopped, and has changed nothing: {error}");
-    Failure::new(Reason::ProcedureFailed, message).into()
+    let reason = match classify(&error, "user_script") {
+        LuaErrorKind::OutOfMemory => Reason::CallMemory,
+        LuaErrorKind::Raised { .. } => Reason::ProcedureFailed,
+    };
+    Failure::new(reason, message).into()
+}
+
+/// Returns the error for a full heap. Its reason lets the script run again with higher limits.
+pub(crate) fn heap_full(limit_bytes: usize) -> Error {
+    let message = format!(
+        "the script's heap needs more than the limit of {limit_bytes} bytes \
+         (limits.call_memory_bytes, or half of limits.redis_memory_bytes for a large script)"
+    );
+    Failure::new(Reason::ResultTooLarge, message)
+        .with("limit", limit_bytes)
+        .into()
 }
 
 /// Converts a script's result to a reply. A table below `depth_left` levels of nesting becomes an

@@ -1,6 +1,7 @@
 //! Finds the code that a command names, and runs it.
 
 use bytes::Bytes;
+use cirrus_proto::Reason;
 use cirrus_proto::v1::RedisScript;
 use cirrus_redis_commands::arguments::integer;
 use cirrus_redis_commands::names::sha1_hex;
@@ -11,6 +12,7 @@ use cirrus_redis_commands::{
 use crate::functions;
 use crate::machine::{Access, Callable, CodeKind, FLAGS, Invocation, Machine};
 use crate::machine_cache::MachineCache;
+use crate::result::heap_full;
 use crate::shebang::Shebang;
 
 /// Runs one shard's scripts. It has no virtual machine until the first one arrives.
@@ -48,7 +50,12 @@ impl Scripts for Interpreter {
 
         // An exceeded limit counts, whatever the command has returned.
         ended?;
-        outcome
+        match outcome {
+            Err(Error::Failure(failure)) if failure.reason == Reason::CallMemory => {
+                Err(heap_full(context.transaction().limits().call_memory_bytes))
+            }
+            outcome => outcome,
+        }
     }
 }
 

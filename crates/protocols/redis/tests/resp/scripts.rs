@@ -42,7 +42,7 @@ async fn a_script_that_exceeds_a_limit_changes_nothing_even_if_it_catches_the_er
             "pcall(redis.call, 'rpush', 'k', 1, ('x'):rep(2^21))",
             "-ERR VALUE_TOO_LARGE…",
         ),
-        ("return ('x'):rep(2^27)", "-ERR PROCEDURE_FAILED…"),
+        ("return ('x'):rep(2^29)", "-ERR RESULT_TOO_LARGE…"),
         ("local t = {} t[1], t[2] = t, t return t", "-ERR …"),
     ];
     for (rest, error) in cases {
