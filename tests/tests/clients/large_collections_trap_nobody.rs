@@ -419,3 +419,34 @@ async fn a_quick_script_gets_the_large_heap_and_is_told_its_limit() -> TestResul
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unread_replies_do_not_stop_another_users_large_command() -> TestResult {
+    let cluster = TestCluster::start(one_shard(1, LOW_MEMORY)).await?;
+    let read = format!("MGET{}", " k".repeat(14));
+
+    // The third command only has room once one of the earlier replies is gone.
+    let mut idle_clients = Vec::new();
+    for database in 0..3 {
+        let mut redis = cluster.redis(1).await?;
+        succeed(
+            &mut redis,
+            &format!("SELECT {database}\nSETRANGE k 999999 x"),
+        )
+        .await?;
+
+        let mut idle = cluster.redis(1).await?;
+        succeed(
+            &mut idle,
+            &format!("SELECT {database}\nMULTI\nINCR runs\n{read}"),
+        )
+        .await?;
+        idle.send("EXEC").await?;
+        idle_clients.push(idle);
+        eventually("the command has run once", async || {
+            redis.expect("GET runs", "1").await
+        })
+        .await?;
+    }
+    Ok(())
+}

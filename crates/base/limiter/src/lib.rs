@@ -39,7 +39,7 @@ pub use backlog::{Admitted, Backlog, Departure, Overload};
 pub use cache::FairCache;
 pub use limiter::{Limiter, Permit, Reservation, SteppedAside};
 pub use recent_median::RecentMedian;
-pub use semaphore::{FairPermit, FairSemaphore};
+pub use semaphore::{FairPermit, FairSemaphore, UserSlots};
 pub use service_time::ServiceTime;
 pub use tenant::Tenant;
 pub use turns::Turns;

@@ -13,8 +13,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 pub struct FairSemaphore {
     all: Arc<Semaphore>,
     reserved: usize,
-    /// For each user who waits for a reserved permit or has one, the right to it.
-    users: Mutex<BTreeMap<Vec<u8>, Weak<Semaphore>>>,
+    /// A user's slot is its right to a reserved permit.
+    rights: UserSlots,
 }
 
 /// One of the permits of a [`FairSemaphore`]. Dropping it gives it back.
@@ -29,7 +29,7 @@ impl FairSemaphore {
         FairSemaphore {
             all: Arc::new(Semaphore::new(count)),
             reserved: count / 2,
-            users: Mutex::default(),
+            rights: UserSlots::default(),
         }
     }
 
@@ -42,8 +42,7 @@ impl FairSemaphore {
         // If only reserved permits are left, the user first waits for its right to one of them.
         let mut right = None;
         if self.all.available_permits() <= self.reserved {
-            let acquired = self.right_of(user).acquire_owned().await;
-            right = Some(acquired.map_err(Failure::internal)?);
+            right = Some(self.rights.acquire(user).await?);
         }
 
         let acquired = self.all.clone().acquire_owned().await;
@@ -52,20 +51,36 @@ impl FairSemaphore {
             _right: right,
         })
     }
+}
 
-    /// Returns the semaphore whose only permit is the user's right to a reserved permit.
-    fn right_of(&self, user: &[u8]) -> Arc<Semaphore> {
+/// One slot for each user, for which that user's work waits in the order of its arrival.
+#[derive(Default)]
+pub struct UserSlots {
+    users: Mutex<BTreeMap<Vec<u8>, Weak<Semaphore>>>,
+}
+
+impl UserSlots {
+    /// Waits for the user's slot.
+    ///
+    /// # Errors
+    /// Like [`FairSemaphore::acquire`].
+    pub async fn acquire(&self, user: &[u8]) -> Result<OwnedSemaphorePermit, Failure> {
+        let acquired = self.slot_of(user).acquire_owned().await;
+        acquired.map_err(Failure::internal)
+    }
+
+    fn slot_of(&self, user: &[u8]) -> Arc<Semaphore> {
         let mut users = self.users.lock();
-        if let Some(right) = users.get(user).and_then(Weak::upgrade) {
-            return right;
+        if let Some(slot) = users.get(user).and_then(Weak::upgrade) {
+            return slot;
         }
 
-        // Forget the users who neither have their right nor wait for it.
-        users.retain(|_, right| right.strong_count() > 0);
+        // Forget the users who neither have their slot nor wait for it.
+        users.retain(|_, slot| slot.strong_count() > 0);
 
-        let right = Arc::new(Semaphore::new(1));
-        users.insert(user.to_vec(), Arc::downgrade(&right));
-        right
+        let slot = Arc::new(Semaphore::new(1));
+        users.insert(user.to_vec(), Arc::downgrade(&slot));
+        slot
     }
 }
 

@@ -45,8 +45,8 @@ pub struct Limits {
     pub call_memory_bytes: usize,
     /// Maximum length of a procedure call's result, in bytes.
     pub call_reply_bytes: usize,
-    /// Maximum memory of a large Redis command, transaction or script, in bytes. A node runs four
-    /// at a time, and keeps twice this amount of their replies.
+    /// Maximum memory of a large Redis command, transaction or script, in bytes. All of them on
+    /// a node share twice this amount, with their Lua heaps and their replies.
     pub redis_memory_bytes: usize,
     /// Maximum number of pairs in one page of a scan.
     pub scan_page_pairs: usize,

@@ -1,5 +1,6 @@
 //! Runs Redis's commands with their caller's rights.
 
+mod budget;
 mod large_units;
 mod open_replies;
 

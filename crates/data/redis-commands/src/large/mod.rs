@@ -56,6 +56,8 @@ pub struct Answer {
     pub result: RedisResult,
     /// Set if the result only names their first part.
     pub replies: Option<Replies>,
+    /// Whether the unit was aborted at a limit that rises with its memory.
+    pub is_out_of_memory: bool,
 }
 
 impl From<RedisResult> for Answer {
@@ -63,6 +65,7 @@ impl From<RedisResult> for Answer {
         Answer {
             result,
             replies: None,
+            is_out_of_memory: false,
         }
     }
 }

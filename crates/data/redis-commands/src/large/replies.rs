@@ -70,6 +70,7 @@ impl Replies {
         Answer {
             result,
             replies: Some(self),
+            is_out_of_memory: false,
         }
     }
 

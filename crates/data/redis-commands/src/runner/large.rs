@@ -10,7 +10,9 @@ use cirrus_proto::internal::v1::{RedisCommit, RedisExecute, RedisFinish, RedisJo
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{RedisExecuteResponse, RedisResult, RedisWait};
 
-use super::{RequestRun, RunMode, Runner, Scope, ScriptSupervisor, Scripts, UnitRun, aborted};
+use super::{
+    RequestRun, RunMode, Runner, Scope, ScriptSupervisor, Scripts, UnitRun, aborted, is_too_large,
+};
 use crate::arguments::is;
 use crate::blocked::postponed;
 use crate::large::{Answer, Replies};
@@ -48,7 +50,11 @@ impl<S: Scripts> Runner<S> {
         match unit_run.execute_large(&mut context) {
             Ok(answer) => Ok(answer),
             Err(Error::Failure(failure)) if failure.is_node_fault() => Err(*failure),
-            Err(error) => Ok(aborted(&error.into(), unit).into()),
+            Err(error) => Ok(Answer {
+                is_out_of_memory: matches!(&error, Error::Failure(cause) if is_too_large(cause)),
+                result: aborted(&error.into(), unit),
+                replies: None,
+            }),
         }
     }
 

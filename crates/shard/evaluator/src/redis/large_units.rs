@@ -2,6 +2,9 @@
 //!
 //! A unit that may write holds its user's lock from its first step to its last, and both have its
 //! request id. So a repeated request waits for the earlier attempt, and then finds its reply.
+//!
+//! A unit waits for its user's slot, then for the node's [`Budget`], and only then for the lock. So
+//! it holds up no writer while it queues.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -10,7 +13,7 @@ use std::time::Duration;
 use cirrus_kv::staged_changes::{ReadSet, StagedChange};
 use cirrus_kv::transactions::{Footprint, Interruption, Isolation};
 use cirrus_kv::{ShardHead, Transaction, describe, split};
-use cirrus_limiter::{FairSemaphore, Limiter, Tenant};
+use cirrus_limiter::UserSlots;
 use cirrus_platform::chance::Seed;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
@@ -23,13 +26,14 @@ use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{RedisExecuteResponse, RedisReplyPart, RedisResult, RedisRoute, RedisUnit};
 use cirrus_proto::{Failure, Reason};
 use cirrus_redis_commands::Postponement;
-use cirrus_redis_commands::large::{self, Outcome, Replies};
+use cirrus_redis_commands::large::{self, Outcome};
 use cirrus_replication::{
     Executed, LocalLock, LockOutcome, OwnedSnapshot, Shard, TransactionPermit,
 };
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
+use super::budget::{Allowance, Budget, Grant};
 use super::open_replies::{OpenReplies, OpenReply};
 use super::{Runner, guarded};
 use crate::calls::CallContext;
@@ -39,24 +43,17 @@ use crate::reads::check_rights;
 use crate::sql_transactions::erasures_of;
 use crate::staging::{pause_after_part, without_effect};
 
-/// Maximum number of large units that run or are staged at once on a node.
-const RUNNING_MAX: usize = 4;
-/// All replies that wait may take this many times the memory of one unit.
-const REPLY_MEMORY_FACTOR: usize = 2;
 /// Once a unit runs, it goes on beyond its request's deadline, and each step may take this long.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a reply may wait until the replaced pages are freed.
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(2);
-/// A unit whose replies have found no room runs again, so it must not come back at once.
-const NO_ROOM_PAUSE: Duration = Duration::from_secs(2);
 
 /// The large units on a node.
 pub struct LargeUnits {
     context: CallContext,
-    running: FairSemaphore,
+    slots: UserSlots,
+    budget: Budget,
     replies: Arc<OpenReplies>,
-    /// Counts bytes.
-    reply_memory: Limiter,
     reply_readers: ReadPool<()>,
 }
 
@@ -66,15 +63,12 @@ impl LargeUnits {
             "cirrus_redis_large_commands_total",
             "Redis commands, transactions and scripts that were too large for a shard's executor."
         );
-        let reply_bytes = context
-            .limits
-            .redis_memory_bytes
-            .saturating_mul(REPLY_MEMORY_FACTOR);
+        let replies = Arc::new(OpenReplies::default());
         Arc::new(LargeUnits {
             context: context.clone(),
-            running: FairSemaphore::new(RUNNING_MAX),
-            replies: Arc::default(),
-            reply_memory: Limiter::new("bytes in large Redis replies", reply_bytes),
+            slots: UserSlots::default(),
+            budget: Budget::new(&context.limits, &replies),
+            replies,
             reply_readers: ReadPool::new("reply"),
         })
     }
@@ -139,6 +133,13 @@ enum RunEnd {
     Done(Box<Run>),
     /// Transactions across shards have locked these users.
     Blocked(Footprint),
+}
+
+/// How an attempt with some allowance ends, unless it fails.
+enum Attempt {
+    Finished(Box<RedisResult>),
+    /// It has had no effect.
+    NeedsFullAllowance,
 }
 
 impl Unit {
@@ -207,8 +208,12 @@ impl Unit {
         if watched.any(|watch| routing_key(&watch.key) != self.user()) {
             return Ok(large::rerouted(RedisRoute::Unspecified));
         }
+
+        let slot = timeout_at(self.deadline, self.node.slots.acquire(self.user()));
+        let _slot = slot.await.map_err(|_| waited_too_long())??;
+        let mut allowance = Allowance::Initial;
         if !self.may_write() {
-            return self.run_and_finish().await;
+            return self.execute_within(&mut allowance, None).await;
         }
 
         let unit = self.clone();
@@ -218,7 +223,7 @@ impl Unit {
         // Somebody may change a key that the unit uses without naming it.
         let all_keys = RedisKeyLock::default();
         for keys in [named_keys, all_keys] {
-            match self.execute_after_waiters(keys).await {
+            match self.execute_after_waiters(&mut allowance, keys).await {
                 Err(failure) if failure.reason == Reason::ConditionFailed => {}
                 outcome => return outcome,
             }
@@ -232,13 +237,14 @@ impl Unit {
     /// Repeats the unit while it is postponed for blocked clients. It holds no lock in between.
     async fn execute_after_waiters(
         self: &Arc<Self>,
+        allowance: &mut Allowance,
         mut lock: RedisKeyLock,
     ) -> Result<RedisResult, Failure> {
         let mut job = self.request.jobs.first().copied().unwrap_or_default();
         let mut postponement = None;
         loop {
             lock.job = Some(job);
-            let result = self.execute_locked(lock.clone()).await?;
+            let result = self.execute_within(allowance, Some(lock.clone())).await?;
             if !result.is_postponed {
                 return Ok(result);
             }
@@ -250,10 +256,28 @@ impl Unit {
         }
     }
 
-    async fn execute_locked(self: &Arc<Self>, keys: RedisKeyLock) -> Result<RedisResult, Failure> {
-        match self.lock(keys).await? {
-            ControlFlow::Continue(_lock) => self.run_and_finish().await,
-            ControlFlow::Break(earlier_result) => Ok(earlier_result),
+    /// Executes the unit with these keys locked, and raises the allowance if that is too small.
+    async fn execute_within(
+        self: &Arc<Self>,
+        allowance: &mut Allowance,
+        keys: Option<RedisKeyLock>,
+    ) -> Result<RedisResult, Failure> {
+        loop {
+            let reserving = self.node.budget.reserve(self.user(), *allowance);
+            let reserved = timeout_at(self.deadline, reserving).await;
+            let grant = reserved.map_err(|_| waited_too_long())??;
+
+            let _lock = match &keys {
+                Some(keys) => match self.lock(keys.clone()).await? {
+                    ControlFlow::Continue(lock) => Some(lock),
+                    ControlFlow::Break(earlier_result) => return Ok(earlier_result),
+                },
+                None => None,
+            };
+            match self.run_and_finish(*allowance, grant).await? {
+                Attempt::Finished(result) => return Ok(*result),
+                Attempt::NeedsFullAllowance => *allowance = Allowance::Full,
+            }
         }
     }
 
@@ -275,38 +299,47 @@ impl Unit {
         })
     }
 
-    async fn run_and_finish(self: &Arc<Self>) -> Result<RedisResult, Failure> {
-        let turn = timeout_at(self.deadline, self.node.running.acquire(self.user()));
-        let _turn = turn.await.map_err(|_| waited_too_long())??;
-        let in_progress = Arc::new(self.delay_planned_changes().await?);
+    async fn run_and_finish(
+        self: &Arc<Self>,
+        allowance: Allowance,
+        grant: Grant<'_>,
+    ) -> Result<Attempt, Failure> {
+        let in_progress = self.delay_planned_changes().await?;
 
         let Run {
             outcome,
             snapshot,
             relies_on_clock,
-        } = *self.run().await?;
+        } = *self.run(allowance).await?;
         let Outcome { answer, change } = outcome;
+        if answer.is_out_of_memory && allowance == Allowance::Initial {
+            return Ok(Attempt::NeedsFullAllowance);
+        }
         if relies_on_clock {
             self.shard.store_clock(step_deadline()).await?;
         }
 
-        // This comes before the commit, after which nothing may refuse the replies.
         let first_part = answer.result.next_part;
-        let open_reply = match answer.replies {
-            Some(replies) => Some(self.reserve(replies, snapshot, &in_progress)?),
-            None => None,
-        };
-
         let finished = self.finish(answer.result, change).await;
         let may_be_fetched = match &finished {
             Ok(result) => result.next_part == first_part,
             Err(failure) => failure.reason == Reason::OutcomeUnknown,
         };
-        if may_be_fetched && let (Some(part), Some(reply)) = (first_part, open_reply) {
+        if may_be_fetched && let (Some(part), Some(replies)) = (first_part, answer.replies) {
+            let memory_bytes = replies.memory_bytes();
+            let reply = OpenReply {
+                user: self.user().to_vec(),
+                memory_bytes,
+                replies: Mutex::new(replies),
+                snapshot,
+                erasures: self.erasures,
+                _memory: grant.keep(memory_bytes)?,
+                _in_progress: in_progress,
+            };
             let idle_time = Duration::from_millis(self.shard.limits().answer_idle_ms);
             self.node.replies.open(part.reply_id, reply, idle_time);
         }
-        finished
+        Ok(Attempt::Finished(Box::new(finished?)))
     }
 
     async fn delay_planned_changes(&self) -> Result<TransactionPermit, Failure> {
@@ -322,7 +355,7 @@ impl Unit {
     }
 
     /// Runs the unit on a snapshot that has all acknowledged writes.
-    async fn run(self: &Arc<Self>) -> Result<Box<Run>, Failure> {
+    async fn run(self: &Arc<Self>, allowance: Allowance) -> Result<Box<Run>, Failure> {
         self.shard.read_barrier(self.deadline).await?;
 
         let mut users = Footprint::of_key(&self.request.key);
@@ -336,7 +369,7 @@ impl Unit {
                 unit.node
                     .context
                     .shares
-                    .measure(unit.claim(), || unit.run_on_snapshot())
+                    .measure(unit.claim(), || unit.run_on_snapshot(allowance))
             });
             match running.await.map_err(Failure::internal)?? {
                 RunEnd::Done(run) => return Ok(run),
@@ -349,7 +382,7 @@ impl Unit {
     }
 
     /// Blocks.
-    fn run_on_snapshot(&self) -> Result<RunEnd, Failure> {
+    fn run_on_snapshot(&self, allowance: Allowance) -> Result<RunEnd, Failure> {
         let context = &self.node.context;
         let limits = self.shard.limits();
         let snapshot = OwnedSnapshot::of(self.shard.state());
@@ -359,7 +392,7 @@ impl Unit {
         let reads = ReadSet::new(&snapshot, head.clock_ms);
         let boundary = context.catalog.boundary(self.shard.id(), &head)?;
         let isolation = Isolation::new(&reads, &head, boundary, describe(&self.command).scope());
-        let mut transaction = Transaction::isolated(&isolation, head, &large::limits(&limits));
+        let mut transaction = Transaction::isolated(&isolation, head, &allowance.limits(&limits));
         transaction.set_read_only(!self.may_write());
         transaction.set_seed(Some(Seed::draw()));
         transaction.set_durable_clock(ShardHead::load(&snapshot)?.clock_ms);
@@ -396,28 +429,6 @@ impl Unit {
             snapshot,
             relies_on_clock,
         })))
-    }
-
-    /// Takes the memory for replies from the caller's share.
-    fn reserve(
-        &self,
-        replies: Replies,
-        snapshot: OwnedSnapshot,
-        in_progress: &Arc<TransactionPermit>,
-    ) -> Result<OpenReply, Failure> {
-        let tenant = Tenant::of_principal_for_user(self.command.principal(), self.user());
-        let memory = self
-            .node
-            .reply_memory
-            .try_acquire_many(tenant, replies.memory_bytes())
-            .map_err(|failure| failure.retry_after(NO_ROOM_PAUSE))?;
-        Ok(OpenReply {
-            replies: Mutex::new(replies),
-            snapshot,
-            erasures: self.erasures,
-            _memory: memory,
-            _in_progress: in_progress.clone(),
-        })
     }
 
     /// Stores the change, and the result under the request's id, unless a watched key has changed.

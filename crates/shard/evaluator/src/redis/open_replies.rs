@@ -1,5 +1,6 @@
 //! The large replies that a leader keeps while their clients' nodes fetch them.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -10,19 +11,33 @@ use cirrus_replication::{OwnedSnapshot, TransactionPermit};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+/// If a unit needs a reply's memory, the client may pause for this long.
+const CONTENDED_IDLE_TIME: Duration = Duration::from_secs(5);
+/// It then has this long for the whole reply, so that reading slowly gains it little.
+const CONTENDED_LIFETIME: Duration = Duration::from_secs(15);
+
 pub(super) struct OpenReply {
+    pub(super) user: Vec<u8>,
+    pub(super) memory_bytes: usize,
     pub(super) replies: Mutex<Replies>,
     pub(super) snapshot: OwnedSnapshot,
     /// How often its user had been erased when the unit began.
     pub(super) erasures: u32,
     pub(super) _memory: Permit,
     /// Another leader could not continue the reply, so a planned change waits for it a little.
-    pub(super) _in_progress: Arc<TransactionPermit>,
+    pub(super) _in_progress: TransactionPermit,
 }
 
 struct Entry {
     reply: Arc<OpenReply>,
+    opened_at: Instant,
     used_at: Instant,
+}
+
+impl Entry {
+    fn overdue_at(&self) -> Instant {
+        (self.used_at + CONTENDED_IDLE_TIME).min(self.opened_at + CONTENDED_LIFETIME)
+    }
 }
 
 #[derive(Default)]
@@ -35,6 +50,7 @@ impl OpenReplies {
     pub(super) fn open(self: &Arc<Self>, id: u64, reply: OpenReply, idle_time: Duration) {
         let entry = Entry {
             reply: Arc::new(reply),
+            opened_at: Instant::now(),
             used_at: Instant::now(),
         };
         self.by_id.lock().insert(id, entry);
@@ -51,6 +67,28 @@ impl OpenReplies {
     pub(super) fn close(&self, id: u64) {
         // The reply's memory is freed after the lock.
         let _closed = self.by_id.lock().remove(&id);
+    }
+
+    /// Returns whether the selected replies took more than `bytes_max`. If so, closes the largest
+    /// one, provided that it is overdue.
+    pub(super) fn trim(&self, bytes_max: usize, selects: impl Fn(&OpenReply) -> bool) -> bool {
+        let by_id = self.by_id.lock();
+        let selected = || by_id.iter().filter(|(_, entry)| selects(&entry.reply));
+        let bytes: usize = selected().map(|(_, entry)| entry.reply.memory_bytes).sum();
+        if bytes <= bytes_max {
+            return false;
+        }
+
+        let overdue_id = selected()
+            .max_by_key(|(_, entry)| (entry.reply.memory_bytes, Reverse(entry.overdue_at())))
+            .filter(|(_, entry)| entry.overdue_at() <= Instant::now())
+            .map(|(id, _)| *id);
+        drop(by_id);
+        if let Some(id) = overdue_id {
+            tracing::info!("a slow client loses a large Redis reply, whose memory is needed");
+            self.close(id);
+        }
+        true
     }
 
     /// Closes a reply if it is idle. If it stays open, returns when to look again.
