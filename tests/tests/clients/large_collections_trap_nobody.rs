@@ -450,3 +450,30 @@ async fn unread_replies_do_not_stop_another_users_large_command() -> TestResult 
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_reply_ends_when_the_right_to_any_of_its_keys_does() -> TestResult {
+    let cluster = TestCluster::secure(1, 1, "").await?;
+    let lasting_rule = "allow read,write prefix={db0}runs";
+    let rules = [lasting_rule, "allow read,write prefix={db0}k"];
+    let login = format!("AUTH {}", cluster.account("narrow", &rules).await?);
+    let mut redis = cluster.redis(1).await?;
+    succeed(&mut redis, &format!("{login}\nSETRANGE k 999999 x")).await?;
+
+    // The sockets' buffers hold much less than this.
+    let read = format!("MGET{}", " k".repeat(60));
+    let mut reader = cluster.redis(1).await?;
+    succeed(&mut reader, &format!("{login}\nMULTI\nINCR runs\n{read}")).await?;
+    reader.send("EXEC").await?;
+    eventually("the command has run", async || {
+        redis.expect("GET runs", "1").await
+    })
+    .await?;
+
+    let cirrus = cluster.command_line();
+    cirrus
+        .succeeds(&["role", "set", "narrow", lasting_rule])
+        .await?;
+    assert!(reader.read().await.is_err());
+    Ok(())
+}

@@ -70,6 +70,12 @@ impl<'v> ReadSet<'v> {
         self.has_scanned.get()
     }
 
+    /// Returns the keys that were read; `None` if they were too many to note.
+    pub fn keys(&self) -> Option<Vec<Bytes>> {
+        let versions = self.versions.borrow();
+        (versions.len() <= KEYS_MAX).then(|| versions.keys().cloned().collect())
+    }
+
     fn live_version(&self, stored: Option<&Bytes>) -> Result<u64, ViewError> {
         let Some(stored) = stored else {
             return Ok(0);

@@ -3,6 +3,7 @@
 mod budget;
 mod large_units;
 mod open_replies;
+mod reply_rights;
 
 use std::cell::{Cell, RefCell};
 

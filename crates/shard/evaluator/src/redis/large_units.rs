@@ -35,6 +35,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::budget::{Allowance, Budget, Grant};
 use super::open_replies::{OpenReplies, OpenReply};
+use super::reply_rights::ReplyRights;
 use super::{Runner, guarded};
 use crate::calls::CallContext;
 use crate::pool::ReadPool;
@@ -124,6 +125,7 @@ struct Unit {
 struct Run {
     outcome: Outcome,
     snapshot: OwnedSnapshot,
+    rights: ReplyRights,
     /// Whether it has found a key expired at a time that the shard has not stored yet.
     relies_on_clock: bool,
 }
@@ -168,6 +170,8 @@ impl Unit {
         let read = move |(): &mut (), _: &_| {
             let limits = unit.shard.limits();
             let take = || {
+                let rights = &unit.node.context.rights;
+                open.rights.check(rights, unit.command.principal())?;
                 open.replies
                     .lock()
                     .part(part.index, &open.snapshot, &limits)
@@ -309,6 +313,7 @@ impl Unit {
         let Run {
             outcome,
             snapshot,
+            rights,
             relies_on_clock,
         } = *self.run(allowance).await?;
         let Outcome { answer, change } = outcome;
@@ -326,12 +331,13 @@ impl Unit {
             Err(failure) => failure.reason == Reason::OutcomeUnknown,
         };
         if may_be_fetched && let (Some(part), Some(replies)) = (first_part, answer.replies) {
-            let memory_bytes = replies.memory_bytes();
+            let memory_bytes = replies.memory_bytes() + rights.memory_bytes();
             let reply = OpenReply {
                 user: self.user().to_vec(),
                 memory_bytes,
                 replies: Mutex::new(replies),
                 snapshot,
+                rights,
                 erasures: self.erasures,
                 _memory: grant.keep(memory_bytes)?,
                 _in_progress: in_progress,
@@ -397,6 +403,7 @@ impl Unit {
         transaction.set_seed(Some(Seed::draw()));
         transaction.set_durable_clock(ShardHead::load(&snapshot)?.clock_ms);
 
+        let policy_before = context.rights.policy();
         let start = transaction.savepoint();
         let answer = guarded(
             &context.rights,
@@ -407,6 +414,7 @@ impl Unit {
             },
         );
         let relies_on_clock = transaction.relies_on_clock();
+        let rights = ReplyRights::new(&policy_before, &reads);
 
         let outcome = match isolation.take_interruption() {
             Some(Interruption::Blocked(blocked)) => return Ok(RunEnd::Blocked(blocked.footprint)),
@@ -427,6 +435,7 @@ impl Unit {
         Ok(RunEnd::Done(Box::new(Run {
             outcome,
             snapshot,
+            rights,
             relies_on_clock,
         })))
     }

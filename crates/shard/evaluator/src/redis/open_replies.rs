@@ -11,6 +11,8 @@ use cirrus_replication::{OwnedSnapshot, TransactionPermit};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::reply_rights::ReplyRights;
+
 /// If a unit needs a reply's memory, the client may pause for this long.
 const CONTENDED_IDLE_TIME: Duration = Duration::from_secs(5);
 /// It then has this long for the whole reply, so that reading slowly gains it little.
@@ -21,6 +23,7 @@ pub(super) struct OpenReply {
     pub(super) memory_bytes: usize,
     pub(super) replies: Mutex<Replies>,
     pub(super) snapshot: OwnedSnapshot,
+    pub(super) rights: ReplyRights,
     /// How often its user had been erased when the unit began.
     pub(super) erasures: u32,
     pub(super) _memory: Permit,
