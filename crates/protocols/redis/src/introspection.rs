@@ -40,7 +40,8 @@ pub(crate) fn hello(session: &Session) -> Reply {
     ])
 }
 
-/// `ROLE`: a master at replication offset 0, without replicas.
+/// `ROLE`: a master. It lists no replicas, since clients would connect to them and find masters.
+/// The offset is that of Redis's replication stream, of which nothing is ever sent.
 pub(crate) fn role() -> Reply {
     Reply::Array(vec!["master".into(), Reply::Integer(0), Reply::EMPTY])
 }
@@ -54,9 +55,13 @@ pub(crate) async fn wait(session: &Session, arguments: &[Bytes]) -> Result<Reply
     }
 
     let status = session.backend().status().await?;
+    Ok(followers_in_quorum(&status).into())
+}
+
+fn followers_in_quorum(status: &StatusResponse) -> usize {
     let data_shards = status.shards.iter().filter(|shard| !shard.slots.is_empty());
     let followers = data_shards.map(|shard| shard.voters.len() / 2).min();
-    Ok(followers.unwrap_or(0).into())
+    followers.unwrap_or(0)
 }
 
 /// A section of INFO.
@@ -87,12 +92,12 @@ pub(crate) async fn info(session: &Session, wanted: &[Bytes]) -> Result<Reply, E
     let cluster_enabled = u8::from(session.is_cluster());
 
     let mut sections = vec![
-        server_section(session, &status),
+        server_section(session, &status, &totals),
         clients_section(&totals),
-        memory_section(session, &status),
+        memory_section(&totals),
         Section::new("Persistence", "loading:0"),
         stats_section(&totals),
-        Section::new("Replication", "role:master\nconnected_slaves:0"),
+        replication_section(&status),
         Section::new("Cluster", format!("cluster_enabled:{cluster_enabled}")),
     ];
     sections.extend(keyspace_section(session, wanted).await?);
@@ -128,11 +133,11 @@ async fn keyspace_section(session: &Session, wanted: &[Bytes]) -> Result<Option<
     Ok(lines.map(|lines| Section::new(empty.title, lines)))
 }
 
-fn server_section(session: &Session, status: &StatusResponse) -> Section {
+fn server_section(session: &Session, status: &StatusResponse, totals: &RedisTotals) -> Section {
     let version = &status.version;
     let mode = mode(session);
     let bits = usize::BITS;
-    let uptime_seconds = session.service.started.elapsed().as_secs();
+    let uptime_seconds = totals.uptime_seconds;
     let uptime_days = uptime_seconds / SECONDS_PER_DAY;
 
     let lines = format!(
@@ -166,21 +171,22 @@ fn stats_section(totals: &RedisTotals) -> Section {
     Section::new("Stats", lines)
 }
 
-fn memory_section(session: &Session, status: &StatusResponse) -> Section {
-    // The process's memory would tell an end user about the others. Their status is redacted.
-    let resident_bytes = match session.backend().caller().end_user() {
-        Some(_) => None,
-        None => cirrus_platform::resident_bytes(),
-    };
-    // Libraries need this field, so the write buffers in the status stand in for it.
-    let buffers = status.shards.iter().map(|shard| shard.state_memory_bytes);
-    let bytes = resident_bytes.unwrap_or_else(|| buffers.sum());
-    let mebibytes = bytes as f64 / f64::from(1 << 20);
-    let scripts = session.tenant.scripts.lock().count();
+/// Clients pass this number of replicas to WAIT, so the two must agree.
+fn replication_section(status: &StatusResponse) -> Section {
+    let followers = followers_in_quorum(status);
+    let lines = format!("role:master\nconnected_slaves:{followers}");
+    Section::new("Replication", lines)
+}
+
+fn memory_section(totals: &RedisTotals) -> Section {
+    let usage = totals.resident_bytes.map_or_else(String::new, |bytes| {
+        let mebibytes = bytes as f64 / f64::from(1 << 20);
+        format!("used_memory:{bytes}\nused_memory_human:{mebibytes:.2}M\n")
+    });
+    let scripts = totals.cached_scripts;
 
     let lines = format!(
-        "used_memory:{bytes}\n\
-         used_memory_human:{mebibytes:.2}M\n\
+        "{usage}\
          maxmemory:0\n\
          maxmemory_policy:noeviction\n\
          number_of_cached_scripts:{scripts}"

@@ -18,7 +18,7 @@ pub(crate) struct Counters {
     pub(crate) commands: AtomicU64,
 }
 
-/// Returns the sums of all nodes that are reached; in a Redis Cluster, this node's figures.
+/// Returns the totals of all nodes that are reached; in a Redis Cluster, this node's figures.
 pub(crate) async fn of_all_nodes(session: &Session) -> RedisTotals {
     let responses = peers::ask(&session.tenant, Kind::GetTotals(RedisGetTotals {})).await;
 
@@ -28,6 +28,13 @@ pub(crate) async fn of_all_nodes(session: &Session) -> RedisTotals {
         sums.blocked_clients += totals.blocked_clients;
         sums.connections_received += totals.connections_received;
         sums.commands_processed += totals.commands_processed;
+        if let Some(bytes) = totals.resident_bytes {
+            *sums.resident_bytes.get_or_insert(0) += bytes;
+        }
+
+        // The service outlives the restart of a node, and each script is copied to all nodes.
+        sums.uptime_seconds = sums.uptime_seconds.max(totals.uptime_seconds);
+        sums.cached_scripts = sums.cached_scripts.max(totals.cached_scripts);
     }
     sums
 }
@@ -35,10 +42,19 @@ pub(crate) async fn of_all_nodes(session: &Session) -> RedisTotals {
 pub(crate) fn of_node(service: &Service, tenant: &Tenant) -> RedisTotals {
     let clients = service.clients_counted_with(tenant);
     let blocked = clients.iter().filter(|client| client.is_blocked());
+    // The process's memory would tell an end user about the others.
+    let resident_bytes = match tenant.backend.caller().end_user() {
+        Some(_) => None,
+        None => cirrus_platform::resident_bytes(),
+    };
+
     RedisTotals {
         connected_clients: clients.len() as u64,
         blocked_clients: blocked.count() as u64,
         connections_received: tenant.counters.connections.load(Relaxed),
         commands_processed: tenant.counters.commands.load(Relaxed),
+        uptime_seconds: service.started.elapsed().as_secs(),
+        resident_bytes,
+        cached_scripts: tenant.scripts.lock().count() as u64,
     }
 }

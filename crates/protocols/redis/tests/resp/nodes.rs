@@ -257,6 +257,19 @@ async fn the_last_config_set_holds_on_all_nodes() -> Result<()> {
         .await
 }
 
+#[tokio::test(start_paused = true)]
+async fn info_does_not_show_which_node_has_restarted() -> Result<()> {
+    let mut nodes = Node::three();
+    tokio::time::advance(std::time::Duration::from_secs(86_400)).await;
+    nodes[0].restart();
+
+    for node in &nodes {
+        let info = show(&connect(node).call("INFO server").await?);
+        assert!(info.contains("uptime_in_days:1\r"), "{info}");
+    }
+    Ok(())
+}
+
 #[tokio::test]
 async fn oversized_questions_reach_no_other_node() -> Result<()> {
     let [node, ..] = Node::three();
