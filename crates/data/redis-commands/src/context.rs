@@ -47,6 +47,8 @@ pub struct Context<'a, 'v> {
     pub(crate) begun_commands: u32,
     /// `None` until the unit compiles or flushes scripts.
     pub(crate) unit_scripts: Option<Box<UnitScripts>>,
+    /// The caller's `stream-node-max-entries`, or 0 for the default.
+    pub(crate) stream_block_entries: u32,
     /// Set by a blocking command that has found nothing.
     pub(crate) wait: Option<RedisWait>,
     /// Whether this is a [large unit](crate::large). Its work then only counts while it holds
@@ -82,6 +84,7 @@ impl<'a, 'v> Context<'a, 'v> {
             audience: None,
             begun_commands: 0,
             unit_scripts: None,
+            stream_block_entries: 0,
             wait: None,
             is_large: false,
             may_stream: false,

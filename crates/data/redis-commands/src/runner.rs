@@ -386,6 +386,7 @@ impl<'r> RequestRun<'r> {
         context.prefix = self.prefix.clone();
         context.resp3 = unit.resp3;
         context.audience = self.request.audience.as_deref();
+        context.stream_block_entries = self.request.stream_block_entries;
         context.cursors = Some(cursors);
         context
     }

@@ -12,19 +12,23 @@ use crate::peers;
 use crate::tenant::Tenant;
 
 /// What Redis's settings would be on a server that behaves like this one.
-const FIXED: [(&str, &str); 7] = [
+const FIXED: [(&str, &str); 8] = [
     ("appendfsync", "always"),
     ("appendonly", "yes"),
     ("maxmemory", "0"),
     ("maxmemory-policy", "noeviction"),
     ("notify-keyspace-events", ""),
     ("save", ""),
+    ("stream-node-max-bytes", "0"),
     ("timeout", "0"),
 ];
 
-/// These only choose between Redis's layouts in memory. They are remembered for the programs that
-/// tune them.
-const THRESHOLDS: [(&str, i64); 11] = [
+/// The size of the blocks in which `MAXLEN ~` and `MINID ~` trim a stream.
+const STREAM_BLOCK_ENTRIES: &str = "stream-node-max-entries";
+
+/// Except for [`STREAM_BLOCK_ENTRIES`], these only choose between Redis's layouts in memory. They
+/// are remembered for the programs that tune them.
+const THRESHOLDS: [(&str, i64); 10] = [
     ("hash-max-listpack-entries", 128),
     ("hash-max-listpack-value", 64),
     ("list-compress-depth", 0),
@@ -32,8 +36,7 @@ const THRESHOLDS: [(&str, i64); 11] = [
     ("set-max-intset-entries", 512),
     ("set-max-listpack-entries", 128),
     ("set-max-listpack-value", 64),
-    ("stream-node-max-bytes", 4096),
-    ("stream-node-max-entries", 100),
+    (STREAM_BLOCK_ENTRIES, 100),
     ("zset-max-listpack-entries", 128),
     ("zset-max-listpack-value", 64),
 ];
@@ -77,6 +80,12 @@ pub(crate) struct Config {
 }
 
 impl Config {
+    /// Returns 0 unless the setting was changed.
+    pub(crate) fn stream_block_entries(&self) -> u32 {
+        let setting = self.changed_thresholds.get(STREAM_BLOCK_ENTRIES);
+        setting.map_or(0, |setting| setting.value as u32)
+    }
+
     pub(crate) fn changes(&self) -> Vec<RedisSetting> {
         self.changed_thresholds.values().cloned().collect()
     }
@@ -138,7 +147,7 @@ impl Config {
         while let Some(name) = words.keyword() {
             let value = words.value()?;
             if let Some(threshold) = find_threshold(&name) {
-                changes.insert(threshold, integer(value)?);
+                changes.insert(threshold, parse_threshold(threshold, value)?);
             } else {
                 check_fixed(&name, value)?;
             }
@@ -163,6 +172,18 @@ fn find_threshold(name: &str) -> Option<&'static str> {
         .iter()
         .find(|(known, _)| *known == current_name)?;
     Some(known)
+}
+
+fn parse_threshold(name: &str, word: &[u8]) -> Result<i64, Error> {
+    let value = integer(word)?;
+    let limit = i64::from(u32::MAX);
+    if name == STREAM_BLOCK_ENTRIES && !(1..=limit).contains(&value) {
+        return fail(format!(
+            "CONFIG SET failed (possibly related to argument '{name}') - argument must be between \
+             1 and {limit} inclusive, but is {value}"
+        ));
+    }
+    Ok(value)
 }
 
 /// A fixed setting can only be set to the value that it has.

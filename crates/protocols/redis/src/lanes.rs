@@ -376,6 +376,9 @@ impl Lanes {
 
         let mut request = request_for(&units, jobs);
         request.set_route(route);
+        if may_write && let Some(tenant) = self.tenant.upgrade() {
+            request.stream_block_entries = tenant.config.lock().stream_block_entries();
+        }
         let has_peer_work = units.iter().any(|unit| unit.peer_work.is_some());
         let response = if has_peer_work && let Some(tenant) = self.tenant.upgrade() {
             Box::pin(peer_work::execute(&tenant, &units, request, may_write)).await?

@@ -32,6 +32,7 @@ impl Description for RedisExecute {
             scripts: Vec::new(),
             jobs: Vec::new(),
             audience: None,
+            stream_block_entries: 0,
             ..self.clone()
         }))
     }

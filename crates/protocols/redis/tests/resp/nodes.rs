@@ -271,6 +271,25 @@ async fn info_does_not_show_which_node_has_restarted() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_setting_for_streams_has_its_effect_on_all_nodes_or_is_refused() -> Result<()> {
+    let [mut admin, mut writer, _] = Node::three().each_ref().map(connect);
+    writer.call(&"XADD s * f v\n".repeat(30)).await?;
+    writer.expect("XTRIM s MAXLEN ~ 5", "0").await?;
+
+    admin
+        .expect("CONFIG SET stream-node-max-entries 10", "OK")
+        .await?;
+    writer.expect("XTRIM s MAXLEN ~ 5", "20").await?;
+
+    for setting in ["stream-node-max-entries -1", "stream-node-max-bytes 100"] {
+        admin
+            .expect(&format!("CONFIG SET {setting}"), "-ERR CONFIG SET failed…")
+            .await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn oversized_questions_reach_no_other_node() -> Result<()> {
     let [node, ..] = Node::three();
     let mut client = connect(&node);

@@ -7,10 +7,10 @@ use crate::arguments::{Words, or_unlimited};
 use crate::error::ensure;
 use crate::{Context, Result};
 
-/// With `~`, entries are trimmed in blocks of this many, as in Redis.
-const BLOCK_ENTRIES: u64 = 100;
-/// With `~` and without LIMIT, one command trims this many entries at most.
-const DEFAULT_LIMIT: u64 = 100 * BLOCK_ENTRIES;
+/// With `~`, entries are trimmed in blocks, as in Redis.
+const DEFAULT_BLOCK_ENTRIES: u64 = 100;
+/// With `~` and without LIMIT, one command trims this many blocks at most.
+const DEFAULT_LIMIT_BLOCKS: u64 = 100;
 
 /// Which entries stay.
 #[derive(Clone, Copy)]
@@ -118,11 +118,15 @@ impl Trim {
         };
 
         if self.is_approximate {
-            count = count.min(self.limit.unwrap_or(DEFAULT_LIMIT));
+            let block_entries = match context.stream_block_entries {
+                0 => DEFAULT_BLOCK_ENTRIES,
+                configured => u64::from(configured),
+            };
+            count = count.min(self.limit.unwrap_or(DEFAULT_LIMIT_BLOCKS * block_entries));
 
             // Only whole blocks go. The newest one counts as whole even if it is not full.
             if count != stream.length {
-                count -= count % BLOCK_ENTRIES;
+                count -= count % block_entries;
             }
         }
 
