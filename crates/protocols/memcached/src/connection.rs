@@ -14,7 +14,7 @@ use crate::request::{self, Request, Style};
 use crate::service::Service;
 use crate::socket::{End, Socket};
 use crate::statistics::VERSION;
-use crate::store::Store;
+use crate::store::{Access, Store};
 
 /// Number of a get's keys that are read at once.
 const READS_AT_ONCE: usize = 8;
@@ -183,9 +183,10 @@ impl<'s> Connection<'s> {
             } => self.get(store, keys, with_cas, exptime).await?,
             Request::Item(item, style) => {
                 let mode = item.mode();
+                let access = Access::of(&item);
                 self.count_set(mode);
                 match store.run(*item).await {
-                    Ok(outcome) => self.reply_with_item(mode, &style, &outcome)?,
+                    Ok(outcome) => self.reply_with_item(mode, access, &style, &outcome)?,
                     Err(failure) => self.fail(&failure)?,
                 }
             }
@@ -211,6 +212,7 @@ impl<'s> Connection<'s> {
     fn reply_with_item(
         &mut self,
         mode: ItemMode,
+        access: Access,
         style: &Style<'_>,
         outcome: &ItemOutcome,
     ) -> Result<(), End> {
@@ -223,7 +225,7 @@ impl<'s> Connection<'s> {
         let Some(reply) = reply::of_item(mode, style, outcome, now_ms) else {
             return Ok(());
         };
-        if let Err(no_room) = self.socket.reserve_for_reply(reply.len()) {
+        if let Err(no_room) = self.socket.reserve_for_reply(reply.len(), access) {
             return self.fail(&no_room);
         }
         self.reply(reply);
@@ -265,7 +267,10 @@ impl<'s> Connection<'s> {
             .await;
 
             let value_bytes = outcomes.iter().flatten().map(|item| item.value.len()).sum();
-            if let Err(no_room) = self.socket.reserve_for_reply(value_bytes) {
+            if let Err(no_room) = self
+                .socket
+                .reserve_for_reply(value_bytes, Access::of(&item))
+            {
                 return self.fail(&no_room);
             }
             for (key, outcome) in batch.iter().zip(outcomes) {

@@ -12,6 +12,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 
 use crate::request;
 use crate::service::Service;
+use crate::store::Access;
 
 /// A line, a value or a reply up to this size needs no permit.
 const SMALL_BYTES: usize = 8 << 10;
@@ -19,6 +20,8 @@ const SMALL_BYTES: usize = 8 << 10;
 const LINE_BYTES_MAX: usize = 1 << 20;
 /// The first byte of a request in the binary protocol.
 const BINARY_MAGIC: u8 = 0x80;
+/// A client must take a reply that has no permit in this time.
+const GRACE: Duration = Duration::from_millis(250);
 const LINE_END: &[u8; 2] = b"\r\n";
 
 /// Why a connection ends.
@@ -43,6 +46,8 @@ pub(crate) struct Socket<'s> {
     permits: Vec<Permit>,
     /// For the values among the unsent replies.
     reply_permit: Option<Permit>,
+    /// Whether the unsent replies need a permit, but have none.
+    lacks_reply_permit: bool,
     /// `None` until the client is authenticated.
     pub(crate) tenant: Option<Tenant>,
 }
@@ -67,6 +72,7 @@ impl<'s> Socket<'s> {
             unsent: Vec::new(),
             permits: Vec::new(),
             reply_permit: None,
+            lacks_reply_permit: false,
             tenant: None,
         }
     }
@@ -102,9 +108,18 @@ impl<'s> Socket<'s> {
         Ok(())
     }
 
-    /// Reserves room for values that are about to be pushed, until they are sent.
-    pub(crate) fn reserve_for_reply(&mut self, bytes: usize) -> Result<(), Failure> {
-        self.reply_permit = self.reserve(bytes)?;
+    /// Reserves room for values that are about to be pushed, until they are sent. Only a read is
+    /// refused: an error would deny that a change was made, so its reply gets [`GRACE`] instead.
+    pub(crate) fn reserve_for_reply(
+        &mut self,
+        bytes: usize,
+        access: Access,
+    ) -> Result<(), Failure> {
+        match self.reserve(bytes) {
+            Ok(permit) => self.reply_permit = permit,
+            Err(no_room) if access == Access::Read => return Err(no_room),
+            Err(_) => self.lacks_reply_permit = true,
+        }
         Ok(())
     }
 
@@ -239,6 +254,13 @@ impl<'s> Socket<'s> {
 
     pub(crate) async fn flush(&mut self) -> Result<(), End> {
         let _permit = self.reply_permit.take();
+        let timeout = if self.lacks_reply_permit {
+            GRACE
+        } else {
+            self.service.transfer_timeout
+        };
+        self.lacks_reply_permit = false;
+
         let unsent = std::mem::take(&mut self.unsent);
         if unsent.is_empty() {
             return Ok(());
@@ -248,6 +270,6 @@ impl<'s> Socket<'s> {
             self.stream.write_all(&unsent).await?;
             self.stream.flush().await
         };
-        within(self.service.transfer_timeout, writing).await
+        within(timeout, writing).await
     }
 }

@@ -13,6 +13,24 @@ use crate::service::Service;
 
 const DELETIONS_AT_ONCE: usize = 64;
 
+/// What a command does with its item.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Access {
+    Read,
+    Change,
+}
+
+impl Access {
+    pub(crate) fn of(item: &ChangeItem) -> Access {
+        // To touch an item without an exptime is to read it.
+        if item.mode() == ItemMode::Touch && item.exptime.is_none() {
+            Access::Read
+        } else {
+            Access::Change
+        }
+    }
+}
+
 pub(crate) struct Store<'s> {
     service: &'s Service,
     session: Session,
@@ -50,9 +68,7 @@ impl<'s> Store<'s> {
     pub(crate) async fn run(&self, item: ChangeItem) -> Result<ItemOutcome, Failure> {
         let key = self.stored_key(&item.key);
 
-        // To touch an item without an exptime is to read it.
-        let is_read = item.mode() == ItemMode::Touch && item.exptime.is_none();
-        if !is_read {
+        if Access::of(&item) == Access::Change {
             let change = ChangeItem {
                 key,
                 ..item.clone()
