@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use crate::backend::Backend;
 use crate::client::Client;
 use crate::command::{Command, Request};
-use crate::matching;
+use crate::matching::{self, MatchCost};
 use crate::metering::measured;
 
 /// What a subscription names.
@@ -112,11 +112,16 @@ type Subscribers = BTreeMap<Bytes, BTreeMap<u64, Arc<Client>>>;
 #[derive(Default)]
 pub(crate) struct Channels {
     subscribers: Mutex<ByFamily<Subscribers>>,
+    /// That of all patterns in `subscribers`, under whose lock it changes.
+    pattern_cost: Mutex<MatchCost>,
 }
 
 impl Channels {
     pub(crate) fn add(&self, family: Family, name: Bytes, client: &Arc<Client>) {
         let mut subscribers = self.subscribers.lock();
+        if family == Family::Pattern && !subscribers.patterns.contains_key(&name) {
+            self.pattern_cost.lock().include(&name);
+        }
         let clients = subscribers[family].entry(name).or_default();
         clients.insert(client.id, client.clone());
     }
@@ -130,7 +135,14 @@ impl Channels {
         clients.remove(&client.id);
         if clients.is_empty() {
             subscribers[family].remove(name);
+            if family == Family::Pattern {
+                self.pattern_cost.lock().exclude(name);
+            }
         }
+    }
+
+    pub(crate) fn pattern_cost(&self) -> MatchCost {
+        *self.pattern_cost.lock()
     }
 
     pub(crate) fn count_names(&self, family: Family) -> usize {
@@ -163,7 +175,7 @@ impl Channels {
             return topics;
         }
 
-        let matched = measured(backend, matching::filter_patterns(backend, globs, channel)).await;
+        let matched = measured(backend, matching::filter_patterns(backend, &globs, channel)).await;
         for name in matched {
             topics.push(Topic {
                 family: Family::Pattern,
@@ -173,17 +185,18 @@ impl Channels {
         topics
     }
 
-    pub(crate) async fn count_receivers(
+    /// Counts the subscribers of those of some patterns that match a channel.
+    pub(crate) async fn count_matching(
         &self,
         backend: &dyn Backend,
-        family: Family,
-        channel: &Bytes,
+        globs: &[Bytes],
+        channel: &[u8],
     ) -> usize {
-        let mut receivers = 0;
-        for topic in self.topics(backend, family, channel).await {
-            receivers += self.count_subscribers(topic.family, &topic.name);
-        }
-        receivers
+        let matched = measured(backend, matching::filter_patterns(backend, globs, channel)).await;
+        matched
+            .iter()
+            .map(|glob| self.count_subscribers(Family::Pattern, glob))
+            .sum()
     }
 
     /// Delivers the message in a changed key, if it has one.

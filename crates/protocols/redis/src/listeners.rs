@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use crate::backend::Backend;
 use crate::channels::{Channels, Family};
-use crate::matching::{self, MatchBudget};
+use crate::matching::{self, CALLER_STEPS_MAX, FEED_STEPS_MAX, MatchCost, REQUEST_STEPS_MAX};
 use crate::tenant::Tenant;
 
 /// What a topic in a list counts as, besides its name.
@@ -23,6 +23,8 @@ const TOPIC_BYTES: usize = 16;
 pub(crate) struct Listeners {
     /// By the prefix of the messages that they follow.
     by_feed: Mutex<HashMap<Bytes, LinkedHashMap<Caller, Listener>>>,
+    /// Held from checking new patterns until they are added, so that no two take the same room.
+    pub(crate) adding_patterns: Mutex<()>,
 }
 
 /// A caller who follows messages.
@@ -55,17 +57,24 @@ impl Listeners {
         backend: &dyn Backend,
         query: &RedisCountSubscribers,
     ) -> Result<Vec<RedisTopic>, Failure> {
-        let mut budget = MatchBudget::default();
+        let reached = self.reached_from(&query.prefix);
+        if query.with_patterns {
+            check_matching_cost(&reached, &query.channels)?;
+        }
+
         let mut topics = query.channels.clone();
-        for channels in self.reached_from(&query.prefix) {
+        for channels in reached {
+            let globs = if query.with_patterns {
+                channels.names(Family::Pattern)
+            } else {
+                Vec::new()
+            };
             for topic in &mut topics {
                 let family = Family::decode(topic.family).unwrap_or(Family::Channel);
-                let count = if query.with_patterns && family == Family::Channel {
-                    budget.spend(&channels.names(Family::Pattern), &topic.name)?;
-                    channels.count_receivers(backend, family, &topic.name).await
-                } else {
-                    channels.count_subscribers(family, &topic.name)
-                };
+                let mut count = channels.count_subscribers(family, &topic.name);
+                if family == Family::Channel && !globs.is_empty() {
+                    count += channels.count_matching(backend, &globs, &topic.name).await;
+                }
                 topic.subscribers += count as u64;
                 tokio::task::consume_budget().await;
             }
@@ -101,6 +110,21 @@ impl Listeners {
         }
         Ok(topics)
     }
+}
+
+fn check_matching_cost(reached: &[Arc<Channels>], topics: &[RedisTopic]) -> Result<(), Failure> {
+    // Patterns do not apply to shard channels.
+    let matched = topics
+        .iter()
+        .filter(|topic| topic.family != Family::ShardChannel.encode());
+    let count = matched.clone().count();
+    let bytes: usize = matched.map(|topic| topic.name.len()).sum();
+
+    let steps = reached
+        .iter()
+        .map(|channels| channels.pattern_cost().steps(count, bytes))
+        .sum();
+    matching::check_steps("the channels", steps, REQUEST_STEPS_MAX)
 }
 
 async fn matching_names(
@@ -154,6 +178,35 @@ impl Registration {
             tenant: tenant.clone(),
             feed_prefix: feed_prefix.clone(),
         }
+    }
+
+    /// Refuses further patterns with which a message's receivers could no longer be counted.
+    pub(crate) fn check_patterns(&self, globs: &[Bytes]) -> Result<(), Failure> {
+        let channels = &self.tenant.channels;
+        let mut added = MatchCost::default();
+        for glob in globs {
+            if channels.count_subscribers(Family::Pattern, glob) == 0 {
+                added.include(glob);
+            }
+        }
+        let added_steps = added.steps_for_longest_channel();
+
+        let own_steps = channels.pattern_cost().steps_for_longest_channel() + added_steps;
+        matching::check_steps("the caller's patterns", own_steps, CALLER_STEPS_MAX)?;
+
+        let all_steps = self.steps_of_feed() + added_steps;
+        matching::check_steps("all subscribers' patterns", all_steps, FEED_STEPS_MAX)
+    }
+
+    fn steps_of_feed(&self) -> usize {
+        let by_feed = self.tenant.listeners.by_feed.lock();
+        let listeners = by_feed
+            .get(&self.feed_prefix)
+            .expect("a registration keeps its feed's entry");
+        listeners
+            .values()
+            .map(|listener| listener.channels.pattern_cost().steps_for_longest_channel())
+            .sum()
     }
 }
 

@@ -24,6 +24,8 @@ use crate::{pubsub, scripts};
 
 /// This many of a script's keys and arguments are taken for possible channels.
 const GUESSED_CHANNELS_MAX: usize = 16;
+/// A request whose subscribers cannot be counted is shortened by this factor.
+const SHORTENING_FACTOR: usize = 8;
 
 /// What one unit needs.
 #[derive(Clone, Default)]
@@ -169,9 +171,7 @@ pub(crate) async fn execute(
 
     request.scripts.extend(missing_scripts(tenant, &work).await);
     if may_write {
-        request.audience = audience(tenant, &units[0].target.prefix, &work)
-            .await
-            .map(Box::new);
+        add_audience(tenant, units, &mut request).await;
     }
 
     let mut response = tenant.backend.execute(request, may_write).await?;
@@ -213,18 +213,44 @@ async fn missing_scripts(tenant: &Tenant, work: &[&PeerWork]) -> Vec<RedisScript
     found.into_values().map(|cached| cached.script).collect()
 }
 
-async fn audience(tenant: &Tenant, prefix: &Bytes, work: &[&PeerWork]) -> Option<RedisAudience> {
+/// Counts the subscribers for a request. If a node refuses to count for all its units, the later
+/// ones are left for the next request.
+async fn add_audience(tenant: &Tenant, units: &[&PendingUnit], request: &mut RedisExecute) {
+    loop {
+        let count = request.units.len();
+        match audience(tenant, &units[..count]).await {
+            Ok(audience) => {
+                request.audience = audience.map(Box::new);
+                return;
+            }
+            Err(_) if count > 1 => request.units.truncate(count.div_ceil(SHORTENING_FACTOR)),
+            // A node that cannot count must not keep the message from being published.
+            Err(_) => return,
+        }
+    }
+}
+
+/// Returns `None` if the units name no channel.
+async fn audience(tenant: &Tenant, units: &[&PendingUnit]) -> Result<Option<RedisAudience>, Error> {
+    let prefix = &units[0].target.prefix;
+    let work: Vec<&PeerWork> = units
+        .iter()
+        .filter_map(|unit| unit.peer_work.as_deref())
+        .collect();
+
     // A script can compute its channels.
     let has_publishing_script = work.iter().any(|unit| unit.has_publishing_script);
     if has_publishing_script && let Some(audience) = pubsub::whole_audience(tenant, prefix).await {
-        return Some(audience);
+        return Ok(Some(audience));
     }
 
-    let channels = named_channels(work);
+    let channels = named_channels(&work);
     if channels.is_empty() {
-        return None;
+        return Ok(None);
     }
-    pubsub::audience_of(tenant, prefix, channels).await
+    pubsub::audience_of(tenant, prefix, channels)
+        .await
+        .map(Some)
 }
 
 /// Returns as many different channels as may be counted. The guessed ones come last.

@@ -127,20 +127,19 @@ pub(crate) async fn whole_audience(tenant: &Tenant, prefix: &Bytes) -> Option<Re
     })
 }
 
-/// Counts the receivers of some channels; `None` if a node refuses to.
+/// Counts the receivers of some channels. Fails if a node refuses to.
 pub(crate) async fn audience_of(
     tenant: &Tenant,
     prefix: &Bytes,
     channels: Vec<RedisTopic>,
-) -> Option<RedisAudience> {
+) -> Result<RedisAudience, Error> {
     let query = RedisCountSubscribers {
         prefix: home(prefix),
         channels: merged(channels),
         with_patterns: true,
     };
-    // A node that cannot count must not keep the message from being published.
-    let topics = count_on_all_nodes(tenant, query).await.ok()?;
-    Some(RedisAudience {
+    let topics = count_on_all_nodes(tenant, query).await?;
+    Ok(RedisAudience {
         topics,
         is_complete: false,
     })

@@ -56,16 +56,16 @@ impl Subscriptions {
         command: &Command,
         prefix: &[u8],
     ) -> Result<Vec<Reply>, Error> {
-        let confirmations = if command.unsubscribes() {
-            self.unsubscribe(command)
+        let outcome = if command.unsubscribes() {
+            Ok(self.unsubscribe(command))
         } else {
             self.prepare(command.arguments(), prefix).await?;
-            self.subscribe(command)
+            self.try_subscribe(command)
         };
 
         let backend = &self.tenant.backend;
         backend.reserve(&mut self.reservation, self.bytes)?;
-        Ok(confirmations)
+        outcome
     }
 
     /// Checks the limits for further subscriptions, and makes sure that their messages will arrive.
@@ -107,6 +107,19 @@ impl Subscriptions {
         let wide = names::stored(names::MESSAGES, all);
         let narrow = names::stored(names::MESSAGES, own);
         self.tenant.messages.follow(&wide, &narrow).await
+    }
+
+    /// Subscribes to all of a command's names, or to none if they are too costly as patterns.
+    fn try_subscribe(&mut self, command: &Command) -> Result<Vec<Reply>, Error> {
+        if Family::of(command.spec.name) != Family::Pattern {
+            return Ok(self.subscribe(command));
+        }
+
+        let listeners = self.tenant.listeners.clone();
+        let _adding = listeners.adding_patterns.lock();
+        let registration = self.registration.as_ref().expect("`prepare` has set it");
+        registration.check_patterns(command.arguments())?;
+        Ok(self.subscribe(command))
     }
 
     fn subscribe(&mut self, command: &Command) -> Vec<Reply> {

@@ -301,20 +301,34 @@ async fn oversized_questions_reach_no_other_node() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test]
-async fn costly_patterns_leave_the_count_unknown_on_any_node() -> Result<()> {
+#[tokio::test(start_paused = true)]
+async fn costly_patterns_are_refused_and_publishers_keep_their_counts() -> Result<()> {
     let nodes = Node::three();
-    let mut subscriber = connect(&nodes[0]);
     let tail = "b".repeat(1000);
-    for number in 0..40 {
-        subscriber
-            .call(&format!("PSUBSCRIBE {number}*{tail}"))
-            .await?;
-    }
+    let patterns = String::from_iter((0..8).map(|number| format!("PSUBSCRIBE {number}*{tail}\n")));
+    let one_more = format!("PSUBSCRIBE 8*{tail}");
+    let refusal = "-ERR TOO_MANY_OPERATIONS…";
 
-    let publish = format!("PUBLISH {} m", "a".repeat(1000));
+    // Two callers use up their own limits, and with that the one for all.
+    let [mut first, mut second, mut third] = [&nodes[0]; 3].map(connect);
+    second.call("AUTH second \"\"").await?;
+    third.call("AUTH third \"\"").await?;
+    for subscriber in [&mut first, &mut second] {
+        subscriber.expect(&patterns, "[psubscribe…").await?;
+        subscriber.expect(&one_more, refusal).await?;
+    }
+    third.expect(&one_more, refusal).await?;
+    first.call(&format!("PUNSUBSCRIBE 0*{tail}")).await?;
+    third.expect(&one_more, "[psubscribe…").await?;
+
+    // One request cannot afford all these channels.
+    let pipeline = String::from_iter((0..20).map(|number| format!("PUBLISH 1-{number}{tail} m\n")));
     for node in &nodes {
-        connect(node).expect(&publish, "nil").await?;
+        let mut publisher = connect(node);
+        publisher.send(&pipeline).await?;
+        for _ in 0..20 {
+            publisher.expect("", "2").await?;
+        }
     }
     Ok(())
 }
