@@ -1,5 +1,6 @@
 //! Serves one connection, a command at a time.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
@@ -138,8 +139,8 @@ impl<'s> Connection<'s> {
     }
 
     async fn authenticate(&mut self, transport: &dyn Transport) -> Result<Store<'s>, End> {
-        let session = self.log_in(transport).await?;
-        self.socket.tenant = Some(session.client().tenant());
+        let session = Arc::new(self.log_in(transport).await?);
+        self.socket.session = Some(session.clone());
         Ok(Store::new(self.service, session))
     }
 

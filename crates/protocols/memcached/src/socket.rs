@@ -1,11 +1,16 @@
 //! Reads lines and values, and writes replies, in bounded memory and time.
 
+use std::future::poll_fn;
 use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_gateway::Session;
 use cirrus_gateway::drain::{DrainWatch, Phase, TrackedStream};
-use cirrus_limiter::{Permit, Tenant};
+use cirrus_limiter::Permit;
 use cirrus_platform::Stream;
 use cirrus_proto::{Failure, Reason};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -49,7 +54,7 @@ pub(crate) struct Socket<'s> {
     /// Whether the unsent replies need a permit, but have none.
     lacks_reply_permit: bool,
     /// `None` until the client is authenticated.
-    pub(crate) tenant: Option<Tenant>,
+    pub(crate) session: Option<Arc<Session>>,
 }
 
 /// Runs a transfer. If it fails or takes too long, the connection is closed.
@@ -63,6 +68,28 @@ async fn within<T>(
     }
 }
 
+/// Runs the skipping of refused input at the caller's expense, until its credentials are revoked.
+async fn charged<T>(
+    session: Option<Arc<Session>>,
+    skipping: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
+    let Some(session) = session else {
+        return skipping.await;
+    };
+
+    // Tokio ends each poll after a bounded number of reads, however fast the client sends.
+    let mut skipping = pin!(skipping);
+    poll_fn(|context| {
+        if session.revocation().is_some() {
+            return Poll::Ready(Err(io::Error::from(io::ErrorKind::PermissionDenied)));
+        }
+        let mut polled = Poll::Pending;
+        session.measure(&mut || polled = skipping.as_mut().poll(context));
+        polled
+    })
+    .await
+}
+
 impl<'s> Socket<'s> {
     pub(crate) fn new(service: &'s Service, stream: TrackedStream<Box<dyn Stream>>) -> Self {
         Socket {
@@ -73,7 +100,7 @@ impl<'s> Socket<'s> {
             permits: Vec::new(),
             reply_permit: None,
             lacks_reply_permit: false,
-            tenant: None,
+            session: None,
         }
     }
 
@@ -86,7 +113,7 @@ impl<'s> Socket<'s> {
         if bytes <= SMALL_BYTES {
             return Ok(None);
         }
-        let Some(tenant) = self.tenant else {
+        let Some(session) = &self.session else {
             return Err(Failure::too_large(
                 Reason::Unauthenticated,
                 "a request before the login",
@@ -95,6 +122,7 @@ impl<'s> Socket<'s> {
             ));
         };
 
+        let tenant = session.client().tenant();
         let size_kib = bytes >> 10;
         let permit = self.service.buffers.try_acquire_many(tenant, size_kib)?;
         Ok(Some(permit))
@@ -156,7 +184,8 @@ impl<'s> Socket<'s> {
                 if !request::is_get(&line) {
                     return Err(refusal.into());
                 }
-                within(self.service.transfer_timeout, self.skip_line()).await?;
+                let timeout = self.service.transfer_timeout;
+                within(timeout, charged(self.session.clone(), self.skip_line())).await?;
                 return Ok(Err(refusal));
             }
 
@@ -210,7 +239,9 @@ impl<'s> Socket<'s> {
                 self.stream.read_exact(buffer).await?;
             } else {
                 let mut refused = (&mut self.stream).take(bytes as u64);
-                tokio::io::copy_buf(&mut refused, &mut tokio::io::sink()).await?;
+                let mut sink = tokio::io::sink();
+                let skipping = tokio::io::copy_buf(&mut refused, &mut sink);
+                charged(self.session.clone(), skipping).await?;
             }
             self.stream.read_u16().await
         };

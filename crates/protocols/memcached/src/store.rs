@@ -1,5 +1,7 @@
 //! One client's items.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use cirrus_gateway::Session;
 use cirrus_proto::internal::v1::{ChangeItem, ItemMode, ItemOutcome, ItemStatus};
@@ -33,14 +35,14 @@ impl Access {
 
 pub(crate) struct Store<'s> {
     service: &'s Service,
-    session: Session,
+    session: Arc<Session>,
     prefix: Vec<u8>,
 }
 
 impl<'s> Store<'s> {
     /// The keys belong to the user to whom the client's token is restricted, or else to the
     /// configured one. Without either, they get no prefix.
-    pub(crate) fn new(service: &'s Service, session: Session) -> Self {
+    pub(crate) fn new(service: &'s Service, session: Arc<Session>) -> Self {
         let mut user = session.client().only_user();
         if user.is_empty() {
             user = service.settings.user.as_bytes();

@@ -138,7 +138,11 @@ impl Socket {
     /// Begins to skip the first request in the input.
     #[cold]
     fn refuse(&mut self, error: Error) {
-        let mut refusal = Box::new(Refusal::new(error, Instant::now() + self.timeout));
+        let payer = self
+            .payer
+            .clone()
+            .expect("nothing is skipped before the login");
+        let mut refusal = Box::new(Refusal::new(error, Instant::now() + self.timeout, payer));
         refusal.discard(&mut self.input);
         self.refusal = Some(refusal);
         self.framer = Framer::default();
@@ -289,7 +293,37 @@ impl Socket {
         if !self.make_room() {
             return Poll::Ready(Err(Closed));
         }
+        match self.refusal.take() {
+            None => self.poll_stream(context),
+            Some(mut refusal) => {
+                let read = self.poll_refused(context, &mut refusal);
+                self.refusal = Some(refusal);
+                read
+            }
+        }
+    }
 
+    /// Reads more of a refused request, at its caller's expense.
+    #[cold]
+    fn poll_refused(
+        &mut self,
+        context: &mut Context<'_>,
+        refusal: &mut Refusal,
+    ) -> Poll<Result<(), Closed>> {
+        ready!(refusal.poll_pause(context));
+
+        let mut read = Poll::Pending;
+        refusal
+            .payer
+            .measure(&mut || read = self.poll_stream(context));
+        if read.is_ready() {
+            refusal.begin_pause();
+        }
+        read
+    }
+
+    #[inline]
+    fn poll_stream(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Closed>> {
         // The reads grow while the client sends much.
         let room = (2 * self.held_bytes).clamp(READ_BYTES, READ_BYTES_MAX);
         self.input.reserve(room);

@@ -85,3 +85,17 @@ async fn a_quota_ends_a_connection_only_if_later_commands_would_go_astray() -> R
     assert!(client.read().await.is_err());
     Ok(())
 }
+
+#[tokio::test]
+async fn a_revocation_ends_the_skipping_of_a_request() -> Result<()> {
+    let node = Node::new();
+    let mut client = connect(&node);
+    client.write(b"PING\r\n*2000000000\r\n").await?;
+    client.expect("", "PONG").await?;
+
+    node.standing.lock().is_revoked = true;
+    client.write(b"$0\r\n\r\n").await?;
+    client.expect("", "-NOAUTH…").await?;
+    assert!(client.read().await.is_err());
+    Ok(())
+}
