@@ -48,9 +48,10 @@ pub trait Backend: Send + Sync {
     fn erasures(&self) -> u32;
     /// Returns why the caller's credentials no longer count, if that is so.
     fn revocation(&self) -> Option<Failure>;
-    /// Whether this node's copy of the rights lets the caller read a stored key.
-    fn may_read(&self, key: &[u8]) -> bool;
-    /// The same for reading the stored keys with this prefix.
+    /// Checks that this node's copy of the rights lets the caller read a stored key. A refusal is
+    /// audited.
+    fn check_read(&self, key: &[u8]) -> Result<(), Failure>;
+    /// Whether that copy lets the caller read the stored keys with this prefix.
     fn may_read_prefix(&self, prefix: &[u8]) -> bool;
     /// Returns how many nodes have a lower id than this one.
     fn node_rank(&self) -> u64;

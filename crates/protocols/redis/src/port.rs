@@ -146,8 +146,8 @@ impl Backend for LoggedIn {
         self.session.revocation()
     }
 
-    fn may_read(&self, key: &[u8]) -> bool {
-        self.session.may_read(key)
+    fn check_read(&self, key: &[u8]) -> Result<(), Failure> {
+        self.session.check_read(key)
     }
 
     fn node_rank(&self) -> u64 {

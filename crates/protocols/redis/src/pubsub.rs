@@ -43,13 +43,9 @@ fn home(prefix: &Bytes) -> Bytes {
 /// `PUBSUB subcommand [argument ...]`
 pub(crate) async fn describe(session: &Session, command: &Command) -> Result<Reply, Error> {
     let prefix = home(&session.prefix);
-    if !session
-        .backend()
-        .may_read(&names::stored(names::MESSAGES, &prefix))
-    {
-        let problem = "PUBSUB needs the right to subscribe";
-        return Err(Failure::new(Reason::PermissionDenied, problem).into());
-    }
+    // It needs the same right as subscribing.
+    let messages = names::stored(names::MESSAGES, &prefix);
+    session.backend().check_read(&messages)?;
 
     let family = Family::of(command.spec.name);
     if command.spec.name.ends_with("numsub") {

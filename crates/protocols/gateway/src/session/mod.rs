@@ -131,12 +131,15 @@ impl Session {
             .filter(|failure| failure.reason == Reason::Unauthenticated)
     }
 
-    /// Whether the client may read a key. A refusal is not audited.
-    pub fn may_read(&self, key: &[u8]) -> bool {
-        let policy = self.shared.gateway.authorizer.rights().policy();
-        policy
-            .decide(self.client().caller(), Action::Read, &Resource::Key(key))
-            .allowed
+    /// Checks that the client may read a key. A refusal is audited.
+    ///
+    /// # Errors
+    /// UNAUTHENTICATED, PERMISSION_DENIED, NOT_READY.
+    pub fn check_read(&self, key: &[u8]) -> Result<(), Failure> {
+        let rights = self.shared.gateway.authorizer.rights();
+        rights.check_quietly(&rights.policy(), self.client().caller(), |check| {
+            check(Action::Read, Resource::Key(key))
+        })
     }
 
     /// Whether the client's node has been without a quorum for longer than an election takes.

@@ -320,8 +320,8 @@ impl Backend for Node {
             .then(|| Failure::new(Reason::Unauthenticated, "the token was revoked"))
     }
 
-    fn may_read(&self, _: &[u8]) -> bool {
-        true
+    fn check_read(&self, _: &[u8]) -> Result<(), Failure> {
+        Ok(())
     }
 
     fn node_rank(&self) -> u64 {
