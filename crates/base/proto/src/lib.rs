@@ -28,6 +28,7 @@ pub mod latency_counts;
 pub mod limits;
 pub mod merge;
 pub mod name;
+pub mod parts;
 pub mod reason;
 pub mod releases;
 mod request_shape;

@@ -15,12 +15,13 @@ use cirrus_client::v1::{
 };
 use cirrus_client::{Client, Reason};
 use cirrus_proto::feature_level;
+use cirrus_proto::parts::cut_into_parts;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use indicatif::ProgressBar;
 use serde::Serialize;
 
 use crate::arguments::Global;
-use crate::collection_dump::{self, Words};
+use crate::collection_dump;
 use crate::export_format::{FORMAT, Line, Migration, MigrationFormat, Part, Pin, Text};
 use crate::exported_database::{ExportedDatabase, WithdrawnVersions};
 use crate::failure::{CommandError, Outcome};
@@ -465,7 +466,10 @@ async fn key_lines(
             CommandError::local(format!("key {}: {error}", output::cell(&pair.key)))
         })?;
 
-    let parts = split_into_lines(dump);
+    let commands = dump
+        .into_iter()
+        .map(|words| words.into_iter().map(Text).collect::<Vec<_>>());
+    let parts = cut_into_parts(commands, LINE_BYTES_TARGET, |words| json_bytes(words));
     let of = parts.len();
     let mut lines = Vec::new();
     for (number, commands) in (1..).zip(parts) {
@@ -480,22 +484,9 @@ async fn key_lines(
     Ok(lines)
 }
 
-/// Divides a collection's commands among at least one line.
-fn split_into_lines(commands: Vec<Words>) -> Vec<Vec<Vec<Text>>> {
-    let mut lines = Vec::new();
-    let mut line = Vec::new();
-    let mut bytes = 0;
-    for words in commands {
-        if bytes >= LINE_BYTES_TARGET {
-            lines.push(std::mem::take(&mut line));
-            bytes = 0;
-        }
-        // Each word also has two quotes and a comma.
-        bytes += words.iter().map(|word| word.len() + 3).sum::<usize>();
-        line.push(words.into_iter().map(Text).collect());
-    }
-    lines.push(line);
-    lines
+/// Estimates a command's size in a line, where each word also has two quotes and a comma.
+fn json_bytes(words: &[Text]) -> usize {
+    words.iter().map(|word| word.0.len() + 3).sum()
 }
 
 /// Fetches a database's file. Returns `None` if the database was removed after it was listed.

@@ -14,6 +14,7 @@ use cirrus_proto::internal::v1::{
     Effect, RestoredDatabase, RestoredUser, StagedPages, StoredDatabase, Table,
 };
 use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::parts::cut_into_parts;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::ValueType;
 use cirrus_proto::v1::{DatabaseDifference, KeyDifference, UserDifference};
@@ -128,23 +129,6 @@ fn expiry_index_bytes(key: &[u8], value: Option<&Value>) -> usize {
         Some(value) if value.expires_at_ms != 0 => size_of::<u64>() + key.len(),
         _ => 0,
     }
-}
-
-/// Cuts pages into the parts that one command stages. Without pages, returns one empty part.
-fn cut_into_parts<Page>(pages: Vec<Page>, size_bytes: impl Fn(&Page) -> usize) -> Vec<Vec<Page>> {
-    let mut parts = Vec::new();
-    let mut part = Vec::new();
-    let mut part_bytes = 0;
-    for page in pages {
-        if part_bytes >= PART_BYTES {
-            parts.push(std::mem::take(&mut part));
-            part_bytes = 0;
-        }
-        part_bytes += size_bytes(&page) + PAGE_KEY_BYTES;
-        part.push(page);
-    }
-    parts.push(part);
-    parts
 }
 
 /// Whether a user has a key or a database.
@@ -272,7 +256,7 @@ impl DesiredState {
         // An empty database needs its one empty part, since only a staged set can be published.
         let mut parts = Vec::new();
         let mut first_page = 1;
-        for part in cut_into_parts(pages, Bytes::len) {
+        for part in cut_into_parts(pages, PART_BYTES, |page| PAGE_KEY_BYTES + page.len()) {
             let page_count = part.len() as u32;
             parts.push(StagedPages {
                 database: Some(database_message(id)),
@@ -324,8 +308,9 @@ impl DesiredState {
             return Ok(Vec::new());
         }
 
-        let size_bytes = |page: &Effect| effect::value_after(page).map_or(0, Bytes::len);
-        let parts = cut_into_parts(effects, size_bytes)
+        let size_bytes =
+            |page: &Effect| PAGE_KEY_BYTES + effect::value_after(page).map_or(0, Bytes::len);
+        let parts = cut_into_parts(effects, PART_BYTES, size_bytes)
             .into_iter()
             .map(|pages| StagedCollections { pages });
         Ok(parts.collect())
@@ -547,16 +532,5 @@ mod tests {
         assert!(desired.compare(&MemoryView::new(), 0).is_ok());
         let refusal = desired.compare(&expiring_at(2000), 0).err().unwrap();
         assert_eq!(refusal.reason, Reason::WriteSetTooLarge);
-    }
-
-    #[test]
-    fn a_part_ends_with_the_page_that_fills_it() {
-        let cut = |sizes: Vec<usize>| cut_into_parts(sizes, |size_bytes| *size_bytes);
-        assert_eq!(
-            cut(vec![1, PART_BYTES, 2, 3]),
-            [vec![1, PART_BYTES], vec![2, 3]]
-        );
-        assert_eq!(cut(vec![PART_BYTES]), [vec![PART_BYTES]]);
-        assert_eq!(cut(Vec::new()), [Vec::<usize>::new()]);
     }
 }
