@@ -75,6 +75,20 @@ struct Reading {
 }
 
 impl Reading {
+    /// Reads the system clock, and dates the reading back to when its millisecond began. It would
+    /// otherwise lag by up to a millisecond, and give requests times from before they were sent.
+    fn of_system(system: &SystemClock) -> Reading {
+        let since_epoch = system.since_epoch();
+        let now = Instant::now();
+
+        let unix_ms = since_epoch.as_millis() as u64;
+        let fraction = since_epoch.saturating_sub(Duration::from_millis(unix_ms));
+        Reading {
+            at: now.checked_sub(fraction).unwrap_or(now),
+            unix_ms,
+        }
+    }
+
     /// Returns what the clock shows now if it has run at normal speed since this reading.
     fn now_ms(self) -> u64 {
         self.unix_ms
@@ -95,10 +109,7 @@ impl NodeClock {
             metrics::Unit::Seconds,
             "How far the system's clock is ahead of the median of all nodes' clocks"
         );
-        let own = Reading {
-            at: Instant::now(),
-            unix_ms: system.now_ms(),
-        };
+        let own = Reading::of_system(&system);
         Arc::new(NodeClock {
             system,
             own: ArcSwap::from_pointee(own),
@@ -179,7 +190,8 @@ impl NodeClock {
     /// Sets this node's time to that of the system clock, or to the nearest time that is within
     /// [`SKEW_MAX_MS`] of the median of all clocks.
     fn correct(&self) {
-        let system_ms = self.system_ms();
+        let system = Reading::of_system(&self.system);
+        let system_ms = system.unix_ms;
         let peers_ms = self.trusted_peers_ms();
         let committed_ms = self.committed_ms.load(Ordering::Relaxed);
         let median_ms = median(system_ms, &peers_ms, committed_ms);
@@ -189,7 +201,7 @@ impl NodeClock {
             median_ms.saturating_add(SKEW_MAX_MS),
         );
         self.own.store(Arc::new(Reading {
-            at: Instant::now(),
+            at: system.at,
             unix_ms: corrected_ms,
         }));
 
@@ -369,6 +381,21 @@ mod tests {
             NodeClock::new(SystemClock::new(move || read.load(Ordering::Relaxed))),
             system,
         )
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_clock_begins_each_millisecond_together_with_its_system_clock() {
+        let start = Instant::now();
+        let time_at_start = Duration::from_millis(NOON_MS) + Duration::from_micros(900);
+        let clock = NodeClock::new(SystemClock::precise(move || {
+            time_at_start + start.elapsed()
+        }));
+
+        for _ in 0..10 {
+            tokio::time::advance(Duration::from_micros(300)).await;
+            assert_eq!(clock.now().now_ms, clock.system_ms());
+            clock.correct();
+        }
     }
 
     #[tokio::test(start_paused = true)]
