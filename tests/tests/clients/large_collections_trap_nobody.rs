@@ -421,33 +421,42 @@ async fn a_quick_script_gets_the_large_heap_and_is_told_its_limit() -> TestResul
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unread_replies_do_not_stop_another_users_large_command() -> TestResult {
+async fn unread_replies_make_room_for_others_unless_their_command_has_written() -> TestResult {
     let cluster = TestCluster::start(one_shard(1, LOW_MEMORY)).await?;
-    let read = format!("MGET{}", " k".repeat(14));
-
-    // The third command only has room once one of the earlier replies is gone.
-    let mut idle_clients = Vec::new();
-    for database in 0..3 {
+    let read = |megabytes| format!("MGET{}", " k".repeat(megabytes));
+    let connect = async |database: u32| {
         let mut redis = cluster.redis(1).await?;
         succeed(
             &mut redis,
             &format!("SELECT {database}\nSETRANGE k 999999 x"),
         )
         .await?;
+        anyhow::Ok(redis)
+    };
 
-        let mut idle = cluster.redis(1).await?;
-        succeed(
-            &mut idle,
-            &format!("SELECT {database}\nMULTI\nINCR runs\n{read}"),
-        )
-        .await?;
-        idle.send("EXEC").await?;
-        idle_clients.push(idle);
-        eventually("the command has run once", async || {
-            redis.expect("GET runs", "1").await
-        })
-        .await?;
+    // The writer has the oldest and the largest reply.
+    let mut writer = connect(0).await?;
+    succeed(&mut writer, &format!("MULTI\nINCR runs\n{}", read(14))).await?;
+    writer.send("EXEC").await?;
+    let mut observer = cluster.redis(1).await?;
+    eventually("the writer has run", async || {
+        observer.expect("GET runs", "1").await
+    })
+    .await?;
+
+    // The second reader only has room once another reply is gone.
+    let mut readers = [connect(1).await?, connect(2).await?];
+    for reader in &mut readers {
+        reader.send(&read(13)).await?;
     }
+    eventually("a reply is evicted", async || {
+        let log = cluster.log_of(1)?;
+        anyhow::ensure!(log.contains("loses a large Redis reply"), "{log}");
+        Ok(())
+    })
+    .await?;
+
+    assert!(show(&writer.read().await?).len() > 14_000_000);
     Ok(())
 }
 

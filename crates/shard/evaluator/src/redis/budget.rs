@@ -112,7 +112,10 @@ impl Budget {
     ) -> Result<Grant<'_>, Failure> {
         // A user who is held up by its own replies waits outside the queues.
         let spare_bytes = self.memory.capacity() - Allowance::Full.bytes(&self.limits);
-        while self.replies.trim(spare_bytes, |reply| reply.user == user) {
+        while !self
+            .replies
+            .fit_or_evict(spare_bytes, |reply| reply.user == user)
+        {
             tokio::time::sleep(POLL_PAUSE).await;
         }
 
@@ -120,9 +123,9 @@ impl Budget {
             Allowance::Initial => None,
             Allowance::Full => Some(self.full_turn.lock().await),
         };
-        let running = self.running.acquire().await.map_err(Failure::internal)?;
         let bytes = allowance.bytes(&self.limits);
         let memory = self.take_memory(bytes).await?;
+        let running = self.running.acquire().await.map_err(Failure::internal)?;
         Ok(Grant {
             memory,
             bytes,
@@ -132,14 +135,21 @@ impl Budget {
     }
 
     async fn take_memory(&self, bytes: usize) -> Result<Permit, Failure> {
-        let _first_in_queue = self.queue.lock().await;
         let bytes_for_others = self.memory.capacity() - bytes;
-        while self.memory.in_use() > bytes_for_others {
-            // Running units end by themselves, but replies depend on their clients.
-            self.replies.trim(bytes_for_others, |_| true);
+        loop {
+            // Running units end by themselves, so the queue may wait for them.
+            let first_in_queue = self.queue.lock().await;
+            while self.replies.fit_or_evict(bytes_for_others, |_| true) {
+                if self.memory.in_use() <= bytes_for_others {
+                    return self.memory.try_acquire_many(Tenant::NONE, bytes);
+                }
+                tokio::time::sleep(POLL_PAUSE).await;
+            }
+
+            // Replies depend on their clients, so smaller units pass meanwhile.
+            drop(first_in_queue);
             tokio::time::sleep(POLL_PAUSE).await;
         }
-        self.memory.try_acquire_many(Tenant::NONE, bytes)
     }
 }
 
@@ -169,7 +179,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn replies_count_and_small_units_do_not_starve_a_full_one() {
+    async fn small_units_do_not_starve_a_full_one() {
         let budget = Budget::new(&Limits::DEFAULT, &Arc::default());
         let grant = budget.reserve(b"a", Full).await.unwrap();
         let reply = grant.keep(300 << 20).unwrap();

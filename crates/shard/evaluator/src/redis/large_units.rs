@@ -1,6 +1,6 @@
 //! Takes the steps of [large units](cirrus_redis_commands::large) on their shards' leaders.
 //!
-//! A unit that may write holds its user's lock from its first step to its last, and both have its
+//! A run that may write holds its user's lock from its first step to its last, and both have the
 //! request id. So a repeated request waits for the earlier attempt, and then finds its reply.
 //!
 //! A unit waits for its user's slot, then for the node's [`Budget`], and only then for the lock. So
@@ -213,8 +213,6 @@ impl Unit {
             return Ok(large::rerouted(RedisRoute::Unspecified));
         }
 
-        let slot = timeout_at(self.deadline, self.node.slots.acquire(self.user()));
-        let _slot = slot.await.map_err(|_| waited_too_long())??;
         let mut allowance = Allowance::Initial;
         if !self.may_write() {
             return self.execute_within(&mut allowance, None).await;
@@ -238,7 +236,7 @@ impl Unit {
             .await
     }
 
-    /// Repeats the unit while it is postponed for blocked clients. It holds no lock in between.
+    /// Repeats the unit while it is postponed for blocked clients. It holds nothing in between.
     async fn execute_after_waiters(
         self: &Arc<Self>,
         allowance: &mut Allowance,
@@ -266,6 +264,17 @@ impl Unit {
         allowance: &mut Allowance,
         keys: Option<RedisKeyLock>,
     ) -> Result<RedisResult, Failure> {
+        let slot = timeout_at(self.deadline, self.node.slots.acquire(self.user()));
+        let _slot = slot.await.map_err(|_| waited_too_long())??;
+
+        // A repeated request must not wait for the memory that its own reply holds.
+        if let (Some(id), Some(keys)) = (&self.request.request_id, &keys)
+            && self.node.replies.has_reply_to(id)
+            && let ControlFlow::Break(earlier_result) = self.lock(keys.clone()).await?
+        {
+            return Ok(earlier_result);
+        }
+
         loop {
             let reserving = self.node.budget.reserve(self.user(), *allowance);
             let reserved = timeout_at(self.deadline, reserving).await;
@@ -324,6 +333,9 @@ impl Unit {
             self.shard.store_clock(step_deadline()).await?;
         }
 
+        let has_written = change
+            .as_ref()
+            .is_some_and(|change| !change.commit.writes.is_empty());
         let first_part = answer.result.next_part;
         let finished = self.finish(answer.result, change).await;
         let may_be_fetched = match &finished {
@@ -334,6 +346,8 @@ impl Unit {
             let memory_bytes = replies.memory_bytes() + rights.memory_bytes();
             let reply = OpenReply {
                 user: self.user().to_vec(),
+                request_id: self.request.request_id.clone(),
+                has_written,
                 memory_bytes,
                 replies: Mutex::new(replies),
                 snapshot,

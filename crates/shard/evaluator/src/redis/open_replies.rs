@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use cirrus_limiter::Permit;
+use cirrus_proto::v1::RequestId;
 use cirrus_redis_commands::large::Replies;
 use cirrus_replication::{OwnedSnapshot, TransactionPermit};
 use parking_lot::Mutex;
@@ -20,6 +21,9 @@ const CONTENDED_LIFETIME: Duration = Duration::from_secs(15);
 
 pub(super) struct OpenReply {
     pub(super) user: Vec<u8>,
+    pub(super) request_id: Option<RequestId>,
+    /// The reply of a write may hold popped elements, so it is never evicted.
+    pub(super) has_written: bool,
     pub(super) memory_bytes: usize,
     pub(super) replies: Mutex<Replies>,
     pub(super) snapshot: OwnedSnapshot,
@@ -72,17 +76,30 @@ impl OpenReplies {
         let _closed = self.by_id.lock().remove(&id);
     }
 
-    /// Returns whether the selected replies took more than `bytes_max`. If so, closes the largest
-    /// one, provided that it is overdue.
-    pub(super) fn trim(&self, bytes_max: usize, selects: impl Fn(&OpenReply) -> bool) -> bool {
+    /// Whether an earlier attempt of this request has left a reply.
+    pub(super) fn has_reply_to(&self, request_id: &RequestId) -> bool {
+        let by_id = self.by_id.lock();
+        by_id
+            .values()
+            .any(|entry| entry.reply.request_id.as_ref() == Some(request_id))
+    }
+
+    /// Returns whether the selected replies fit into `bytes_max`. If they do not, evicts the
+    /// largest reply of a read, provided that it is overdue.
+    pub(super) fn fit_or_evict(
+        &self,
+        bytes_max: usize,
+        selects: impl Fn(&OpenReply) -> bool,
+    ) -> bool {
         let by_id = self.by_id.lock();
         let selected = || by_id.iter().filter(|(_, entry)| selects(&entry.reply));
         let bytes: usize = selected().map(|(_, entry)| entry.reply.memory_bytes).sum();
         if bytes <= bytes_max {
-            return false;
+            return true;
         }
 
         let overdue_id = selected()
+            .filter(|(_, entry)| !entry.reply.has_written)
             .max_by_key(|(_, entry)| (entry.reply.memory_bytes, Reverse(entry.overdue_at())))
             .filter(|(_, entry)| entry.overdue_at() <= Instant::now())
             .map(|(id, _)| *id);
@@ -91,7 +108,7 @@ impl OpenReplies {
             tracing::info!("a slow client loses a large Redis reply, whose memory is needed");
             self.close(id);
         }
-        true
+        false
     }
 
     /// Closes a reply if it is idle. If it stays open, returns when to look again.
