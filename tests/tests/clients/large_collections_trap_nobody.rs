@@ -412,6 +412,14 @@ async fn a_quick_script_gets_the_large_heap_and_is_told_its_limit() -> TestResul
     let mut redis = cluster.redis(1).await?;
     let allocate = |bytes: usize| format!("EVAL \"return #string.rep('x', {bytes})\" 0");
     redis.expect(&allocate(5_000_000), "5000000").await?;
+    for catching in [
+        "pcall(string.rep",
+        "xpcall(string.rep, type",
+        "coroutine.resume(coroutine.create(string.rep)",
+    ] {
+        let script = format!("EVAL \"return #select(2, {catching}, 'x', 5000000))\" 0");
+        redis.expect(&script, "5000000").await?;
+    }
 
     let error = show(&redis.call(&allocate(20_000_000)).await?);
     for expected in ["heap", "limits.redis_memory_bytes", "16000000"] {

@@ -2,13 +2,14 @@
 local globals, environment, known_flags, sha1, log, compile = ...
 
 local FUNCTIONS_MAX, TEXT_BYTES_MAX = 1000, 1024
+local OUT_OF_MEMORY = "not enough memory"
 
 -- While a script runs: the function that runs its commands, and its version of the protocol. While a library loads: its functions.
 local call, resp3, registered = nil, false, nil
 
 for name in string.gmatch([[
-    assert collectgarbage coroutine gcinfo getmetatable ipairs math next pairs rawequal rawget rawset select setmetatable string table
-    tonumber tostring type unpack xpcall
+    assert collectgarbage gcinfo getmetatable ipairs math next pairs rawequal rawget rawset select setmetatable string table
+    tonumber tostring type unpack
 ]], "%S+") do
     environment[name] = globals[name]
 end
@@ -41,9 +42,30 @@ local function unwrap(succeeded, ...)
     return false, text_of((...)) or (...)
 end
 
-function environment.pcall(...)
-    return unwrap(pcall(...))
+-- A script cannot catch a lack of memory. It is undone instead, and may run again with a larger heap.
+local function unless_out_of_memory(succeeded, ...)
+    if not succeeded and (...) == OUT_OF_MEMORY then
+        error(OUT_OF_MEMORY, 0)
+    end
+    return succeeded, ...
 end
+
+function environment.pcall(...)
+    return unwrap(unless_out_of_memory(pcall(...)))
+end
+
+function environment.xpcall(run, handler, ...)
+    local function handle(problem)
+        return if problem == OUT_OF_MEMORY then problem else handler(problem)
+    end
+    return unless_out_of_memory(xpcall(run, handle, ...))
+end
+
+environment.coroutine = table.clone(globals.coroutine)
+function environment.coroutine.resume(...)
+    return unless_out_of_memory(globals.coroutine.resume(...))
+end
+table.freeze(environment.coroutine)
 
 local redis = {
     LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
@@ -149,8 +171,8 @@ local function protected(run, ...)
     environment.cjson.reset()
     local succeeded, outcome = xpcall(run, describe, ...)
     -- A script that has run out of memory is killed.
-    if not succeeded and (type(outcome) ~= "table" or outcome[1] == "ERR not enough memory") then
-        error("not enough memory", 0)
+    if not succeeded and (type(outcome) ~= "table" or outcome[1] == "ERR " .. OUT_OF_MEMORY) then
+        error(OUT_OF_MEMORY, 0)
     end
     return succeeded, outcome
 end

@@ -51,7 +51,7 @@ impl<S: Scripts> Runner<S> {
             Ok(answer) => Ok(answer),
             Err(Error::Failure(failure)) if failure.is_node_fault() => Err(*failure),
             Err(error) => Ok(Answer {
-                is_out_of_memory: matches!(&error, Error::Failure(cause) if is_too_large(cause)),
+                is_out_of_memory: is_out_of_memory(&error),
                 result: aborted(&error.into(), unit),
                 replies: None,
             }),
@@ -198,4 +198,16 @@ impl UnitRun<'_> {
 pub(super) fn needs_executor(words: &[Bytes]) -> bool {
     // Only the executor's runner can tell whether a missing key has stayed so.
     is(&words[0], "watch")
+}
+
+/// Whether more memory could help a unit that has failed.
+fn is_out_of_memory(error: &Error) -> bool {
+    let Error::Failure(failure) = error else {
+        return false;
+    };
+    let is_out_of_time = failure
+        .metadata
+        .get("field")
+        .is_some_and(|field| field == "cpu_ms");
+    is_too_large(failure) && !is_out_of_time
 }
