@@ -131,7 +131,7 @@ async fn wait_counts_the_followers_in_a_quorum() -> TestResult {
     let mut redis = cluster.redis(1).await?;
     eventually("all replicas vote", async || {
         let replication = show(&redis.call("INFO replication").await?);
-        anyhow::ensure!(replication.contains("connected_slaves:1"), "{replication}");
+        anyhow::ensure!(!replication.contains("connected_slaves"), "{replication}");
         redis.expect("SET k v\nWAIT 1 0", "1").await
     })
     .await?;

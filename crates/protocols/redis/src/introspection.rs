@@ -97,7 +97,7 @@ pub(crate) async fn info(session: &Session, wanted: &[Bytes]) -> Result<Reply, E
         memory_section(&totals),
         Section::new("Persistence", "loading:0"),
         stats_section(&totals),
-        replication_section(&status),
+        Section::new("Replication", "role:master"),
         Section::new("Cluster", format!("cluster_enabled:{cluster_enabled}")),
     ];
     sections.extend(keyspace_section(session, wanted).await?);
@@ -169,13 +169,6 @@ fn stats_section(totals: &RedisTotals) -> Section {
          evicted_keys:0"
     );
     Section::new("Stats", lines)
-}
-
-/// Clients pass this number of replicas to WAIT, so the two must agree.
-fn replication_section(status: &StatusResponse) -> Section {
-    let followers = followers_in_quorum(status);
-    let lines = format!("role:master\nconnected_slaves:{followers}");
-    Section::new("Replication", lines)
 }
 
 fn memory_section(totals: &RedisTotals) -> Section {
