@@ -11,7 +11,8 @@ use cirrus_proto::internal::v1::StoredAuthority;
 use cirrus_proto::v1::IssuedCertificate;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, SanType, SubjectPublicKeyInfo, date_time_ymd,
+    Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType, SubjectPublicKeyInfo,
+    date_time_ymd,
 };
 
 use crate::certificate::{AUTHORITY_NAME, Certificate, Holder, is_cluster_id};
@@ -43,9 +44,7 @@ impl NewKey {
     /// # Errors
     /// If the system has no random numbers.
     pub fn generate() -> io::Result<NewKey> {
-        KeyPair::generate()
-            .map(|pair| NewKey::of(&pair))
-            .map_err(invalid)
+        generate_key_pair().map(|pair| NewKey::of(&pair))
     }
 
     pub(crate) fn of(pair: &KeyPair) -> NewKey {
@@ -54,6 +53,11 @@ impl NewKey {
             public: pair.public_key_pem(),
         }
     }
+}
+
+/// The curve is named, since rcgen's default is P-384, which Envoy does not offer by default.
+fn generate_key_pair() -> io::Result<KeyPair> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(invalid)
 }
 
 /// What a certificate should say.
@@ -88,10 +92,13 @@ impl Authority {
                 "{cluster_id:?} is no cluster id: use 1 to 64 letters, digits and hyphens"
             )));
         }
-        let key = KeyPair::generate().map_err(invalid)?;
+        Authority::with_key(cluster_id, now_ms, &generate_key_pair()?)
+    }
+
+    pub(crate) fn with_key(cluster_id: &str, now_ms: u64, key: &KeyPair) -> io::Result<Authority> {
         let holder = Holder::Authority(1);
         let unsigned = parameters(cluster_id, &holder, now_ms, AUTHORITY_LIFETIME_MS)?;
-        let certificate = unsigned.self_signed(&key).map_err(invalid)?.pem();
+        let certificate = unsigned.self_signed(key).map_err(invalid)?.pem();
         Authority::from_stored(StoredAuthority {
             certificate,
             key: key.serialize_pem(),
@@ -141,7 +148,7 @@ impl Authority {
     /// # Errors
     /// If this authority's key is unusable.
     pub fn successor(&self, now_ms: u64) -> io::Result<Authority> {
-        let key = KeyPair::generate().map_err(invalid)?;
+        let key = generate_key_pair()?;
         let holder = Holder::Authority(self.number + 1);
         let next = parameters(&self.cluster_id, &holder, now_ms, AUTHORITY_LIFETIME_MS)?;
 

@@ -3,6 +3,7 @@ use std::sync::Arc;
 
 use cirrus_platform::SystemClock;
 use cirrus_proto::internal::v1::StoredAuthority;
+use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
@@ -159,4 +160,42 @@ fn an_invitation_carries_the_authority_and_a_cut_one_is_refused() {
         (4, authority.trusted())
     );
     assert!(invitation::decode(&text[..text.len() - 8]).is_err());
+}
+
+#[test]
+fn new_keys_are_on_the_curve_that_envoy_offers() {
+    let first = Authority::create("c", now_ms()).unwrap();
+    let second = first.successor(now_ms()).unwrap();
+    let leaf = NewKey::generate().unwrap();
+    for key in [&first.stored().key, &second.stored().key, &leaf.private] {
+        let pair = KeyPair::from_pem(key).unwrap();
+        assert_eq!(pair.algorithm(), &PKCS_ECDSA_P256_SHA256);
+    }
+}
+
+#[tokio::test]
+async fn certificates_on_the_earlier_curve_meet_renewed_and_rotated_ones() {
+    let root = tempfile::tempdir().unwrap();
+    let earlier_key = || KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384).unwrap();
+    let authority = Authority::with_key("c", now_ms(), &earlier_key()).unwrap();
+    let key = NewKey::of(&earlier_key());
+    let order = Order {
+        holder: Holder::Node(1),
+        public_key: &key.public,
+        hosts: &[],
+        now_ms: now_ms(),
+        lifetime_ms: 600_000,
+    };
+    let files = Files::at(root.path().join("old"));
+    files
+        .install(&key, &authority.issue(&order).unwrap())
+        .unwrap();
+    let old = Tls::load(files).unwrap();
+
+    let successor = authority.successor(now_ms()).unwrap();
+    for (name, issuer) in [("renewed", &authority), ("rotated", &successor)] {
+        let new = process(root.path(), name, issuer, Holder::Node(2));
+        meet(&new, &old, 1).await.unwrap();
+        meet(&old, &new, 2).await.unwrap();
+    }
 }
