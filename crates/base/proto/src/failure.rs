@@ -1,11 +1,11 @@
 //! A failed request: the reason, a human-readable message, and details for programs.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
 use tonic::{Code, Status};
-use tonic_types::{ErrorDetails, StatusExt as _};
+use tonic_types::StatusExt as _;
 
 use crate::{Advice, PROCEDURE_CODES, Reason, code_name};
 
@@ -14,7 +14,7 @@ pub const ERROR_DOMAIN: &str = "cirrus";
 
 /// The reason why a request failed, with details. It is created where the request fails, and
 /// reaches the client unchanged, as a gRPC status with `google.rpc` ErrorInfo, and with BadRequest
-/// or RetryInfo if they apply.
+/// or RetryInfo if they apply. Only texts that are too long for gRPC's headers are shortened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     /// The reason. Programs can rely on it.
@@ -194,23 +194,6 @@ impl fmt::Display for Failure {
 }
 
 impl std::error::Error for Failure {}
-
-impl From<Failure> for Status {
-    fn from(failure: Failure) -> Status {
-        let code = failure.code();
-        let mut details = ErrorDetails::new();
-        if let Some(delay) = failure.retry_after {
-            details.set_retry_info(Some(delay));
-        }
-        if let Some(field) = failure.metadata.get("field") {
-            details.add_bad_request_violation(field.clone(), failure.message.clone());
-        }
-
-        let metadata: HashMap<String, String> = failure.metadata.into_iter().collect();
-        details.set_error_info(failure.reason.as_str(), ERROR_DOMAIN, metadata);
-        Status::with_error_details(code, failure.message, details)
-    }
-}
 
 /// Converts a failure to the protobuf message that some responses contain, for example those of a
 /// pipeline.

@@ -19,6 +19,7 @@ pub mod codec;
 mod counted;
 pub mod failure;
 mod failure_classes;
+mod failure_status;
 pub mod feature_level;
 mod hex;
 pub mod history;

@@ -80,7 +80,7 @@ impl Endpoint {
         let method = self
             .methods
             .get(path)
-            .ok_or_else(|| Status::unimplemented(format!("there is no method {path}")))?;
+            .ok_or_else(|| Status::unimplemented(format!("there is no method {path:.200}")))?;
         check_content_type(request.headers())?;
         check_encoding(request.headers())?;
         let timeout = timeout::of(request.headers())?;
@@ -118,8 +118,9 @@ fn check_content_type(headers: &HeaderMap) -> Result<(), Status> {
     if CONTENT_TYPES.iter().any(|supported| kind == *supported) {
         return Ok(());
     }
+    let kind = String::from_utf8_lossy(kind.as_bytes());
     Err(Status::unimplemented(format!(
-        "content-type: {kind:?} is not supported, only {}",
+        "content-type: \"{kind:.100}\" is not supported, only {}",
         CONTENT_TYPES[0]
     )))
 }
