@@ -43,8 +43,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     ];
     let descriptors = protox::compile(files, [&root])?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
-    // Reflection only offers the public API.
-    let public_files = files.iter().filter(|file| file.starts_with("cirrus/v1/"));
+    // Reflection only offers the public API, and the details of its errors.
+    let public_files = files
+        .into_iter()
+        .filter(|file| file.starts_with("cirrus/v1/"))
+        .chain(["google/rpc/status.proto", "google/rpc/error_details.proto"]);
     let public = protox::compile(public_files, [&root])?;
     std::fs::write(out.join("cirrus_v1.bin"), public.encode_to_vec())?;
     let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;

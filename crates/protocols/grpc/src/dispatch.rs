@@ -18,14 +18,13 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::metadata::MetadataValue;
 use tonic::service::Routes;
-use tonic_health::pb::health_server::HealthServer;
-use tonic_health::server::{HealthReporter, HealthService};
+use tonic_health::server::HealthReporter;
 use tower_service::Service as _;
 
 use super::answer::{Answer, AnswerBody};
 use super::methods::{self, Call, CallBody, Method, Pending};
-use super::timeout;
 use super::whole_messages::{Expected, RequestBody};
+use super::{standard_services, timeout};
 
 /// Maximum number of health watches and reflection streams. Anonymous clients may open them.
 const OPEN_STREAMS_MAX: usize = 1024;
@@ -83,13 +82,7 @@ impl Dispatcher {
         health: HealthReporter,
         hosts: HttpHosts,
     ) -> Result<Dispatcher, tonic_reflection::server::Error> {
-        let health = HealthServer::new(HealthService::from_health_reporter(health));
-        let other_services = peers
-            .add_service(health)
-            .add_service(reflection().build_v1()?)
-            // Most released clients of the reflection service still use v1alpha.
-            .add_service(reflection().build_v1alpha()?);
-
+        let other_services = standard_services::add_to(peers, health)?;
         Ok(Dispatcher {
             gateway: gateway.clone(),
             open_streams: Limiter::with_metric(
@@ -381,10 +374,4 @@ fn claim_connection(
     }
     connection.belongs_to(tenant);
     Ok(())
-}
-
-fn reflection() -> tonic_reflection::server::Builder<'static> {
-    tonic_reflection::server::Builder::configure()
-        .register_encoded_file_descriptor_set(cirrus_proto::PUBLIC_FILE_DESCRIPTOR_SET)
-        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
 }

@@ -15,6 +15,7 @@ mod corked;
 mod dispatch;
 mod methods;
 mod server;
+mod standard_services;
 pub mod timeout;
 mod tracked_body;
 pub mod web;
@@ -22,6 +23,7 @@ mod whole_messages;
 
 pub use dispatch::{Dispatcher, Transit};
 pub use server::serve;
+pub use standard_services::public_services;
 
 /// Maximum size of a client's message. It is far above the limits on keys and values. A value that
 /// is too large therefore reaches validation, whose error names the exceeded limit.

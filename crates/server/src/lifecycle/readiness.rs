@@ -16,14 +16,8 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 const READY_LOOK_INTERVAL: Duration = Duration::from_millis(250);
 const READY_LOOK_PER_SHARD: Duration = Duration::from_millis(1);
 
-/// The services whose health is reported. "" stands for the whole node.
-const SERVICES: [&str; 5] = [
-    "",
-    "cirrus.v1.KeyValue",
-    "cirrus.v1.Procedures",
-    "cirrus.v1.Sql",
-    "cirrus.v1.Cluster",
-];
+/// The name under which the health service reports on the whole node.
+const WHOLE_NODE: &str = "";
 
 /// The node's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -124,12 +118,14 @@ pub(crate) fn advance(state: &watch::Sender<State>, next: State) {
 
 /// Reports every change of the state to the health service.
 pub(crate) async fn report(mut state: watch::Receiver<State>, reporter: HealthReporter) {
+    let services = cirrus_grpc::public_services();
     loop {
         let status = match *state.borrow_and_update() {
             State::Ready => ServingStatus::Serving,
             _ => ServingStatus::NotServing,
         };
-        for service in SERVICES {
+        reporter.set_service_status(WHOLE_NODE, status).await;
+        for service in &services {
             reporter.set_service_status(service, status).await;
         }
         if state.changed().await.is_err() {

@@ -4,6 +4,7 @@
 
 mod connections;
 mod every_method;
+mod standard_services;
 mod tenants;
 
 use std::net::SocketAddr;
