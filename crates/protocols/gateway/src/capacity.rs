@@ -36,6 +36,8 @@ pub(crate) struct Capacity {
     /// Counts kibibytes.
     pub(crate) converted_answers: Limiter,
     /// Counts kibibytes.
+    pub(crate) decompressed_requests: Limiter,
+    /// Counts kibibytes.
     pub(crate) live_results: Limiter,
 }
 
@@ -64,6 +66,10 @@ impl Capacity {
             log_subscribers: Limiter::with_metric("log followers", procedures.log_followers),
             audit_subscribers: Limiter::with_metric("audit followers", AUDIT_SUBSCRIBERS_MAX),
             metrics: Limiter::with_metric("reads of metrics", READS_OF_METRICS_MAX),
+            decompressed_requests: Limiter::with_metric(
+                "KiB of decompressed requests",
+                limits.request_bytes.div_ceil(1024),
+            ),
             converted_answers: Limiter::with_metric(
                 "KiB of converted answers",
                 limits.answer_bytes.div_ceil(1024),

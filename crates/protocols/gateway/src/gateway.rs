@@ -240,7 +240,19 @@ impl Gateway {
         if bytes < LARGE_REQUEST_BYTES {
             return Ok(parse());
         }
+        self.parse_costly_request(head, bytes, parse).await
+    }
 
+    /// Like [`Self::parse_request`], but treats the request as large whatever its size.
+    ///
+    /// # Errors
+    /// QUOTA_EXCEEDED, SHARE_EXCEEDED, TOO_MANY_REQUESTS, DEADLINE_EXCEEDED.
+    pub async fn parse_costly_request<T: Send + 'static>(
+        &self,
+        head: &RequestHead,
+        bytes: usize,
+        parse: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Failure> {
         let deadline = self.deadlines.deadline(Instant::now(), head.timeout);
         let (job, parsed) = parsing::job(parse);
         self.parsers
@@ -262,6 +274,21 @@ impl Gateway {
         let (job, parsed) = parsing::job(parse);
         self.parsers.run_for_stream(&client.caller, job).await?;
         parsed.await.map_err(Failure::internal)
+    }
+
+    /// Counts the memory into which a request will be decompressed towards its client's share,
+    /// until the permit is dropped.
+    ///
+    /// # Errors
+    /// SHARE_EXCEEDED, TOO_MANY_REQUESTS.
+    pub fn reserve_decompressed(
+        &self,
+        client: &Authenticated,
+        bytes: usize,
+    ) -> Result<Permit, Failure> {
+        self.capacity
+            .decompressed_requests
+            .try_acquire_many(client.tenant, bytes.div_ceil(1024))
     }
 
     /// Serves a request: admits it, sets its deadline, checks the right to its method, and runs it.

@@ -16,12 +16,12 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use tonic::Status;
 use tonic::body::Body;
-use tonic::metadata::MetadataValue;
 use tonic::service::Routes;
 use tonic_health::server::HealthReporter;
 use tower_service::Service as _;
 
 use super::answer::{Answer, AnswerBody};
+use super::compression::Compression;
 use super::methods::{self, Call, CallBody, Method, Pending};
 use super::whole_messages::{Expected, RequestBody};
 use super::{standard_services, timeout};
@@ -31,7 +31,6 @@ const OPEN_STREAMS_MAX: usize = 1024;
 
 const CLUSTER: HeaderName = HeaderName::from_static(CLUSTER_METADATA);
 const FORWARDED: HeaderName = HeaderName::from_static(FORWARDED_METADATA);
-const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
 /// Passes calls on between two other nodes, whose own link is broken.
 pub trait Transit: Send + Sync {
@@ -244,11 +243,11 @@ impl Dispatcher {
             return self.dispatch_other(None, info, request);
         };
         let tenant = client.tenant();
+        let compression = Compression::of(headers)?;
         let Some(method) = self.methods.get(request.uri().path()) else {
             return self.dispatch_other(Some(tenant), info, request);
         };
 
-        check_encoding(headers)?;
         let head = RequestHead {
             client,
             timeout: timeout::of(headers)?,
@@ -265,7 +264,7 @@ impl Dispatcher {
             body: CallBody::Arriving(body),
             message_bytes_max: method.message_bytes_max,
         };
-        Ok((method.serve)(call))
+        Ok(compression.serve(method, call))
     }
 
     /// Passes a request to tonic's router, which also refuses unknown methods. Without a tenant, it
@@ -321,26 +320,6 @@ fn holding_permit(body: Body, permit: Permit) -> Body {
         let _held = &permit;
         frame
     }))
-}
-
-/// Refuses compressed requests, as "gRPC Compression" demands of a server that does not know the
-/// algorithm.
-pub(super) fn check_encoding(headers: &HeaderMap) -> Result<(), Status> {
-    let Some(encoding) = headers.get(ENCODING) else {
-        return Ok(());
-    };
-    if encoding == "identity" {
-        return Ok(());
-    }
-
-    let mut status = Status::unimplemented(format!(
-        "grpc-encoding: {encoding:?} is not supported, only \"identity\""
-    ));
-    status.metadata_mut().insert(
-        "grpc-accept-encoding",
-        MetadataValue::from_static("identity"),
-    );
-    Err(status)
 }
 
 /// Counts the connection for its client. Another node's connection carries many clients' requests,

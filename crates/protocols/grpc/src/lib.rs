@@ -5,12 +5,14 @@
 //! ```
 //!
 //! `web` brings the requests of browsers to the same methods, from the port for HTTP.
+//! `compression` wraps a method for a client that uses gzip.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 // The future of a handler contains the futures of all layers below it. Such deeply nested types
 // exceed the default limit.
 #![recursion_limit = "256"]
 
 mod answer;
+mod compression;
 mod corked;
 mod dispatch;
 mod methods;

@@ -14,6 +14,7 @@ use cirrus_proto::codec::{Shaped, decode_request};
 use cirrus_proto::{Failure, Reason, v1};
 use futures::TryStreamExt as _;
 use futures::future::{BoxFuture, Either};
+use futures::stream::BoxStream;
 use hashbrown::HashMap;
 use http_body_util::BodyExt as _;
 use prost::Message;
@@ -45,12 +46,15 @@ pub(super) enum CallBody {
     Arriving(RequestBody),
     /// From gRPC-Web.
     Whole(Bytes),
+    /// From a client that uses gzip: the messages, without their prefixes.
+    Decompressed(BoxStream<'static, Result<Bytes, Status>>),
 }
 
 /// The answer to a request that is being served.
 pub(super) type Pending = BoxFuture<'static, Result<Answer, Status>>;
 
 /// How a method is served.
+#[derive(Clone, Copy)]
 pub(super) struct Method {
     pub(super) expected: Expected,
     pub(super) message_bytes_max: usize,
@@ -263,6 +267,11 @@ async fn read_single_message(body: &mut CallBody, bytes_max: usize) -> Result<By
             }
         }
         CallBody::Whole(body) => add_part(&mut message, body, bytes_max)?,
+        CallBody::Decompressed(messages) => {
+            if let Some(decompressed) = messages.try_next().await? {
+                return Ok(decompressed);
+            }
+        }
     }
     message.finish()
 }
@@ -286,8 +295,15 @@ fn decode_stream<M: Message + Default + Shaped + 'static>(
     body: CallBody,
     bytes_max: usize,
 ) -> Result<Messages<M>, Status> {
-    let CallBody::Arriving(body) = body else {
-        return Err(Status::unimplemented("a stream of requests needs HTTP/2"));
+    let encoded = match body {
+        CallBody::Arriving(body) => {
+            let messages = Streaming::new_request(PassThroughDecoder, body, None, Some(bytes_max));
+            Either::Left(messages)
+        }
+        CallBody::Decompressed(messages) => Either::Right(messages),
+        CallBody::Whole(_) => {
+            return Err(Status::unimplemented("a stream of requests needs HTTP/2"));
+        }
     };
 
     let gateway = gateway.clone();
@@ -305,7 +321,6 @@ fn decode_stream<M: Message + Default + Shaped + 'static>(
         })
     };
 
-    let encoded = Streaming::new_request(PassThroughDecoder, body, None, Some(bytes_max));
     Ok(Box::pin(encoded.and_then(decode).map_err(stream_failure)))
 }
 

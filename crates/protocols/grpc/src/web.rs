@@ -21,7 +21,7 @@ use http_body_util::BodyExt as _;
 use tonic::Status;
 
 use super::answer::Answer;
-use super::dispatch::check_encoding;
+use super::compression::Compression;
 use super::methods::{self, Call, CallBody, Method};
 use super::timeout;
 
@@ -82,7 +82,7 @@ impl Endpoint {
             .get(path)
             .ok_or_else(|| Status::unimplemented(format!("there is no method {path:.200}")))?;
         check_content_type(request.headers())?;
-        check_encoding(request.headers())?;
+        let compression = Compression::of(request.headers())?;
         let timeout = timeout::of(request.headers())?;
 
         let message_bytes_max = method.message_bytes_max;
@@ -106,7 +106,7 @@ impl Endpoint {
             body: CallBody::Whole(body),
             message_bytes_max,
         };
-        (method.serve)(call).await
+        compression.serve(method, call).await
     }
 }
 

@@ -9,7 +9,7 @@ use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, CorsLayer};
 use cirrus_proto::REASON_METADATA;
 
 /// The headers of answers that a page needs.
-const EXPOSED: [&str; 10] = [
+const EXPOSED: [&str; 12] = [
     "grpc-status",
     "grpc-message",
     "grpc-status-details-bin",
@@ -20,6 +20,8 @@ const EXPOSED: [&str; 10] = [
     "cirrus-expires-at-ms",
     "cirrus-flags",
     "cirrus-library-version",
+    "grpc-encoding",
+    "grpc-accept-encoding",
 ];
 /// How long a browser may skip its preflight request. Chromium allows no more.
 const PREFLIGHT_AGE: Duration = Duration::from_secs(2 * 60 * 60);

@@ -14,7 +14,9 @@ use tonic::Status;
 /// Length of a message's prefix, in bytes.
 pub const PREFIX_BYTES: usize = 5;
 /// The first byte of the prefix of a message that is not compressed.
-const UNCOMPRESSED: u8 = 0;
+pub const UNCOMPRESSED: u8 = 0;
+/// The first byte of the prefix of a compressed message.
+pub const COMPRESSED: u8 = 1;
 
 /// Returns the length from a message's prefix, if the prefix has arrived completely.
 #[inline]
