@@ -224,3 +224,16 @@ with_progress() {
     wait "$ticker" 2>/dev/null || true
     return "$status"
 }
+
+# Prints the commit of the last release, which CHANGELOG.md names.
+last_release_commit() {
+    local commit
+    commit=$(sed -n 's/^## .*(commit \([0-9a-f]*\))$/\1/p' CHANGELOG.md | head -n 1)
+    [[ -n $commit ]] || fail "CHANGELOG.md names no release commit"
+    echo "$commit"
+}
+
+# Fetches the commit $1 if it is missing, as in a shallow clone.
+require_commit() {
+    git cat-file -e "$1" 2>/dev/null || git fetch --quiet origin "$1" || fail "this repository lacks commit $1"
+}
