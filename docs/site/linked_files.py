@@ -16,7 +16,7 @@ DOCS = Path(__file__).resolve().parent.parent
 ROOT = DOCS.parent
 # Matches code as well, so that what only looks like a link in code is left alone.
 CODE_OR_LINK = re.compile(r"^```.*?^```|`[^`\n]*`|\]\((?P<file>[^)#:\s]+)(?P<section>#[^)\s]*)?\)", re.MULTILINE | re.DOTALL)
-LANGUAGES = {".lua": "lua", ".luau": "lua", ".py": "python", ".rs": "rust,noplayground", ".toml": "toml"}
+LANGUAGES = {".go": "go", ".java": "java", ".lua": "lua", ".luau": "lua", ".py": "python", ".rs": "rust,noplayground", ".toml": "toml"}
 
 
 def is_shown_as_source(file):

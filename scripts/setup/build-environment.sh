@@ -56,6 +56,17 @@ has_python_venv() {
     python3 -c 'import ensurepip, venv' 2>/dev/null
 }
 
+# Installs the Debian packages that the arguments name, if there are any.
+install_packages() {
+    (($#)) || return 0
+    command -v apt-get >/dev/null ||
+        fail "this system has no apt-get; install what Debian calls $* and try again. $(container_advice)"
+    echo "Installing $*" >&2
+    as_root apt-get update -qq >&2
+    as_root env DEBIAN_FRONTEND=noninteractive \
+        apt-get install -y -qq --no-install-recommends ca-certificates "$@" >&2
+}
+
 # Installs the programs and libraries that a build needs. The argument "package" adds those for making packages, and "test" adds those for
 # the tests. "python" only installs those for the Python package, which does not contain RocksDB. "cost" adds Valgrind, and
 # "containers" what scripts/ci/check-containers needs. "node" only installs Node.js, and "typescript" also the browser for its tests.
@@ -89,14 +100,7 @@ install_missing() {
     if [[ ${1:-} == cost ]]; then
         command -v valgrind >/dev/null || packages+=(valgrind)
     fi
-    if ((${#packages[@]})); then
-        command -v apt-get >/dev/null ||
-            fail "this system has no apt-get; install what Debian calls ${packages[*]} and try again. $(container_advice)"
-        echo "Installing ${packages[*]}" >&2
-        as_root apt-get update -qq >&2
-        as_root env DEBIAN_FRONTEND=noninteractive \
-            apt-get install -y -qq --no-install-recommends ca-certificates "${packages[@]}" >&2
-    fi
+    install_packages "${packages[@]}"
     [[ ${1:-} != node && ${1:-} != typescript ]] || return 0
 
     # If the toolchain was installed for this user only, it may not be in a script's PATH.

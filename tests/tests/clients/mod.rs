@@ -17,5 +17,6 @@ mod redis_clients_keep_their_writes;
 mod the_pages_for_clients_are_true;
 mod the_python_package_serves_programs;
 mod the_rust_client_serves_programs;
+mod the_service_configs_repeat_no_write;
 mod three_nodes_are_one_redis;
 mod three_nodes_reply_like_a_real_redis;
