@@ -15,6 +15,7 @@ mod an_upload_is_visible_everywhere;
 mod any_call_can_be_killed;
 mod libraries_are_tested_without_a_server;
 mod operators_control_timers;
+mod the_recipes_hold;
 mod timers_and_messages_take_effect_once;
 mod timers_harm_nobody_else;
 mod uploads_hold_nobody_up;

@@ -79,6 +79,13 @@ const TRANSACTIONS: Page = Page {
     untyped: &[],
     varying: &[],
 };
+const RECIPES: Page = Page {
+    name: "docs/recipes.md",
+    nodes: 1,
+    shards: 1,
+    untyped: &[],
+    varying: &["cirrus proc call rate.take"],
+};
 const SCHEMAS: Page = Page {
     name: "docs/schemas.md",
     nodes: 1,
@@ -236,7 +243,7 @@ const CONTAINERS: Page = Page {
     varying: &[],
 };
 
-const PAGES: [Page; 23] = [
+const PAGES: [Page; 24] = [
     TUTORIAL,
     SHADOW_CALLS,
     PROJECTS,
@@ -253,6 +260,7 @@ const PAGES: [Page; 23] = [
     LUA_REFERENCE,
     SQL,
     TRANSACTIONS,
+    RECIPES,
     HTTP,
     PYTHON,
     IMPORT,
@@ -433,6 +441,12 @@ async fn about_sql_and_http() -> TestResult {
     SQL.type_all().await?;
     SCHEMAS.type_all().await?;
     HTTP.type_all().await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn in_the_recipes() -> TestResult {
+    RECIPES.type_all().await?;
     Ok(())
 }
 
