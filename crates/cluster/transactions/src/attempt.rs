@@ -17,9 +17,11 @@ use cirrus_replication::{CommandResult, Handover, OpenTransaction, RunOutcome, S
 use cirrus_routing::{ClusterView, Router, unexpected};
 use futures::future::join_all;
 use tokio::time::Instant;
+use tracing::Instrument as _;
 
 use crate::completion::{ALL_BUCKETS, Decision, Unfinished, send};
 use crate::progress::{Progress, call_of};
+use crate::spans;
 
 /// The discarded runs of a call may together take this many times its limit on processor time,
 /// since others wait for its locks meanwhile.
@@ -178,6 +180,7 @@ impl<'a> Attempt<'a> {
         let outcome = self
             .transaction
             .run(self.home, self.handover, remote, deadline)
+            .instrument(spans::run(self.home.id()))
             .await;
 
         match outcome {

@@ -19,6 +19,9 @@ use cirrus_routing::{Router, unexpected};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use tracing::Instrument as _;
+
+use crate::spans;
 
 /// A command is sent again after this time, since its connection may have been lost in silence.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -283,8 +286,10 @@ pub(crate) async fn send(
     deadline: Instant,
 ) -> Result<reply::Kind, Failure> {
     const MAY_FORWARD: bool = true;
+    let span = spans::command(shard_id, &kind);
     let routed = router
         .command(shard_id, Command::own(kind), deadline, MAY_FORWARD)
+        .instrument(span)
         .await?;
     routed.value.reply.kind.ok_or_else(|| unexpected("nothing"))
 }

@@ -15,12 +15,14 @@ use futures::future::join_all;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use tracing::Instrument as _;
 
 use crate::attempt::{Attempt, Ending};
 use crate::completion::{Completion, Unfinished, Urgency};
 use crate::concurrency::ConcurrencyLimit;
 use crate::home_queue::{HomeQueue, Ticket};
 use crate::progress::{Progress, RestartCause, describe_metrics};
+use crate::spans;
 
 /// How long a transaction pauses after a shard has failed to answer.
 const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(50));
@@ -71,7 +73,8 @@ impl Coordinator {
                     tracing::error!(%error, "coordinating a transaction failed");
                 }
             }
-            running.spawn(self.clone().coordinate(handover));
+            let span = spans::transaction(&handover);
+            running.spawn(self.clone().coordinate(handover).instrument(span));
         }
     }
 
@@ -135,7 +138,9 @@ impl Coordinator {
         let mut ticket = self.queue.join(user);
         if !ticket.has_turn() {
             home.contention_meter().note_wait(user);
-            let waited = tokio::time::timeout_at(handover.deadline(), ticket.wait()).await;
+            let waited = tokio::time::timeout_at(handover.deadline(), ticket.wait())
+                .instrument(spans::wait())
+                .await;
             if waited.is_err() {
                 return Err(deadline_passed(
                     "it waited for other transactions of its user",

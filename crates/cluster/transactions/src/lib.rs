@@ -25,6 +25,7 @@ mod coordinator;
 mod home_queue;
 mod progress;
 mod resolver;
+mod spans;
 
 pub use coordinator::Coordinator;
 pub use resolver::Resolver;

@@ -100,6 +100,7 @@ impl Progress {
             RestartCause::Unavailable(_) => "unavailable",
         };
         metrics::counter!("cirrus_transaction_restarts_total", "cause" => label).increment(1);
+        crate::spans::note_restart(label);
 
         self.step("restart", || match cause {
             RestartCause::Conflict => label.to_owned(),

@@ -40,6 +40,7 @@ use crate::shards::Shards;
 use crate::streams::Stopping;
 use crate::streams::changes::Watchers;
 use crate::streams::databases::DatabaseStreams;
+use crate::trace::TraceParent;
 use crate::{redaction, trace};
 
 /// A request that exceeds its share is not refused sooner than this.
@@ -311,7 +312,8 @@ impl Gateway {
         } = head;
 
         let observation = method.metrics.begin();
-        let span = trace::span(method.metrics.name(), trace);
+        let parent = trace.or_else(|| TraceParent::of_transaction(operation.sql_connection()?));
+        let span = trace::span(method.metrics.name(), parent);
         let context = RequestContext {
             method: method.metrics.name(),
             caller: client.caller,

@@ -18,10 +18,11 @@ use crate::config::ServerConfig;
 use crate::error::ServeError;
 
 /// The modules whose spans and events describe a request. They contain no keys or values.
-const TRACED: [&str; 5] = [
+const TRACED: [&str; 6] = [
     "cirrus_gateway::trace",
     "cirrus_gateway::shards",
     "cirrus_gateway::scan",
+    "cirrus_transactions::spans",
     "cirrus_replication::shard::evaluation",
     "cirrus_replication::shard::executor",
 ];

@@ -8,11 +8,13 @@
 //! | shape | what runs the operation returns |
 //! | --- | --- |
 //! | `routed` | a `Routed<Response>`, which names the leader if the request was forwarded |
+//! | `connected` | the same, for a request whose field `connection` may have an SQL transaction |
 //! | `one` | a `Response` |
 //! | `stream` | `Messages<Response>`. The metrics count the request once the stream is open |
 //! | `finite` | the same, but the stream counts itself when it ends |
 
 use cirrus_proto::Failure;
+use cirrus_proto::v1::SqlConnection;
 use cirrus_routing::Routed;
 
 use crate::authorization::Need;
@@ -44,6 +46,12 @@ pub trait Operation: Send + Sized {
     #[doc(hidden)]
     fn answer_bytes(_: &Self::Response) -> usize {
         0
+    }
+
+    /// Returns the connection whose transaction the request may continue.
+    #[doc(hidden)]
+    fn sql_connection(&self) -> Option<&SqlConnection> {
+        None
     }
 
     /// Prepares an answer for an end user.
@@ -110,6 +118,13 @@ macro_rules! operations {
         operations!(@items stream $response);
         const IS_COUNTED_AT_END: bool = true;
     };
+    (@items connected $response:ty) => {
+        operations!(@items routed $response);
+
+        fn sql_connection(&self) -> Option<&cirrus_proto::v1::SqlConnection> {
+            self.connection.as_ref()
+        }
+    };
     (@items $single:ident $response:ty) => {
         type Response = $response;
 
@@ -119,6 +134,9 @@ macro_rules! operations {
     };
     (@future routed $run:expr) => {
         async move { $run }
+    };
+    (@future connected $run:expr) => {
+        operations!(@future routed $run)
     };
     // These operations are rare or slow. A boxed future is compiled here, and not again for each
     // protocol (docs/decisions/0054).

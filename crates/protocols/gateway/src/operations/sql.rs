@@ -23,6 +23,7 @@ use crate::metering::Meter;
 use crate::observation::MethodMetrics;
 use crate::shards::{Shards, check_consistency, mismatched_reply};
 use crate::streams::{Messages, fleet, import, migration};
+use crate::trace::TransactionTrace;
 
 const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(50));
 
@@ -51,7 +52,7 @@ operations! {
             let permit = gateway.capacity.query_streams.try_acquire(context.tenant)?;
             gateway.database_streams.start(context, permit, request).await
         };
-    "Sql/Run": v1::SqlRunRequest => routed v1::SqlRunResponse, Need::Data,
+    "Sql/Run": v1::SqlRunRequest => connected v1::SqlRunResponse, Need::Data,
         |gateway, context, request| {
             let _admission = gateway.sql_transactions().admit(request.connection.as_ref())?;
             run_on_connection(gateway, context, request).await
@@ -201,6 +202,7 @@ async fn run_on_connection(
         request.request_id.clone_from(&own_id);
     }
 
+    let trace = TransactionTrace::take(request.connection.as_mut());
     let before = request.connection.clone();
     let kind = command::Kind::SqlRun(Box::new(request));
     let routed = send_until_known(gateway, context, kind).await?;
@@ -208,7 +210,8 @@ async fn run_on_connection(
         gateway.request_ids.note_answered(id);
     }
 
-    let routed = answer_of!(reply::Kind::SqlRun, routed)?.map(|response| *response);
+    let mut routed = answer_of!(reply::Kind::SqlRun, routed)?.map(|response| *response);
+    trace.pass_on(routed.value.connection.as_mut());
     let after = routed.value.connection.as_ref();
     gateway
         .sql_transactions()
@@ -287,6 +290,10 @@ impl Operation for LibsqlStatement {
 
     fn answer_bytes(response: &v1::SqlRunResponse) -> usize {
         <v1::SqlRunRequest as Operation>::answer_bytes(response)
+    }
+
+    fn sql_connection(&self) -> Option<&v1::SqlConnection> {
+        self.0.connection.as_ref()
     }
 
     async fn run(

@@ -534,7 +534,8 @@ fn run_command(
     batch: &mut Batch,
 ) -> Result<Change, Stopped> {
     let _evaluating = envelope.span.enter();
-    tracing::debug!("evaluate");
+    // Traces leave out this module's own target, whose other events have the messages of panics.
+    tracing::debug!(target: "cirrus_replication::shard::evaluation", "evaluate");
 
     let command = &envelope.command;
     if let Some(Kind::Lock(lock)) = &command.kind {

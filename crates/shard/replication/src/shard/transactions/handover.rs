@@ -37,6 +37,11 @@ impl Handover {
         self.envelope.queued_at
     }
 
+    /// Returns the span of the client's request.
+    pub fn span(&self) -> &tracing::Span {
+        &self.envelope.span
+    }
+
     /// Returns the client's deadline.
     pub fn deadline(&self) -> Instant {
         self.envelope.deadline

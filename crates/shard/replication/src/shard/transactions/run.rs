@@ -198,7 +198,10 @@ impl OpenTransaction {
             Envelope::new(home.id, client.command.clone(), client.deadline);
         envelope.run = Some(run.clone());
         envelope.runs = client.runs;
-        envelope.span = client.span.clone();
+        // The log's filter may enable the request's span, but not the coordinator's.
+        if envelope.span.is_disabled() {
+            envelope.span = client.span.clone();
+        }
         envelope.on_behalf_of = client.on_behalf_of.clone();
         envelope.place = Some(handover.guard.place);
 
