@@ -18,6 +18,7 @@ use tokio::sync::watch;
 
 use crate::lifecycle::liveness::Stuck;
 use crate::lifecycle::readiness::State;
+use crate::telemetry::process;
 
 #[derive(Clone)]
 pub(crate) struct Pages {
@@ -63,9 +64,11 @@ async fn ready_without_reason(Shared(state): Shared<watch::Receiver<State>>) -> 
 }
 
 async fn metrics(Shared(pages): Shared<Pages>) -> impl IntoResponse {
+    let mut page = pages.recorder.render();
+    process::render(&mut page);
     (
         [(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")],
-        pages.recorder.render(),
+        page,
     )
 }
 

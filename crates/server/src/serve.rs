@@ -27,7 +27,7 @@ use crate::lifecycle::running::Running;
 use crate::lifecycle::stop::{AfterStop, Stop};
 use crate::lifecycle::{certificate, liveness, readiness, restart, supervisor, web_certificate};
 use crate::telemetry::traces::Traces;
-use crate::telemetry::{logging, metrics};
+use crate::telemetry::{logging, memory, metrics};
 use crate::{memcached, peers, probes, redis};
 
 /// How long a node that has stopped waits until its last audit events are written.
@@ -157,6 +157,10 @@ pub async fn run(
     background.spawn(audit.clone().run());
     background.spawn(running.gateway.clone().follow_identity_provider());
     background.spawn(running.gateway.clone().sample_metrics());
+    background.spawn(memory::sample(
+        node.replication().clone(),
+        running.gateway.clone(),
+    ));
     ingress.open(running.gateway.clone());
 
     if let Some((listener, redis_address)) = redis_listener.zip(redis_address) {

@@ -10,6 +10,7 @@ mod an_unread_log_stops_nothing;
 mod an_upgrade_goes_node_by_node;
 mod every_remedy_works;
 mod forwarded_requests_share_a_stream;
+mod metrics_show_the_process_and_its_memory;
 mod nodes_know_whom_they_reach;
 pub(crate) mod operators_see_what_is_wrong;
 mod rolling_restarts_go_unnoticed;

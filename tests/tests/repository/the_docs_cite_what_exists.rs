@@ -28,7 +28,7 @@ const SOURCE_EXTENSIONS: [&str; 8] = ["md", "patch", "proto", "py", "rs", "sh", 
 const TEST_NAME_WORDS_MIN: usize = 4;
 /// Our metrics and crates, SQLite's functions, and the journals of migration tools have long names
 /// without being tests.
-const OTHER_PREFIXES: [&str; 3] = ["cirrus_", "sqlite3_", "__"];
+const OTHER_PREFIXES: [&str; 4] = ["cirrus_", "process_", "sqlite3_", "__"];
 
 /// Something that a page says exists.
 enum Citation<'a> {

@@ -30,6 +30,8 @@ struct Shared {
     in_use: AtomicUsize,
     holdings: Mutex<Holdings>,
     gauge: Gauge,
+    /// Shows the use in bytes, if the limiter counts KiB of memory.
+    memory_gauge: Option<Gauge>,
 }
 
 /// Counts for its tenant until it is dropped.
@@ -54,25 +56,51 @@ pub struct SteppedAside {
 impl Limiter {
     /// Creates a limiter. `things` names the limited things in errors, for example "scans".
     pub fn new(things: &'static str, capacity: usize) -> Limiter {
-        Limiter::with_gauge(things, capacity, Gauge::noop())
+        Limiter::with_gauges(things, capacity, Gauge::noop(), None)
     }
 
     /// Creates a limiter whose use is shown by the metric `cirrus_requests_in_flight`.
     pub fn with_metric(things: &'static str, capacity: usize) -> Limiter {
-        Limiter::with_gauge(
+        Limiter::with_gauges(
             things,
             capacity,
             metrics::gauge!("cirrus_requests_in_flight", "kind" => things),
+            None,
         )
     }
 
-    fn with_gauge(things: &'static str, capacity: usize, gauge: Gauge) -> Limiter {
+    /// Like [`Limiter::with_metric`], for KiB of memory. They also appear in `cirrus_memory_bytes`,
+    /// with `purpose` as the label `use`.
+    pub fn of_kibibytes(purpose: &'static str, things: &'static str, capacity: usize) -> Limiter {
+        let gauge = metrics::gauge!("cirrus_requests_in_flight", "kind" => things);
+        let memory_gauge = metrics::gauge!("cirrus_memory_bytes", "use" => purpose);
+        Limiter::with_gauges(things, capacity, gauge, Some(memory_gauge))
+    }
+
+    /// Creates a limiter for bytes that work reserves, and may not use in full. They appear in
+    /// `cirrus_memory_reserved_bytes`, with `purpose` as the label `use`.
+    pub fn of_reserved_bytes(
+        purpose: &'static str,
+        things: &'static str,
+        capacity: usize,
+    ) -> Limiter {
+        let gauge = metrics::gauge!("cirrus_memory_reserved_bytes", "use" => purpose);
+        Limiter::with_gauges(things, capacity, gauge, None)
+    }
+
+    fn with_gauges(
+        things: &'static str,
+        capacity: usize,
+        gauge: Gauge,
+        memory_gauge: Option<Gauge>,
+    ) -> Limiter {
         let shared = Shared {
             things,
             capacity: AtomicUsize::new(capacity),
             in_use: AtomicUsize::new(0),
             holdings: Mutex::default(),
             gauge,
+            memory_gauge,
         };
         Limiter {
             shared: Arc::new(shared),
@@ -118,7 +146,7 @@ impl Limiter {
     /// Takes a permit for work that must not be refused, such as the node's own.
     pub fn acquire_beyond_limit(&self) -> Permit {
         self.shared.in_use.fetch_add(1, Ordering::Relaxed);
-        self.shared.gauge.increment(1.0);
+        self.shared.report(1.0);
         Permit {
             shared: Arc::clone(&self.shared),
             tenant: Tenant::NONE,
@@ -224,6 +252,15 @@ impl Reservation {
 }
 
 impl Shared {
+    /// Adds a change of the weight in use to the metrics.
+    #[inline]
+    fn report(&self, change: f64) {
+        self.gauge.increment(change);
+        if let Some(memory_gauge) = &self.memory_gauge {
+            memory_gauge.increment(change * 1024.0);
+        }
+    }
+
     #[inline]
     fn capacity(&self) -> usize {
         self.capacity.load(Ordering::Relaxed)
@@ -261,7 +298,7 @@ impl Shared {
             self.in_use.fetch_sub(weight, Ordering::Relaxed);
             return Err(self.full(before + weight));
         }
-        self.gauge.increment(weight as f64);
+        self.report(weight as f64);
         Ok(())
     }
 
@@ -271,7 +308,7 @@ impl Shared {
             self.holdings.lock().subtract(tenant, weight);
         }
         self.in_use.fetch_sub(weight, Ordering::Relaxed);
-        self.gauge.decrement(weight as f64);
+        self.report(-(weight as f64));
     }
 
     #[cold]

@@ -84,6 +84,7 @@ pub use runtime::Runtime;
 pub use stack::Frame;
 pub use test_roles::{CallScope, TestRoles};
 pub use trace::{Step, Trace};
+pub use vm::heap::lua_heap_bytes;
 
 /// What is needed to write the functions of an [`Extension`].
 pub mod extension {

@@ -88,6 +88,7 @@ pub use copy::{
     TemporaryTables,
 };
 pub use databases::{Databases, Executed};
+pub use limits::memory::allocated_bytes;
 pub use limits::spent::Spent;
 pub use listing::{
     DatabaseInfo, Description, ListFilter, ListPage, SchemaObject, UpgradeFailure, list,

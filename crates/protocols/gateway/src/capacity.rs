@@ -66,15 +66,18 @@ impl Capacity {
             log_subscribers: Limiter::with_metric("log followers", procedures.log_followers),
             audit_subscribers: Limiter::with_metric("audit followers", AUDIT_SUBSCRIBERS_MAX),
             metrics: Limiter::with_metric("reads of metrics", READS_OF_METRICS_MAX),
-            decompressed_requests: Limiter::with_metric(
+            decompressed_requests: Limiter::of_kibibytes(
+                "decompressed_requests",
                 "KiB of decompressed requests",
                 limits.request_bytes.div_ceil(1024),
             ),
-            converted_answers: Limiter::with_metric(
+            converted_answers: Limiter::of_kibibytes(
+                "converted_answers",
                 "KiB of converted answers",
                 limits.answer_bytes.div_ceil(1024),
             ),
-            live_results: Limiter::with_metric(
+            live_results: Limiter::of_kibibytes(
+                "live_queries",
                 "KiB of live queries and their results",
                 limits.answer_bytes.div_ceil(1024),
             ),

@@ -51,7 +51,11 @@ impl ParserPool {
         ParserPool {
             evaluators: evaluators.clone(),
             permits: Arc::new(FairSemaphore::new(PARSERS_MAX)),
-            memory: Limiter::with_metric("KiB of unparsed requests", memory_bytes.div_ceil(1024)),
+            memory: Limiter::of_kibibytes(
+                "unparsed_requests",
+                "KiB of unparsed requests",
+                memory_bytes.div_ceil(1024),
+            ),
         }
     }
 

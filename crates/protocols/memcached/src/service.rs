@@ -36,7 +36,11 @@ impl Service {
     /// Creates the service.
     pub fn new(gateway: Arc<Gateway>, settings: Settings) -> Arc<Service> {
         let limits = gateway.limits();
-        let buffers = Limiter::with_metric("KiB of memcached buffers", limits.answer_bytes >> 10);
+        let buffers = Limiter::of_kibibytes(
+            "memcached_buffers",
+            "KiB of memcached buffers",
+            limits.answer_bytes >> 10,
+        );
         Arc::new(Service {
             sessions: Sessions::new(gateway.clone(), "memcached"),
             statistics: Statistics::new(gateway.now_ms()),

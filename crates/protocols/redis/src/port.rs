@@ -57,7 +57,11 @@ impl Port {
             service: Service::new(settings, gateway.drain().clone()),
             gateway: gateway.clone(),
             sessions: Sessions::new(gateway.clone(), "Redis"),
-            buffers: Limiter::with_metric("KiB of Redis buffers", buffer_bytes >> 10),
+            buffers: Limiter::of_kibibytes(
+                "redis_buffers",
+                "KiB of Redis buffers",
+                buffer_bytes >> 10,
+            ),
         });
 
         let responder: Arc<dyn RedisResponder> = shared.clone();

@@ -2,5 +2,7 @@
 
 mod log_queue;
 pub(crate) mod logging;
+pub(crate) mod memory;
 pub(crate) mod metrics;
+pub(crate) mod process;
 pub(crate) mod traces;

@@ -42,6 +42,7 @@ mod token_bucket;
 pub use calls::read_recorder::READ_USERS_MAX;
 pub use calls::test_roles::test_roles;
 pub use calls::{CallId, ErrorGroups, ShadowTally, Shadows, last_of};
+pub use cirrus_lua::lua_heap_bytes;
 pub use erasures::Erasures;
 pub use evaluators::{EvaluatorSettings, Evaluators};
 pub use page_sweep::sweep_pages;

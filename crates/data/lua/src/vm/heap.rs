@@ -15,6 +15,14 @@ const WATCH_STEP_BYTES: usize = 4096;
 /// A size that the heap never exceeds.
 const NEVER: usize = usize::MAX;
 
+/// The sum of all heaps' `reported_bytes`.
+static TOTAL_BYTES: AtomicUsize = AtomicUsize::new(0);
+
+/// Returns the size of the heaps of all virtual machines in this process, including garbage.
+pub fn lua_heap_bytes() -> usize {
+    TOTAL_BYTES.load(Relaxed)
+}
+
 /// Measurements of a virtual machine's heap during a call.
 pub(crate) struct Heap {
     /// The heap's size at which the garbage collector starts, in bytes. [`NEVER`] if it need not be
@@ -28,6 +36,8 @@ pub(crate) struct Heap {
     initial_object_bytes: AtomicUsize,
     /// The size of all objects when the heap was last measured, in bytes.
     watched_object_bytes: AtomicUsize,
+    /// This heap's part of [`TOTAL_BYTES`].
+    reported_bytes: AtomicUsize,
 }
 
 impl Heap {
@@ -39,12 +49,14 @@ impl Heap {
             initial_bytes: zero(),
             initial_object_bytes: zero(),
             watched_object_bytes: zero(),
+            reported_bytes: zero(),
         }
     }
 
     /// Begins to measure a call. Returns the heap's size, in bytes.
     pub(crate) fn begin(&self, lua: &Lua, call_memory_bytes: usize) -> usize {
         let used = lua.used_memory();
+        self.report(used);
         let collect_at = used + uncollected_bytes_max(call_memory_bytes);
 
         self.collect_at.store(collect_at, Relaxed);
@@ -55,6 +67,17 @@ impl Heap {
         self.initial_object_bytes.store(object_bytes, Relaxed);
         self.watched_object_bytes.store(object_bytes, Relaxed);
         used
+    }
+
+    /// Counts the heap with this size in [`lua_heap_bytes`].
+    pub(crate) fn report(&self, bytes: usize) {
+        // The heap grows by pages, so most calls need not touch the total, which all threads share.
+        let before = self.reported_bytes.load(Relaxed);
+        if bytes != before {
+            self.reported_bytes.store(bytes, Relaxed);
+            // The addition wraps around too, so it subtracts if the heap has shrunk.
+            TOTAL_BYTES.fetch_add(bytes.wrapping_sub(before), Relaxed);
+        }
     }
 
     /// Counts bytes that were on the heap already as if the call had just allocated them.
@@ -81,6 +104,7 @@ impl Heap {
         self.watched_object_bytes.store(object_bytes(lua), Relaxed);
 
         let used = lua.used_memory();
+        self.report(used);
         if used > self.peak.load(Relaxed) {
             self.peak.store(used, Relaxed);
         }
@@ -103,6 +127,12 @@ impl Heap {
         let initial_bytes = self.initial_bytes.load(Relaxed);
         let heap_growth = self.peak.load(Relaxed).saturating_sub(initial_bytes);
         object_growth.max(heap_growth)
+    }
+}
+
+impl Drop for Heap {
+    fn drop(&mut self) {
+        self.report(0);
     }
 }
 

@@ -261,6 +261,7 @@ impl VirtualMachine {
         // The collector stays off until a call has allocated enough for `Heap` to start it.
         lua.gc_collect()?;
         lua.gc_stop();
+        heap.report(lua.used_memory());
 
         Ok(VirtualMachine {
             names: Names::new(&lua)?,
@@ -328,6 +329,7 @@ impl VirtualMachine {
     pub(crate) fn collect_garbage(&self) -> mlua::Result<()> {
         let collected = self.lua.gc_collect();
         self.lua.gc_stop();
+        self.heap.report(self.used_bytes());
         collected
     }
 

@@ -8,6 +8,7 @@
 use std::cell::Cell;
 use std::ffi::{c_int, c_void};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 
 use rusqlite::ffi;
 
@@ -32,6 +33,32 @@ thread_local! {
     /// The limit on `NET`.
     static LIMIT: Cell<i64> = const { Cell::new(i64::MAX) };
     static ALLOCATIONS: Cell<u32> = const { Cell::new(0) };
+}
+
+/// A part of the total of SQLite's allocations, in a cache line of its own.
+#[repr(align(64))]
+struct Stripe(AtomicI64);
+
+const STRIPES: usize = 64;
+/// The allocator gives each thread pages of at least this size. So threads seldom share a stripe,
+/// if an allocation's page chooses it.
+const ALLOCATOR_PAGE_BYTES: usize = 64 * 1024;
+
+static TOTAL: [Stripe; STRIPES] = [const { Stripe(AtomicI64::new(0)) }; STRIPES];
+
+/// Returns the memory that SQLite holds in this process.
+pub fn allocated_bytes() -> u64 {
+    let total: i64 = TOTAL.iter().map(|stripe| stripe.0.load(Relaxed)).sum();
+    total.max(0).cast_unsigned()
+}
+
+/// Counts the change of an allocation's size, for this thread and for the process.
+#[inline]
+fn count_change(allocation: *mut c_void, bytes: c_int) {
+    let bytes = i64::from(bytes);
+    NET.set(NET.get() + bytes);
+    let Stripe(part) = &TOTAL[(allocation.addr() / ALLOCATOR_PAGE_BYTES) % STRIPES];
+    part.fetch_add(bytes, Relaxed);
 }
 
 /// Limits how much SQLite may allocate on this thread. Dropping it ends the limit.
@@ -210,7 +237,7 @@ unsafe extern "C" fn counted_malloc(bytes: c_int) -> *mut c_void {
     let allocated = unsafe { (inner().malloc)(bytes) };
     if !allocated.is_null() {
         // SAFETY: the memory was just allocated.
-        NET.set(NET.get() + i64::from(unsafe { (inner().size)(allocated) }));
+        count_change(allocated, unsafe { (inner().size)(allocated) });
     }
     allocated
 }
@@ -222,7 +249,7 @@ unsafe extern "C" fn counted_free(allocated: *mut c_void) {
     }
     // SAFETY: see above. The size is read before the memory is freed.
     unsafe {
-        NET.set(NET.get() - i64::from((inner().size)(allocated)));
+        count_change(allocated, -(inner().size)(allocated));
         (inner().free)(allocated);
     }
 }
@@ -238,7 +265,7 @@ unsafe extern "C" fn counted_realloc(allocated: *mut c_void, bytes: c_int) -> *m
     let moved = unsafe { (inner().realloc)(allocated, bytes) };
     if !moved.is_null() {
         // SAFETY: the memory was just allocated.
-        NET.set(NET.get() + i64::from(unsafe { (inner().size)(moved) }) - i64::from(before));
+        count_change(moved, unsafe { (inner().size)(moved) } - before);
     }
     moved
 }

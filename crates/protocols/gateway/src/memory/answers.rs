@@ -37,6 +37,7 @@ pub struct Answers {
     node_bytes_max: usize,
     bytes: AtomicUsize,
     gauge: Gauge,
+    memory_gauge: Gauge,
     /// By tenant: the connection whose watchers have last exceeded the node's limit.
     exceeding: Mutex<BTreeMap<u64, Weak<ConnectionAnswers>>>,
 }
@@ -59,6 +60,7 @@ impl Answers {
             node_bytes_max,
             bytes: AtomicUsize::new(0),
             gauge,
+            memory_gauge: metrics::gauge!("cirrus_memory_bytes", "use" => "answers"),
             exceeding: Mutex::default(),
         })
     }
@@ -68,9 +70,11 @@ impl Answers {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Updates the metric `cirrus_answers_waiting_bytes`.
+    /// Updates the metrics of waiting answers.
     pub fn report(&self) {
-        self.gauge.set(self.bytes() as f64);
+        let bytes = self.bytes() as f64;
+        self.gauge.set(bytes);
+        self.memory_gauge.set(bytes);
     }
 
     /// Whether the node has reached its limit.

@@ -96,6 +96,11 @@ impl Bodies {
         })
     }
 
+    /// Returns how many bytes of incomplete bodies have arrived.
+    pub fn bytes(&self) -> usize {
+        self.requests.lock().bytes
+    }
+
     /// Registers a body that is beginning to arrive.
     ///
     /// # Errors

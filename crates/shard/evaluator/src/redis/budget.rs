@@ -97,7 +97,11 @@ impl Budget {
         Budget {
             limits: *limits,
             replies: replies.clone(),
-            memory: Limiter::new("bytes in large Redis commands", capacity.max(capacity_min)),
+            memory: Limiter::of_reserved_bytes(
+                "large_redis_commands",
+                "bytes in large Redis commands",
+                capacity.max(capacity_min),
+            ),
             full_turn: Mutex::new(()),
             running: Semaphore::new(RUNNING_MAX),
             queue: Mutex::new(()),

@@ -71,7 +71,11 @@ impl CopyContext {
             stored: stored.clone(),
             quarantine: quarantine.clone(),
             copies: Limiter::new("SQL transactions", limits.transactions),
-            memory: Limiter::new("bytes in SQL transactions", memory_capacity_bytes(&limits)),
+            memory: Limiter::of_reserved_bytes(
+                "sql_transactions",
+                "bytes in SQL transactions",
+                memory_capacity_bytes(&limits),
+            ),
             pool,
         })
     }

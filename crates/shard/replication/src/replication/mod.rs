@@ -293,6 +293,16 @@ impl Replication {
         self.groups.lost()
     }
 
+    /// Returns the size of the table blocks that are cached for all replicas.
+    pub fn block_cache_bytes(&self) -> usize {
+        self.files.resources().block_cache_usage_bytes()
+    }
+
+    /// Returns the size of the log entries that are cached for all replicas.
+    pub fn log_cache_bytes(&self) -> usize {
+        self.context.log.cached_bytes()
+    }
+
     /// Returns how many file descriptors the states of this node's replicas may use.
     pub fn reserved_files(&self) -> usize {
         self.files.reserved_files()

@@ -424,6 +424,11 @@ impl NodeLog {
         self.core.sync_times.lock().early_estimate()
     }
 
+    /// Returns the size of the entries that are cached for all shards.
+    pub fn cached_bytes(&self) -> usize {
+        self.core.cache.bytes.load(Ordering::Relaxed)
+    }
+
     /// Writes a record even if nothing has changed, so that [`Self::sync_latency`] gets a new
     /// measurement. Does not wait.
     ///

@@ -208,6 +208,7 @@ impl Store for MemoryStore {
         StateStatistics {
             disk_bytes: bytes,
             memory_bytes: bytes,
+            table_reader_bytes: 0,
             keys_estimate: data_table.len() as u64,
             entries_estimate,
         }

@@ -104,6 +104,8 @@ pub struct StateStatistics {
     pub disk_bytes: u64,
     /// Size of the memtables and of the buffer with the latest effects, in bytes.
     pub memory_bytes: u64,
+    /// Memory of the open table files outside the block cache, in bytes.
+    pub table_reader_bytes: u64,
     /// Estimated number of keys in the data table. Keys that were overwritten or deleted may be
     /// counted more than once.
     pub keys_estimate: u64,

@@ -1,0 +1,46 @@
+//! Reports a node's memory by its use. Buffers that a `Limiter` counts, and waiting answers, report
+//! themselves under the same name.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_gateway::Gateway;
+use cirrus_replication::Replication;
+
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Keeps the metric current, until the future is dropped.
+pub(crate) async fn sample(replication: Arc<Replication>, gateway: Arc<Gateway>) {
+    metrics::describe_gauge!("cirrus_memory_bytes", "Memory, by its use");
+    metrics::describe_gauge!(
+        "cirrus_memory_reserved_bytes",
+        "Memory that running work has reserved, by its use"
+    );
+
+    loop {
+        record_storage(&replication);
+        record("lua", cirrus_evaluator::lua_heap_bytes() as u64);
+        record("sqlite", cirrus_sql::allocated_bytes());
+        record("arriving_requests", gateway.bodies().bytes() as u64);
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+    }
+}
+
+fn record_storage(replication: &Replication) {
+    let mut write_buffer_bytes = 0;
+    let mut table_reader_bytes = 0;
+    for (_, shard) in replication.shards() {
+        let statistics = shard.state().statistics();
+        write_buffer_bytes += statistics.memory_bytes;
+        table_reader_bytes += statistics.table_reader_bytes;
+    }
+
+    record("write_buffers", write_buffer_bytes);
+    record("table_readers", table_reader_bytes);
+    record("block_cache", replication.block_cache_bytes() as u64);
+    record("log_cache", replication.log_cache_bytes() as u64);
+}
+
+fn record(purpose: &'static str, bytes: u64) {
+    metrics::gauge!("cirrus_memory_bytes", "use" => purpose).set(bytes as f64);
+}
