@@ -15,3 +15,4 @@ mod nodes_know_whom_they_reach;
 pub(crate) mod operators_see_what_is_wrong;
 mod rolling_restarts_go_unnoticed;
 mod shards_split_while_they_serve;
+mod slow_requests_are_logged;

@@ -1,5 +1,4 @@
-//! A node's metrics show the cost of each kind of database request. Its log shows slow requests
-//! with their sizes, but without values.
+//! A node's metrics show the cost of each kind of database request.
 #![allow(clippy::unwrap_used)]
 
 use anyhow::{Result, ensure};
@@ -11,12 +10,6 @@ use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::node_client::reason;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::sql::{database, statement, text};
-use cirrus_tests::wait::eventually;
-
-/// A query that counts as slow on any machine, but stays within the limit on CPU time.
-const SLOW: &str =
-    "WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c WHERE i < 800000)
-    SELECT count(*), 'a secret' FROM c";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn by_kind() -> TestResult {
@@ -76,7 +69,7 @@ async fn by_kind() -> TestResult {
         node.query_sql(&free, "SELECT * FROM t", ReadConsistency::Unspecified)
             .await?;
     }
-    node.query_sql(&free, SLOW, ReadConsistency::Unspecified)
+    node.query_sql(&free, "SELECT 1", ReadConsistency::Unspecified)
         .await?;
     let describe = SqlDescribeRequest {
         database: Some(free.clone()),
@@ -143,23 +136,5 @@ async fn by_kind() -> TestResult {
         !text.contains("book") && !text.contains("ada"),
         "what clients choose is no label"
     );
-
-    let log = cluster.directory()?.join("node-1.log");
-    eventually("the slow query is in the log", async || {
-        let log = std::fs::read_to_string(&log)?;
-        let line = log
-            .lines()
-            .find(|line| line.contains("a slow request to a database") && line.contains("query"));
-        let Some(line) = line else {
-            anyhow::bail!("it is not")
-        };
-        ensure!(
-            line.contains("statements=1") && line.contains("outcome=\"ok\""),
-            "{line}"
-        );
-        ensure!(!log.contains("secret"), "a value is in the log");
-        Ok(())
-    })
-    .await?;
     Ok(())
 }

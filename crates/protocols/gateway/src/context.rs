@@ -17,6 +17,8 @@ const MARGIN_MAX: Duration = Duration::from_millis(5);
 /// What a protocol has found out about a request before its message.
 #[derive(Clone)]
 pub struct RequestHead {
+    /// The protocol's name in the log, such as "gRPC".
+    pub protocol: &'static str,
     /// Who sends the request.
     pub client: Authenticated,
     /// How long the client waits for the answer, if it has said so.
@@ -66,10 +68,12 @@ impl Deadlines {
 /// nothing else can run an operation.
 #[derive(Clone)]
 pub struct RequestContext {
+    pub(crate) protocol: &'static str,
     /// The method's name, such as "KeyValue/Get".
     pub(crate) method: &'static str,
     pub(crate) caller: Caller,
     pub(crate) tenant: Tenant,
+    /// When the request arrived. Each page of a scan and each run of a live query starts anew.
     pub(crate) started: Instant,
     pub(crate) deadline: Instant,
     /// Whether the client has set the deadline. If not, it is the node's default.

@@ -37,6 +37,7 @@ use crate::recent_metrics::RecentMetrics;
 use crate::request_ids::RequestIds;
 use crate::scan::Scans;
 use crate::shards::Shards;
+use crate::slow_log::SlowLog;
 use crate::streams::Stopping;
 use crate::streams::changes::Watchers;
 use crate::streams::databases::DatabaseStreams;
@@ -75,7 +76,8 @@ pub struct Gateway {
 impl Gateway {
     /// Creates the gateway of a node, with that node's limits. `identity_provider` is a provider
     /// whose tokens count, and the file or URL with its keys. Once `stopping` is true, streams end
-    /// with SHUTTING_DOWN, so that their clients go on elsewhere.
+    /// with SHUTTING_DOWN, so that their clients go on elsewhere. Requests that take `slow_request`
+    /// or longer are logged.
     pub fn new(
         node: &Arc<ClusterNode>,
         audit: Arc<AuditLog>,
@@ -83,6 +85,7 @@ impl Gateway {
         identity_provider: Option<(Provider, String)>,
         stopping: watch::Receiver<bool>,
         drain: Drain,
+        slow_request: Duration,
     ) -> Gateway {
         // This makes each method appear in the node's metrics before its first request.
         for method in operations::methods() {
@@ -102,6 +105,7 @@ impl Gateway {
             evaluators,
             deadlines,
             capacity.requests.clone(),
+            SlowLog::new(slow_request, evaluators.rights().keys().encrypts()),
         ));
         let authorizer = Authorizer::new(cluster, evaluators, node.security());
 
@@ -304,6 +308,7 @@ impl Gateway {
     ) -> Result<Routed<O::Response>, Failure> {
         let method = O::method();
         let RequestHead {
+            protocol,
             client,
             timeout,
             is_forwarded,
@@ -315,6 +320,7 @@ impl Gateway {
         let parent = trace.or_else(|| TraceParent::of_transaction(operation.sql_connection()?));
         let span = trace::span(method.metrics.name(), parent);
         let context = RequestContext {
+            protocol,
             method: method.metrics.name(),
             caller: client.caller,
             tenant: client.tenant,

@@ -21,6 +21,7 @@
 //! | `parsing` | parses large requests on other threads, and charges that |
 //! | `session` | logins, request ids and retries for the clients of memcached and Redis |
 //! | [`drain`] | tells all ports when to close their connections, and a stop when they have |
+//! | `slow_log` | logs slow requests, without their keys and values |
 //! | `live` | queries whose results stay current |
 //! | `pipeline`, `scan`, `streams` | ordered streams of requests, scans over all shards, and the other long requests |
 //!
@@ -60,6 +61,7 @@ mod request_ids;
 mod scan;
 mod session;
 mod shards;
+mod slow_log;
 mod streams;
 pub mod trace;
 

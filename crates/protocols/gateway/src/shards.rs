@@ -23,6 +23,7 @@ use tracing::{Instrument as _, Span};
 
 use crate::context::{Deadlines, RequestContext};
 use crate::memory::answers::Origin;
+use crate::slow_log::{SlowLog, Subject, outcome_of_reply, outcome_of_result};
 
 /// Runs clients' commands and queries.
 pub(crate) struct Shards {
@@ -31,6 +32,7 @@ pub(crate) struct Shards {
     evaluators: Arc<Evaluators>,
     deadlines: Deadlines,
     requests: Limiter,
+    slow_log: SlowLog,
 }
 
 impl Shards {
@@ -42,6 +44,7 @@ impl Shards {
         evaluators: &Arc<Evaluators>,
         deadlines: Deadlines,
         requests: Limiter,
+        slow_log: SlowLog,
     ) -> Shards {
         Shards {
             cluster: cluster.clone(),
@@ -49,6 +52,7 @@ impl Shards {
             evaluators: evaluators.clone(),
             deadlines,
             requests,
+            slow_log,
         }
     }
 
@@ -58,6 +62,10 @@ impl Shards {
 
     pub(crate) fn evaluators(&self) -> &Arc<Evaluators> {
         &self.evaluators
+    }
+
+    pub(crate) fn slow_log(&self) -> &SlowLog {
+        &self.slow_log
     }
 
     pub(crate) fn rights(&self) -> &Rights {
@@ -126,16 +134,20 @@ impl Shards {
     ) -> Result<Routed<reply::Kind>, Failure> {
         let shard_id = self.check_command(&context.caller, &command)?;
 
+        let stopwatch = self.slow_log.time(context, Subject::Command(&command));
         let span = request_span(context.method, shard_id, &command);
         let may_forward = !context.is_forwarded;
         // Pinned, since `instrument` would otherwise copy the whole future.
-        let routing =
-            pin!(
-                self.router
-                    .command_inline(shard_id, command, context.deadline, may_forward)
-            );
-        let routed = routing.instrument(span).await?;
+        let routing = pin!(self.router.command_inline(
+            shard_id,
+            command.clone(),
+            context.deadline,
+            may_forward
+        ));
+        let result = routing.instrument(span).await;
+        stopwatch.stop_with(&result, |routed| outcome_of_reply(&routed.value.reply));
 
+        let routed = result?;
         Ok(Routed {
             value: reply_kind(routed.value.reply)?,
             leader_address: routed.leader_address,
@@ -175,10 +187,16 @@ impl Shards {
         query: &Query,
     ) -> Result<Routed<QueryResult>, Failure> {
         let may_forward = !context.is_forwarded;
-        let routed = self
-            .router
-            .query_inline(shard_id, query, context.deadline, may_forward)
-            .await?;
+        // The block keeps the result out of the future, which would otherwise be larger.
+        let routed = {
+            let stopwatch = self.slow_log.time(context, Subject::Query(query));
+            let result = self
+                .router
+                .query_inline(shard_id, query, context.deadline, may_forward)
+                .await;
+            stopwatch.stop_with(&result, |routed| outcome_of_result(&routed.value));
+            result?
+        };
 
         if let Some(origin) = &context.origin
             && origin.lacks_room_for(|| routed.value.encoded_len())

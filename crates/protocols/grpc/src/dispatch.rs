@@ -249,6 +249,7 @@ impl Dispatcher {
         };
 
         let head = RequestHead {
+            protocol: "gRPC",
             client,
             timeout: timeout::of(headers)?,
             is_forwarded: headers.contains_key(FORWARDED),

@@ -102,7 +102,11 @@ impl Endpoint {
 
         let call = Call {
             gateway,
-            head: RequestHead { timeout, ..head },
+            head: RequestHead {
+                protocol: "gRPC-Web",
+                timeout,
+                ..head
+            },
             body: CallBody::Whole(body),
             message_bytes_max,
         };

@@ -105,6 +105,7 @@ impl Ingress {
 
         let trace = TraceParent::read(|name| parts.headers.get(name)?.to_str().ok());
         let head = RequestHead {
+            protocol: "HTTP",
             client,
             timeout: None,
             is_forwarded: false,

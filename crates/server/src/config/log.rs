@@ -15,6 +15,9 @@ pub struct LogSection {
     /// The file to which the log is appended. SIGHUP reopens it, for example after logrotate has
     /// renamed it. Empty: standard error.
     pub file: String,
+    /// Requests that take this long or longer are logged, without their keys and values, up to ten
+    /// a second. 0: all requests.
+    pub slow_request_ms: u64,
 }
 
 /// The format of a log line.
@@ -37,6 +40,7 @@ impl Default for LogSection {
             filter: filter.to_owned(),
             format: LogFormat::Text,
             file: String::new(),
+            slow_request_ms: 50,
         }
     }
 }

@@ -3,6 +3,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use cirrus_auth::jwt::Provider;
 use cirrus_gateway::{Deadlines, Gateway};
@@ -59,6 +60,7 @@ impl Running {
             identity_provider(&config.jwt),
             stop.streams.subscribe(),
             stop.drain.clone(),
+            Duration::from_millis(config.log.slow_request_ms),
         ));
 
         let dispatcher = Dispatcher::new(

@@ -1,5 +1,4 @@
-//! Records the cost of calls by library and procedure: as metrics, and as a log line for each slow
-//! call.
+//! Records the cost of calls by library and procedure, as metrics.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -19,9 +18,6 @@ const PROCEDURES_MAX: usize = 256;
 
 /// The label that all procedures beyond the limit share.
 const OTHER: &str = "other";
-
-/// A call that takes longer is logged, since it blocks its shard.
-const SLOW: Duration = Duration::from_millis(20);
 
 /// The node's procedures that have separate metrics.
 #[derive(Default)]
@@ -237,22 +233,6 @@ impl CallMetrics {
                 ];
                 metrics::counter!("cirrus_call_failures_total", &labels).increment(1);
             }
-        }
-
-        if took >= SLOW {
-            // Log only sizes, since users' data does not belong in the log.
-            tracing::warn!(
-                procedure = request.procedure,
-                took_ms = took.as_millis() as u64,
-                key_bytes = request.key.len(),
-                args = request.args.len(),
-                args_bytes = request.args.iter().map(bytes::Bytes::len).sum::<usize>(),
-                write_bytes,
-                outcome = outcome
-                    .as_ref()
-                    .map_or_else(|failure| failure.reason.as_str(), |_| "ok"),
-                "a slow call"
-            );
         }
     }
 

@@ -394,6 +394,7 @@ impl Runner {
 
         metrics::counter!("cirrus_live_query_runs_total").increment(1);
         let read_context = RequestContext {
+            started: Instant::now(),
             deadline,
             ..context.clone()
         };

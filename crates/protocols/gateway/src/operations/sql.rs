@@ -22,6 +22,7 @@ use crate::gateway::Gateway;
 use crate::metering::Meter;
 use crate::observation::MethodMetrics;
 use crate::shards::{Shards, check_consistency, mismatched_reply};
+use crate::slow_log::Subject;
 use crate::streams::{Messages, fleet, import, migration};
 use crate::trace::TransactionTrace;
 
@@ -81,7 +82,11 @@ operations! {
             let resource = Resource::Databases(request.dbname.as_deref());
             gateway.shards.rights().check(&context.caller, |check| check(Action::Read, resource))?;
             let principal = Principal::Client(&context.caller);
-            gateway.node.databases().list_databases(principal, request, context.deadline).await
+            let databases = gateway.node.databases();
+            let stopwatch = gateway.shards.slow_log().time(context, Subject::Sql(None, &[]));
+            let listed = databases.list_databases(principal, request, context.deadline).await;
+            stopwatch.stop(&listed);
+            listed
         };
     "Sql/Export": v1::SqlExportRequest => stream v1::SqlExportResponse, Need::Data,
         |gateway, context, request| {
@@ -263,6 +268,10 @@ async fn remove(
         check(Action::Write, resource)?;
         check(Action::Ddl, resource)
     })?;
+
+    let database = request.database.clone();
+    let subject = Subject::Sql(database.as_ref(), &[]);
+    let stopwatch = gateway.shards.slow_log().time(context, subject);
     let removed = gateway
         .node
         .databases()
@@ -272,8 +281,9 @@ async fn remove(
             context.deadline,
             !context.is_forwarded,
         )
-        .await?;
-    Ok(removed.map(|()| v1::SqlRemoveResponse {}))
+        .await;
+    stopwatch.stop(&removed);
+    Ok(removed?.map(|()| v1::SqlRemoveResponse {}))
 }
 
 /// A `Sql.Run` that is one of several in a request of libSQL. A stopping node admits or refuses

@@ -15,6 +15,7 @@ mod tests;
 mod translate;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use cirrus_auth::{Action, Resource};
 use cirrus_evaluator::Turn;
@@ -38,6 +39,7 @@ use self::translate::{Operation, ordered_read, response_of_ordered_read, respons
 use crate::context::{Deadlines, RequestContext};
 use crate::forwarder::{Forwarder, Opening};
 use crate::shards::{Shards, mismatched_reply, read_span, reply_kind, request_span};
+use crate::slow_log::{self, SlowRequest, Subject};
 use crate::streams::{Messages, Stopping};
 
 /// Opens pipelines.
@@ -178,6 +180,30 @@ impl Routing for Routes {
             .evaluators()
             .shares()
             .queue_for_turn(&self.context.caller)
+    }
+
+    fn log_if_slow(&self, operation: &Operation, took: Duration, response: &Response) {
+        let log = self.shards.slow_log();
+        // The node that has relayed a request logs it.
+        if !log.is_slow(took) || self.context.is_forwarded {
+            return;
+        }
+
+        let subject = match operation {
+            Operation::Get(get) => Subject::Key(&get.key),
+            Operation::Command(command) => Subject::Command(command),
+        };
+        let outcome = match response {
+            Response::Failure(failure) => failure.reason.as_str(),
+            _ => slow_log::OK,
+        };
+        let request = SlowRequest {
+            method: METRICS[operation.kind()].name(),
+            subject,
+            took,
+            outcome,
+        };
+        log.write(&self.context, &request);
     }
 
     fn open(

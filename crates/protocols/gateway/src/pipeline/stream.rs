@@ -74,6 +74,8 @@ pub(super) trait Routing: Send + Unpin + 'static {
     /// Joins the queue for the caller's share. The future completes when it is this pipeline's
     /// turn.
     fn queue_for_turn(&self) -> BoxFuture<'static, Turn>;
+    /// Logs a request that has been answered, if it was slow.
+    fn log_if_slow(&self, operation: &Operation, took: Duration, response: &Response);
     /// Opens a pipeline to another node.
     fn open(
         &self,
@@ -97,6 +99,8 @@ pub(super) struct Pending {
     started: Instant,
     /// `None` for a read that may overtake other requests, and so enters no lane.
     access: Option<Access>,
+    /// For the log of slow requests. It shares its memory with the operation that runs.
+    operation: Operation,
 }
 
 /// A request to run on this node.
@@ -248,6 +252,7 @@ where
             size: operation.size(),
             started: now,
             access: operation.access(),
+            operation: operation.clone(),
         };
         self.in_flight += 1;
         self.in_flight_bytes += pending.size;
@@ -441,7 +446,9 @@ where
             Response::Failure(failure) => failure.code,
             _ => OK,
         };
-        METRICS[pending.kind].record(code, pending.started.elapsed());
+        let took = pending.started.elapsed();
+        METRICS[pending.kind].record(code, took);
+        self.shards.log_if_slow(&pending.operation, took, &response);
 
         self.barriers.lift(pending.number);
         self.in_flight -= 1;

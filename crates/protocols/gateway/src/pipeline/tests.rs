@@ -90,6 +90,8 @@ impl Routing for Routes {
         Ok(self.map().unwrap().shard_of(key.as_bytes()))
     }
 
+    fn log_if_slow(&self, _: &Operation, _: Duration, _: &Response) {}
+
     fn shard_count(&self) -> u32 {
         self.map().unwrap().shard_count()
     }

@@ -322,6 +322,7 @@ impl PageSource for ShardPages {
             is_long: request.is_long_scan,
         };
         let context = RequestContext {
+            started: Instant::now(),
             deadline,
             ..self.context.clone()
         };

@@ -88,6 +88,7 @@ impl Sessions {
         Session {
             shared: self.clone(),
             head: RequestHead {
+                protocol: self.protocol,
                 client,
                 timeout: None,
                 is_forwarded: false,

@@ -15,7 +15,8 @@ use cirrus_platform::threads;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_proto::v1::{
-    SqlDatabase, SqlExportRequest, SqlExportResponse, SqlQueryStreamRequest, SqlQueryStreamResponse,
+    SqlDatabase, SqlExportRequest, SqlExportResponse, SqlQueryStreamRequest,
+    SqlQueryStreamResponse, SqlStatement,
 };
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{Recipient, Shard};
@@ -30,6 +31,7 @@ use crate::context::RequestContext;
 use crate::forwarder::{BrokenStream, Forwarder, Opening, PeerMessages};
 use crate::metering::Meter;
 use crate::shards::{Shards, check_consistency};
+use crate::slow_log::Subject;
 
 /// Minimum size of the contents of an export's message, in bytes. Only the last message may be
 /// smaller.
@@ -46,6 +48,8 @@ pub(crate) struct StreamSender<T> {
     /// Maximum time that the client may take to read the next message.
     idle: Duration,
     runtime: Handle,
+    /// How long [`Self::send`] has waited for the client in total.
+    waited: Duration,
     /// A failure if the client did not read a message in time.
     ended: Result<(), Failure>,
     /// Set once the client has left.
@@ -70,6 +74,7 @@ impl<T: Send + 'static> StreamSender<T> {
             deadline,
             idle,
             runtime,
+            waited: Duration::ZERO,
             ended: Ok(()),
             killed,
             _permit: permit,
@@ -111,9 +116,11 @@ impl<T: Send + 'static> StreamSender<T> {
     /// Sends a message, after waiting for room. Returns `Break` if the client has left, or has read
     /// nothing for too long.
     fn send(&mut self, message: T) -> ControlFlow<()> {
+        let began = Instant::now();
         let sent = self
             .runtime
             .block_on(timeout_at(self.taken_by(), self.messages.send(Ok(message))));
+        self.waited += began.elapsed();
         match sent {
             Ok(Ok(())) => ControlFlow::Continue(()),
             Ok(Err(_client_left)) => ControlFlow::Break(()),
@@ -186,6 +193,11 @@ pub(crate) trait Streamed: Send + Sized + 'static {
     /// Returns the request's database.
     fn database(&self) -> Option<&SqlDatabase>;
 
+    /// Returns the request's statements, if it has any.
+    fn statements(&self) -> &[SqlStatement] {
+        &[]
+    }
+
     /// Returns the request's consistency as an unchecked number.
     fn consistency(&self) -> i32;
 
@@ -194,7 +206,7 @@ pub(crate) trait Streamed: Send + Sized + 'static {
 
     /// Produces the messages. This blocks the thread.
     fn produce(
-        self,
+        &self,
         evaluators: &Evaluators,
         limits: &SqlLimits,
         shard: &Shard,
@@ -274,15 +286,24 @@ impl DatabaseStreams {
                 let limits = self.limits;
                 let meter = Meter::new(&evaluators, caller, user);
                 let running = meter.enter(deadline).await?;
-                let caller = caller.clone();
+                let shards = self.shards.clone();
+                let mut context = context.clone();
                 threads::spawn_blocking(move || {
-                    let produce =
-                        || request.produce(&evaluators, &limits, &shard, &caller, &mut sender);
+                    let produce = || {
+                        request.produce(&evaluators, &limits, &shard, &context.caller, &mut sender)
+                    };
                     let outcome = if R::RUNS_SQL {
                         meter.run_sql(produce)
                     } else {
                         meter.measure(produce)
                     };
+
+                    // A client that reads slowly does not make its request slow.
+                    context.started += sender.waited;
+                    let subject = Subject::Sql(request.database(), request.statements());
+                    let outcome = sender.ended.clone().and(outcome);
+                    shards.slow_log().time(&context, subject).stop(&outcome);
+
                     sender.end(outcome);
                     drop(running);
                 });
@@ -334,7 +355,7 @@ impl Streamed for SqlExportRequest {
     }
 
     fn produce(
-        self,
+        &self,
         _: &Evaluators,
         limits: &SqlLimits,
         shard: &Shard,
@@ -394,12 +415,16 @@ impl Streamed for SqlQueryStreamRequest {
         self.consistency
     }
 
+    fn statements(&self) -> &[SqlStatement] {
+        &self.statements
+    }
+
     fn check(&self, limits: &Limits) -> Result<(), Failure> {
         cirrus_kv::statements(&self.statements, limits).map(drop)
     }
 
     fn produce(
-        self,
+        &self,
         evaluators: &Evaluators,
         _: &SqlLimits,
         shard: &Shard,
@@ -407,7 +432,7 @@ impl Streamed for SqlQueryStreamRequest {
         sender: &mut StreamSender<Self::Message>,
     ) -> Result<(), Failure> {
         let killed = Arc::clone(&sender.killed);
-        evaluators.stream_query(shard, caller, &self, &killed, &mut |message| {
+        evaluators.stream_query(shard, caller, self, &killed, &mut |message| {
             sender.send(message)
         })
     }

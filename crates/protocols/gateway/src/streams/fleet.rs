@@ -31,6 +31,7 @@ use super::{Messages, Stopping, messages_of};
 use crate::context::RequestContext;
 use crate::metering::Meter;
 use crate::shards::{Shards, check_consistency, mismatched_reply};
+use crate::slow_log::Subject;
 
 /// Number of shards that are asked at once, for each node.
 const PAGES_PER_NODE: usize = 2;
@@ -84,12 +85,16 @@ pub(crate) fn start(
         messages,
     };
     let stopping = stopping.clone();
+    let context = context.clone();
     tokio::spawn(async move {
+        let subject = Subject::Sql(None, query.request.statement.as_slice());
+        let stopwatch = query.shards.slow_log().time(&context, subject);
         // A stream that just ends counts as complete, so even a panic must end it with a failure.
         let outcome = AssertUnwindSafe(stopping.or(query.run()))
             .catch_unwind()
             .await
             .unwrap_or_else(|_| Err(Failure::internal("the query has panicked")));
+        stopwatch.stop(&outcome);
         drop(permit);
         if let Err(failure) = outcome {
             // If this fails, the client has left and needs no answer.

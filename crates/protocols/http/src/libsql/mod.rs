@@ -89,6 +89,7 @@ fn error_response(failure: Failure) -> Response {
 }
 
 async fn dispatch(method: Method, mut request: ApiRequest) -> Result<Response, Failure> {
+    request.head.protocol = "libSQL";
     let database = sql::database(&mut request)?;
     request.parameters.end()?;
 

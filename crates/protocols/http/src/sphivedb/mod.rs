@@ -76,13 +76,14 @@ async fn serve(State(endpoint): State<Arc<Endpoint>>, request: Request) -> Respo
 async fn receive(endpoint: &Endpoint, request: Request) -> Result<Batch, Failure> {
     let Received {
         gateway,
-        head,
+        mut head,
         body,
         ..
     } = endpoint
         .ingress
         .receive(request, |_| endpoint.body_bytes_max)
         .await?;
+    head.protocol = "SPHiveDB";
     let incoming = gateway
         .parse_request(&head, body.len(), move || parse(&body))
         .await??;

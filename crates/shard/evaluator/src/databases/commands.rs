@@ -25,7 +25,7 @@ use prost::Message as _;
 use tokio::time::Instant;
 
 use super::messages::{self, database_id, import_part, results};
-use super::metrics::{Owner, RequestKind, Sizes, SqlMeters};
+use super::metrics::{Owner, RequestKind, SqlMeters};
 use crate::sql_transactions::Gate;
 
 /// Where the databases' schemas come from.
@@ -244,7 +244,6 @@ impl SqlCommands {
     fn measured<T>(
         &mut self,
         kind: RequestKind,
-        sizes: Sizes<'_>,
         transaction: &mut Transaction<'_>,
         evaluate: impl FnOnce(&mut Self, &mut Transaction<'_>) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
@@ -266,7 +265,7 @@ impl SqlCommands {
                 Duration::ZERO
             };
             let took = began.elapsed().max(statements_cpu);
-            meters.record(kind, took, &outcome, write_bytes, sizes);
+            meters.record(kind, took, &outcome, write_bytes);
         }
         if let Some(databases) = &self.databases {
             meters.follow(databases);
@@ -377,12 +376,9 @@ impl SqlCommands {
         options: RunOptions<'_>,
         transaction: &mut Transaction<'_>,
     ) -> Result<Vec<SqlResult>, Failure> {
-        self.measured(
-            options.kind,
-            Sizes::of(database, statements),
-            transaction,
-            |this, transaction| this.run_unmeasured(database, statements, options, transaction),
-        )
+        self.measured(options.kind, transaction, |this, transaction| {
+            this.run_unmeasured(database, statements, options, transaction)
+        })
     }
 
     fn run_unmeasured(
@@ -493,8 +489,7 @@ impl SqlCommands {
                 .run_one_shot(transaction, request, connection)
         };
 
-        let sizes = Sizes::of(database, statements);
-        self.measured(RequestKind::OneShot, sizes, transaction, evaluate)
+        self.measured(RequestKind::OneShot, transaction, evaluate)
     }
 
     /// Returns the resources that the last [`run`](Self::run) used.
@@ -509,27 +504,18 @@ impl SqlCommands {
     ) -> Result<reply::Kind, Failure> {
         let request = required(command.request.as_ref())?;
         let id = database_id(named_database(request.database.as_ref())?);
-        let sizes = Sizes {
-            dbname: &id.dbname,
-            ..Sizes::default()
-        };
-        self.measured(
-            RequestKind::Remove,
-            sizes,
-            transaction,
-            |this, transaction| {
-                this.check_write(&id, WaitLimit::Deadline, transaction)?;
-                let databases = this.databases()?;
-                let removal = if command.unfinished_only {
-                    databases.remove_unfinished(transaction, &id, command.generation)?
-                } else {
-                    databases.remove(transaction, &id)?
-                };
-                Ok(reply::Kind::SqlRemove(pb::SqlRemoved {
-                    more: removal == Removal::More,
-                }))
-            },
-        )
+        self.measured(RequestKind::Remove, transaction, |this, transaction| {
+            this.check_write(&id, WaitLimit::Deadline, transaction)?;
+            let databases = this.databases()?;
+            let removal = if command.unfinished_only {
+                databases.remove_unfinished(transaction, &id, command.generation)?
+            } else {
+                databases.remove(transaction, &id)?
+            };
+            Ok(reply::Kind::SqlRemove(pb::SqlRemoved {
+                more: removal == Removal::More,
+            }))
+        })
     }
 
     pub(crate) fn import(
@@ -538,22 +524,12 @@ impl SqlCommands {
         transaction: &mut Transaction<'_>,
     ) -> Result<reply::Kind, Failure> {
         let id = database_id(named_database(command.database.as_ref())?);
-        let sizes = Sizes {
-            dbname: &id.dbname,
-            bytes: command.pages.len(),
-            ..Sizes::default()
-        };
-        self.measured(
-            RequestKind::Import,
-            sizes,
-            transaction,
-            |this, transaction| {
-                this.check_write(&id, WaitLimit::Deadline, transaction)?;
-                this.databases()?
-                    .import(transaction, &id, &import_part(command))?;
-                Ok(reply::Kind::Done(pb::Done {}))
-            },
-        )
+        self.measured(RequestKind::Import, transaction, |this, transaction| {
+            this.check_write(&id, WaitLimit::Deadline, transaction)?;
+            this.databases()?
+                .import(transaction, &id, &import_part(command))?;
+            Ok(reply::Kind::Done(pb::Done {}))
+        })
     }
 
     pub(crate) fn upgrade(
@@ -562,16 +538,9 @@ impl SqlCommands {
         transaction: &mut Transaction<'_>,
     ) -> Result<reply::Kind, Failure> {
         let id = database_id(named_database(command.database.as_ref())?);
-        let sizes = Sizes {
-            dbname: &id.dbname,
-            ..Sizes::default()
-        };
-        let upgraded = self.measured(
-            RequestKind::Upgrade,
-            sizes,
-            transaction,
-            |this, transaction| this.upgrade_unmeasured(command, &id, transaction),
-        )?;
+        let upgraded = self.measured(RequestKind::Upgrade, transaction, |this, transaction| {
+            this.upgrade_unmeasured(command, &id, transaction)
+        })?;
         Ok(reply::Kind::SqlUpgrade(pb::SqlUpgraded { upgraded }))
     }
 
@@ -634,16 +603,9 @@ impl SqlCommands {
             )?,
             Step::Change(change) => {
                 self.check_not_withdrawn(&id, change, transaction)?;
-                let sizes = Sizes {
-                    dbname: &id.dbname,
-                    ..Sizes::default()
-                };
-                self.measured(
-                    RequestKind::Commit,
-                    sizes,
-                    transaction,
-                    |this, transaction| this.databases()?.commit(transaction, &id, change),
-                )?;
+                self.measured(RequestKind::Commit, transaction, |this, transaction| {
+                    this.databases()?.commit(transaction, &id, change)
+                })?;
             }
             // This step only uses up its request id.
             Step::Abort(_) => {}

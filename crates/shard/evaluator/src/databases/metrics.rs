@@ -1,17 +1,12 @@
-//! Records the cost of requests to databases by kind: as metrics, and as a log line for each slow
-//! request.
+//! Records the cost of requests to databases by kind, as metrics.
 //!
 //! Users and dbnames are not labels, since clients can invent any number of them.
 
 use std::time::Duration;
 
 use cirrus_proto::Failure;
-use cirrus_proto::v1::{SqlDatabase, SqlStatement};
 use cirrus_sql::{Databases, Statistics};
 use metrics::{Counter, Gauge, Histogram, Unit};
-
-/// A request that takes longer is logged. A write also blocks its shard while it runs.
-const SLOW: Duration = Duration::from_millis(50);
 
 /// Kinds of requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -116,26 +111,6 @@ pub(crate) fn describe() {
     );
 }
 
-/// Sizes of a request, for the log, which must not contain users' data.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Sizes<'a> {
-    pub(crate) dbname: &'a str,
-    pub(crate) statements: usize,
-    /// Total size of the statements' texts, or of an import's pages, in bytes.
-    pub(crate) bytes: usize,
-}
-
-impl<'a> Sizes<'a> {
-    /// Returns the sizes of a request that runs statements on a database.
-    pub(crate) fn of(database: Option<&'a SqlDatabase>, statements: &[SqlStatement]) -> Self {
-        Sizes {
-            dbname: database.map_or("", |database| &database.dbname),
-            statements: statements.len(),
-            bytes: statements.iter().map(|statement| statement.sql.len()).sum(),
-        }
-    }
-}
-
 struct RequestMeters {
     requests: Counter,
     seconds: Histogram,
@@ -200,7 +175,6 @@ impl SqlMeters {
         took: Duration,
         outcome: &Result<T, Failure>,
         write_bytes: usize,
-        sizes: Sizes<'_>,
     ) {
         let meters = &self.by_kind[kind as usize];
         meters.requests.increment(1);
@@ -214,26 +188,6 @@ impl SqlMeters {
                 ];
                 metrics::counter!("cirrus_sql_failures_total", &labels).increment(1);
             }
-        }
-
-        if took >= SLOW {
-            let Sizes {
-                dbname,
-                statements,
-                bytes,
-            } = sizes;
-            tracing::warn!(
-                request = kind.name(),
-                took_ms = took.as_millis() as u64,
-                dbname,
-                statements,
-                bytes,
-                write_bytes,
-                outcome = outcome
-                    .as_ref()
-                    .map_or_else(|failure| failure.reason.as_str(), |_| "ok"),
-                "a slow request to a database"
-            );
         }
     }
 

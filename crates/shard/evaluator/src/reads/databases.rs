@@ -30,7 +30,7 @@ use crate::calls::CallContext;
 use crate::databases::messages::{
     database_id, database_message, description_message, info_message, results, statements,
 };
-use crate::databases::metrics::{Owner, RequestKind, Sizes, SqlMeters};
+use crate::databases::metrics::{Owner, RequestKind, SqlMeters};
 use crate::pool::ReadPool;
 use crate::quotas::{Claim, Shares};
 use crate::sql_transactions::LargeChanges;
@@ -188,7 +188,7 @@ impl SqlReads {
                 .as_ref()
                 .ok_or_else(|| Failure::invalid_field("kind", "one must be set"))?;
 
-            let (kind, sizes) = kind_and_sizes(query);
+            let kind = request_kind(query);
             let began = Instant::now();
             let run = |reader: &mut Reader| {
                 answer(
@@ -210,9 +210,7 @@ impl SqlReads {
             // An attempt that needs an upgrade is repeated, and only the repetition counts in the
             // metrics.
             if !matches!(outcome, Ok(SqlAttempt::NeedsUpgrade)) {
-                reader
-                    .meters
-                    .record(kind, began.elapsed(), &outcome, 0, sizes);
+                reader.meters.record(kind, began.elapsed(), &outcome, 0);
             }
             reader.meters.follow(&reader.databases);
             outcome
@@ -282,19 +280,13 @@ fn code_of(query: &query::Kind) -> Option<Code<'_>> {
     }
 }
 
-/// Returns the kind and the sizes of a query, for the metrics.
-fn kind_and_sizes(query: &query::Kind) -> (RequestKind, Sizes<'_>) {
+/// Returns the kind of a query, for the metrics.
+fn request_kind(query: &query::Kind) -> RequestKind {
     match query {
-        query::Kind::SqlQuery(request) => (
-            RequestKind::Query,
-            Sizes::of(request.database.as_ref(), &request.statements),
-        ),
-        query::Kind::SqlDescribe(request) => (
-            RequestKind::Describe,
-            Sizes::of(request.database.as_ref(), &[]),
-        ),
-        query::Kind::SqlQueryAll(_) => (RequestKind::Fleet, Sizes::default()),
-        _ => (RequestKind::List, Sizes::default()),
+        query::Kind::SqlQuery(_) => RequestKind::Query,
+        query::Kind::SqlDescribe(_) => RequestKind::Describe,
+        query::Kind::SqlQueryAll(_) => RequestKind::Fleet,
+        _ => RequestKind::List,
     }
 }
 

@@ -17,7 +17,7 @@ use prost::Message as _;
 use super::databases::{check_user, staging_for_reads};
 use super::outcome::SqlAttempt;
 use crate::databases::messages::{column_message, database_id, row_message, statements};
-use crate::databases::metrics::{Owner, RequestKind, Sizes, SqlMeters};
+use crate::databases::metrics::{Owner, RequestKind, SqlMeters};
 use crate::sql_transactions::LargeChanges;
 
 /// Maximum size of the rows in one message, in bytes. A single row that is larger gets its own
@@ -118,8 +118,7 @@ impl QueryStream<'_> {
         if !matches!(outcome, Ok(SqlAttempt::NeedsUpgrade)) {
             // Count only the query's CPU time, which does not include waiting for its client.
             let took = databases.spent().cpu;
-            let sizes = Sizes::of(message.database.as_ref(), &message.statements);
-            meters.record(RequestKind::Stream, took, &outcome, 0, sizes);
+            meters.record(RequestKind::Stream, took, &outcome, 0);
         }
         meters.follow(&databases);
         outcome
