@@ -93,6 +93,16 @@ const SCHEMAS: Page = Page {
     untyped: &[],
     varying: &["cirrus backup create"],
 };
+const CONCEPTS: Page = Page {
+    name: "docs/concepts.md",
+    ..TRANSACTIONS
+};
+const LIVE_QUERIES: Page = Page {
+    name: "docs/live-queries.md",
+    // Runs until it is interrupted.
+    untyped: &["cirrus sql query"],
+    ..TRANSACTIONS
+};
 const HTTP: Page = Page {
     name: "docs/http.md",
     nodes: 1,
@@ -243,7 +253,7 @@ const CONTAINERS: Page = Page {
     varying: &[],
 };
 
-const PAGES: [Page; 24] = [
+const PAGES: &[Page] = &[
     TUTORIAL,
     SHADOW_CALLS,
     PROJECTS,
@@ -261,6 +271,8 @@ const PAGES: [Page; 24] = [
     SQL,
     TRANSACTIONS,
     RECIPES,
+    CONCEPTS,
+    LIVE_QUERIES,
     HTTP,
     PYTHON,
     IMPORT,
@@ -453,6 +465,13 @@ async fn in_the_recipes() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn about_transactions() -> TestResult {
     TRANSACTIONS.type_all().await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn about_concepts_and_live_queries() -> TestResult {
+    CONCEPTS.type_all().await?;
+    LIVE_QUERIES.type_all().await?;
     Ok(())
 }
 
