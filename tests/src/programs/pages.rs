@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use tokio::process::Command;
 
+use crate::backups::files_below;
 use crate::cluster::cirrus_binary;
 
 /// What a reader does with a code block.
@@ -29,6 +30,20 @@ pub enum Step {
         /// The output that the page shows; `None` if it shows none.
         prints: Option<String>,
     },
+}
+
+/// Returns the paths of the manual's pages, relative to its folder `docs`. Decisions and examples
+/// are not part of the manual.
+pub fn manual_pages(docs: &Path) -> Result<Vec<String>> {
+    let mut pages = Vec::new();
+    for file in files_below(docs)? {
+        let path = file.strip_prefix(docs)?;
+        let is_markdown = path.extension().is_some_and(|found| found == "md");
+        if is_markdown && !path.starts_with("decisions") && !path.starts_with("examples") {
+            pages.push(path.display().to_string());
+        }
+    }
+    Ok(pages)
 }
 
 /// Returns the steps of a page, in order.

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::command_line::CommandLine;
 use cirrus_tests::outcome::TestResult;
-use cirrus_tests::pages::{Reader, Step, steps};
+use cirrus_tests::pages::{Reader, Step, manual_pages, steps};
 use rusqlite::Connection;
 
 /// A page with commands.
@@ -488,11 +488,8 @@ async fn about_moving_in() -> TestResult {
 #[test]
 fn no_page_is_left_out() -> TestResult {
     let mut found = vec!["README.md".to_owned()];
-    for entry in std::fs::read_dir(root().join("docs"))? {
-        let name = entry?.file_name().into_string().unwrap();
-        if name.ends_with(".md") {
-            found.push(format!("docs/{name}"));
-        }
+    for page in manual_pages(&root().join("docs"))? {
+        found.push(format!("docs/{page}"));
     }
     for name in found {
         let steps = steps(&std::fs::read_to_string(root().join(&name))?).context(name.clone())?;

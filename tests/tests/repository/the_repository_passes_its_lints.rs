@@ -4,6 +4,8 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use cirrus_tests::pages::manual_pages;
+
 /// Maximum width of a comment. It is rustfmt's width for code; rustfmt leaves comments alone.
 const COMMENT_CHARS_MAX: usize = 100;
 /// Maximum number of words in the README, besides its code blocks. The rest belongs in `docs/`.
@@ -117,13 +119,8 @@ fn every_page_is_in_the_index() {
     let mut problems = Vec::new();
     for index in indexes {
         let text = std::fs::read_to_string(docs.join(index)).unwrap();
-        for entry in std::fs::read_dir(&docs).unwrap() {
-            let name = entry.unwrap().file_name().into_string().unwrap();
-            let is_page = Path::new(&name)
-                .extension()
-                .is_some_and(|found| found == "md");
-            if is_page && !indexes.contains(&name.as_str()) && !text.contains(&format!("]({name})"))
-            {
+        for name in manual_pages(&docs).unwrap() {
+            if !indexes.contains(&name.as_str()) && !text.contains(&format!("]({name})")) {
                 problems.push(format!("docs/{index} does not list {name}"));
             }
         }
