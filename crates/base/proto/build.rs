@@ -16,6 +16,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "cirrus/v1/common.proto",
         "cirrus/v1/key_value.proto",
         "cirrus/v1/procedures.proto",
+        "cirrus/v1/top.proto",
         "cirrus/v1/cluster.proto",
         "cirrus/v1/sql.proto",
         "cirrus/v1/changes.proto",
