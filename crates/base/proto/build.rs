@@ -37,6 +37,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "cirrus/internal/v1/redis.proto",
         "cirrus/internal/v1/schemas.proto",
         "cirrus/internal/v1/timers.proto",
+        "cirrus/internal/v1/top.proto",
         "cirrus/internal/v1/quarantine.proto",
         "cirrus/internal/v1/test_worker.proto",
         "cirrus/internal/v1/node.proto",
@@ -122,6 +123,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "RedisExecute.audience",
         "ExecuteRequest.kind.redis",
         "ExecuteResponse.kind.redis",
+        "ExecuteResponse.kind.top",
     ];
     let builder = boxed.iter().fold(builder, |builder, field| {
         builder.boxed(format!(".cirrus.internal.v1.{field}"))

@@ -20,7 +20,7 @@ use cirrus_proto::Failure;
 use cirrus_releases::Releases;
 use cirrus_replication::Replication;
 use cirrus_routing::{
-    Calls, ClusterView, Databases, PeerClient, RedisPeers, ReplicaReader, Router,
+    Calls, ClusterView, Databases, PeerClient, RedisPeers, ReplicaReader, Router, Top,
 };
 use cirrus_security_admin::Security;
 use cirrus_transactions::{Coordinator, Resolver};
@@ -41,6 +41,7 @@ pub struct ClusterNode {
     rollouts: Arc<Rollouts>,
     releases: Arc<Releases>,
     calls: Arc<Calls>,
+    top: Arc<Top>,
     redis_peers: Arc<RedisPeers>,
     timers: Arc<Timers>,
     backstop: Arc<Backstop>,
@@ -99,9 +100,16 @@ impl ClusterNode {
         let definitions = Definitions::new(&cluster, &router, &evaluators, &databases);
         let rollouts = Rollouts::new(&cluster, &router, &databases, &definitions);
         let calls = Calls::new(&cluster, &router, &evaluators, &peers);
+        let top = Top::new(&cluster, &router, &replication, &evaluators, &peers);
         let timers = Timers::new(&cluster, &router);
         let serving = Tasks::default();
-        Coordinator::start(&cluster, &router, &replication, &serving);
+        Coordinator::start(
+            &cluster,
+            &router,
+            &replication,
+            evaluators.monitor(),
+            &serving,
+        );
         let redis_peers = RedisPeers::new(&cluster, &replication, &peers);
         serving.spawn(
             "reaching absent nodes for Redis's clients",
@@ -276,6 +284,7 @@ impl ClusterNode {
             rollouts,
             releases,
             calls,
+            top,
             redis_peers,
             timers,
             backstop,
@@ -375,6 +384,12 @@ impl ClusterNode {
     #[inline]
     pub fn rollouts(&self) -> &Arc<Rollouts> {
         &self.rollouts
+    }
+
+    /// Returns the part that serves `cirrus top`.
+    #[inline]
+    pub fn top(&self) -> &Arc<Top> {
+        &self.top
     }
 
     /// Returns the part that lists and kills calls, and streams their logs.

@@ -28,6 +28,7 @@ mod replica_reader;
 mod request_stream;
 mod router;
 mod spread_schedule;
+mod top;
 mod trace_context;
 mod view;
 
@@ -40,4 +41,5 @@ pub use request_stream::{RequestHandler, RequestReceiver};
 pub use router::command_shard::shard_of_command;
 pub use router::{Queued, Route, Routed, Router, unexpected};
 pub use spread_schedule::SpreadSchedule;
+pub use top::Top;
 pub use view::{CatalogSnapshot, ClusterInfo, ClusterView};

@@ -102,6 +102,11 @@ impl<'a> Attempt<'a> {
         cluster: &ClusterView,
     ) -> Result<Self, Failure> {
         let transaction_id = rand::random::<u64>().max(1);
+        if let Some(activity) = &handover.activity {
+            activity.check()?;
+            activity.set_lock(transaction_id);
+        }
+
         let transaction = OpenTransaction::new(home, transaction_id)?;
         let mut remote = RemoteData::new(transaction_id);
         remote.ignores_clock_gaps = cluster.layout().setting(&WAIT_FOR_CLOCKS) == 0;

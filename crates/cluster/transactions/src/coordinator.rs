@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_diagnosis::Monitor;
 use cirrus_kv::describe;
 use cirrus_kv::transactions::{Contested, Settling};
 use cirrus_platform::retry::{Retries, RetryPolicy};
@@ -34,6 +35,7 @@ pub struct Coordinator {
     cluster: Arc<ClusterView>,
     router: Arc<Router>,
     replication: Arc<Replication>,
+    monitor: Arc<Monitor>,
     completion: Completion,
     queue: HomeQueue,
     concurrency: ConcurrencyLimit,
@@ -46,6 +48,7 @@ impl Coordinator {
         cluster: &Arc<ClusterView>,
         router: &Arc<Router>,
         replication: &Arc<Replication>,
+        monitor: &Arc<Monitor>,
         tasks: &Tasks,
     ) {
         describe_metrics();
@@ -54,6 +57,7 @@ impl Coordinator {
             cluster: cluster.clone(),
             router: router.clone(),
             replication: replication.clone(),
+            monitor: monitor.clone(),
             completion: Completion::new(router),
             queue: HomeQueue::default(),
             concurrency: ConcurrencyLimit::new(),
@@ -79,17 +83,19 @@ impl Coordinator {
     }
 
     /// Runs a transaction, answers its client, and then releases its locks.
-    async fn coordinate(self: Arc<Self>, handover: Handover) {
+    async fn coordinate(self: Arc<Self>, mut handover: Handover) {
         let Some(home) = self.replication.shard(handover.shard_id) else {
             let failure = self.router.elsewhere(handover.shard_id);
             return handover.answer(Err(failure));
         };
 
+        let registration = handover.register(&self.monitor);
         let mut progress = Progress::begin(handover.command());
         let mut unfinished = Vec::new();
         let mut result = self
             .decide(&home, &handover, &mut progress, &mut unfinished)
             .await;
+        drop(registration);
         progress.end(&mut result);
         handover.answer(result);
 

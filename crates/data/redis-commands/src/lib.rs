@@ -24,6 +24,7 @@ mod commands;
 mod context;
 mod cursors;
 mod error;
+pub mod inspection;
 pub mod large;
 pub mod names;
 pub mod number;

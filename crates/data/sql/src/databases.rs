@@ -658,7 +658,9 @@ impl Databases {
         let running = Running {
             reads,
             file: File::of_database(id, entry).into(),
-            budget: self.start_budget(&request, &access, entry),
+            budget: self
+                .start_budget(&request, &access, entry)
+                .watched(id, reads.will_run_again()),
             authorizer: Authorizer::new(),
             now_ms,
             generator: generator.into(),

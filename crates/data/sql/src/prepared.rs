@@ -7,8 +7,8 @@
 
 use std::collections::VecDeque;
 
-use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::StoredDatabase;
+use cirrus_proto::{Failure, Reason};
 
 use crate::DatabaseId;
 use crate::change_counts::ChangeCounts;
@@ -20,6 +20,23 @@ use crate::statement::ResultSet;
 #[derive(Default)]
 pub struct Prepared {
     pub(crate) outcomes: VecDeque<Outcome>,
+}
+
+impl Prepared {
+    /// Checks that no request was killed. Unlike other outcomes, that holds whatever has changed.
+    ///
+    /// # Errors
+    /// SQL_KILLED.
+    pub fn check_not_killed(&self) -> Result<(), Failure> {
+        for outcome in &self.outcomes {
+            if let Err(failure) = &outcome.result
+                && failure.reason == Reason::SqlKilled
+            {
+                return Err(failure.clone());
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Everything that a request's outcome depends on, except for its statements.

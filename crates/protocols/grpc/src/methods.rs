@@ -93,6 +93,7 @@ pub(super) fn all() -> HashMap<String, Method> {
             SqlSchemaStatusRequest, SqlPutSphivedbSettingsRequest, SqlRunRequest,
             SqlTrySchemaRequest, SqlChangeRolloutRequest, SqlWithdrawSchemaRequest,
             // Cluster
+            TopRequest, KillActivityRequest,
             StatusRequest, AddNodeRequest, DrainNodeRequest, RemoveNodeRequest, SplitShardsRequest,
             GetPlanRequest, PauseMovesRequest, ListEventsRequest, GetSettingsRequest,
             ChangeSettingsRequest, FinalizeUpgradeRequest, LiftQuarantineRequest,

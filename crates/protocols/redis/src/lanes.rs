@@ -224,8 +224,8 @@ impl Lanes {
 
         // The rejection may be due to another unit in the shared request: a deletion must succeed
         // even if another unit exceeds the quota. So the first unit is retried in a request of its
-        // own.
-        if failure.is_rejection() {
+        // own. But what an operator has killed must not run again.
+        if failure.is_rejection() && failure.reason != Reason::CallKilled {
             return Box::pin(self.run_alone(&units[0], job, RedisRoute::Batched)).await;
         }
 

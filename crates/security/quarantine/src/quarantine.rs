@@ -1,9 +1,10 @@
 //! Runs users' code unless an incident blocks it, and records new incidents.
 
 use std::cell::Cell;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
+use cirrus_diagnosis::{Monitor, Scope};
 use cirrus_guarded_stack::Cause;
 use cirrus_platform::SystemClock;
 use cirrus_proto::internal::v1::{CallerKind, Incident};
@@ -12,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::incidents::Incidents;
-use crate::suspect::{Suspect, printable};
+use crate::suspect::{Code, Suspect, printable};
 
 type FaultPlan = fn(&Suspect<'_>) -> bool;
 type Listener = Box<dyn Fn(&Incident) + Send>;
@@ -54,6 +55,7 @@ pub struct Quarantine {
     is_tainted: watch::Sender<bool>,
     listeners: Mutex<Vec<Listener>>,
     gauge: metrics::Gauge,
+    monitor: Arc<Monitor>,
 }
 
 impl Quarantine {
@@ -64,6 +66,7 @@ impl Quarantine {
             "Incidents of users' code that have not been lifted."
         );
         Quarantine {
+            monitor: Monitor::new(settings.node_id, settings.clock.now_ms()),
             settings,
             incidents: watch::Sender::default(),
             has_active: AtomicBool::new(false),
@@ -71,6 +74,12 @@ impl Quarantine {
             listeners: Mutex::default(),
             gauge: metrics::gauge!("cirrus_quarantine_incidents"),
         }
+    }
+
+    /// Returns the node's monitor. It is here because all users' code runs through the quarantine.
+    #[inline]
+    pub fn monitor(&self) -> &Arc<Monitor> {
+        &self.monitor
     }
 
     /// Runs work that owns its virtual machines and connections.
@@ -146,11 +155,19 @@ impl Quarantine {
             return Err(self.record(suspect, Cause::Fault { signal: "SIGSEGV" }));
         }
 
+        let mut scope = Scope::new(&self.monitor, suspect.principal);
+        scope.lists_statements = matches!(suspect.code, Code::Sql(_));
+        if self.monitor.is_observed()
+            && let Some(procedure) = suspect.code.procedure()
+        {
+            scope.measure_call(procedure);
+        }
+
         let failure = OnceLock::new();
         let report = |cause| {
             failure.get_or_init(|| self.record(suspect, cause));
         };
-        let outcome = cirrus_guarded_stack::supervise(&report, work);
+        let outcome = scope.run(|| cirrus_guarded_stack::supervise(&report, work));
         outcome.map_err(|_| {
             failure
                 .into_inner()

@@ -86,6 +86,16 @@ impl Code<'_> {
         }
     }
 
+    /// Names the Lua code that runs, if any.
+    pub(crate) fn procedure(&self) -> Option<String> {
+        match self {
+            Code::Call(request) => Some(without_version(&request.procedure)),
+            Code::Handler(procedure) => Some(without_version(procedure)),
+            Code::Script(name) => Some(format!("redis:{}", printable(name))),
+            Code::Sql(_) | Code::Upgrade(_) | Code::Definition(_) => None,
+        }
+    }
+
     /// Hashes what the client has sent, without the keys and the database.
     fn request_hash(&self) -> Option<u64> {
         match self {

@@ -152,6 +152,14 @@ impl NodeService {
                 let response = calls.kill_call(request, deadline, MAY_FORWARD).await?;
                 execute_response::Kind::KillCall(response)
             }
+            Some(execute_request::Kind::Top(request)) => {
+                let report = node.top().watch_node(request, deadline).await?;
+                execute_response::Kind::Top(Box::new(report))
+            }
+            Some(execute_request::Kind::KillActivity(request)) => {
+                let response = node.top().kill(request, deadline, MAY_FORWARD).await?;
+                execute_response::Kind::KillActivity(response)
+            }
             Some(execute_request::Kind::History(request)) => {
                 // Boxed, since the future of every forwarded request would otherwise be as large as
                 // this one.

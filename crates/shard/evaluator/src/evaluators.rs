@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use cirrus_catalog::timer_controls::TimerControls;
 use cirrus_catalog::{ANY_INDEX, CATALOG_SHARD, CatalogHandle, offers_dbfile, schemas};
+use cirrus_diagnosis::{Access, Monitor};
 use cirrus_kv::Transaction;
 use cirrus_kv::sessions::{self, Admission};
 use cirrus_platform::chance::Seed;
@@ -39,6 +40,7 @@ use crate::databases;
 use crate::erasures::Erasures;
 use crate::evaluator::ShardEvaluator;
 use crate::governor::{self, Governor};
+use crate::hot_names;
 use crate::pool::ReadPool;
 use crate::procedure_settings::ProcedureSettings;
 use crate::quotas::{Shares, StoredBytes};
@@ -194,6 +196,12 @@ impl Evaluators {
         &self.context.quarantine
     }
 
+    /// Returns what `cirrus top` looks at.
+    #[inline]
+    pub fn monitor(&self) -> &Arc<Monitor> {
+        self.context.quarantine.monitor()
+    }
+
     /// Returns the server for clients' SQL connections.
     pub fn sql_connections(&self) -> &Arc<SqlConnections> {
         &self.connections
@@ -210,11 +218,15 @@ impl Evaluators {
     }
 
     /// Refuses a call immediately if it would be refused when its turn comes. This node must lead
-    /// the shard.
+    /// the shard. Also counts the command for `cirrus top`.
     ///
     /// # Errors
     /// PROCEDURE_SUSPENDED, LIBRARY_BUDGET_EXCEEDED.
     pub fn admit(&self, shard: &Shard, command: &Command) -> Result<(), Failure> {
+        if self.monitor().is_observed() {
+            hot_names::count_command(self.monitor(), command);
+        }
+
         let Some(Kind::Call(request)) = &command.kind else {
             return Ok(());
         };
@@ -263,6 +275,9 @@ impl Evaluators {
         query: &Query,
         deadline: Instant,
     ) -> Result<ReadOutcome, Failure> {
+        if self.monitor().is_observed() {
+            hot_names::count_query(self.monitor(), query);
+        }
         self.reader.answer(shard, query, deadline).await
     }
 
@@ -324,6 +339,11 @@ impl Evaluators {
         killed: &AtomicBool,
         visit: &mut dyn FnMut(SqlQueryStreamResponse) -> ControlFlow<()>,
     ) -> Result<(), Failure> {
+        if self.monitor().is_observed() {
+            let scope = cirrus_kv::Scope::Database(request.database.as_ref());
+            hot_names::count(self.monitor(), scope, Access::Read);
+        }
+
         let stream = QueryStream {
             catalog: &self.context.catalog,
             limits: &self.settings.sql,

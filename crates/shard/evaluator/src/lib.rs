@@ -28,6 +28,7 @@ mod erasures;
 mod evaluator;
 mod evaluators;
 mod governor;
+mod hot_names;
 mod page_sweep;
 mod pool;
 mod procedure_settings;

@@ -228,6 +228,11 @@ fn code_that_crashes_costs_one_restart_and_stays_quarantined_until_it_is_lifted(
 }
 
 #[test]
+fn top_counts_exactly_and_what_it_kills_has_no_effect() {
+    holds("top");
+}
+
+#[test]
 fn no_request_fails_on_a_damaged_block_while_one_replica_is_intact() {
     holds("damaged-block");
 }

@@ -116,6 +116,19 @@ impl Admin<'_> {
         self.raw.send(request).await
     }
 
+    /// Watches all nodes, and returns what is busiest, what runs, and who waits for locks. The
+    /// client's timeout must be at least a second longer than the request's window.
+    pub async fn top(self, request: v1::TopRequest) -> Result<v1::TopResponse, ClientError> {
+        self.raw.send(request).await
+    }
+
+    /// Kills something that [`Admin::top`] has listed. Returns false if it had already ended, or
+    /// has begun to commit.
+    pub async fn kill_activity(self, id: impl Into<String>) -> Result<bool, ClientError> {
+        let request = v1::KillActivityRequest { id: id.into() };
+        Ok(self.raw.send(request).await?.killed)
+    }
+
     /// Lets quarantined code run again. The incident's id is in the status, and in the metadata
     /// `incident` of the error QUARANTINED.
     pub async fn lift_quarantine(

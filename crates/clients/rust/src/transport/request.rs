@@ -194,6 +194,9 @@ unary!(slow v1::TestLibraryRequest => v1::TestLibraryResponse, "/cirrus.v1.Proce
 unary!(read StatusRequest => StatusResponse, "/cirrus.v1.Cluster/Status", |_| Route::Any);
 unary!(read v1::GetMetricsRequest => v1::GetMetricsResponse,
     "/cirrus.v1.Cluster/GetMetrics", |_| Route::Any);
+unary!(slow v1::TopRequest => v1::TopResponse, "/cirrus.v1.Cluster/Top");
+idempotent!(v1::KillActivityRequest => v1::KillActivityResponse, "/cirrus.v1.Cluster/KillActivity",
+    route: Route::Any, is_slow: false, writes: |_| true);
 idempotent!(v1::AddNodeRequest => v1::AddNodeResponse, "/cirrus.v1.Cluster/AddNode",
     route: Route::Catalog, is_slow: false, writes: |request| !request.dry_run);
 idempotent!(v1::DrainNodeRequest => v1::DrainNodeResponse, "/cirrus.v1.Cluster/DrainNode",

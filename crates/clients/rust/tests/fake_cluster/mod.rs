@@ -379,6 +379,17 @@ impl Cluster for Service {
         Err(Status::unimplemented("not part of these tests"))
     }
 
+    async fn top(&self, _: Request<v1::TopRequest>) -> Answer<v1::TopResponse> {
+        Err(Status::unimplemented("not part of these tests"))
+    }
+
+    async fn kill_activity(
+        &self,
+        _: Request<v1::KillActivityRequest>,
+    ) -> Answer<v1::KillActivityResponse> {
+        Err(Status::unimplemented("not part of these tests"))
+    }
+
     async fn get_metrics(
         &self,
         _: Request<v1::GetMetricsRequest>,

@@ -242,7 +242,7 @@ impl Calls {
 }
 
 /// Wraps a request that concerns a node as a whole. Its receiver ignores the shard.
-fn request_to_node(kind: execute_request::Kind) -> ExecuteRequest {
+pub(crate) fn request_to_node(kind: execute_request::Kind) -> ExecuteRequest {
     ExecuteRequest {
         shard_id: 0,
         kind: Some(kind),

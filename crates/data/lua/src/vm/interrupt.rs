@@ -10,20 +10,25 @@
 //!   number of them may take long, also after each tick of the kernel's timer.
 #![allow(unsafe_code)]
 
-use std::ffi::c_int;
+use std::ffi::{CStr, c_int};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 
+use cirrus_diagnosis::{Line, wants_sample, with_scope};
 use cirrus_platform::cpu_clock;
 use mlua::{Lua, VmState, ffi};
 
 use crate::api::check_budget;
+use crate::errors::PRELUDE;
 use crate::stack::note_interrupt;
 use crate::vm::budget::CpuBudget;
 use crate::vm::heap::Heap;
 
 /// The time is read at least once in this many interrupts.
 const INTERRUPTS_PER_CHECK: u32 = 64;
+
+/// How many native functions and preludes may be skipped in search of a line of users' code.
+const SKIPPED_LEVELS_MAX: c_int = 8;
 
 type Callback = unsafe extern "C-unwind" fn(*mut ffi::lua_State, c_int);
 
@@ -111,13 +116,57 @@ unsafe extern "C-unwind" fn filter(state: *mut ffi::lua_State, gc_state: c_int) 
     // SAFETY: this only reads a counter. A negative category means all categories.
     let object_bytes = unsafe { ffi::lua_totalbytes(state, -1) };
 
-    let must_stop = interrupts.poll_budget(cpu_clock::kernel_tick());
+    let tick = cpu_clock::kernel_tick();
+    if wants_sample(tick) {
+        // SAFETY: Luau has passed the thread that it is running.
+        unsafe { sample(state, tick) };
+    }
+
+    let must_stop = interrupts.poll_budget(tick);
     if (must_stop || interrupts.heap.needs_watching(object_bytes))
         && let Some(full_check) = interrupts.full_check.get()
     {
         // SAFETY: it gets what Luau would have given it. Its error unwinds through this frame,
         // which owns nothing.
         unsafe { full_check(state, gc_state) };
+    }
+}
+
+/// Tells `cirrus top` where the call is.
+///
+/// # Safety
+/// `state` must be the running thread.
+#[cold]
+unsafe fn sample(state: *mut ffi::lua_State, tick: u64) {
+    let locate = |line: &mut Line| {
+        // SAFETY: the caller guarantees the same.
+        unsafe { find_line(state, line) }
+    };
+    with_scope(|scope| scope.sample(tick, locate));
+}
+
+/// Sets `line` to the innermost one of users' code, if there is one. mlua's way of reading the
+/// stack would make short calls much slower.
+///
+/// # Safety
+/// `state` must be the running thread.
+unsafe fn find_line(state: *mut ffi::lua_State, line: &mut Line) {
+    // SAFETY: the record has only numbers and raw pointers.
+    let mut frame: ffi::lua_Debug = unsafe { std::mem::zeroed() };
+    for level in 0..=SKIPPED_LEVELS_MAX {
+        // SAFETY: with these options, it only reads the stack, and raises no error.
+        let found = unsafe { ffi::lua_getinfo(state, level, c"sl".as_ptr(), &raw mut frame) };
+        if found == 0 {
+            return;
+        }
+
+        // SAFETY: the option `s` has set this to a string, which lives while its function runs.
+        let source = unsafe { CStr::from_ptr(frame.short_src) }.to_bytes();
+        if frame.currentline > 0 && source != PRELUDE.as_bytes() {
+            source.clone_into(&mut line.source);
+            line.number = frame.currentline.cast_unsigned();
+            return;
+        }
     }
 }
 

@@ -446,10 +446,12 @@ impl PrivateCopy {
         W: FnOnce(&mut Connection, &Running<'_>, &mut ConnectionState) -> Result<R, Failure>,
     {
         let file = std::mem::replace(&mut self.file, File::Image(Vec::new()));
+        let is_discarded = false;
         let running = Running {
             reads: &Committed(&*self.snapshot),
             file: file.into(),
-            budget: Budget::new(Duration::from_millis(limits.cpu_ms), killed),
+            budget: Budget::new(Duration::from_millis(limits.cpu_ms), killed)
+                .watched(&self.id, is_discarded),
             authorizer: Authorizer::new(),
             now_ms: self.now_ms,
             generator: std::mem::take(&mut self.generator).into(),

@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 use cirrus_platform::cpu_clock;
 
 use super::depth;
+use super::watch::StatementWatch;
+use crate::DatabaseId;
 
 /// Number of operations between two callbacks from SQLite. Each may process a few megabytes, in a
 /// few milliseconds.
@@ -48,6 +50,7 @@ pub(crate) struct Budget<'a> {
     stopped: Cell<Option<Stop>>,
     /// When the request yields, whatever CPU time it has left.
     yields_at: Option<Instant>,
+    pub(crate) watch: StatementWatch<'a>,
 }
 
 impl<'a> Budget<'a> {
@@ -63,6 +66,7 @@ impl<'a> Budget<'a> {
             cpu_began: Cell::new(None),
             stopped: Cell::new(None),
             yields_at: None,
+            watch: StatementWatch::default(),
         }
     }
 
@@ -72,6 +76,14 @@ impl<'a> Budget<'a> {
             yields_at: slice.map(|slice| self.began.get() + slice),
             ..self
         }
+    }
+
+    /// Shows the request's statements to operators. Those of a run that is discarded, or may yield,
+    /// cannot be killed, since they would run again.
+    pub(crate) fn watched(mut self, database: &'a DatabaseId, is_discarded: bool) -> Self {
+        let is_last_run = !is_discarded && self.yields_at.is_none();
+        self.watch = StatementWatch::new(database, is_last_run);
+        self
     }
 
     /// Starts the budget again with another limit. A request that was stopped remains stopped.
@@ -124,7 +136,7 @@ impl<'a> Budget<'a> {
         }
 
         let now = Instant::now();
-        let stop = if self.killed.load(Relaxed) {
+        let stop = if self.killed.load(Relaxed) || self.watch.poll(now) {
             Stop::Killed
         } else if depth::is_exceeded() {
             Stop::Depth

@@ -6,3 +6,4 @@ pub(crate) mod depth;
 pub(crate) mod memory;
 pub(crate) mod size;
 pub(crate) mod spent;
+mod watch;

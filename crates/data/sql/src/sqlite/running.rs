@@ -34,6 +34,11 @@ pub(crate) trait Reads {
     /// Notes that a statement has read the time. That only matters to a request across shards.
     fn note_time_read(&self) {}
 
+    /// Whether the running command has lacked something, and so will run again.
+    fn will_run_again(&self) -> bool {
+        false
+    }
+
     /// Whether reads see writes of the running command, which may yet be abandoned.
     fn has_own_writes(&self) -> bool {
         false
@@ -55,6 +60,10 @@ impl Reads for Transaction<'_> {
 
     fn note_time_read(&self) {
         Transaction::note_time_read(self);
+    }
+
+    fn will_run_again(&self) -> bool {
+        self.is_discarded()
     }
 
     fn has_own_writes(&self) -> bool {

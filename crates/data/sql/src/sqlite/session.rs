@@ -11,7 +11,7 @@ use cirrus_proto::{Failure, Reason, counted};
 use rusqlite::config::DbConfig;
 use rusqlite::fallible_iterator::FallibleIterator;
 use rusqlite::limits::Limit;
-use rusqlite::{Batch, CachedStatement, Connection, Error, Params, Row};
+use rusqlite::{Batch, CachedStatement, Connection, Error, Params, Row, StatementStatus};
 
 use crate::limits::size::{Intent, SizeLimit};
 use crate::request::Request;
@@ -293,7 +293,10 @@ impl<'s> Session<'s> {
             for (index, statement) in statements.iter().enumerate().skip(leading_pragmas) {
                 self.running.authorizer.enter(mode);
                 let outcome = if statement.script {
-                    self.run_script(&statement.sql, read_only)
+                    let watch = &self.running.budget.watch;
+                    watch.run(&statement.sql, self.double_quotes, || {
+                        self.run_script(&statement.sql, read_only)
+                    })
                 } else {
                     self.run_single(statement, read_only)
                 };
@@ -435,9 +438,11 @@ impl<'s> Session<'s> {
     fn run_single(&self, statement: &Statement, read_only: bool) -> Result<ResultSet, Failure> {
         let mut compiled = self.compile_single(&statement.sql)?;
 
-        let outcome = self
-            .bind(&mut compiled, &statement.parameters)
-            .and_then(|()| self.run_compiled(&mut compiled, read_only));
+        let watch = &self.running.budget.watch;
+        let outcome = watch.run(&statement.sql, self.double_quotes, || {
+            self.bind(&mut compiled, &statement.parameters)?;
+            self.run_compiled(&mut compiled, read_only)
+        });
 
         // Do not cache a pragma, since it may take effect when it is compiled, not when it runs.
         // Nor what only a connection may send: a later `Execute` would not ask the authorizer.
@@ -580,7 +585,13 @@ impl<'s> Session<'s> {
         self.running.authorizer.statement_compiled();
         let change_counts = || (self.connection.total_changes(), self.connection.changes());
         let counts_before = change_counts();
-        let mut result = self.read_result(statement)?;
+        let outcome = self.read_result(statement);
+
+        // A statement that has run out of time counts, too: it may be the one that lacks an index.
+        let steps = statement.reset_status(StatementStatus::FullscanStep);
+        let watch = &self.running.budget.watch;
+        watch.add_rows_scanned(steps.cast_unsigned().into());
+        let mut result = outcome?;
 
         // Compare both counts: an UPDATE that matches no row leaves `total_changes` unchanged, but
         // sets `changes` to 0.

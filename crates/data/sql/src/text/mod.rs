@@ -8,7 +8,7 @@ mod script;
 mod tokens;
 
 pub use self::kind::{StatementKind, is_creation, is_query, only_adds, only_uses_rows};
-pub use self::normalize::normalize;
+pub use self::normalize::{normalize, normalized_part};
 pub use self::schema_changes::{may_change_schema, script_may_change_schema};
 pub(crate) use self::script::has_no_statement;
 pub use self::script::{is_blank, split, statements};

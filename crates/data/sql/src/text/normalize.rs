@@ -46,6 +46,12 @@ pub fn normalize(sql: &str, double_quotes: DoubleQuotes) -> String {
     output.replace(char::is_control, " ")
 }
 
+/// Returns as much of a text as one must keep to [`normalize`] it later.
+pub fn normalized_part(sql: &str) -> &str {
+    // One more character shows that the text goes on.
+    &sql[..sql.floor_char_boundary(INPUT_BYTES_MAX + size_of::<char>())]
+}
+
 /// Whether the token, with which `text` begins, is a literal other than a number.
 fn is_literal(token: Token<'_>, text: &str, double_quotes: DoubleQuotes) -> bool {
     match token {

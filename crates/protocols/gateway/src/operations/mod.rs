@@ -176,6 +176,7 @@ mod redis;
 mod security;
 pub(crate) mod sql;
 mod timers;
+mod top;
 
 /// Returns the methods of all tables.
 pub(crate) fn methods() -> impl Iterator<Item = &'static Method> {
@@ -192,6 +193,7 @@ pub(crate) fn methods() -> impl Iterator<Item = &'static Method> {
         security::METHODS,
         sql::METHODS,
         timers::METHODS,
+        top::METHODS,
     ];
     tables.into_iter().flatten().map(|method| method())
 }

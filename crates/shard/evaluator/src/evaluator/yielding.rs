@@ -111,6 +111,9 @@ impl ShardEvaluator {
     ) -> Outcome {
         let slice = self.yielding.next_slice(attempt);
         let prepared = self.yielding.take_prepared(attempt);
+        if let Some(outcomes) = &prepared.outcomes {
+            outcomes.check_not_killed()?;
+        }
         self.sql
             .databases()?
             .begin_command(slice, prepared.outcomes);

@@ -10,6 +10,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_diagnosis::{Registration, listing};
 use cirrus_kv::staged_changes::{ReadSet, StagedChange};
 use cirrus_kv::transactions::{Footprint, Interruption, Isolation};
 use cirrus_kv::{ShardHead, Transaction, describe, split};
@@ -23,9 +24,13 @@ use cirrus_proto::internal::v1::{
     reply,
 };
 use cirrus_proto::routing::routing_key;
-use cirrus_proto::v1::{RedisExecuteResponse, RedisReplyPart, RedisResult, RedisRoute, RedisUnit};
+use cirrus_proto::v1::{
+    Activity, ActivityKind, RedisExecuteResponse, RedisReplyPart, RedisResult, RedisRoute,
+    RedisUnit,
+};
 use cirrus_proto::{Failure, Reason};
 use cirrus_redis_commands::Postponement;
+use cirrus_redis_commands::inspection::first_command_name;
 use cirrus_redis_commands::large::{self, Outcome};
 use cirrus_replication::{
     Executed, LocalLock, LockOutcome, OwnedSnapshot, Shard, TransactionPermit,
@@ -91,7 +96,14 @@ impl LargeUnits {
         }
 
         check_rights(&self.context.rights, shard, command, deadline).await?;
+        let kind = ActivityKind::LargeRedisCommand;
+        let activity = self.context.quarantine.monitor().register(Activity {
+            shard_id: shard.id(),
+            description: first_command_name(request).unwrap_or_default(),
+            ..listing(kind, command.principal(), routing_key(&request.key))
+        });
         let unit = Arc::new(Unit {
+            activity,
             node: self.clone(),
             shard: shard.clone(),
             command: command.clone(),
@@ -111,6 +123,7 @@ impl LargeUnits {
 
 /// One request for a large unit.
 struct Unit {
+    activity: Registration,
     node: Arc<LargeUnits>,
     shard: Arc<Shard>,
     command: Arc<Command>,
@@ -160,6 +173,9 @@ impl Unit {
     /// Returns a part of an earlier unit's replies. This does not wait for the caller's share,
     /// since the replies may have elements that exist nowhere else.
     async fn fetch(self: Arc<Self>, part: RedisReplyPart) -> Result<RedisResult, Failure> {
+        // The unit has taken effect, so it is too late to kill it.
+        self.activity.begin_commit()?;
+
         let open = self.node.replies.get(part.reply_id);
         let Some(open) = open.filter(|open| open.erasures == self.erasures) else {
             let message = "the shard's leader does not have the rest of the reply";
@@ -210,6 +226,7 @@ impl Unit {
         // The last step can only check the watched keys of its own shard.
         let mut watched = self.request.units.iter().flat_map(|unit| &unit.watched);
         if watched.any(|watch| routing_key(&watch.key) != self.user()) {
+            self.activity.begin_commit()?;
             return Ok(large::rerouted(RedisRoute::Unspecified));
         }
 
@@ -276,6 +293,10 @@ impl Unit {
         }
 
         loop {
+            // No earlier attempt has had an effect.
+            self.activity.cancel_commit();
+            self.activity.check()?;
+
             let reserving = self.node.budget.reserve(self.user(), *allowance);
             let reserved = timeout_at(self.deadline, reserving).await;
             let grant = reserved.map_err(|_| waited_too_long())??;
@@ -306,6 +327,7 @@ impl Unit {
         let LockOutcome::Granted(lock, executed) = locking.await.map_err(without_effect)? else {
             return Err(waited_too_long());
         };
+        self.activity.set_lock(lock.id());
         Ok(match result_of(*executed) {
             Some(earlier_result) => ControlFlow::Break(earlier_result),
             None => ControlFlow::Continue(lock),
@@ -463,6 +485,7 @@ impl Unit {
         let unit = &self.request.units[0];
         let has_watches = !unit.watched.is_empty() && result.reroute.is_none();
         if !self.may_write() && !has_watches {
+            self.activity.begin_commit()?;
             return Ok(result);
         }
 
@@ -493,6 +516,7 @@ impl Unit {
 
     async fn stage(&self, parts: Vec<ChangePart>) -> Result<(), Failure> {
         for part in parts {
+            self.activity.check()?;
             let began = Instant::now();
             self.shard
                 .execute(self.step(Step::Stage(part)), step_deadline())
@@ -503,6 +527,7 @@ impl Unit {
     }
 
     async fn send_finish(&self, finish: RedisFinish) -> Result<RedisResult, Failure> {
+        self.activity.begin_commit()?;
         let step = self.step(Step::Finish(Box::new(finish)));
         let executed = self.shard.execute(step, step_deadline()).await?;
         result_of(executed).ok_or_else(|| Failure::internal("a large unit has no result"))

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cirrus_diagnosis::Activity;
 use cirrus_kv::named_database;
 use cirrus_platform::chance::Seed;
 use cirrus_proto::Failure;
@@ -234,7 +235,8 @@ impl SqlConnections {
         }
     }
 
-    /// Ends a connection once its lease is over, or this node no longer leads its shard.
+    /// Ends a connection once its lease is over, its transaction is killed, or this node no longer
+    /// leads its shard.
     async fn expire(
         self: Arc<Self>,
         key: ConnectionKey,
@@ -242,24 +244,40 @@ impl SqlConnections {
         mut leader: watch::Receiver<LeaderView>,
     ) {
         let limits = &self.large_changes.context.limits;
-        let mut is_leader = true;
+        let mut is_lost = false;
         loop {
             let mut connection = shared.lock().await;
             let now = Instant::now();
             let lease_end = connection.lease_end(limits);
-            if !is_leader || connection.is_empty() || lease_end <= now {
+            if is_lost || connection.is_empty() || lease_end <= now {
                 connection.clear();
                 self.remove(&key);
                 return;
             }
+            let activity = connection.activity();
             drop(connection);
 
             // Requests extend the lease meanwhile, so its end is only the time to look again.
-            let leadership_lost = leader.wait_for(|view| !view.is_here);
-            // `Err` is the timeout, which means that this node still leads the shard.
-            is_leader = tokio::time::timeout_at(lease_end, leadership_lost)
-                .await
-                .is_err();
+            let lost = wait_until_lost(&mut leader, activity);
+            is_lost = tokio::time::timeout_at(lease_end, lost).await.is_ok();
         }
+    }
+}
+
+/// Waits until this node no longer leads the shard, or an operator kills the transaction.
+async fn wait_until_lost(
+    leader: &mut watch::Receiver<LeaderView>,
+    activity: Option<Arc<Activity>>,
+) {
+    let killed = async {
+        match &activity {
+            Some(activity) => activity.killed().await,
+            None => std::future::pending().await,
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = leader.wait_for(|view| !view.is_here) => {}
+        () = killed => {}
     }
 }

@@ -6,13 +6,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_diagnosis::{Activity, Registration};
 use cirrus_kv::named_database;
 use cirrus_platform::chance::{Generator, Seed, Source};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::sql_commit::Step;
 use cirrus_proto::internal::v1::{Command, Done, Reply, SqlExecute, reply};
-use cirrus_proto::v1::SqlExecuteResponse;
+use cirrus_proto::v1::{ActivityKind, SqlExecuteResponse};
 use cirrus_proto::{Advice, Failure, Principal, Reason};
+use cirrus_sql::text::normalize;
 use cirrus_sql::{DatabaseId, DoubleQuotes, LARGE_FROM_BYTES, PendingChange, Request};
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
@@ -131,7 +133,13 @@ impl LargeChanges {
     /// failure.
     async fn run_upgrade(&self, shard_id: u32, upgrade: &Upgrade) -> Result<(), Failure> {
         let target = self.target(shard_id, upgrade.database.clone(), Principal::Cluster)?;
-        let _locked = target.lock(&CommitId::default()).await?;
+        let locked = target.lock(&CommitId::default()).await?;
+        let description = "schema upgrade".to_owned();
+        let activity = target.register(
+            ActivityKind::LargeSqlChange,
+            description,
+            Some(&locked.lock),
+        );
 
         // Only large databases count towards `UPGRADES_MAX`. A small one takes 0 permits.
         let size_bytes = target
@@ -149,6 +157,7 @@ impl LargeChanges {
             .blocking(move |target| upgrade_copy(target, &owned_upgrade))
             .await?;
 
+        activity.begin_commit()?;
         match attempt.outcome {
             Ok(None) => Ok(()),
             Ok(Some(change)) => {
@@ -294,7 +303,13 @@ async fn execute_once(
         return Ok(locked.earlier_reply);
     }
 
-    match execute_and_commit(&target, execute, seed, &commit_id, &mut permit).await {
+    let description = describe(&execute).unwrap_or_default();
+    let activity = target.register(
+        ActivityKind::LargeSqlChange,
+        description,
+        Some(&locked.lock),
+    );
+    match execute_and_commit(&target, execute, seed, &commit_id, &mut permit, &activity).await {
         // Store the failure as the request's reply. A client's attempt times out before a large
         // change ends, so without a stored reply each retry would run the statements again, and
         // none would see the failure.
@@ -306,6 +321,13 @@ async fn execute_once(
     }
 }
 
+/// Returns the first statement, without its values.
+fn describe(execute: &SqlExecute) -> Option<String> {
+    let first = execute.request.as_ref()?.statements.first()?;
+    let double_quotes = DoubleQuotes::with_strings_if(execute.scripts);
+    Some(normalize(&first.sql, double_quotes))
+}
+
 /// Runs an `Execute` on a private copy, and stores its change with its reply. The caller must hold
 /// the database's lock.
 async fn execute_and_commit(
@@ -314,11 +336,14 @@ async fn execute_and_commit(
     seed: Option<Seed>,
     commit_id: &CommitId,
     permit: &mut CopyPermit,
+    activity: &Registration,
 ) -> Result<Option<reply::Kind>, Failure> {
+    let shared = activity.share();
     let pending = target
-        .blocking(move |target| execute_on_copy(target, execute, seed))
+        .blocking(move |target| execute_on_copy(target, execute, seed, &shared))
         .await?;
     permit.memory.try_resize(pending.memory_bytes)?;
+    activity.begin_commit()?;
 
     let reply = Some(reply::Kind::SqlExecute(pending.response));
     match pending.change {
@@ -333,6 +358,7 @@ fn execute_on_copy(
     target: &Target,
     execute: SqlExecute,
     seed: Option<Seed>,
+    activity: &Activity,
 ) -> Result<PendingExecute, Failure> {
     let CopyAndSchema { mut copy, schema } = target.copy()?;
     // An `Execute` is one SQL request, so the executor's run has drawn from the first generator.
@@ -349,6 +375,7 @@ fn execute_on_copy(
         schema: schema.as_deref(),
         types_as_written: execute.types_as_written,
         double_quotes: DoubleQuotes::with_strings_if(execute.scripts),
+        killed: activity.kill_flag(),
         ..Request::new(&target.id, &statements)
     };
     let result_sets = copy.execute(request)?;

@@ -19,7 +19,8 @@ use cirrus_proto::internal::v1::sql_commit::Step;
 use cirrus_proto::internal::v1::{Caller, Command, Done, SqlOneShotStatement, reply};
 use cirrus_proto::v1::sql_run_request::Action;
 use cirrus_proto::v1::{
-    ReadConsistency, RequestId, SqlConnection, SqlRunRequest, SqlRunResponse, SqlTransactionMode,
+    ActivityKind, ReadConsistency, RequestId, SqlConnection, SqlRunRequest, SqlRunResponse,
+    SqlTransactionMode,
 };
 use cirrus_proto::{Advice, Failure, Principal, Reason};
 use cirrus_replication::{ArrivalMark, Shard, TransactionPermit};
@@ -368,6 +369,12 @@ impl ConnectionRequest<'_> {
         // again on the next one.
         if after.transaction.copy.in_transaction() {
             after.transaction.permit = Some(self.admit_transaction()?);
+
+            let kind = ActivityKind::SqlTransaction;
+            let lock = after.transaction.lock.as_ref();
+            let activity = self.target.register(kind, "BEGIN".to_owned(), lock);
+            activity.set_idle();
+            after.transaction.activity = Some(activity);
         }
         self.conclude(connection, after).await
     }
@@ -394,8 +401,12 @@ impl ConnectionRequest<'_> {
             "a transaction only goes on for a client that has its last state"
         );
 
-        match transaction.run(&self.target, action.clone()).await {
-            Ok(after) => self.conclude(connection, after).await,
+        match transaction.run_unless_killed(&self.target, action).await {
+            Ok(Some(after)) => self.conclude(connection, after).await,
+            Ok(None) => {
+                connection.clear();
+                self.answer_lost().await
+            }
             // Clients do not retry after such a failure, so this response must tell them that the
             // transaction is rolled back.
             Err(mut failure) if failure.advice() == Advice::FixRequest => {
@@ -620,9 +631,9 @@ impl ConnectionRequest<'_> {
         let text = if self.client_in_transaction() {
             format!(
                 "the transaction is rolled back, and nothing of it is written: the shard's leader \
-                 has changed, a request was lost or exceeded a limit, or it was idle for \
-                 {idle_ms} ms while others waited, idle for {uncontended_idle_ms} ms, or open for \
-                 {longest_ms} ms"
+                 has changed, an operator has killed it, a request was lost or exceeded a limit, \
+                 or it was idle for {idle_ms} ms while others waited, idle for \
+                 {uncontended_idle_ms} ms, or open for {longest_ms} ms"
             )
         } else {
             format!(

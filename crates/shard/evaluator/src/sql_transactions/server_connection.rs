@@ -1,9 +1,11 @@
 //! The leader's half of a connection. The other half is the [`SqlConnection`] that its client
 //! carries.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_diagnosis::Activity;
 use cirrus_proto::Failure;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::SqlConnection;
@@ -99,6 +101,11 @@ impl ServerConnection {
             Some(transaction) => transaction.lease_end(self.used_at, limits),
             None => self.used_at + Duration::from_millis(limits.transaction_ms),
         }
+    }
+
+    /// Returns what operators see of the open transaction.
+    pub(super) fn activity(&self) -> Option<Arc<Activity>> {
+        Some(self.transaction.as_ref()?.activity.as_ref()?.share())
     }
 
     pub(super) fn temporary_bytes(&self) -> usize {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cirrus_auth::{Action, Resource};
 use cirrus_catalog::{CATALOG_WAIT, CatalogHandle};
+use cirrus_diagnosis::{Registration, listing};
 use cirrus_kv::transactions::Footprint;
 use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_platform::chance::Seed;
@@ -14,7 +15,7 @@ use cirrus_proto::internal::v1::sql_commit::Step;
 use cirrus_proto::internal::v1::{Command, Done, Reply, SqlCommit, reply};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::routing::key_of_user;
-use cirrus_proto::v1::{RequestId, SlotRange};
+use cirrus_proto::v1::{Activity, ActivityKind, RequestId, SlotRange};
 use cirrus_proto::{Failure, OwnedPrincipal, Principal, Reason};
 use cirrus_quarantine::{Code, Quarantine};
 use cirrus_replication::{Executed, LocalLock, LockOutcome, OwnedSnapshot, Shard};
@@ -193,6 +194,25 @@ impl Target {
 
     pub(super) fn claim(&self) -> Claim<'_> {
         Claim::new(self.principal.as_principal(), &self.id.user)
+    }
+
+    /// Lets operators see and kill work on the database, until the result is dropped.
+    pub(super) fn register(
+        &self,
+        kind: ActivityKind,
+        description: String,
+        lock: Option<&LocalLock>,
+    ) -> Registration {
+        let activity = self.context.quarantine.monitor().register(Activity {
+            shard_id: self.shard.id(),
+            dbname: self.id.dbname.clone(),
+            description,
+            ..listing(kind, self.principal(), &self.id.user)
+        });
+        if let Some(lock) = lock {
+            activity.set_lock(lock.id());
+        }
+        activity
     }
 
     /// Reserves a place and memory for one private copy. Fails at once if the node's limit or the

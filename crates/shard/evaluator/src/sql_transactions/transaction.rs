@@ -4,13 +4,15 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use cirrus_diagnosis::Registration;
 use cirrus_proto::internal::v1::reply;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::sql_run_request::Action;
 use cirrus_proto::v1::{SqlConnection, SqlResult, SqlRunResponse, SqlTransactionMode};
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{LocalLock, TransactionPermit};
-use cirrus_sql::{Described, PrivateCopy, TemporaryTables, blame_upgrade};
+use cirrus_sql::text::{normalize, normalized_part};
+use cirrus_sql::{Described, DoubleQuotes, PrivateCopy, TemporaryTables, blame_upgrade};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -37,6 +39,8 @@ pub(super) struct SqlTransaction {
     /// Makes planned hand-overs and splits wait for the transaction. `None` until it outlives its
     /// first request.
     pub(super) permit: Option<TransactionPermit>,
+    /// Lets operators see and kill the transaction. It is set together with the permit.
+    pub(super) activity: Option<Registration>,
     /// Why the database has an old version.
     failed_upgrade: Option<Failure>,
     began: Instant,
@@ -191,6 +195,7 @@ impl SqlTransaction {
             copy: Box::new(copy),
             lock: None,
             permit: None,
+            activity: None,
             failed_upgrade,
             began: Instant::now(),
         }))
@@ -268,6 +273,37 @@ impl SqlTransaction {
 
         after.transaction.lock = lock;
         Ok(after)
+    }
+
+    /// Like [`Self::run`], but returns `None` if an operator has killed the transaction, which is
+    /// then rolled back. After a statement that ends the transaction, it is too late for a kill.
+    pub(super) async fn run_unless_killed(
+        mut self,
+        target: &Target,
+        action: &Action,
+    ) -> Result<Option<AfterStatement>, Failure> {
+        let activity = self
+            .activity
+            .take()
+            .expect("a transaction that spans requests is listed");
+        if let Action::Statement(statement) = action {
+            let sql = normalized_part(&statement.sql).to_owned();
+            activity.set_busy(move || normalize(&sql, DoubleQuotes::Names));
+        }
+
+        let mut after = tokio::select! {
+            biased;
+            () = activity.killed() => return Ok(None),
+            after = self.run(target, action.clone()) => after?,
+        };
+
+        if after.transaction.copy.in_transaction() {
+            activity.set_idle();
+        } else if activity.begin_commit().is_err() {
+            return Ok(None);
+        }
+        after.transaction.activity = Some(activity);
+        Ok(Some(after))
     }
 
     fn perform(

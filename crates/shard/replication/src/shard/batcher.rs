@@ -570,6 +570,10 @@ fn run_command(
         is_prepared: envelope.preparation.is_some(),
         may_yield: envelope.yields < YIELDS_MAX,
     };
+    // Any run of a transaction across shards may be the one that commits.
+    if let Some(activity) = envelope.activity() {
+        activity.begin_commit()?;
+    }
     if let Some(preparation) = envelope.preparation.take() {
         preparation.deliver();
     }
@@ -579,9 +583,13 @@ fn run_command(
     let outcome = evaluator.evaluate(command, &mut transaction, attempt);
 
     // A command that has met a lock or missed another shard's data runs again later, whatever its
-    // outcome. But a call that an operator has killed must not run again.
-    let was_killed =
-        matches!(&outcome, Err(Stopped::Failed(failure)) if failure.reason == Reason::CallKilled);
+    // outcome. But one that an operator has killed must not run again.
+    let was_killed = match &outcome {
+        Err(Stopped::Failed(failure)) => {
+            matches!(failure.reason, Reason::CallKilled | Reason::SqlKilled)
+        }
+        _ => false,
+    };
     if !was_killed
         && let Some(boundary) = boundary
         && let Some(isolation) = &isolation
@@ -763,6 +771,7 @@ pub fn is_final(reason: Reason) -> bool {
     matches!(
         reason,
         Reason::CallKilled
+            | Reason::SqlKilled
             | Reason::CallTimeout
             | Reason::CallMemory
             | Reason::ProcedureSuspended

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_diagnosis::Activity;
 use cirrus_kv::transactions::Boundary;
 use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_proto::internal::v1::command::Kind;
@@ -134,6 +135,29 @@ impl Envelope {
     #[inline]
     pub(crate) fn payer(&self) -> &[u8] {
         self.command.principal().payer(self.user())
+    }
+
+    /// Returns what operators see of the transaction across shards of which this is a run.
+    #[inline]
+    pub(crate) fn activity(&self) -> Option<&Activity> {
+        self.run.as_ref()?.activity.as_deref()
+    }
+
+    /// Names the command's procedure or kind for operators.
+    pub(crate) fn summary(&self) -> String {
+        match &self.command.kind {
+            Some(Kind::Call(request)) => request.procedure.clone(),
+            Some(Kind::Lock(_)) => "transaction across shards".to_owned(),
+            Some(Kind::SqlCommit(_)) => "sql transaction".to_owned(),
+            Some(Kind::RedisCommit(_)) => "large redis command".to_owned(),
+            _ => {
+                let cause = cirrus_kv::describe(&self.command).properties().cause;
+                cause
+                    .as_str_name()
+                    .trim_start_matches("CAUSE_")
+                    .to_lowercase()
+            }
+        }
     }
 
     /// Whether this is a later step of a SQL transaction or a large Redis unit. Such a step

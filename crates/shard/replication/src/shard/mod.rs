@@ -19,6 +19,7 @@ mod leader_view;
 mod leadership;
 mod lifecycle;
 pub(crate) mod load;
+mod lock_waits;
 pub(crate) mod mailbox;
 mod membership;
 mod quiescence;

@@ -23,6 +23,7 @@ mod readiness;
 mod same_answers;
 mod slow_elections;
 mod slow_nodes;
+mod top;
 
 use std::time::Duration;
 
@@ -149,6 +150,8 @@ pub(crate) enum Scenario {
     Contention,
     /// Users' code crashes in a call, a query, a script, a timer and a schedule.
     Backstop,
+    /// An operator looks for a hot key and a forgotten transaction, and kills what is in the way.
+    Top,
     /// Puts arrive at 2, 5 and 10 times the rate that their shard can serve.
     OverloadOfPuts,
     /// The same with calls.
@@ -285,6 +288,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::AllDamaged => damage::in_all_replicas(cluster),
             Scenario::Contention => contention::run(cluster),
             Scenario::Backstop => backstop::run(cluster),
+            Scenario::Top => top::run(cluster),
             Scenario::OverloadOfPuts => overload::run(cluster, overload::Request::Put),
             Scenario::OverloadOfCalls => overload::run(cluster, overload::Request::Call),
             Scenario::OverloadOfTransfers => overload::run(cluster, overload::Request::Transfer),

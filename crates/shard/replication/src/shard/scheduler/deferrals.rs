@@ -47,6 +47,9 @@ impl Scheduler {
         // it.
         if !matches!(deferral, Deferral::Offload(_)) {
             envelope.ticket.unclaim();
+            if let Some(activity) = envelope.activity() {
+                activity.cancel_commit();
+            }
         }
         match deferral {
             Deferral::OwnThread | Deferral::KeyRing => self.put_back(envelope),
@@ -245,6 +248,7 @@ impl Scheduler {
             shard_id: self.shard_id,
             home_slot,
             needs,
+            activity: None,
             envelope,
             guard,
         };

@@ -7,8 +7,9 @@ use std::sync::atomic::AtomicBool;
 use bytes::Bytes;
 use cirrus_kv::transactions::Needs;
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::Age;
+use cirrus_proto::internal::v1::{Age, NodeLockWait};
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::shard::evaluator::Preparation;
@@ -20,6 +21,11 @@ pub(crate) enum Event {
     /// A command that had left the executor has its answer.
     Answered(Place),
     Unlocked(Arc<LockRequest>),
+    ListLockWaits(oneshot::Sender<Vec<NodeLockWait>>),
+    KillWaiter {
+        number: u64,
+        reply_to: oneshot::Sender<bool>,
+    },
 }
 
 /// How a preparation has ended.

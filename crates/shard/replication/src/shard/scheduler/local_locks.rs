@@ -36,6 +36,11 @@ impl LocalLock {
         }
     }
 
+    /// Returns the random number by which waiters know this holder of the lock.
+    pub fn id(&self) -> u64 {
+        self.request.id
+    }
+
     /// Whether a command waits for this lock. One whose client has left counts until its deadline.
     pub fn is_contended(&self) -> bool {
         self.request

@@ -27,6 +27,7 @@
 
 mod deferrals;
 mod events;
+mod inspection;
 mod local_locks;
 mod locking;
 mod riders;
@@ -190,6 +191,14 @@ impl Scheduler {
             Event::TaskEnded(place, result) => self.end_task(place, result),
             Event::Answered(place) => self.vacate(place),
             Event::Unlocked(request) => self.unlock(&request),
+            // An operator who has left needs no answer.
+            Event::ListLockWaits(reply_to) => {
+                let _ = reply_to.send(self.lock_waits());
+            }
+            Event::KillWaiter { number, reply_to } => {
+                let is_killed = self.kill_waiter(number);
+                let _ = reply_to.send(is_killed);
+            }
         }
     }
 

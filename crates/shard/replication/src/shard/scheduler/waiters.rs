@@ -183,6 +183,17 @@ impl Waiters {
             .expect("a command keeps its place until it is finished")
     }
 
+    pub(super) fn iter(&self) -> impl Iterator<Item = (Place, &Waiter)> {
+        self.all.iter().map(|(place, waiter)| (*place, &**waiter))
+    }
+
+    /// Takes a waiter's command out of turn. The waiter keeps its place.
+    pub(super) fn take(&mut self, place: Place) -> Option<Box<Envelope>> {
+        self.set_due(place, None);
+        self.woken.remove(&place);
+        self.get_mut(place).envelope.take()
+    }
+
     pub(super) fn has_pipeline(&self, pipeline: PipelineId) -> bool {
         self.pipeline_tails.contains_key(&pipeline)
     }

@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
+use cirrus_diagnosis::{Activity, Monitor, Registration, listing};
 use cirrus_kv::transactions::Needs;
 use cirrus_proto::internal::v1::{Age, Command};
+use cirrus_proto::v1::{self, ActivityKind};
 use tokio::time::Instant;
 
 use crate::shard::mailbox::{CommandResult, Envelope, PlaceGuard};
@@ -17,11 +19,25 @@ pub struct Handover {
     pub home_slot: u32,
     /// What the run has missed.
     pub needs: Needs,
+    /// Set by [`Handover::register`].
+    pub activity: Option<Arc<Activity>>,
     pub(crate) envelope: Box<Envelope>,
     pub(crate) guard: PlaceGuard,
 }
 
 impl Handover {
+    /// Lets operators see and kill the transaction, until the result is dropped.
+    pub fn register(&mut self, monitor: &Arc<Monitor>) -> Registration {
+        let kind = ActivityKind::CrossShardTransaction;
+        let registration = monitor.register(v1::Activity {
+            shard_id: self.shard_id,
+            description: self.envelope.summary(),
+            ..listing(kind, self.command().principal(), self.envelope.user())
+        });
+        self.activity = Some(registration.share());
+        registration
+    }
+
     /// Returns the age by which the command waits, in all shards.
     pub fn age(&self) -> Age {
         self.guard.place.age()

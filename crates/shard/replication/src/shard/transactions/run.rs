@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use cirrus_diagnosis::Activity;
 use cirrus_kv::transactions::{Needs, RemoteData, commits};
 use cirrus_kv::{MemoryView, ShardHead, Transaction};
 use cirrus_proto::cipher::Sealer;
@@ -73,6 +74,7 @@ pub(crate) struct Run {
     pub(crate) remote: Arc<RemoteData>,
     /// If it holds locks, it waits for others only until then.
     pub(crate) parks_until: Option<Instant>,
+    pub(crate) activity: Option<Arc<Activity>>,
     discarded: Mutex<Option<RunOutcome>>,
     commit: Mutex<Option<Box<StoredCommit>>>,
 }
@@ -190,6 +192,7 @@ impl OpenTransaction {
             home_slot: handover.home_slot,
             parks_until: holds_locks.then_some(parks_until),
             remote,
+            activity: handover.activity.clone(),
             discarded: Mutex::default(),
             commit: Mutex::default(),
         });

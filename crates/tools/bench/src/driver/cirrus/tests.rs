@@ -432,6 +432,15 @@ impl Cluster for FakeNode {
     ) -> Answer<v1::ChangeSettingsResponse> {
         unused()
     }
+    async fn top(&self, _: Request<v1::TopRequest>) -> Answer<v1::TopResponse> {
+        unused()
+    }
+    async fn kill_activity(
+        &self,
+        _: Request<v1::KillActivityRequest>,
+    ) -> Answer<v1::KillActivityResponse> {
+        unused()
+    }
     async fn get_metrics(
         &self,
         _: Request<v1::GetMetricsRequest>,

@@ -1,0 +1,167 @@
+//! Work that an operator can see and kill.
+
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use cirrus_proto::internal::v1::NodeActivity;
+use cirrus_proto::v1::{self, ActivityKind};
+use cirrus_proto::{Failure, Principal, Reason};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::tally::short_name;
+
+/// Returns the fields that every activity has.
+pub fn listing(kind: ActivityKind, principal: Principal<'_>, user: &[u8]) -> v1::Activity {
+    v1::Activity {
+        kind: kind.into(),
+        user: short_name(user),
+        account: account_of(principal),
+        ..Default::default()
+    }
+}
+
+/// Returns the name of a caller; empty if it has none.
+pub fn account_of(principal: Principal<'_>) -> String {
+    match principal {
+        Principal::Client(caller) if !caller.is_anonymous() => caller.label(),
+        Principal::Client(_) | Principal::Cluster => String::new(),
+    }
+}
+
+/// Work that can be killed until it calls [`Activity::begin_commit`].
+pub struct Activity {
+    listing: v1::Activity,
+    registered_at: Instant,
+    /// Only set while `state` is locked.
+    is_killed: AtomicBool,
+    on_kill: Notify,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    is_committing: bool,
+    lock_id: Option<u64>,
+    idle_since: Option<Instant>,
+    describe: Option<Box<dyn Fn() -> String + Send>>,
+}
+
+impl Activity {
+    pub(crate) fn new(listing: v1::Activity) -> Activity {
+        Activity {
+            listing,
+            registered_at: Instant::now(),
+            is_killed: AtomicBool::new(false),
+            on_kill: Notify::new(),
+            state: Mutex::default(),
+        }
+    }
+
+    /// Names the local lock, or the transaction across shards, by which waiters know this work.
+    pub fn set_lock(&self, lock_id: u64) {
+        self.state.lock().lock_id = Some(lock_id);
+    }
+
+    /// Notes that the work waits for its client from now on.
+    pub fn set_idle(&self) {
+        self.state.lock().idle_since = Some(Instant::now());
+    }
+
+    /// Notes that the work goes on. `describe` only runs if somebody looks.
+    pub fn set_busy(&self, describe: impl Fn() -> String + Send + 'static) {
+        let mut state = self.state.lock();
+        state.idle_since = None;
+        state.describe = Some(Box::new(describe));
+    }
+
+    /// Refuses kills from now on. Call this before any step that may take effect.
+    ///
+    /// # Errors
+    /// Like [`Self::check`].
+    pub fn begin_commit(&self) -> Result<(), Failure> {
+        self.state.lock().is_committing = true;
+        self.check()
+    }
+
+    /// Accepts kills again, after a step that has had no effect.
+    pub fn cancel_commit(&self) {
+        self.state.lock().is_committing = false;
+    }
+
+    /// Checks that the work may go on.
+    ///
+    /// # Errors
+    /// SQL_KILLED or CALL_KILLED.
+    pub fn check(&self) -> Result<(), Failure> {
+        if !self.is_killed.load(Relaxed) {
+            return Ok(());
+        }
+        let reason = if self.listing.dbname.is_empty() {
+            Reason::CallKilled
+        } else {
+            Reason::SqlKilled
+        };
+        Err(Failure::new(reason, "an operator has killed the request"))
+    }
+
+    /// Returns the flag that a kill sets, for code that polls one. Nobody else may set it.
+    pub fn kill_flag(&self) -> &AtomicBool {
+        &self.is_killed
+    }
+
+    /// Waits until the work is killed.
+    pub async fn killed(&self) {
+        // This is created first, so that it sees a kill which comes just after the check.
+        let notified = self.on_kill.notified();
+        if !self.is_killed.load(Relaxed) {
+            notified.await;
+        }
+    }
+
+    /// Returns whether the work is now certain to fail.
+    pub(crate) fn kill(&self) -> bool {
+        let state = self.state.lock();
+        if !state.is_committing {
+            self.is_killed.store(true, Relaxed);
+            self.on_kill.notify_waiters();
+        }
+        self.is_killed.load(Relaxed)
+    }
+
+    pub(crate) fn report(&self, node_id: u64, number: u64) -> NodeActivity {
+        let state = self.state.lock();
+        let micros_since = |since: Instant| since.elapsed().as_micros() as u64;
+
+        let mut activity = self.listing.clone();
+        activity.id = format!("{node_id}-a{number:x}");
+        activity.node_id = node_id;
+        activity.age_us += micros_since(self.registered_at);
+        activity.idle_us = state.idle_since.map(micros_since);
+        if let Some(describe) = &state.describe {
+            activity.description = describe();
+        }
+        NodeActivity {
+            activity: Some(activity),
+            lock_id: state.lock_id,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn either_the_kill_or_the_commit_wins() {
+        let activity = Activity::new(v1::Activity::default());
+        activity.begin_commit().unwrap();
+        assert!(!activity.kill());
+        activity.check().unwrap();
+
+        activity.cancel_commit();
+        assert!(activity.kill());
+        assert!(activity.begin_commit().is_err());
+        assert!(activity.kill(), "a repeated kill gets the same answer");
+    }
+}

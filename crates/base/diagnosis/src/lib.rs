@@ -1,0 +1,28 @@
+//! What a node knows for `cirrus top`
+//! ([decision 130](../../../../docs/decisions/0130-top-counts-only-while-somebody-looks.md)).
+//!
+//! | file | does |
+//! | --- | --- |
+//! | `monitor` | counts requests while a [`Window`] is open, and lists what runs |
+//! | `activity` | decides the race between an operator's kill and a commit |
+//! | `tally` | keeps the heaviest of any number of names, in bounded memory |
+//! | `scope` | lets Lua and SQLite find the monitor of the node for which they run |
+//! | `profile` | finds the lines of Lua at which a call spends its time |
+//!
+//! Invariants:
+//! - No name is kept beyond its window or its activity.
+//! - No count is too high.
+//! - An activity whose kill was accepted never commits.
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
+mod activity;
+mod monitor;
+mod profile;
+mod scope;
+mod tally;
+
+pub use activity::{Activity, account_of, listing};
+pub use monitor::{Monitor, Registration, Window};
+pub use profile::{Line, wants_sample};
+pub use scope::{Scope, with_scope};
+pub use tally::{Access, NAME_BYTES_MAX, Tally, short_name};

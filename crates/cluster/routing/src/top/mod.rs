@@ -1,0 +1,314 @@
+//! Serves `cirrus top`: has all nodes count for a while, and kills what they have listed.
+
+mod id;
+mod merge;
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_diagnosis::short_name;
+use cirrus_evaluator::Evaluators;
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::{NodeActivity, NodeTop, execute_request, execute_response};
+use cirrus_proto::routing::routing_key;
+use cirrus_proto::v1::{
+    Activity, ActivityKind, KillActivityRequest, KillActivityResponse, RunningCall, TopNode,
+    TopRequest, TopResponse,
+};
+use cirrus_replication::{Node, Recipient, Replication};
+use futures::future::{BoxFuture, join_all};
+use tokio::time::Instant;
+
+use self::id::{ActivityId, LocalId};
+use crate::calls::request_to_node;
+use crate::peers::PeerClient;
+use crate::router::Router;
+use crate::view::ClusterView;
+
+const WINDOW_MS_MAX: u32 = 20_000;
+const LIMIT_DEFAULT: usize = 10;
+const LIMIT_MAX: u32 = 100;
+/// A request needs this much time after its window.
+const ANSWER_TIME_MIN: Duration = Duration::from_secs(1);
+/// How long after the window a node may answer.
+const NODE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a shard's executor may take to list its waiters.
+const SHARD_TIMEOUT: Duration = Duration::from_secs(1);
+/// A node reports only this many of its oldest activities, and as many lock waits.
+const REPORTED_MAX: usize = 1000;
+
+/// Serves `Cluster.Top` and `Cluster.KillActivity`.
+pub struct Top {
+    cluster: Arc<ClusterView>,
+    router: Arc<Router>,
+    replication: Arc<Replication>,
+    evaluators: Arc<Evaluators>,
+    peers: Arc<PeerClient>,
+}
+
+impl Top {
+    /// Creates the service, which keeps nothing between requests.
+    pub fn new(
+        cluster: &Arc<ClusterView>,
+        router: &Arc<Router>,
+        replication: &Arc<Replication>,
+        evaluators: &Arc<Evaluators>,
+        peers: &Arc<PeerClient>,
+    ) -> Arc<Self> {
+        Arc::new(Top {
+            cluster: cluster.clone(),
+            router: router.clone(),
+            replication: replication.clone(),
+            evaluators: evaluators.clone(),
+            peers: peers.clone(),
+        })
+    }
+
+    /// Watches all nodes at once. The response names those that give no answer.
+    ///
+    /// # Errors
+    /// INVALID_FIELD; NOT_READY outside a cluster.
+    pub fn watch_cluster(
+        &self,
+        request: TopRequest,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<TopResponse, Failure>> {
+        Box::pin(async move {
+            check_limits(request)?;
+            let node_deadline = deadline_for_nodes(request, deadline)?;
+
+            let members = self.cluster.members();
+            let mut questions = Vec::new();
+            for node in members.values() {
+                questions.push(self.ask(node, request, node_deadline));
+            }
+            let answers = join_all(questions).await;
+
+            let mut reports = Vec::new();
+            let mut gaps = Vec::new();
+            for (node_id, answer) in members.keys().zip(answers) {
+                match answer {
+                    Ok(report) => reports.push(report),
+                    Err(failure) => {
+                        gaps.push(format!("node {node_id} is left out: {}", failure.message));
+                    }
+                }
+            }
+
+            let limit = match request.limit {
+                0 => LIMIT_DEFAULT,
+                limit => limit as usize,
+            };
+            let mut response = merge::reports(reports, limit);
+            let map = self.router.shard_map()?;
+            merge::name_shards(&mut response, &map);
+            response.window_ms = request.window_ms;
+            response.gaps.extend(gaps);
+            Ok(response)
+        })
+    }
+
+    async fn ask(
+        &self,
+        node: &Node,
+        request: TopRequest,
+        deadline: Instant,
+    ) -> Result<NodeTop, Failure> {
+        if node.node_id == self.cluster.node_id() {
+            return self.watch_node(request, deadline).await;
+        }
+
+        let recipient = Recipient::from(node);
+        let question = request_to_node(execute_request::Kind::Top(request));
+        let answer = self.peers.execute(&recipient, question, deadline).await?;
+        match answer.kind {
+            Some(execute_response::Kind::Top(report)) => Ok(*report),
+            _ => Err(wrong_answer(node)),
+        }
+    }
+
+    /// Counts on this node for the request's window, and then lists what runs and waits here.
+    ///
+    /// # Errors
+    /// INVALID_FIELD, TOO_MANY_REQUESTS; NOT_READY outside a cluster.
+    pub fn watch_node(
+        &self,
+        request: TopRequest,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<NodeTop, Failure>> {
+        Box::pin(async move {
+            check_limits(request)?;
+            let window = self.evaluators.monitor().open_window()?;
+            if request.window_ms > 0 {
+                tokio::time::sleep(Duration::from_millis(request.window_ms.into())).await;
+            }
+            let tally = window.close();
+
+            let disk = self.replication.disk();
+            let node = TopNode {
+                node_id: self.cluster.node_id(),
+                requests: tally.requests,
+                sync_latency_us: disk.sync_latency.as_micros() as u64,
+                disk_wait_ms: disk.wait.as_millis() as u64,
+            };
+            let counts = TopResponse {
+                nodes: vec![node],
+                ..tally.into_response(usize::MAX)
+            };
+
+            let mut report = NodeTop {
+                counts: Some(counts),
+                ..NodeTop::default()
+            };
+            self.add_activities(&mut report)?;
+            self.add_lock_waits(&mut report, deadline).await;
+            Ok(report)
+        })
+    }
+
+    fn add_activities(&self, report: &mut NodeTop) -> Result<(), Failure> {
+        let monitor = self.evaluators.monitor();
+        let map = self.router.shard_map()?;
+        let calls = self.evaluators.running(&map);
+        let omitted = monitor.activity_count().saturating_sub(REPORTED_MAX);
+
+        report.activities = monitor.activities(REPORTED_MAX);
+        report.activities.extend(calls.into_iter().map(activity_of));
+        let counts = report.counts.get_or_insert_default();
+        counts.activity_count = (report.activities.len() + omitted) as u64;
+        Ok(())
+    }
+
+    async fn add_lock_waits(&self, report: &mut NodeTop, deadline: Instant) {
+        let node_id = self.cluster.node_id();
+        let now = Instant::now();
+        let shard_deadline = now + SHARD_TIMEOUT.min(deadline.saturating_duration_since(now) / 2);
+
+        let mut shards = self.replication.shards();
+        shards.retain(|_, shard| shard.leads());
+        let mut questions = Vec::new();
+        for shard in shards.values() {
+            questions.push(shard.lock_waits(shard_deadline));
+        }
+        let answers = join_all(questions).await;
+
+        let counts = report.counts.get_or_insert_default();
+        let waits = &mut report.lock_waits;
+        for (shard_id, answer) in shards.keys().zip(answers) {
+            match answer {
+                Some(of_shard) => waits.extend(of_shard),
+                None => counts.gaps.push(format!(
+                    "shard {shard_id} on node {node_id} is too busy to list who waits for locks"
+                )),
+            }
+        }
+
+        counts.lock_wait_count = waits.len() as u64;
+        waits.sort_by_key(|entry| Reverse(entry.wait.as_ref().map(|wait| wait.waited_us)));
+        waits.truncate(REPORTED_MAX);
+        for wait in waits.iter_mut().filter_map(|entry| entry.wait.as_mut()) {
+            wait.id = format!("{node_id}-{}", wait.id);
+            wait.node_id = node_id;
+        }
+    }
+
+    /// Kills an activity or a waiter, on this node or, if `may_forward` is set, on another one.
+    ///
+    /// # Errors
+    /// INVALID_FIELD if the id is malformed, or names a node outside the cluster. Also the errors
+    /// of the request to the other node.
+    pub fn kill(
+        &self,
+        request: KillActivityRequest,
+        deadline: Instant,
+        may_forward: bool,
+    ) -> BoxFuture<'_, Result<KillActivityResponse, Failure>> {
+        Box::pin(async move {
+            let ActivityId { node_id, local } = ActivityId::parse(&request.id)?;
+            if node_id == self.cluster.node_id() {
+                let killed = self.kill_here(local, deadline).await?;
+                return Ok(KillActivityResponse { killed });
+            }
+
+            let members = self.cluster.members();
+            let node = match members.get(&node_id) {
+                Some(node) if may_forward => node,
+                _ => {
+                    let problem = format!("there is no node {node_id}");
+                    return Err(Failure::invalid_field("id", problem));
+                }
+            };
+
+            let recipient = Recipient::from(node);
+            let kill = request_to_node(execute_request::Kind::KillActivity(request));
+            let answer = self.peers.execute(&recipient, kill, deadline).await?;
+            match answer.kind {
+                Some(execute_response::Kind::KillActivity(response)) => Ok(response),
+                _ => Err(wrong_answer(node)),
+            }
+        })
+    }
+
+    async fn kill_here(&self, id: LocalId, deadline: Instant) -> Result<bool, Failure> {
+        match id {
+            LocalId::Call(call_id) => Ok(self.evaluators.kill(&call_id)),
+            LocalId::Registered(number) => Ok(self.evaluators.monitor().kill(number)),
+            LocalId::Waiter { shard_id, number } => match self.replication.shard(shard_id) {
+                Some(shard) => shard.kill_waiter(number, deadline).await,
+                None => Ok(false),
+            },
+        }
+    }
+}
+
+fn check_limits(request: TopRequest) -> Result<(), Failure> {
+    check_at_most("window_ms", request.window_ms, WINDOW_MS_MAX)?;
+    check_at_most("limit", request.limit, LIMIT_MAX)
+}
+
+fn check_at_most(field: &str, actual: u32, limit: u32) -> Result<(), Failure> {
+    if actual <= limit {
+        return Ok(());
+    }
+    let problem = format!("{actual} is above the limit of {limit}");
+    Err(Failure::invalid_field(field, problem))
+}
+
+/// A node that does not answer must not use up the request's whole deadline.
+fn deadline_for_nodes(request: TopRequest, deadline: Instant) -> Result<Instant, Failure> {
+    let now = Instant::now();
+    let window_end = now + Duration::from_millis(request.window_ms.into());
+    let answer_time = deadline.saturating_duration_since(window_end);
+    if request.window_ms > 0 && answer_time < ANSWER_TIME_MIN {
+        let problem = format!(
+            "{} must be at least {} less than the request's timeout, which is {} ms",
+            request.window_ms,
+            ANSWER_TIME_MIN.as_millis(),
+            deadline.saturating_duration_since(now).as_millis()
+        );
+        return Err(Failure::invalid_field("window_ms", problem));
+    }
+    Ok(window_end + NODE_TIMEOUT.min(answer_time / 2))
+}
+
+fn activity_of(call: RunningCall) -> NodeActivity {
+    let activity = Activity {
+        id: call.call_id,
+        kind: ActivityKind::Call.into(),
+        node_id: call.node_id,
+        shard_id: call.shard_id,
+        user: short_name(routing_key(&call.key)),
+        description: call.procedure,
+        age_us: call.running_us,
+        ..Activity::default()
+    };
+    NodeActivity {
+        activity: Some(activity),
+        lock_id: None,
+    }
+}
+
+fn wrong_answer(node: &Node) -> Failure {
+    Failure::internal(format!("{} has answered another request", node.address))
+}

@@ -1,0 +1,39 @@
+//! Describes a request's commands for operators, without running them.
+
+use bytes::Bytes;
+use cirrus_proto::internal::v1::RedisExecute;
+
+use crate::runner::prefix_of;
+use crate::spec::Kind;
+use crate::{names, request, table};
+
+/// Enough for the two headers before a command's name, and for the longest name.
+const HEAD_BYTES: usize = 64;
+
+/// Passes each command's kind, and its keys as they are stored, to `visit`.
+pub fn visit_commands(request: &RedisExecute, mut visit: impl FnMut(Kind, &[Bytes])) {
+    let prefix = prefix_of(request);
+    for unit in &request.units {
+        let mut commands = unit.commands.clone();
+        // The run reports what is wrong with a command.
+        while let Ok(words) = request::take(&mut commands)
+            && let Ok(spec) = table::find(&words)
+        {
+            let named = spec.keys_of(&words);
+            let keys: Vec<Bytes> = named.map(|key| names::stored(&prefix, key)).collect();
+            visit(spec.kind, &keys);
+        }
+    }
+}
+
+/// Returns the name of the first command, without reading its arguments, which may be huge.
+pub fn first_command_name(request: &RedisExecute) -> Option<String> {
+    let commands = &request.units.first()?.commands;
+    if !request::is_array(commands) {
+        return None;
+    }
+    let head = &commands[..commands.len().min(HEAD_BYTES)];
+    let line = head.split(|byte| *byte == b'\n').nth(2)?;
+    let name = line.trim_ascii().to_ascii_uppercase();
+    Some(name.escape_ascii().to_string())
+}

@@ -1,0 +1,48 @@
+//! What `cirrus top` sends. Both must work while the catalog has no leader.
+
+use cirrus_auth::{Action, Resource};
+use cirrus_proto::{Failure, counted, v1};
+
+use crate::authorization::Need;
+use crate::context::RequestContext;
+use crate::gateway::Gateway;
+
+operations! {
+    "Cluster/Top": v1::TopRequest => one v1::TopResponse, Need::LocalRightToLook(Action::Cluster),
+        |gateway, context, request| top(gateway, context, request).await;
+    "Cluster/KillActivity": v1::KillActivityRequest => one v1::KillActivityResponse,
+        Need::LocalRight(Action::Cluster),
+        |gateway, context, request| gateway.node.top().kill(request, context.deadline, true).await;
+}
+
+async fn top(
+    gateway: &Gateway,
+    context: &RequestContext,
+    request: v1::TopRequest,
+) -> Result<v1::TopResponse, Failure> {
+    gateway.node.cluster().check_speaks_for_cluster()?;
+
+    let mut stopping = gateway.stopping.clone();
+    let mut response = tokio::select! {
+        biased;
+        failure = stopping.wait() => return Err(failure),
+        response = gateway.node.top().watch_cluster(request, context.deadline) => response?,
+    };
+
+    // The right `cluster` shows the names of users, but a key's name is part of its user's data.
+    let policy = gateway.node.evaluators().rights().policy();
+    let key_count = response.keys.len();
+    response.keys.retain(|key| {
+        let resource = Resource::Key(&key.name);
+        policy
+            .decide(&context.caller, Action::Read, &resource)
+            .allowed
+    });
+    if response.keys.len() < key_count {
+        let hidden = counted(key_count - response.keys.len(), "key");
+        response
+            .gaps
+            .push(format!("the list lacks {hidden} that you may not read"));
+    }
+    Ok(response)
+}
