@@ -9,6 +9,7 @@ mod projects;
 mod security;
 mod serve;
 mod sql;
+mod top;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -43,6 +44,7 @@ pub(crate) use sql::{
     ParameterArguments, QueryArguments, RolloutAction, RolloutArguments, SchemaCommand,
     SetSchemaArguments, SqlCommand,
 };
+pub(crate) use top::TopArguments;
 
 /// A strongly consistent key-value service: its nodes and its client.
 #[derive(Debug, Parser)]
@@ -195,6 +197,9 @@ pub(crate) enum Command {
         #[arg(long, conflicts_with = "watch")]
         check: bool,
     },
+    /// Find out why it is slow: show the hottest users, keys, procedures, lines of Lua and SQL
+    /// statements, open transactions, waits for locks, and the disks' latency.
+    Top(TopArguments),
     /// Say whether the node on this machine is ready, and if not, why; exit 1 if it is not. This
     /// needs no credentials.
     Health {

@@ -57,6 +57,13 @@ const PROCEDURES: Page = Page {
         "cirrus proc timers",
     ],
 };
+const DIAGNOSIS: Page = Page {
+    name: "docs/diagnosis.md",
+    nodes: 1,
+    shards: 1,
+    untyped: &[],
+    varying: &["cirrus top"],
+};
 const LUA_REFERENCE: Page = Page {
     name: "docs/lua-reference.md",
     nodes: 1,
@@ -256,6 +263,7 @@ const CONTAINERS: Page = Page {
 const PAGES: &[Page] = &[
     TUTORIAL,
     SHADOW_CALLS,
+    DIAGNOSIS,
     PROJECTS,
     SHARED_DATA,
     SCHEMAS,

@@ -19,6 +19,7 @@ mod serve;
 mod signals;
 mod sql;
 mod status;
+mod top;
 mod upgrade;
 mod version;
 
@@ -38,6 +39,7 @@ pub(crate) fn run(cli: Cli) -> Outcome {
         Command::Cluster(command) => on_one_thread(cluster::run(&global, command)),
         Command::Upgrade(command) => on_one_thread(upgrade::run(&global, command)),
         Command::Status { watch, check } => on_one_thread(status::run(&global, watch, check)),
+        Command::Top(arguments) => on_one_thread(top::run(&global, arguments)),
         Command::Health { address, live } => on_one_thread(health::run(&global, &address, live)),
         Command::Kubernetes(command) => on_one_thread(kubernetes::run(&global, command)),
         Command::Backup(command) => on_one_thread(backup::run(&global, command)),

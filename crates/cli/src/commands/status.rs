@@ -12,7 +12,7 @@ use crate::arguments::{Format, Global};
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, size};
 
-const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[2J";
 const SECONDS_PER_DAY: u64 = 86_400;
 
@@ -38,14 +38,7 @@ async fn print_repeatedly(global: &Global, client: &Client) -> Outcome {
     loop {
         let answer = ask(global, client).await;
 
-        if global.output == Format::Table {
-            let separator = if io::stdout().is_terminal() {
-                CLEAR_SCREEN
-            } else {
-                b"\n"
-            };
-            output::bytes(separator, false)?;
-        }
+        begin_screen(global.output)?;
         match answer {
             Ok(status) => print(global.output, &status)?,
             Err(error) => {
@@ -55,6 +48,19 @@ async fn print_repeatedly(global: &Global, client: &Client) -> Outcome {
 
         tokio::time::sleep(WATCH_INTERVAL).await;
     }
+}
+
+/// Separates the next output of `--watch` from the last.
+pub(super) fn begin_screen(format: Format) -> io::Result<()> {
+    if format == Format::Table {
+        let separator = if io::stdout().is_terminal() {
+            CLEAR_SCREEN
+        } else {
+            b"\n"
+        };
+        output::bytes(separator, false)?;
+    }
+    Ok(())
 }
 
 /// Asks the given nodes in order, and returns the first answer. People name a node to learn how

@@ -20,6 +20,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
             "dev",
             "serve",
             "status",
+            "top",
             "health",
             "cluster",
             "upgrade",

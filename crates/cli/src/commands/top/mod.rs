@@ -1,0 +1,78 @@
+//! `cirrus top`: shows what keeps the cluster busy, and ends it.
+
+mod json;
+mod tables;
+
+use std::io;
+use std::process::ExitCode;
+
+use cirrus_client::Client;
+use cirrus_client::v1::{TopRequest, TopResponse};
+
+use super::status::{WATCH_INTERVAL, begin_screen};
+use crate::arguments::{Format, Global, TopArguments};
+use crate::failure::{CommandError, Outcome, exit_code_of_list};
+use crate::output;
+
+/// The exit status is 1 if the answer is incomplete.
+pub(crate) async fn run(global: &Global, arguments: TopArguments) -> Outcome {
+    if let Some(id) = &arguments.kill {
+        return kill(global, id).await;
+    }
+
+    let request = TopRequest {
+        window_ms: arguments.seconds * 1000,
+        limit: arguments.limit,
+    };
+    // The timeout begins after the window.
+    let mut patient = global.clone();
+    patient.timeout_ms = global.timeout_ms.saturating_add(request.window_ms.into());
+    let client = patient.client().await?;
+    if arguments.watch {
+        return print_repeatedly(global.output, &client, request).await;
+    }
+
+    let top = client.admin().top(request).await?;
+    print(global.output, &top)?;
+    Ok(exit_code_of_list(top.gaps.is_empty()))
+}
+
+/// Goes on if no node answers.
+async fn print_repeatedly(format: Format, client: &Client, request: TopRequest) -> Outcome {
+    loop {
+        let earliest_repetition = tokio::time::sleep(WATCH_INTERVAL);
+        let answer = client.admin().top(request).await;
+
+        begin_screen(format)?;
+        match answer {
+            Ok(top) => print(format, &top)?,
+            Err(error) => {
+                CommandError::from(error).report(format);
+            }
+        }
+        earliest_repetition.await;
+    }
+}
+
+fn print(format: Format, top: &TopResponse) -> io::Result<()> {
+    match format {
+        Format::Json => output::json(&json::of_response(top)),
+        Format::Table => tables::print(top),
+    }
+}
+
+async fn kill(global: &Global, id: &str) -> Outcome {
+    let killed = global.client().await?.admin().kill_activity(id).await?;
+    match global.output {
+        Format::Json => output::json(&serde_json::json!({ "killed": killed }))?,
+        Format::Table if killed => output::line(format!("killed {id}"))?,
+        Format::Table => {
+            output::line(format!("{id} was not killed: it is over, or is committing"))?
+        }
+    }
+    Ok(if killed {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
+}
