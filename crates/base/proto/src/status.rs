@@ -122,6 +122,7 @@ fn shard_to_json(shard: &ShardStatus) -> Value {
         "lost_voters": shard.lost_voters,
         "voters_awaiting_snapshot": shard.voters_awaiting_snapshot,
         "changing": shard.changing,
+        "electing": shard.electing,
         "lag_entries": shard.lag_entries,
         "entries_per_second": shard.entries_per_second,
         "split_reason": shard.split_reason,

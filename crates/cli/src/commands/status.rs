@@ -237,6 +237,7 @@ fn shard_row(shard: &ShardStatus) -> [String; 10] {
         slot_ranges.join(",")
     };
     let leader = match shard.leader_node_id {
+        0 if shard.electing => "electing".to_owned(),
         0 => "none".to_owned(),
         node_id => node_id.to_string(),
     };

@@ -66,7 +66,8 @@ function Node({ node, shards, state: [tone, state] }: { node: NodeStatus; shards
   const { nodeId, details } = node;
   const held = shards.filter((shard) => [shard.voters, shard.learners, shard.lostVoters].some((ids) => ids.includes(nodeId)));
   const roleIn = (shard: ShardStatus): (typeof ROLES)[number] => {
-    if (tone === "bad" || shard.leaderNodeId === 0n || shard.lostVoters.includes(nodeId)) return "unavailable";
+    const lacksLeader = shard.leaderNodeId === 0n && !shard.electing;
+    if (tone === "bad" || lacksLeader || shard.lostVoters.includes(nodeId)) return "unavailable";
     return shard.leaderNodeId === nodeId ? "leader" : shard.voters.includes(nodeId) ? "follower" : "learner";
   };
   const isDense = shards.length > NUMBERED_SHARDS_MAX;
@@ -111,6 +112,11 @@ function Node({ node, shards, state: [tone, state] }: { node: NodeStatus; shards
   );
 }
 
+function leaderOf(shard: ShardStatus) {
+  if (shard.leaderNodeId) return `Node ${shard.leaderNodeId}`;
+  return shard.electing ? <Badge tone="info">Electing</Badge> : <Badge tone="bad">None</Badge>;
+}
+
 function Shards({ shards }: { shards: ShardStatus[] }) {
   return (
     <Table
@@ -119,7 +125,7 @@ function Shards({ shards }: { shards: ShardStatus[] }) {
       columns={[
         ["Shard", (shard) => shard.shardId || "Catalog"],
         ["Slots", (shard) => shard.slots.map(({ first, last }) => `${first}–${last}`).join(", ")],
-        ["Leader", (shard) => (shard.leaderNodeId ? `Node ${shard.leaderNodeId}` : <Badge tone="bad">None</Badge>)],
+        ["Leader", leaderOf],
         ["Voters", (shard) => shard.voters.join(", ")],
         ["Size", (shard) => size(shard.stateDiskBytes + shard.stateMemoryBytes), "number"],
         ["Entries/s", (shard) => rounded(shard.entriesPerSecond), "number"],

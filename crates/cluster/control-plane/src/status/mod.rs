@@ -282,6 +282,7 @@ impl LocalStatus {
             split_reason: split_reason.text,
             split_is_for_load: split_reason.is_load,
             has_leftovers,
+            electing: view.leader.is_none() && !view.is_overdue,
             leader_node_id: view.leader.map_or(0, |node| node.node_id),
             term: report.term,
             changing: is_changing,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use cirrus_proto::internal::v1::GreetRequest;
+use cirrus_proto::internal::v1::{GreetRequest, StoredLayout};
 use cirrus_proto::v1::{
     GetMetricsRequest, GetMetricsResponse, NodeStatus, ShardStatus, StatusResponse, StatusScope,
 };
@@ -30,6 +30,8 @@ pub struct Survey {
     local: StatusResponse,
     first_shard_count: u32,
     others: BTreeMap<u64, StatusResponse>,
+    /// For each shard whose split was not complete when the survey began, the shard that is split.
+    parents: BTreeMap<u32, u32>,
 }
 
 /// A survey for clients' requests.
@@ -135,6 +137,7 @@ impl Surveyor {
 
     /// Asks every node that this one can call.
     pub(crate) async fn survey(&self) -> Survey {
+        let complete_splits = self.cluster.layout().splits.len();
         let linked = self
             .cluster
             .members()
@@ -150,8 +153,14 @@ impl Surveyor {
             .cluster
             .info()
             .map_or(0, |membership| membership.first_shard_count);
+        let local = self.status.detailed_status();
+        let layout = self.cluster.layout();
+        let parents = children_and_parents(&layout, first_shard_count)
+            .skip(complete_splits)
+            .collect();
         Survey {
-            local: self.status.detailed_status(),
+            local,
+            parents,
             first_shard_count,
             others,
         }
@@ -354,7 +363,16 @@ impl Survey {
             };
         }
 
+        // A replica that a move has just created does not know the members yet.
+        let members = if local.voters.is_empty() {
+            report
+        } else {
+            local
+        };
         ShardStatus {
+            voters: members.voters.clone(),
+            learners: members.learners.clone(),
+            electing: false,
             // This node's replica does not hear from a leader that cannot connect to it.
             leader_node_id: report.leader_node_id,
             term: report.term,
@@ -377,9 +395,8 @@ impl Survey {
         let mut voters = Vec::new();
         let mut lost_voters = members.lost_voters.clone();
         for &node_id in &members.voters {
-            let answer = self.answer_of(node_id);
-            let report = answer.and_then(|answer| answer.shards.get(local.shard_id as usize));
-            if report.is_some_and(lacks_replica) {
+            let report = self.report_of(node_id, local.shard_id);
+            if report.is_some_and(lacks_replica) && !self.awaits_split(node_id, local.shard_id) {
                 lost_voters.push(node_id);
             } else {
                 voters.push(node_id);
@@ -388,11 +405,42 @@ impl Survey {
         lost_voters.sort_unstable();
         lost_voters.dedup();
 
+        let has_all_voters = !voters.is_empty() && lost_voters.is_empty();
+        let is_routine = has_all_voters
+            && voters
+                .iter()
+                .all(|id| self.expects_leader(*id, local.shard_id));
         ShardStatus {
+            electing: local.leader_node_id == 0 && is_routine,
             voters,
             lost_voters,
             ..local.clone()
         }
+    }
+
+    fn report_of(&self, node_id: u64, shard_id: u32) -> Option<&ShardStatus> {
+        self.answer_of(node_id)?.shards.get(shard_id as usize)
+    }
+
+    /// Whether a node has a new shard's data, but has not made the split yet. Each node makes it
+    /// when it applies the split's entry, so never all at the same moment.
+    fn awaits_split(&self, node_id: u64, shard_id: u32) -> bool {
+        let Some(parent_id) = self.parents.get(&shard_id) else {
+            return false;
+        };
+        let parent = self.report_of(node_id, *parent_id);
+        let child = self.report_of(node_id, shard_id);
+        let is_unborn = |child: &ShardStatus| child.role == "none";
+        parent.is_some_and(knows_members) && child.is_none_or(is_unborn)
+    }
+
+    /// Whether a voter works, and has not been without a leader for longer than an election takes.
+    fn expects_leader(&self, node_id: u64, shard_id: u32) -> bool {
+        let is_in_time = self
+            .report_of(node_id, shard_id)
+            .is_some_and(|report| report.electing || report.leader_node_id != 0);
+        self.local.node(node_id).is_some_and(works)
+            && (is_in_time || self.awaits_split(node_id, shard_id))
     }
 
     /// Returns the report that knows a shard's members best. A node without a replica only lists
@@ -401,10 +449,16 @@ impl Survey {
         if knows_members(local) {
             return local;
         }
-        self.reports(local.shard_id)
+        // A new shard begins with the members of the one that is split.
+        self.latest_members(local.shard_id)
+            .or_else(|| self.latest_members(*self.parents.get(&local.shard_id)?))
+            .unwrap_or(local)
+    }
+
+    fn latest_members(&self, shard_id: u32) -> Option<&ShardStatus> {
+        self.reports(shard_id)
             .filter(|report| knows_members(report))
             .max_by_key(|report| report.last_log_index)
-            .unwrap_or(local)
     }
 
     /// Completes a node's status with its details, and with totals over the merged `shards`.
@@ -517,6 +571,16 @@ impl Survey {
     }
 }
 
+/// Returns the ids of the new and of the old shard for each complete or planned split, in order.
+fn children_and_parents(
+    layout: &StoredLayout,
+    first_shard_count: u32,
+) -> impl Iterator<Item = (u32, u32)> {
+    let planned = layout.planned_splits.iter().map(|split| split.shard_id);
+    let parents = layout.splits.iter().copied().chain(planned);
+    (first_shard_count + 1..).zip(parents)
+}
+
 /// Whether the reporting node has no replica of the shard, or one whose data cannot be used.
 fn lacks_replica(report: &ShardStatus) -> bool {
     matches!(report.role.as_str(), "none" | "lost")
@@ -575,8 +639,6 @@ pub(crate) fn no_catalog() -> Failure {
 
 #[cfg(test)]
 mod tests {
-    use cirrus_proto::internal::v1::StoredLayout;
-
     use super::*;
 
     /// Returns a report about a shard without a leader.
@@ -588,8 +650,8 @@ mod tests {
         }
     }
 
-    /// Returns the warnings of one of four running nodes. The first report is that of node 1.
-    fn warnings_of(asked_id: u64, reports: &[ShardStatus; 4]) -> String {
+    /// Returns the survey of one of four running nodes. The first report is that of node 1.
+    fn survey_of(asked_id: u64, reports: &[ShardStatus; 4]) -> Survey {
         let nodes: Vec<NodeStatus> = (1..=4)
             .map(|node_id| NodeStatus {
                 node_id,
@@ -610,12 +672,78 @@ mod tests {
         }
 
         let local = others.remove(&asked_id).unwrap_or_default();
-        let survey = Survey {
+        Survey {
             local,
             first_shard_count: 1,
             others,
-        };
+            parents: BTreeMap::new(),
+        }
+    }
+
+    fn warnings_in(survey: &Survey) -> String {
         warnings(&survey.merged(), &StoredLayout::default()).join("\n")
+    }
+
+    fn warnings_of(asked_id: u64, reports: &[ShardStatus; 4]) -> String {
+        warnings_in(&survey_of(asked_id, reports))
+    }
+
+    fn electing() -> ShardStatus {
+        ShardStatus {
+            electing: true,
+            ..report("follower", &[1, 2, 3])
+        }
+    }
+
+    /// Returns a survey in which node 1 reports `first` about a new shard, which the others lack.
+    fn during_split(asked_id: u64, first: &ShardStatus) -> Survey {
+        let parent = ["leader", "follower", "follower", "none"].map(|role| ShardStatus {
+            leader_node_id: 1,
+            ..report(role, &[1, 2, 3])
+        });
+        let mut survey = survey_of(asked_id, &parent);
+        survey.parents.insert(1, 0);
+        for answer in survey.others.values_mut().chain([&mut survey.local]) {
+            let child = match answer.answering_node_id {
+                1 => first.clone(),
+                _ => report("none", &[]),
+            };
+            answer.shards.push(ShardStatus {
+                shard_id: 1,
+                ..child
+            });
+        }
+        survey
+    }
+
+    #[test]
+    fn a_split_that_not_all_nodes_have_made_yet_is_no_fault() {
+        for first in [report("none", &[]), electing()] {
+            for asked_id in 1..=4 {
+                let survey = during_split(asked_id, &first);
+                let status = survey.merged();
+                assert!(status.shards[1].electing);
+                assert_eq!(status.shards[1].voters, [1, 2, 3]);
+                assert!(!warnings_in(&survey).contains("no leader"));
+            }
+        }
+    }
+
+    #[test]
+    fn a_slow_split_is_reported_but_needs_no_recovery() {
+        let found = warnings_in(&during_split(1, &report("candidate", &[1, 2, 3])));
+        assert!(found.contains("is electing"), "{found}");
+        assert!(!found.contains("cirrus recover"), "{found}");
+    }
+
+    #[test]
+    fn an_election_is_only_routine_while_all_voters_answer() {
+        let reports = [electing(), electing(), electing(), report("none", &[])];
+        let mut survey = survey_of(4, &reports);
+        assert!(!warnings_in(&survey).contains("no leader"));
+
+        survey.others.remove(&1);
+        assert!(warnings_in(&survey).contains("no leader"));
     }
 
     #[test]

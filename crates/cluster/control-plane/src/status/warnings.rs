@@ -214,8 +214,9 @@ fn leader_warnings(status: &StatusResponse) -> Vec<String> {
         ));
     }
 
-    // Nor is it a remedy for a majority that only needs time.
-    let is_leaderless = |shard: &ShardStatus| !has_leader(shard) && !needs_links(shard);
+    // Nor is it a remedy for a majority that only needs time. A routine election needs no warning.
+    let is_leaderless =
+        |shard: &ShardStatus| !has_leader(shard) && !shard.electing && !needs_links(shard);
     let is_electing = |shard: &ShardStatus| is_leaderless(shard) && has_majority(shard, status);
     if let Some(shards) = name_shards_where(status, &is_electing) {
         warnings.push(format!(
