@@ -102,6 +102,10 @@ impl Planner {
         self.measure_silence(&mut observed);
         let mut draft = Draft::new((*before).clone(), observed);
         self.measure_spare_time(&mut draft);
+        let now_ms = self.cluster.now_ms();
+        for (node_id, node) in self.cluster.members() {
+            draft.note_presence(node_id, node.starts, now_ms);
+        }
         draft.advance();
         if draft.layout != *before {
             let deadline = Instant::now() + COMMAND_TIMEOUT;

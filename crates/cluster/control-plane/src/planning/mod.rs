@@ -9,6 +9,7 @@ mod departures;
 mod forecast;
 mod leaders;
 mod moves;
+mod presence;
 mod spare_nodes;
 mod splits;
 pub(crate) mod steps;
