@@ -1,6 +1,7 @@
 //! The command-line arguments.
 
 mod cluster;
+mod debug;
 mod history;
 mod import;
 mod kubernetes;
@@ -24,6 +25,7 @@ use crate::version;
 pub(crate) use cluster::{
     AddArgs, ChangeOptions, ClusterCommand, SettingsCommand, SplitArgs, UpgradeCommand, VerifyArgs,
 };
+pub(crate) use debug::{DebugCommand, LogLevelArgs};
 pub(crate) use history::{
     BackupCommand, ForkUserArgs, HistoryArgs, RestoreArgs, RestoreUserArgs, WatchArgs,
 };
@@ -235,6 +237,9 @@ pub(crate) enum Command {
     RestoreUser(RestoreUserArgs),
     /// Copy a user's keys and databases to a new name.
     ForkUser(ForkUserArgs),
+    /// Change the level of the nodes' logs, or collect a bundle for a bug report.
+    #[command(subcommand)]
+    Debug(DebugCommand),
     /// Check the data directory of a stopped node, and say what to do; exit 1 if it is damaged.
     Doctor {
         /// The node's --data-dir.

@@ -26,6 +26,7 @@ use crate::error::ServeError;
 use crate::lifecycle::running::Running;
 use crate::lifecycle::stop::{AfterStop, Stop};
 use crate::lifecycle::{certificate, liveness, readiness, restart, supervisor, web_certificate};
+use crate::telemetry::debugging::ProcessTelemetry;
 use crate::telemetry::traces::Traces;
 use crate::telemetry::{logging, memory, metrics};
 use crate::{memcached, peers, probes, redis};
@@ -144,6 +145,10 @@ pub async fn run(
     );
     descriptors.limit_storage(&mut node_config);
     let node = ClusterNode::start(node_config).await?;
+    node.debugging().attach(Arc::new(ProcessTelemetry {
+        config: config.clone(),
+        recorder: recorder.clone(),
+    }));
     restart::force_after_timeout(node.evaluators().quarantine(), stop.state.subscribe());
     let follow_readiness =
         readiness::follow(Arc::clone(&node), stop.state.clone(), stop.streams.clone());

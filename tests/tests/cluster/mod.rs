@@ -9,6 +9,7 @@ mod a_trace_follows_a_request;
 mod an_outage_leaves_events;
 mod an_unread_log_stops_nothing;
 mod an_upgrade_goes_node_by_node;
+mod debugging_needs_no_quorum;
 mod every_remedy_works;
 mod forwarded_requests_share_a_stream;
 mod metrics_show_the_process_and_its_memory;

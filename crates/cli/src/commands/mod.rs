@@ -2,6 +2,7 @@
 
 mod backup;
 mod cluster;
+mod debug;
 mod dev;
 mod doctor;
 mod export;
@@ -49,6 +50,7 @@ pub(crate) fn run(cli: Cli) -> Outcome {
             on_one_thread(history::users::restore(&global, arguments))
         }
         Command::ForkUser(arguments) => on_one_thread(history::users::fork(&global, arguments)),
+        Command::Debug(command) => on_one_thread(debug::run(&global, command)),
         Command::Doctor { directory } => doctor::run(global.output, &directory),
         Command::Recover {
             list_torn_since: Some(since_ms),

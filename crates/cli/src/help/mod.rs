@@ -56,7 +56,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
             "erase-user",
         ],
     ),
-    ("Repairs", &["doctor", "recover"]),
+    ("Repairs", &["debug", "doctor", "recover"]),
     ("This program", &["config", "completions", "version"]),
 ];
 

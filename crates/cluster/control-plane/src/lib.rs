@@ -11,6 +11,7 @@
 //! | `recovery` | [`Recovery`], [`RestoreLock`] | go on with a minority; close the cluster for a restore |
 //! | `membership` | [`Membership`], [`Registrar`] | found or join a cluster; admit others |
 //! | `placement` | [`Placement`], [`Planner`], [`Reconciler`] | move and split shards; settings and upgrades |
+//! | `debugging` | [`Debugging`] | changes the log's filter; collects a debug bundle |
 //! | `backstop` | [`Backstop`] | restarts a node whose users' code has crashed |
 //! | `status`, `verification` | [`LocalStatus`], [`Surveyor`], [`Verifier`] | report on nodes; compare replicas |
 //! | `definitions`, `rollouts` | [`Definitions`], [`ScheduleRunner`], [`Rollouts`] | libraries, schedules and schemas |
@@ -30,6 +31,7 @@
 
 mod backstop;
 mod catalog_watcher;
+mod debugging;
 mod definitions;
 pub mod doctor;
 mod forwarded_commands;
@@ -49,6 +51,7 @@ mod wording;
 pub use backstop::{Backstop, QuarantineFile};
 pub use catalog_watcher::CatalogWatcher;
 pub use cirrus_replication::Timing;
+pub use debugging::{Debugging, Telemetry, redaction};
 pub use definitions::Definitions;
 pub use definitions::canary_rollback::CanaryRollback;
 pub use definitions::schedule_runner::ScheduleRunner;

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_control_plane::{
-    Backstop, CanaryRollback, CatalogWatcher, Definitions, ExpirySweep, ForwardedCommands,
-    HealthSource, LayoutEditor, LeftoverSweep, LocalStatus, Membership, Placement, Planner,
-    QuarantineFile, Reconciler, Reconciliation, Recovery, RecoveryPeers, Registrar, ReplicaCreator,
-    ReplicaRemoval, RestoreLock, RolloutRunner, Rollouts, ScheduleRunner, SchemaCatchUp,
-    SplitReasons, StatusMetrics, Surveyor, TimerMonitor, TimerRunner, TimerUpkeep, Timers,
-    TrendSampler, Trends, Verifier,
+    Backstop, CanaryRollback, CatalogWatcher, Debugging, Definitions, ExpirySweep,
+    ForwardedCommands, HealthSource, LayoutEditor, LeftoverSweep, LocalStatus, Membership,
+    Placement, Planner, QuarantineFile, Reconciler, Reconciliation, Recovery, RecoveryPeers,
+    Registrar, ReplicaCreator, ReplicaRemoval, RestoreLock, RolloutRunner, Rollouts,
+    ScheduleRunner, SchemaCatchUp, SplitReasons, StatusMetrics, Surveyor, TimerMonitor,
+    TimerRunner, TimerUpkeep, Timers, TrendSampler, Trends, Verifier,
 };
 use cirrus_evaluator::Evaluators;
 use cirrus_history::{
@@ -48,6 +48,7 @@ pub struct ClusterNode {
     status: Arc<LocalStatus>,
     surveyor: Arc<Surveyor>,
     verifier: Arc<Verifier>,
+    debugging: Debugging,
     membership: Arc<Membership>,
     registrar: Arc<Registrar>,
     placement: Arc<Placement>,
@@ -155,6 +156,7 @@ impl ClusterNode {
         );
         let surveyor = Surveyor::new(&cluster, &replication, &peers, &status, &watcher);
         let verifier = Verifier::new(&cluster, &router, &replication, &peers, &status);
+        let debugging = Debugging::new(&cluster, &replication, &peers, &surveyor);
 
         // The quarantine must be in force before any replica runs.
         let quarantine_file = QuarantineFile::open(
@@ -291,6 +293,7 @@ impl ClusterNode {
             status,
             surveyor,
             verifier,
+            debugging,
             membership,
             registrar,
             placement,
@@ -432,6 +435,12 @@ impl ClusterNode {
     #[inline]
     pub fn verifier(&self) -> &Arc<Verifier> {
         &self.verifier
+    }
+
+    /// Returns the part that serves `cirrus debug`.
+    #[inline]
+    pub fn debugging(&self) -> &Debugging {
+        &self.debugging
     }
 
     /// Returns the part that creates a cluster, and answers other nodes' greetings.

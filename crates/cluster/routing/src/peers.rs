@@ -13,7 +13,7 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::v1::cluster_client::ClusterClient;
 use cirrus_proto::v1::{
-    FollowLogsRequest, GetMetricsRequest, GetMetricsResponse, StatusRequest, StatusResponse,
+    self, FollowLogsRequest, GetMetricsRequest, GetMetricsResponse, StatusRequest, StatusResponse,
     StatusScope,
 };
 use cirrus_proto::{FORWARDED_METADATA, Failure, Reason, feature_level, was_never_sent};
@@ -108,6 +108,49 @@ impl PeerClient {
         response
             .map(tonic::Response::into_inner)
             .map_err(|status| failure_of(to, &status))
+    }
+
+    /// Returns the filter of a node's log.
+    pub async fn get_log_filter(
+        &self,
+        to: &Recipient,
+        message: v1::GetLogFilterRequest,
+        deadline: Instant,
+    ) -> Result<v1::GetLogFilterResponse, Failure> {
+        let mut client = ClusterClient::new(self.channels.to(to));
+        call_with_deadline(to, request(message), deadline, |request| {
+            client.get_log_filter(request)
+        })
+        .await
+    }
+
+    /// Overrides the filter of a node's log.
+    pub async fn set_log_filter(
+        &self,
+        to: &Recipient,
+        message: v1::SetLogFilterRequest,
+        deadline: Instant,
+    ) -> Result<v1::SetLogFilterResponse, Failure> {
+        let mut client = ClusterClient::new(self.channels.to(to));
+        call_with_deadline(to, request(message), deadline, |request| {
+            client.set_log_filter(request)
+        })
+        .await
+    }
+
+    /// Returns a node's part of a debug bundle.
+    pub async fn get_diagnostics(
+        &self,
+        to: &Recipient,
+        message: v1::GetDiagnosticsRequest,
+        deadline: Instant,
+    ) -> Result<v1::GetDiagnosticsResponse, Failure> {
+        let mut client =
+            ClusterClient::new(self.channels.to(to)).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        call_with_deadline(to, request(message), deadline, |request| {
+            client.get_diagnostics(request)
+        })
+        .await
     }
 
     /// Runs a command or query on a node, which must lead the shard. Dropping the future cancels

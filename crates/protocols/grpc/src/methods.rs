@@ -98,6 +98,7 @@ pub(super) fn all() -> HashMap<String, Method> {
             GetPlanRequest, PauseMovesRequest, ListEventsRequest, GetSettingsRequest,
             ChangeSettingsRequest, FinalizeUpgradeRequest, LiftQuarantineRequest,
             InitClusterRequest, RecoverRequest, GetMetricsRequest,
+            GetLogFilterRequest, SetLogFilterRequest, GetDiagnosticsRequest,
             // History
             HistoryGetRequest, HistoryQueryRequest,
             // Backups

@@ -12,19 +12,16 @@ use std::sync::OnceLock;
 use cirrus_platform::threads;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::Level;
-use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime as _, SystemTime};
 use tracing_subscriber::prelude::*;
 
+use super::log_filter::FilterControl;
 use super::log_queue::LogQueue;
+use super::log_ring::{self, RingLayer};
 use super::traces::Traces;
 use crate::config::{LogFormat, LogSection};
 use crate::error::ServeError;
-
-/// These modules log an error for every message that reaches a stopped group, which is normal while
-/// a node stops. If a group has failed, its supervisor logs the reason.
-const MUTED: &str = "openraft::raft::raft_inner=off,openraft::raft::stream_append=off";
 
 /// Maximum size of the lines that wait to be written.
 const QUEUE_BYTES_MAX: usize = 4 << 20;
@@ -49,7 +46,10 @@ impl LogGuard {
         // The default hook writes to standard error, and may block. A node survives most panics.
         let default_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| match LOG.get() {
-            Some(log) => log.queue.push(log.own_line(Level::ERROR, &describe(panic))),
+            Some(log) => {
+                log.queue.push(log.own_line(Level::ERROR, &describe(panic)));
+                log_ring::record_panic(panic);
+            }
             None => default_hook(panic),
         }));
         cirrus_guarded_stack::before_crash(flush);
@@ -71,6 +71,22 @@ pub(crate) fn flush() {
     }
 }
 
+/// Logs a line whatever the filter is. It must contain no secrets and no users' data.
+pub(super) fn announce(message: &str) {
+    if let Some(log) = LOG.get() {
+        log.queue.push(log.own_line(Level::INFO, message));
+    }
+    log_ring::record(Level::INFO, module_path!(), message);
+}
+
+/// Returns the time in the form that `tracing` gives it.
+pub(super) fn timestamp() -> String {
+    let mut time = String::new();
+    // Writing to a string cannot fail.
+    let _ = SystemTime.format_time(&mut Writer::new(&mut time));
+    time
+}
+
 fn describe(panic: &PanicHookInfo<'_>) -> String {
     let thread = std::thread::current();
     let description = format!("thread '{}' {panic}", thread.name().unwrap_or_default());
@@ -85,10 +101,7 @@ fn describe(panic: &PanicHookInfo<'_>) -> String {
 impl Log {
     /// Formats a line that no filter may hide, in the form that `tracing` gives the others.
     fn own_line(&self, level: Level, message: &str) -> Vec<u8> {
-        let mut time = String::new();
-        // Writing to a string cannot fail.
-        let _ = SystemTime.format_time(&mut Writer::new(&mut time));
-
+        let time = timestamp();
         let target = module_path!();
         let event = match self.format {
             LogFormat::Text => format!("{time} {level:>5} {target}: {message}"),
@@ -252,8 +265,8 @@ pub(crate) fn initialise(
         LogFormat::Text => lines.boxed(),
         LogFormat::Json => lines.json().boxed(),
     };
-    let filter = EnvFilter::try_new(format!("{MUTED},{}", section.filter))?;
-    let mut layers = vec![lines.with_filter(filter).boxed()];
+    let (filter, control) = FilterControl::create(&section.filter)?;
+    let mut layers = vec![lines.and_then(RingLayer).with_filter(filter).boxed()];
     if let Some(traces) = traces {
         layers.push(traces.layer().boxed());
     }
@@ -261,6 +274,8 @@ pub(crate) fn initialise(
     let installed = tracing_subscriber::registry().with(layers).try_init();
     if installed.is_err() {
         tracing::debug!("tracing was set up before; its settings stay");
+    } else {
+        control.install();
     }
 
     let hangups = signal(SignalKind::hangup())

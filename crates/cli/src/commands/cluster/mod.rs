@@ -172,7 +172,7 @@ async fn events(global: &Global, limit: usize) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-fn event_object(event: &ClusterEvent) -> Value {
+pub(super) fn event_object(event: &ClusterEvent) -> Value {
     json!({ "number": event.number, "at_ms": event.at_ms, "text": event.text })
 }
 

@@ -82,7 +82,7 @@ fn value_text(value: Option<u64>) -> String {
     value.map_or("per node".to_owned(), |value| value.to_string())
 }
 
-fn object(settings: &ClusterSettings) -> Value {
+pub(in crate::commands) fn object(settings: &ClusterSettings) -> Value {
     let mut values = Map::new();
     for setting in ALL.iter() {
         values.insert(setting.name.to_owned(), json!(value(settings, setting)));

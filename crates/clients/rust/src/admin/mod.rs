@@ -7,6 +7,7 @@
 mod backups;
 mod cluster;
 mod databases;
+mod debug;
 mod libraries;
 mod logs;
 mod projects;

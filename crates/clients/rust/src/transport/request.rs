@@ -213,6 +213,11 @@ unary!(read v1::ListEventsRequest => v1::ListEventsResponse,
     "/cirrus.v1.Cluster/ListEvents", |_| Route::Catalog);
 unary!(read v1::GetSettingsRequest => v1::GetSettingsResponse,
     "/cirrus.v1.Cluster/GetSettings", |_| Route::Catalog);
+unary!(slow v1::GetLogFilterRequest => v1::GetLogFilterResponse, "/cirrus.v1.Cluster/GetLogFilter");
+idempotent!(v1::SetLogFilterRequest => v1::SetLogFilterResponse, "/cirrus.v1.Cluster/SetLogFilter",
+    route: Route::Any, is_slow: true, writes: |_| true);
+unary!(slow v1::GetDiagnosticsRequest => v1::GetDiagnosticsResponse,
+    "/cirrus.v1.Cluster/GetDiagnostics");
 idempotent!(v1::ChangeSettingsRequest => v1::ChangeSettingsResponse,
     "/cirrus.v1.Cluster/ChangeSettings",
     route: Route::Catalog, is_slow: false, writes: |_| true);

@@ -372,6 +372,27 @@ impl Cluster for Service {
         Err(Status::unimplemented("not part of these tests"))
     }
 
+    async fn get_log_filter(
+        &self,
+        _: Request<v1::GetLogFilterRequest>,
+    ) -> Answer<v1::GetLogFilterResponse> {
+        Err(Status::unimplemented("not part of these tests"))
+    }
+
+    async fn set_log_filter(
+        &self,
+        _: Request<v1::SetLogFilterRequest>,
+    ) -> Answer<v1::SetLogFilterResponse> {
+        Err(Status::unimplemented("not part of these tests"))
+    }
+
+    async fn get_diagnostics(
+        &self,
+        _: Request<v1::GetDiagnosticsRequest>,
+    ) -> Answer<v1::GetDiagnosticsResponse> {
+        Err(Status::unimplemented("not part of these tests"))
+    }
+
     async fn change_settings(
         &self,
         _: Request<v1::ChangeSettingsRequest>,

@@ -113,7 +113,7 @@ impl Backstop {
             let outcome = self.spread_on_own_runtime();
             drop(done);
 
-            tracing::error!("{description}");
+            tracing::error!(%description, "users' code has caused an incident");
             if let Err(failure) = outcome {
                 tracing::error!(%failure, "the incident is not stored yet");
             }

@@ -7,7 +7,7 @@ pub(crate) mod metrics;
 mod readiness;
 pub(crate) mod survey;
 mod timer_warnings;
-mod warnings;
+pub(crate) mod warnings;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

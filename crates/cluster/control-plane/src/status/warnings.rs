@@ -27,7 +27,7 @@ const SYNC_LATENCY_MAX_US: u64 = 400_000;
 const NO_LEADER: u64 = 0;
 
 /// Returns all warnings: about links and shards, then about each node, then about the cluster.
-pub(super) fn warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<String> {
+pub(crate) fn warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<String> {
     let mut warnings = link_warnings(status);
     warnings.extend(leader_warnings(status));
     warnings.extend(replica_warnings(status, layout));

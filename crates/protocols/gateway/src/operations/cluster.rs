@@ -77,6 +77,22 @@ operations! {
         |gateway, context, request| {
             gateway.node.placement().change_settings(request, context.deadline).await
         };
+    "Cluster/GetLogFilter": v1::GetLogFilterRequest => one v1::GetLogFilterResponse,
+        Need::LocalRightToLook(Action::Cluster),
+        |gateway, context, request| {
+            gateway.node.debugging().get_log_filter(request, context.deadline).await
+        };
+    "Cluster/SetLogFilter": v1::SetLogFilterRequest => one v1::SetLogFilterResponse,
+        Need::LocalRight(Action::Cluster),
+        |gateway, context, request| {
+            gateway.node.debugging().set_log_filter(request, context.deadline).await
+        };
+    "Cluster/GetDiagnostics": v1::GetDiagnosticsRequest => one v1::GetDiagnosticsResponse,
+        Need::LocalRight(Action::Cluster),
+        |gateway, context, request| {
+            let _permit = gateway.capacity.metrics.try_acquire(context.tenant)?;
+            gateway.node.debugging().get_diagnostics(request, context.deadline).await
+        };
     "Cluster/FinalizeUpgrade": v1::FinalizeUpgradeRequest => one v1::FinalizeUpgradeResponse,
         Need::RightOrFirstAdministrator(Action::Cluster),
         |gateway, context, request| {

@@ -426,6 +426,24 @@ impl Cluster for FakeNode {
     ) -> Answer<v1::GetSettingsResponse> {
         unused()
     }
+    async fn get_log_filter(
+        &self,
+        _: Request<v1::GetLogFilterRequest>,
+    ) -> Answer<v1::GetLogFilterResponse> {
+        unused()
+    }
+    async fn set_log_filter(
+        &self,
+        _: Request<v1::SetLogFilterRequest>,
+    ) -> Answer<v1::SetLogFilterResponse> {
+        unused()
+    }
+    async fn get_diagnostics(
+        &self,
+        _: Request<v1::GetDiagnosticsRequest>,
+    ) -> Answer<v1::GetDiagnosticsResponse> {
+        unused()
+    }
     async fn change_settings(
         &self,
         _: Request<v1::ChangeSettingsRequest>,
