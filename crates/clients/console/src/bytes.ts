@@ -5,7 +5,7 @@ const strict = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 const HIDDEN = /[\p{Cc}\p{Cf}\p{Default_Ignorable_Code_Point}]|(?! )\p{Z}|^ | (?= |$)/gu;
 /** A browser needs seconds to lay out a much longer text. */
 export const SHOWN_BYTES_MAX = 32_000;
-export const PREVIEW_BYTES = 160;
+const PREVIEW_BYTES = 160;
 
 export const utf8 = (text: string): Uint8Array => new TextEncoder().encode(text);
 
@@ -42,6 +42,9 @@ export function preview(bytes: Uint8Array, lengthMax = PREVIEW_BYTES): string {
   while (end > lengthMax - 3 && (bytes[end] ?? 0) >> 6 === 2) end--;
   return editableText(bytes.subarray(0, end)) + (bytes.length > end ? "…" : "");
 }
+
+/** Keeps the line breaks of a text visible where it gets only one line. */
+export const oneLine = (text: string): string => text.replaceAll("\n", "↵");
 
 /** A name or a message that a client has chosen, and that arrives as text. */
 export const escapeText = (text: string, lengthMax = 100): string =>

@@ -1,8 +1,8 @@
 import type { ComponentChildren } from "preact";
-import { useState } from "preact/hooks";
+import { useMemo, useState } from "preact/hooks";
 
-/** A title, the cell of a row, and how it looks. */
-export type Column<Row> = [string, (row: Row) => ComponentChildren, ("number" | "data" | "narrow" | "actions")?];
+/** A title, the cell of a row, and how it looks. `data` wraps, and a `line` is cut. */
+export type Column<Row> = [string, (row: Row) => ComponentChildren, ("number" | "data" | "line" | "narrow" | "actions")?];
 
 interface TableProps<Row> {
   label: string;
@@ -44,13 +44,18 @@ export function Table<Row>({ label, rows, columns, keyOf, empty }: TableProps<Ro
 
 export const PAGE_ROWS = 50;
 
-/** Returns where the current page begins, and a function that renders the buttons, given where the next one begins. */
-export function usePages<Start>(first: Start): [Start, (next: Start | undefined) => ComponentChildren] {
-  const [starts, setStarts] = useState([first]);
+/**
+ * Returns where the current page begins, and a function that renders the buttons, given where the next one begins.
+ * Other `inputs` lead back to the first page.
+ */
+export function usePages<Start>(first: Start, inputs: unknown[] = []): [Start, (next: Start | undefined) => ComponentChildren] {
+  const initial = useMemo(() => [first], inputs);
+  const [turned, setTurned] = useState({ initial, starts: initial });
+  const starts = turned.initial === initial ? turned.starts : initial;
   // The buttons vanish while the next page loads, so the focus waits on their card.
   const turn = (to: Start[]) => {
     document.activeElement?.closest("section")?.focus();
-    setStarts(to);
+    setTurned({ initial, starts: to });
   };
   const buttons = (next: Start | undefined) =>
     (starts.length > 1 || next !== undefined) && (

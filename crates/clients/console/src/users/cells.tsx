@@ -1,11 +1,9 @@
 // Shows and edits the values of SQL.
 import type { Cell } from "cirrus-db";
-import type { SqlCell, SqlColumn } from "cirrus-db/v1/sql";
+import type { SqlCell } from "cirrus-db/v1/sql";
 import { useState } from "preact/hooks";
-import { escapeText, preview, PREVIEW_BYTES, SHOWN_BYTES_MAX, textIfValid, unescapeBytes, utf8 } from "../bytes";
+import { escapeText, preview, SHOWN_BYTES_MAX, textIfValid, unescapeBytes, utf8 } from "../bytes";
 import { Field, type Fields, Select } from "../components/form";
-import type { Column } from "../components/table";
-import { size } from "../format";
 import type { TableColumn } from "./schema";
 
 /** Here, every integer is a `bigint`, and every real a `number`. The client would take 1.0 for an integer. */
@@ -20,30 +18,9 @@ export function encodeCell(value: Cell) {
   return typeof value === "string" ? ({ kind: { case: "text", value } } as const) : ({ kind: { case: "blob", value } } as const);
 }
 
-function bytesOf(cell: Cell | undefined): Uint8Array {
+export function bytesOf(cell: Cell | undefined): Uint8Array {
   if (cell instanceof Uint8Array) return cell;
   return utf8(typeof cell === "number" ? String(cell).replace(/^-?\d+$/, "$&.0") : String(cell ?? ""));
-}
-
-function Value({ cell }: { cell: Cell }) {
-  const [isOpen, setIsOpen] = useState(false);
-  if (cell === null) return <span class="muted">NULL</span>;
-  const bytes = bytesOf(cell);
-  return (
-    <>
-      {cell instanceof Uint8Array && <span class="muted">blob </span>}
-      {preview(bytes, isOpen ? SHOWN_BYTES_MAX : PREVIEW_BYTES)}
-      {bytes.length > PREVIEW_BYTES && (
-        <button type="button" class="link" aria-expanded={isOpen} onClick={() => setIsOpen(!isOpen)}>
-          {isOpen ? "less" : `more of ${size(bytes.length)}`}
-        </button>
-      )}
-    </>
-  );
-}
-
-export function cellColumns(columns: Pick<SqlColumn, "name">[]): Column<Cell[]>[] {
-  return columns.map(({ name }, index) => [escapeText(name), (cells) => <Value cell={cells[index] ?? null} />, "data"]);
 }
 
 /** The type and the text with which a cell's fields begin. A new row has no cells. */

@@ -110,7 +110,8 @@ function OneDatabase({ database, onChange }: { database: Database; onChange: () 
         <Loaded query={schema}>
           {() =>
             table ? (
-              <Rows key={table.name} database={database} table={table} mayWrite={mayWrite} />
+              // Filters and the order name columns, so they end when those change.
+              <Rows key={JSON.stringify(table)} database={database} table={table} mayWrite={mayWrite} />
             ) : (
               <Empty title={info ? "No tables" : "This database does not exist"}>Begin with `CREATE TABLE` below.</Empty>
             )

@@ -1,7 +1,7 @@
 import type { KeyValuePair } from "cirrus-db/v1/common";
 import { KeyValue } from "cirrus-db/v1/key_value";
 import { useState } from "preact/hooks";
-import { escapeBytes, preview, SHOWN_BYTES_MAX, unescapeBytes, userOfKey } from "../bytes";
+import { escapeBytes, oneLine, preview, SHOWN_BYTES_MAX, unescapeBytes, userOfKey } from "../bytes";
 import { DialogButton } from "../components/dialog";
 import { Empty, Loaded } from "../components/feedback";
 import { Field, type Fields } from "../components/form";
@@ -89,8 +89,8 @@ function KeyList({ user, prefix, mayWrite }: { user: string; prefix: string; may
               </Empty>
             }
             columns={[
-              ["Key", ({ key }) => escapeBytes(key), "data"],
-              ["Value", (pair) => summary(pair), "data"],
+              ["Key", ({ key }) => <span title={escapeBytes(key)}>{escapeBytes(key)}</span>, "line"],
+              ["Value", (pair) => oneLine(summary(pair)), "line"],
               ["Size", ({ value, valueType }) => (valueType ? "" : size(value.length)), "number"],
               ["Expires", ({ expiresAtMs }) => time(expiresAtMs), "narrow"],
               ["Actions", (pair) => <KeyActions pair={pair} mayWrite={mayWrite} onChange={page.reload} />, "actions"],

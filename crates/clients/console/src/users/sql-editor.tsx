@@ -6,12 +6,13 @@ import { Dialog } from "../components/dialog";
 import { Editor } from "../components/editor";
 import { Failure, Notice } from "../components/feedback";
 import { Card } from "../components/layout";
-import { PAGE_ROWS, Table, usePages } from "../components/table";
+import { PAGE_ROWS, usePages } from "../components/table";
 import { useDraft } from "../draft";
 import { counted, sum } from "../format";
+import { Grid } from "../grid/grid";
 import { useAction } from "../requests";
 import { db, hasReason } from "../session";
-import { cellColumns, decodeCell } from "./cells";
+import { decodeCell } from "./cells";
 import type { TableSchema } from "./schema";
 import { splitStatements } from "./statements";
 
@@ -80,9 +81,10 @@ export function SqlEditor({ database, title, tables, mayWrite, onChange }: SqlEd
 function Result({ result: { columns, rows } }: { result: SqlResult }) {
   const [offset, pageButtons] = usePages(0);
   const end = offset + PAGE_ROWS;
+  const page = useMemo(() => rows.slice(offset, end).map(({ cells }) => cells.map(decodeCell)), [rows, offset]);
   return (
     <>
-      <Table label="Result" rows={rows.slice(offset, end).map(({ cells }) => cells.map(decodeCell))} columns={cellColumns(columns)} />
+      <Grid label="Result" columns={columns.map(({ name }) => name)} rows={page} offset={offset} />
       <div class="heading">
         <span class="muted" role="status">
           {counted(rows.length, "row")}

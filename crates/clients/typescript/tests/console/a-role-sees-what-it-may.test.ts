@@ -65,6 +65,9 @@ test("on a secure cluster", async (context) => {
       await reader.sees(text);
       assert.deepEqual(await reader.page.getByRole("button", { name: /^(New|Edit|Delete|Drop|Save|Set|Restore)/ }).allInnerTexts(), []);
     }
+    await reader.page.getByRole("cell", { name: "a first note" }).click();
+    await reader.sees(/^Row 1$/);
+    assert.deepEqual(await reader.page.getByRole("region", { name: "Details" }).getByRole("button").allInnerTexts(), ["Close"]);
     await reader.type("SQL", "DELETE FROM notes");
     await reader.click("Run");
     await reader.sees("SQL_READ_ONLY");

@@ -82,9 +82,12 @@ test("in the console", async (context) => {
     await visitor.sees("will be lost");
     await assert.rejects(notes.query("SELECT 1"), { reason: "DATABASE_NOT_FOUND" });
     await visitor.confirm("Run and commit");
-    await visitor.click("Delete", "second");
+    await page.getByRole("cell", { name: "second" }).click();
+    await visitor.click("Delete");
     await visitor.confirm("Delete the row");
-    await visitor.click("Edit", "a;b");
+    await page.getByRole("cell", { name: "second" }).waitFor({ state: "detached" });
+    await page.getByRole("cell", { name: "a;b" }).click();
+    await visitor.click("Edit");
     await visitor.fill({ text: "edited" });
     await visitor.inspect("row-editor");
     await visitor.confirm("Save");
@@ -107,7 +110,8 @@ test("in the console", async (context) => {
       `CREATE VIEW b AS SELECT zeroblob(900000) AS "${"x".repeat(500)}" FROM a, a AS b, a AS c`,
     ]);
     await visitor.go("users/mal/databases");
-    await page.getByRole("button", { name: "Edit" }).first().click();
+    await page.getByRole("cell", { name: "ABC", exact: true }).click();
+    await visitor.click("Edit");
     await visitor.fill({ v: "3.0" });
     await visitor.confirm("Save");
     await visitor.sees(/^3\.0$/);
