@@ -29,16 +29,18 @@ export function Dialog({ title, confirm, isDestructive, onConfirm, onClose, chil
       <Form class="stack" onSubmit={action.run}>
         <h2>{title}</h2>
         {children}
-        <Failure error={action.error} />
-        <div class="row end">
-          <button type="button" disabled={action.isRunning} onClick={() => dialog.current!.close()}>
-            {onConfirm ? "Cancel" : "Close"}
-          </button>
-          {onConfirm && (
-            <button class={isDestructive ? "danger" : "primary"} aria-busy={action.isRunning}>
-              {confirm}
+        <div class="stack answer">
+          <Failure error={action.error} />
+          <div class="row end">
+            <button type="button" disabled={action.isRunning} onClick={() => dialog.current!.close()}>
+              {onConfirm ? "Cancel" : "Close"}
             </button>
-          )}
+            {onConfirm && (
+              <button class={isDestructive ? "danger" : "primary"} aria-busy={action.isRunning}>
+                {confirm}
+              </button>
+            )}
+          </div>
         </div>
       </Form>
     </dialog>

@@ -4,6 +4,7 @@ import { escapeBytes, utf8 } from "../bytes";
 import { Badge, Empty, Loaded, Notice, type Tone } from "../components/feedback";
 import { Select } from "../components/form";
 import { Card } from "../components/layout";
+import { Name } from "../components/name";
 import { Table } from "../components/table";
 import { time, words } from "../format";
 import { TAIL_LENGTH, useTail } from "../requests";
@@ -52,7 +53,7 @@ export function Logs({ library }: { library: string }) {
             columns={[
               ["Time", ({ timeMs }) => time(timeMs), "narrow"],
               ["Level", ({ level }) => <Badge tone={TONES.get(level)}>{words(LogLevel[level])}</Badge>, "narrow"],
-              ["Procedure", (line) => `${line.library}@${line.libraryVersion}.${line.function}`, "narrow"],
+              ["Procedure", (line) => <Name text={`${line.library}@${line.libraryVersion}.${line.function}`} />, "narrow"],
               ["Text", ({ text }) => escapeBytes(utf8(text)), "data"],
             ]}
           />

@@ -41,7 +41,12 @@ export function CellField({ column, cell }: { column: TableColumn; cell: Cell | 
   return (
     <div class="cell">
       <div onInput={typed}>
-        <Field label={escapeText(column.name)} name={`value ${column.name}`} rows={1} defaultValue={text} />
+        <Field
+          label={escapeText(column.name)}
+          name={`value ${column.name}`}
+          rows={text.length > 48 || text.includes("\n") ? 4 : 1}
+          defaultValue={text}
+        />
       </div>
       <Select
         label="Type"

@@ -11,6 +11,7 @@ type Reply = Uint8Array | Reply[];
 const ROWS = 20;
 const NAMES = ["string", "list", "hash", "set", "sorted set", "stream"];
 const HEADINGS = [[], ["Index", "Element"], ["Field", "Value"], ["Member"], ["Member", "Score"], ["Id", "Fields and values"]];
+const NUMERIC = ["Index", "Score", "Id"];
 
 /** The beginning of a string, or the type of a collection. */
 export const summary = ({ value, valueType }: KeyValuePair, lengthMax?: number) =>
@@ -57,7 +58,11 @@ async function readPage({ key, valueType }: KeyValuePair, start: string, signal:
 export function Elements({ pair }: { pair: KeyValuePair }) {
   const [start, pageButtons] = usePages<string>("0");
   const page = useQuery((signal) => readPage(pair, start, signal), [start]);
-  const columns = HEADINGS[pair.valueType]!.map((heading, at): Column<string[]> => [heading, (row) => row[at], "data"]);
+  const columns = HEADINGS[pair.valueType]!.map((heading, at): Column<string[]> => [
+    heading,
+    (row) => row[at],
+    NUMERIC.includes(heading) ? "narrow" : "data",
+  ]);
   return (
     <Loaded query={page}>
       {({ rows, next }) => (

@@ -101,7 +101,7 @@ function OneDatabase({ database, onChange }: { database: Database; onChange: () 
   );
   return (
     <>
-      <Card title={title} actions={actions}>
+      <Card title={escapeText(database.name.dbname)} actions={actions}>
         {info?.upgradeFailure && (
           <Notice tone="warning">
             Its upgrade has failed at {info.upgradeFailure.step}: {info.upgradeFailure.message}

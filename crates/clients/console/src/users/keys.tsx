@@ -6,6 +6,7 @@ import { DialogButton } from "../components/dialog";
 import { Empty, Loaded } from "../components/feedback";
 import { Field, type Fields } from "../components/form";
 import { Card } from "../components/layout";
+import { Name } from "../components/name";
 import { PAGE_ROWS, Table, usePages } from "../components/table";
 import { size, time } from "../format";
 import { useDebounced, useQuery } from "../requests";
@@ -89,7 +90,7 @@ function KeyList({ user, prefix, mayWrite }: { user: string; prefix: string; may
               </Empty>
             }
             columns={[
-              ["Key", ({ key }) => <span title={escapeBytes(key)}>{escapeBytes(key)}</span>, "line"],
+              ["Key", ({ key }) => <Name text={escapeBytes(key)} lengthMax={72} />, "data"],
               ["Value", (pair) => oneLine(summary(pair)), "line"],
               ["Size", ({ value, valueType }) => (valueType ? "" : size(value.length)), "number"],
               ["Expires", ({ expiresAtMs }) => time(expiresAtMs), "narrow"],

@@ -3,6 +3,7 @@ import { escapeBytes, escapeText, unescapeBytes } from "../bytes";
 import { DialogButton } from "../components/dialog";
 import { Badge, Empty, Failure, Loaded } from "../components/feedback";
 import { Card } from "../components/layout";
+import { Name } from "../components/name";
 import { PAGE_ROWS, Table, usePages } from "../components/table";
 import { time, words } from "../format";
 import { useAction, useQuery } from "../requests";
@@ -55,7 +56,7 @@ export function Timers({ user }: { user: string }) {
               empty={<Empty title="Nothing is waiting">Procedures create these with `timer.set` and `send`.</Empty>}
               columns={[
                 ["Name", nameOf, "data"],
-                ["Handler", ({ procedure }) => procedure, "data"],
+                ["Handler", ({ procedure }) => <Name text={procedure} />, "data"],
                 [
                   "State",
                   ({ state }) => <Badge tone={state === TimerState.WAITING ? "neutral" : "warning"}>{words(TimerState[state])}</Badge>,

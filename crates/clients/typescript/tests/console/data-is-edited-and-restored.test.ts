@@ -95,7 +95,7 @@ test("in the console", async (context) => {
     assert.deepEqual(await page.locator(".chip").allInnerTexts(), ["notes"]);
     await visitor.type("SQL", "SELECT * FROM notes ORDER BY notes.");
     await page.keyboard.type("st");
-    await page.getByRole("option", { name: "stars" }).click();
+    await page.getByRole("listbox").getByRole("option", { name: "stars" }).click();
     await page.keyboard.press("Control+Enter");
     await page.getByRole("group", { name: "Result" }).getByText("9007199254740993").waitFor();
     await visitor.inspect("database");
@@ -129,6 +129,13 @@ test("in the console", async (context) => {
     for (const user of ["zoe", "zoe ", "zoe\ufe0f"]) await db.put(`{${user}}.mail`, "");
     await visitor.go("users");
     assert.deepEqual(await page.locator(".chip", { hasText: "zoe" }).allInnerTexts(), ["zoe", "zoe\\x20", "zoe\\xef\\xb8\\x8f"]);
+  });
+
+  await context.test("long keys that differ at their ends can be told apart", async () => {
+    for (const id of [1, 2]) await db.put(`{lena}.${"folder/".repeat(30)}file-${id}`, "value ".repeat(100));
+    await visitor.go("users/lena/keys");
+    await visitor.sees(/^\{lena\}.*….*file-1$/);
+    await visitor.sees(/^\{lena\}.*….*file-2$/);
   });
 
   await context.test("a dry run that fails does not say that it may have changed something", async () => {
@@ -169,8 +176,9 @@ test("in the console", async (context) => {
     );
     await db.call("evil.run", "eve", [HOSTILE]);
     await assert.rejects(db.call("evil.fail", "eve", [HOSTILE]));
+    await visitor.go("users/eve");
+    await page.getByTitle(`{eve}key ${HOSTILE}`).waitFor();
     const shown = [
-      ["users/eve", "key "],
       ["users/eve", "value "],
       ["users/eve/databases", ""],
       ["procedures/evil/errors", "error "],
