@@ -15,10 +15,11 @@ import { SchemasPage } from "./schemas/page";
 import { db, hasReason, hasToken, signOut, useSession } from "./session";
 import { SignIn } from "./sign-in";
 import { toggleTheme } from "./theme";
+import { TopPage } from "./top/page";
 import { UserSearch } from "./users/search";
 import { UserPage } from "./users/page";
 
-const SECTIONS = ["cluster", "users", "procedures", "schemas", "access"] as const;
+const SECTIONS = ["cluster", "top", "users", "procedures", "schemas", "access"] as const;
 
 export function Shell() {
   const { identity } = useSession();
@@ -92,6 +93,7 @@ function Section({ section, path, status }: { section: string; path: string[]; s
   const [error, retry] = useErrorBoundary((thrown) => reportError(thrown));
   if (error) return <Failure error={error} retry={retry} />;
   if (section === "cluster") return <ClusterPage status={status} />;
+  if (section === "top") return <TopPage />;
   if (section === "users") return path[0] === undefined ? <UserSearch /> : <UserPage user={path[0]} path={path.slice(1)} />;
   if (section === "procedures") return <ProceduresPage name={path[0]} tab={path[1]} />;
   if (section === "schemas") return <SchemasPage dbname={path[0]} />;

@@ -56,6 +56,7 @@ test("on a secure cluster", async (context) => {
       "users/ada/timeline": "the right backup",
       "users/ada/timers": "the right upload",
       "users/ada/usage": "the right cluster",
+      top: "the right cluster",
       "procedures/shop": "the right upload",
       "access/roles": "the right access",
       "users/ada/databases": "a first note",
