@@ -46,6 +46,16 @@ impl TestCluster {
         self.memory(node_id, "VmHWM:")
     }
 
+    /// Returns the resident memory of a node that no file backs, in bytes.
+    pub fn anonymous_bytes(&self, node_id: u64) -> Result<u64> {
+        self.memory(node_id, "RssAnon:")
+    }
+
+    /// Returns the number of a node's threads.
+    pub fn threads(&self, node_id: u64) -> Result<usize> {
+        Ok(std::fs::read_dir(self.in_proc(node_id, "task")?)?.count())
+    }
+
     /// Returns the number of files and connections that a node has open.
     pub fn open_files(&self, node_id: u64) -> Result<usize> {
         Ok(std::fs::read_dir(self.in_proc(node_id, "fd")?)?.count())
