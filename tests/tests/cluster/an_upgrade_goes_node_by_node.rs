@@ -1,6 +1,8 @@
 //! The last release and this version work in one cluster, so that nodes can be upgraded and
 //! downgraded one at a time.
 
+mod secure_cluster;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
