@@ -1,11 +1,11 @@
-//! Copies the Rust code of docs/rust.md and of the client's doc comments into files that
+//! Copies the Rust code of docs/clients/rust.md and of the client's doc comments into files that
 //! `the_rust_client_serves_programs.rs` includes. There, it is compiled with the other tests and
 //! runs against a real node. Doc tests would have no node, and need a build of their own.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
-const PAGE: &str = "../docs/rust.md";
+const PAGE: &str = "../docs/clients/rust.md";
 const CLIENT: &str = "../crates/clients/rust/src";
 
 fn main() -> io::Result<()> {

@@ -1,4 +1,5 @@
-//! Reads a project's directory: its project file, libraries, tests and schemas (docs/projects.md).
+//! Reads a project's directory: its project file, libraries, tests and schemas
+//! (docs/guides/projects.md).
 
 use std::collections::BTreeMap;
 use std::io;

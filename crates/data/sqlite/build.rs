@@ -6,8 +6,8 @@ use std::{env, fs, io};
 
 const PATCHES: &str = "patches";
 
-/// SQLite's compile-time options. They decide which statements a node accepts, so docs/sql.md must
-/// follow a change.
+/// SQLite's compile-time options. They decide which statements a node accepts, so
+/// docs/guides/sql.md must follow a change.
 const OPTIONS: &[&str] = &[
     // What `libsqlite3-sys` sets, and `rusqlite` may therefore rely on.
     "SQLITE_CORE",

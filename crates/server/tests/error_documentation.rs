@@ -1,4 +1,5 @@
-//! Checks that `docs/errors.md` lists every reason with the same code and advice as the source.
+//! Checks that `docs/reference/errors.md` lists every reason with the same code and advice as the
+//! source.
 
 #![allow(clippy::unwrap_used)]
 
@@ -9,7 +10,7 @@ use cirrus_proto::{Advice, Reason};
 
 /// Returns the rows of the page's table of reasons: the code, advice and meaning, by reason.
 fn documented() -> BTreeMap<String, (String, String, String)> {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/errors.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/errors.md");
     let text = std::fs::read_to_string(page).unwrap();
     let (_, reasons) = text.split_once("## Reasons").unwrap();
     let (reasons, _) = reasons.split_once("\n## ").unwrap();

@@ -1,5 +1,6 @@
-//! Runs the Python code in docs/python.md and docs/clients.md without changes. With the retries in
-//! docs/clients.md, every increment counts exactly once, even if the leader is killed.
+//! Runs the Python code in docs/clients/python.md and docs/clients/clients.md without changes. With
+//! the retries in docs/clients/clients.md, every increment counts exactly once, even if the leader
+//! is killed.
 #![allow(clippy::unwrap_used)]
 
 use std::path::PathBuf;
@@ -13,7 +14,7 @@ use tokio::process::Command;
 use super::a_python_program_counts_through_a_failover::counts_through_a_failover;
 
 fn page(name: &str) -> PathBuf {
-    program("../../docs").join(name)
+    program("../../docs/clients").join(name)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,5 +1,5 @@
-//! Runs docs/rust.md and the examples in the Rust client's doc comments, which `build.rs` extracts,
-//! and tries the edges of its API.
+//! Runs docs/clients/rust.md and the examples in the Rust client's doc comments, which `build.rs`
+//! extracts, and tries the edges of its API.
 
 use std::time::{Duration, SystemTime};
 

@@ -1,5 +1,5 @@
-//! Every remedy in docs/operations.md is tried on real processes. This file names the test for
-//! each, and has those that fit nowhere else.
+//! Every remedy in docs/operations/operations.md is tried on real processes. This file names the
+//! test for each, and has those that fit nowhere else.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -89,7 +89,7 @@ const REMEDIES: [(&str, &str); 23] = [
 #[test]
 fn every_row_of_the_page_has_a_test() -> TestResult {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let page = std::fs::read_to_string(here.join("../docs/operations.md"))?;
+    let page = std::fs::read_to_string(here.join("../docs/operations/operations.md"))?;
     let table = page
         .split_once("| event | consequence | solution |")
         .context("the table")?

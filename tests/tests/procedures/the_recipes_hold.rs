@@ -1,5 +1,5 @@
-//! The libraries of docs/recipes.md do what the page says, also when clients compete and when time
-//! runs out.
+//! The libraries of docs/guides/recipes.md do what the page says, also when clients compete and
+//! when time runs out.
 #![allow(clippy::unwrap_used)]
 
 use anyhow::Result;
@@ -8,7 +8,7 @@ use cirrus_tests::command_line::{CommandLine, Run};
 use cirrus_tests::outcome::TestResult;
 use futures::future::try_join_all;
 
-const PAGE: &str = include_str!("../../../docs/recipes.md");
+const PAGE: &str = include_str!("../../../docs/guides/recipes.md");
 const RECIPES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/recipes");
 /// `election` requires `lock`, which must be uploaded first.
 const LIBRARIES: [&str; 4] = ["lock", "election", "rate", "names"];

@@ -38,14 +38,14 @@ const README: Page = Page {
     varying: &[],
 };
 const GETTING_STARTED: Page = Page {
-    name: "docs/getting-started.md",
+    name: "docs/tutorials/getting-started.md",
     nodes: 3,
     shards: 1,
     untyped: &[],
     varying: &["cirrus status"],
 };
 const PROCEDURES: Page = Page {
-    name: "docs/procedures.md",
+    name: "docs/tutorials/procedures.md",
     nodes: 3,
     shards: 8,
     // Runs until it is interrupted.
@@ -58,21 +58,21 @@ const PROCEDURES: Page = Page {
     ],
 };
 const DIAGNOSIS: Page = Page {
-    name: "docs/diagnosis.md",
+    name: "docs/operations/diagnosis.md",
     nodes: 1,
     shards: 1,
     untyped: &[],
     varying: &["cirrus top"],
 };
 const LUA_REFERENCE: Page = Page {
-    name: "docs/lua-reference.md",
+    name: "docs/reference/lua-reference.md",
     nodes: 1,
     shards: 8,
     untyped: &[],
     varying: &["cirrus proc call lightcloud.day_get"],
 };
 const SQL: Page = Page {
-    name: "docs/sql.md",
+    name: "docs/guides/sql.md",
     nodes: 1,
     shards: 8,
     // Needs SQLite's collection of tests.
@@ -80,21 +80,21 @@ const SQL: Page = Page {
     varying: &[],
 };
 const TRANSACTIONS: Page = Page {
-    name: "docs/transactions.md",
+    name: "docs/guides/transactions.md",
     nodes: 1,
     shards: 8,
     untyped: &[],
     varying: &[],
 };
 const RECIPES: Page = Page {
-    name: "docs/recipes.md",
+    name: "docs/guides/recipes.md",
     nodes: 1,
     shards: 1,
     untyped: &[],
     varying: &["cirrus proc call rate.take"],
 };
 const SCHEMAS: Page = Page {
-    name: "docs/schemas.md",
+    name: "docs/guides/schemas.md",
     nodes: 1,
     shards: 8,
     untyped: &[],
@@ -105,20 +105,20 @@ const CONCEPTS: Page = Page {
     ..TRANSACTIONS
 };
 const LIVE_QUERIES: Page = Page {
-    name: "docs/live-queries.md",
+    name: "docs/guides/live-queries.md",
     // Runs until it is interrupted.
     untyped: &["cirrus sql query"],
     ..TRANSACTIONS
 };
 const HTTP: Page = Page {
-    name: "docs/http.md",
+    name: "docs/reference/http.md",
     nodes: 1,
     shards: 1,
     untyped: &[],
     varying: &[],
 };
 const PYTHON: Page = Page {
-    name: "docs/python.md",
+    name: "docs/clients/python.md",
     nodes: 0,
     shards: 0,
     // Builds the package. Another test installs it, and runs the Python code of the page.
@@ -126,14 +126,14 @@ const PYTHON: Page = Page {
     varying: &[],
 };
 const IMPORT: Page = Page {
-    name: "docs/import.md",
+    name: "docs/migrating/import.md",
     nodes: 1,
     shards: 8,
     untyped: &[],
     varying: &["cirrus import tokyo-cabinet"],
 };
 const FROM_LIGHTCLOUD: Page = Page {
-    name: "docs/from-lightcloud.md",
+    name: "docs/migrating/from-lightcloud.md",
     nodes: 1,
     shards: 8,
     // Needs a running Tokyo Tyrant server.
@@ -141,18 +141,18 @@ const FROM_LIGHTCLOUD: Page = Page {
     varying: &["cirrus import tokyo-cabinet"],
 };
 const FROM_TOKYO_TYRANT: Page = Page {
-    name: "docs/from-tokyo-tyrant.md",
+    name: "docs/migrating/from-tokyo-tyrant.md",
     ..FROM_LIGHTCLOUD
 };
 const FROM_SPHIVEDB: Page = Page {
-    name: "docs/from-sphivedb.md",
+    name: "docs/migrating/from-sphivedb.md",
     nodes: 1,
     shards: 8,
     untyped: &[],
     varying: &[],
 };
 const OPERATIONS: Page = Page {
-    name: "docs/operations.md",
+    name: "docs/operations/operations.md",
     nodes: 0,
     shards: 0,
     // These commands need three machines, or systemd. Other tests start nodes with these flags, and
@@ -168,7 +168,7 @@ const OPERATIONS: Page = Page {
 };
 
 const CLUSTER: Page = Page {
-    name: "docs/cluster.md",
+    name: "docs/operations/cluster.md",
     nodes: 3,
     shards: 8,
     untyped: &[],
@@ -176,14 +176,14 @@ const CLUSTER: Page = Page {
 };
 
 const BACKUPS: Page = Page {
-    name: "docs/backups.md",
+    name: "docs/operations/backups.md",
     nodes: 1,
     shards: 8,
     untyped: &[],
     varying: &["cirrus backup"],
 };
 const HISTORY: Page = Page {
-    name: "docs/history.md",
+    name: "docs/tutorials/history.md",
     nodes: 3,
     shards: 8,
     untyped: &[],
@@ -196,7 +196,7 @@ const HISTORY: Page = Page {
 };
 
 const SECURITY: Page = Page {
-    name: "docs/security.md",
+    name: "docs/operations/security.md",
     nodes: 1,
     shards: 2,
     // These need three machines. `an_invitation_admits_one_node` runs them on one.
@@ -205,7 +205,7 @@ const SECURITY: Page = Page {
 };
 
 const SHARED_DATA: Page = Page {
-    name: "docs/shared-data.md",
+    name: "docs/guides/shared-data.md",
     nodes: 1,
     shards: 2,
     untyped: &[],
@@ -213,19 +213,19 @@ const SHARED_DATA: Page = Page {
 };
 
 const PROJECTS: Page = Page {
-    name: "docs/projects.md",
+    name: "docs/guides/projects.md",
     ..SHARED_DATA
 };
 
 const SHADOW_CALLS: Page = Page {
-    name: "docs/shadow-calls.md",
+    name: "docs/guides/shadow-calls.md",
     // These need two terminals. `a_shadow_harms_nobody` takes the same steps.
     untyped: &["while", "cirrus deploy"],
     ..SHARED_DATA
 };
 
 const TUTORIAL: Page = Page {
-    name: "docs/tutorial.md",
+    name: "docs/tutorials/tutorial.md",
     // These need two terminals and Node.js. The example's script `run` takes the same steps, and
     // `two-browsers-share-expenses.test.ts` starts that.
     untyped: &[
@@ -243,7 +243,7 @@ const TUTORIAL: Page = Page {
 };
 
 const CONTAINERS: Page = Page {
-    name: "docs/containers.md",
+    name: "docs/operations/containers.md",
     nodes: 0,
     shards: 0,
     // These need Docker or Kubernetes. scripts/ci/check-containers takes the same steps without

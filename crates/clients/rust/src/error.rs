@@ -8,7 +8,8 @@ use tonic::Code;
 /// The result of a request.
 pub type Result<T, E = ClientError> = std::result::Result<T, E>;
 
-/// The reason why a request failed, after all its attempts. docs/errors.md lists the reasons.
+/// The reason why a request failed, after all its attempts. docs/reference/errors.md lists the
+/// reasons.
 #[derive(Clone, Debug)]
 pub struct ClientError {
     /// The failure that a node reported. `None` if no node answered, or if the answer came from

@@ -1,8 +1,8 @@
 //! The Rust client of Cirrus: the first stop on a request's path.
 //!
 //! [`Client`] has the everyday API: keys, transactions, scans, watches, procedures and SQL.
-//! docs/rust.md is its guide. [`Client::admin`] manages the cluster, and [`Client::raw`] sends the
-//! protocol's own messages.
+//! docs/clients/rust.md is its guide. [`Client::admin`] manages the cluster, and [`Client::raw`]
+//! sends the protocol's own messages.
 //!
 //! This crate chooses the node for each request, keeps the connections to the nodes, decides
 //! whether to send a failed request again, and creates the request ids that make that safe. It

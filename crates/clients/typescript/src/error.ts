@@ -44,7 +44,7 @@ export interface ErrorDetails {
 export class CirrusError extends Error {
   override readonly name = "CirrusError";
   readonly code: Code;
-  /** One of the reasons in docs/errors.md, such as "SQL_CONSTRAINT". Missing if the error does not come from a node. */
+  /** One of the reasons in docs/reference/errors.md, such as "SQL_CONSTRAINT". Missing if the error does not come from a node. */
   readonly reason: string | undefined;
   /** Details for programs, such as `field`, `line` or `procedure_reason`. */
   readonly metadata: Readonly<Record<string, string>>;

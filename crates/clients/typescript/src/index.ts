@@ -1,4 +1,4 @@
-// The client of Cirrus for Node.js and browsers. docs/typescript.md shows how to use it.
+// The client of Cirrus for Node.js and browsers. docs/clients/typescript.md shows how to use it.
 export type { Bytes, Key } from "./bytes.js";
 export { Cirrus } from "./client.js";
 export type { Entry } from "./entry.js";

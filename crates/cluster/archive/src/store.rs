@@ -247,7 +247,7 @@ impl Archive {
     /// Returns the failure for an operation that the store did not carry out.
     fn unavailable(&self, problem: &str) -> Failure {
         let hint = if problem.contains(INSTANCE_METADATA_ADDRESS) {
-            "found no credentials: set AWS_ACCESS_KEY_ID or the like (docs/backups.md). "
+            "found no credentials: set AWS_ACCESS_KEY_ID or the like (docs/operations/backups.md). "
         } else {
             ""
         };
@@ -334,7 +334,8 @@ impl Archive {
                 }
                 Err(error) => {
                     let source =
-                        format!("a conditional write failed (docs/backups.md): {error}").into();
+                        format!("a conditional write failed (docs/operations/backups.md): {error}")
+                            .into();
                     Err(object_store::Error::Generic {
                         store: "store",
                         source,

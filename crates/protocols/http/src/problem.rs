@@ -1,5 +1,5 @@
 //! Formats failures for HTTP as `application/problem+json` (RFC 9457). They contain the reasons
-//! from `docs/errors.md`.
+//! from `docs/reference/errors.md`.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ impl From<Failure> for Problem {
     }
 }
 
-/// RFC 9457, with the reasons of docs/errors.md.
+/// RFC 9457, with the reasons of docs/reference/errors.md.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Problem")]
 pub(super) struct Details<'f> {

@@ -181,7 +181,8 @@ impl KeyRings {
         self.evaluators.rights().keys().ring()?.ok_or_else(|| {
             Failure::new(
                 Reason::ChangeRefused,
-                "this cluster does not encrypt its data, so it has no keys (docs/security.md)",
+                "this cluster does not encrypt its data, so it has no keys \
+                 (docs/operations/security.md)",
             )
         })
     }

@@ -1,4 +1,4 @@
-//! `[tls]`, `[jwt]`, `[audit]` and `[encryption]` (docs/security.md).
+//! `[tls]`, `[jwt]`, `[audit]` and `[encryption]` (docs/operations/security.md).
 
 use std::path::{Path, PathBuf};
 

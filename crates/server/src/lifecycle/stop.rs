@@ -10,7 +10,7 @@
 //! | requests that still wait for a leader are refused | `SHUTTING_DOWN`, which guarantees that the request had no effect |
 //! | the Raft groups stop, the state is flushed | none, since nobody is connected any more |
 //!
-//! docs/operations.md adds up the time limits, and the packages allow for that sum.
+//! docs/operations/operations.md adds up the time limits, and the packages allow for that sum.
 
 use std::pin::pin;
 use std::sync::Arc;

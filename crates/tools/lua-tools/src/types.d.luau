@@ -1,6 +1,6 @@
 --[[
 The types and functions that Cirrus adds to Luau, for editors: https://github.com/JohnnyMorganz/luau-lsp reads this file.
-docs/lua-reference.md explains each function.
+docs/reference/lua-reference.md explains each function.
 ]]
 
 --- Functions that expect a string also accept a number.

@@ -1,4 +1,4 @@
-# Three nodes with TLS on one machine. docs/containers.md explains how to use them. This needs Compose 2.30 or later.
+# Three nodes with TLS on one machine. docs/operations/containers.md explains how to use them. This needs Compose 2.30 or later.
 #   docker compose up -d                         the nodes
 #   docker compose --profile monitoring up -d    also Prometheus and Grafana
 name: cirrus

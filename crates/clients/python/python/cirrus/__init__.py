@@ -1,4 +1,4 @@
-"""The client of Cirrus, a strongly consistent key-value service. docs/python.md shows how to use it.
+"""The client of Cirrus, a strongly consistent key-value service. docs/clients/python.md shows how to use it.
 
 >>> import cirrus
 >>> db = cirrus.connect("127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103")

@@ -1,4 +1,4 @@
-"""Exceptions, grouped by how a program should react to them. docs/errors.md lists all reasons."""
+"""Exceptions, grouped by how a program should react to them. docs/reference/errors.md lists all reasons."""
 
 from __future__ import annotations
 

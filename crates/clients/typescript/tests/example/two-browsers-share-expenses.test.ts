@@ -39,11 +39,11 @@ async function startReceiver(context: TestContext) {
 }
 
 test("the tutorial shows whole files of the example", () => {
-  const tutorial = readFileSync(join(EXAMPLE, "../../tutorial.md"), "utf8");
+  const tutorial = readFileSync(join(EXAMPLE, "../../tutorials/tutorial.md"), "utf8");
   const snippets = [...tutorial.matchAll(/([^\n]*)\n\n```(?:lua|sql|toml|jsx?)\n(.*?)```/gs)];
   assert.notEqual(snippets.length, 0);
   for (const [, caption, code] of snippets) {
-    const file = /\(examples\/expenses\/(\S+)\):$/.exec(caption!)?.[1] ?? assert.fail(`no file is named in: ${caption}`);
+    const file = /\(\.\.\/examples\/expenses\/(\S+)\):$/.exec(caption!)?.[1] ?? assert.fail(`no file is named in: ${caption}`);
     assert.equal(code, readFileSync(join(EXAMPLE, file), "utf8"));
   }
 });

@@ -10,8 +10,8 @@ import { FakeNetwork, UNAVAILABLE } from "./network.js";
 const { get, put } = KeyValue.method;
 const RESOURCE_EXHAUSTED = 8;
 
-test("every reason is treated as docs/errors.md advises", () => {
-  const rows = [...readFromRepository("docs/errors.md").matchAll(/^\| `(\w+)` \| `(\w+)` \| ([a-z ]+) \|/gm)];
+test("every reason is treated as docs/reference/errors.md advises", () => {
+  const rows = [...readFromRepository("docs/reference/errors.md").matchAll(/^\| `(\w+)` \| `(\w+)` \| ([a-z ]+) \|/gm)];
   assert.ok(rows.length > 50);
   for (const [, reason, code, advice] of rows) {
     const failed = new FailedAttempt(new CirrusError(code as Code, "", { reason }));

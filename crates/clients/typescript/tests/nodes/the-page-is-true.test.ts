@@ -1,4 +1,4 @@
-// Checks the types of the examples in docs/typescript.md, and runs them. A line `expression; // → value` becomes an assertion.
+// Checks the types of the examples in docs/clients/typescript.md, and runs them. A line `expression; // → value` becomes an assertion.
 import assert from "node:assert/strict";
 import { mkdirSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
@@ -9,7 +9,7 @@ import { PACKAGE, readFromRepository } from "../repository.js";
 import { compile } from "../run.js";
 import { TestCluster } from "./cluster.js";
 
-const PAGE = readFromRepository("docs/typescript.md");
+const PAGE = readFromRepository("docs/clients/typescript.md");
 
 function blocks(language: string): string {
   const found = [...PAGE.matchAll(new RegExp(`^\`\`\`${language}\n(.*?)^\`\`\`$`, "gms"))].map(([, code]) => code);
@@ -17,7 +17,7 @@ function blocks(language: string): string {
   return found.join("\n");
 }
 
-test("the examples of docs/typescript.md compile, and have the results that it shows", async () => {
+test("the examples of docs/clients/typescript.md compile, and have the results that it shows", async () => {
   const cluster = await TestCluster.start(1);
   await cluster.upload("bank", blocks("lua"));
   const program = blocks("tsx?")

@@ -185,8 +185,9 @@ fn conflict(url: &str, count: u32) -> Failure {
             format!("another leader has written {url}/END"),
         );
     }
-    let text =
-        format!("{url}/END: {count} conditional writes in a row were refused (docs/backups.md)");
+    let text = format!(
+        "{url}/END: {count} conditional writes in a row were refused (docs/operations/backups.md)"
+    );
     Failure::new(Reason::ArchiveUnavailable, text)
 }
 

@@ -363,7 +363,7 @@ impl From<Failure> for Error {
 }
 
 /// Returns the name of SQLite's code for a failure. What has no counterpart in SQLite keeps its
-/// reason from docs/errors.md.
+/// reason from docs/reference/errors.md.
 fn error_code(failure: &Failure) -> &'static str {
     match failure.reason {
         // This reason stands for several of SQLite's codes, whose number is in the metadata.

@@ -112,9 +112,12 @@ fn the_documentation_lists_the_commands_of_the_table() {
             format!("| {} | {} |\n", group[0].group, names.join(", "))
         });
     let rows = String::from_iter(rows);
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/from-redis.md");
+    let page = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../../docs/migrating/from-redis.md"
+    );
     assert!(
         std::fs::read_to_string(page).unwrap().contains(&rows),
-        "docs/from-redis.md needs these rows:\n{rows}"
+        "docs/migrating/from-redis.md needs these rows:\n{rows}"
     );
 }

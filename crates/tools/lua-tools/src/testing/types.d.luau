@@ -5,7 +5,7 @@ Further functions for test files, which `cirrus proc test` runs. Libraries canno
 
 --- The error that `call` raises if the call fails.
 export type CallFailure = {
-    --- For example PROCEDURE_FAILED. docs/errors.md lists all reasons.
+    --- For example PROCEDURE_FAILED. docs/reference/errors.md lists all reasons.
     reason: string,
     message: string,
     --- The gRPC status code.

@@ -1,4 +1,5 @@
-//! Keeps a copy of the key ring as docs/security.md advises, erases users and rotates keys.
+//! Keeps a copy of the key ring as docs/operations/security.md advises, erases users and rotates
+//! keys.
 
 use std::path::Path;
 use std::time::Duration;
