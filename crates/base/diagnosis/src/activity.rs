@@ -89,6 +89,16 @@ impl Activity {
         self.state.lock().is_committing = false;
     }
 
+    /// Refuses kills from now on, and returns the work's answer.
+    ///
+    /// # Errors
+    /// That of `outcome`. After a kill, that of [`Self::check`] instead, since a failure such as
+    /// NO_LEADER would have the request sent again.
+    pub fn conclude<T>(&self, outcome: Result<T, Failure>) -> Result<T, Failure> {
+        let kill = self.begin_commit().err();
+        outcome.map_err(|failure| kill.unwrap_or(failure))
+    }
+
     /// Checks that the work may go on.
     ///
     /// # Errors
@@ -151,6 +161,22 @@ impl Activity {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn killed_work_never_invites_a_retry() {
+        let reason_of = |activity: &Activity| {
+            let failure = Failure::new(Reason::NoLeader, "the shard is being split");
+            activity.conclude::<()>(Err(failure)).unwrap_err().reason
+        };
+
+        let killed = Activity::new(v1::Activity::default());
+        assert!(killed.kill());
+        assert_eq!(reason_of(&killed), Reason::CallKilled);
+
+        let retried = Activity::new(v1::Activity::default());
+        assert_eq!(reason_of(&retried), Reason::NoLeader);
+        assert!(!retried.kill());
+    }
 
     #[test]
     fn either_the_kill_or_the_commit_wins() {

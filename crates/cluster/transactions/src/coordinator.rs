@@ -92,9 +92,10 @@ impl Coordinator {
         let registration = handover.register(&self.monitor);
         let mut progress = Progress::begin(handover.command());
         let mut unfinished = Vec::new();
-        let mut result = self
+        let outcome = self
             .decide(&home, &handover, &mut progress, &mut unfinished)
             .await;
+        let mut result = registration.conclude(outcome);
         drop(registration);
         progress.end(&mut result);
         handover.answer(result);

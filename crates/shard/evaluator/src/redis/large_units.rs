@@ -204,16 +204,15 @@ impl Unit {
     async fn spawn(self: Arc<Self>) -> Result<RedisResult, Failure> {
         let context = &self.node.context;
         let policy = context.rights.policy();
-        drop(
-            context
-                .shares
-                .enter(self.claim(), &policy, self.deadline)
-                .await?,
-        );
+        let turn = context.shares.enter(self.claim(), &policy, self.deadline);
+        if let Err(refusal) = turn.await {
+            return self.activity.conclude(Err(refusal));
+        }
 
-        match timeout_at(self.deadline, tokio::spawn(self.execute())).await {
-            Ok(joined) => joined.map_err(Failure::internal)?,
+        match timeout_at(self.deadline, tokio::spawn(self.clone().execute())).await {
+            Ok(joined) => self.activity.conclude(joined.map_err(Failure::internal)?),
             Err(_elapsed) => {
+                self.activity.check()?;
                 let message = "the command is large, and goes on after the request's deadline";
                 Err(Failure::new(Reason::OutcomeUnknown, message))
             }

@@ -309,13 +309,16 @@ async fn execute_once(
         description,
         Some(&locked.lock),
     );
-    match execute_and_commit(&target, execute, seed, &commit_id, &mut permit, &activity).await {
+    let outcome =
+        execute_and_commit(&target, execute, seed, &commit_id, &mut permit, &activity).await;
+    match activity.conclude(outcome) {
         // Store the failure as the request's reply. A client's attempt times out before a large
         // change ends, so without a stored reply each retry would run the statements again, and
         // none would see the failure.
         Err(failure) if failure.advice() == Advice::FixRequest => {
             let reply = failure_reply(failure).kind;
-            target.send(Step::Abort(Done {}), &commit_id, reply).await
+            let stored = target.send(Step::Abort(Done {}), &commit_id, reply).await;
+            activity.conclude(stored)
         }
         outcome => outcome,
     }
