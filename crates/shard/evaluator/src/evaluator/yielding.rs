@@ -111,9 +111,6 @@ impl ShardEvaluator {
     ) -> Outcome {
         let slice = self.yielding.next_slice(attempt);
         let prepared = self.yielding.take_prepared(attempt);
-        if let Some(outcomes) = &prepared.outcomes {
-            outcomes.check_not_killed()?;
-        }
         self.sql
             .databases()?
             .begin_command(slice, prepared.outcomes);
@@ -208,7 +205,7 @@ impl SqlPreparation {
 }
 
 impl Preparation for SqlPreparation {
-    fn run(&mut self, transaction: &mut Transaction<'_>) {
+    fn run(&mut self, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
         transaction.set_seed(self.seed);
 
         let claim = Claim::of_command(&self.command);
@@ -222,6 +219,10 @@ impl Preparation for SqlPreparation {
         // If SQLite cannot be used at all, or the command is quarantined, its evaluation reports
         // that.
         self.result.outcomes = self.shares.measure(claim, record).ok();
+        if let Some(outcomes) = &self.result.outcomes {
+            outcomes.check_not_killed()?;
+        }
+        Ok(())
     }
 
     fn deliver(self: Box<Self>) {

@@ -257,7 +257,7 @@ fn run_jobs(jobs: mpsc::Receiver<Job>) {
 }
 
 /// Runs a preparation on a view that no longer changes.
-fn run_preparation(
+pub(super) fn run_preparation(
     job: PreparationJob,
     view: &dyn View,
     head: ShardHead,
@@ -271,8 +271,11 @@ fn run_preparation(
         ..
     } = job;
     let Some(RemoteView { data, boundary }) = remote else {
-        preparation.run(&mut Transaction::new(view, head, limits));
-        return Prepared::Done(preparation);
+        let outcome = preparation.run(&mut Transaction::new(view, head, limits));
+        return match outcome {
+            Ok(()) => Prepared::Done(preparation),
+            Err(failure) => Prepared::Failed(failure),
+        };
     };
 
     // Users' locks only matter when the command itself is evaluated.
@@ -282,7 +285,9 @@ fn run_preparation(
     };
     let isolation = Isolation::new(view, &without_locks, boundary, describe(&command).scope())
         .with_remote(&data, clock.clocks_of_run(&head, &data));
-    preparation.run(&mut Transaction::isolated(&isolation, head, limits));
+    if let Err(failure) = preparation.run(&mut Transaction::isolated(&isolation, head, limits)) {
+        return Prepared::Failed(failure);
+    }
 
     match isolation.take_interruption() {
         Some(Interruption::Incomplete(needs)) => Prepared::Incomplete(needs),

@@ -157,7 +157,11 @@ pub enum WaitLimit {
 pub trait Preparation: Send + Sync {
     /// Does the work, on another thread, while the shard goes on. The transaction is dropped
     /// afterwards.
-    fn run(&mut self, transaction: &mut Transaction<'_>);
+    ///
+    /// # Errors
+    /// Only a failure that holds whatever the shard's state, such as a kill. It ends the command,
+    /// whereas a result may be discarded, and the work repeated.
+    fn run(&mut self, transaction: &mut Transaction<'_>) -> Result<(), Failure>;
 
     /// Passes the result to its evaluator, whose next command is the prepared one. The evaluator
     /// must check that the result still holds.

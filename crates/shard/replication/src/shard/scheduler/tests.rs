@@ -1,8 +1,10 @@
 #![allow(clippy::unwrap_used)]
 
-use cirrus_kv::Transaction;
 use cirrus_kv::transactions::{Blocked, Footprint, Needs};
+use cirrus_kv::{MemoryView, ShardHead, Transaction};
+use cirrus_platform::SystemClock;
 use cirrus_proto::internal::v1::{Age, Lock, Release};
+use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::PutRequest;
 use futures::FutureExt as _;
 use proptest::prelude::*;
@@ -10,7 +12,9 @@ use proptest::prelude::*;
 use super::riders::RELEASE_PATIENCE;
 use super::waiters::GRACE_MIN;
 use super::*;
+use crate::health::clock::{NodeClock, ShardClock};
 use crate::shard::Submitted;
+use crate::shard::evaluation::run_preparation;
 use crate::shard::evaluator::{Deferral, Preparation, WaitLimit};
 use crate::shard::mailbox::{Inbox, PipelineId};
 
@@ -31,7 +35,18 @@ struct Harness {
 struct NoWork;
 
 impl Preparation for NoWork {
-    fn run(&mut self, _: &mut Transaction<'_>) {}
+    fn run(&mut self, _: &mut Transaction<'_>) -> Result<(), Failure> {
+        Ok(())
+    }
+    fn deliver(self: Box<Self>) {}
+}
+
+struct KilledWork;
+
+impl Preparation for KilledWork {
+    fn run(&mut self, _: &mut Transaction<'_>) -> Result<(), Failure> {
+        Err(Failure::new(Reason::SqlKilled, "killed"))
+    }
     fn deliver(self: Box<Self>) {}
 }
 
@@ -275,6 +290,23 @@ async fn others_pass_a_slow_command_but_its_user_and_pipelines_keep_their_order(
         .scheduler
         .handle(Event::Prepared(job.place, Prepared::Done(job.preparation)));
     assert_eq!(shard.run(), ["{ada}1", "{ada}2", "{eve}1"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_command_whose_preparation_is_killed_never_runs_again() {
+    let mut shard = Harness::new();
+    shard.write("{ada}1", "");
+    shard.write("{ada}2", "");
+    shard.defer_next(Deferral::Preparation(Box::new(KilledWork)));
+    assert_eq!(shard.run(), NOTHING);
+
+    let job = shard.scheduler.take_preparation().unwrap();
+    let place = job.place;
+    let view = MemoryView::default();
+    let clock = ShardClock::new(NodeClock::new(SystemClock::new(|| 0)));
+    let prepared = run_preparation(job, &view, ShardHead::default(), &clock, &Limits::DEFAULT);
+    shard.scheduler.handle(Event::Prepared(place, prepared));
+    assert_eq!(shard.run(), ["{ada}2"]);
 }
 
 #[tokio::test(start_paused = true)]
