@@ -110,3 +110,17 @@ async fn without_their_users_if_those_can_be_erased() -> TestResult {
     assert!(!line.contains("lovelace"), "{line}");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn and_so_are_timers() -> TestResult {
+    let cluster = TestCluster::start(options()).await?;
+    let client = cluster.client(true).await?;
+    let library = "function ring() return 1 end
+        function arm() timer.set('hunter2', now(), 'app.ring', 'hunter2') return 1 end";
+    client.admin().upload_library("app", library).await?;
+    client.call("app.arm", "hunter2", ()).await?;
+
+    let line = line_with(&cluster, &[r#"method="timer""#, r#"procedure="app.ring""#]).await?;
+    assert!(!line.contains("hunter2"), "{line}");
+    Ok(())
+}

@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | `monitor` | counts requests while a [`Window`] is open, and lists what runs |
 //! | `activity` | decides the race between an operator's kill and a commit |
+//! | `handlers` | describes the calls of timers and schedules for the log of slow requests |
 //! | `tally` | keeps the heaviest of any number of names, in bounded memory |
 //! | `scope` | lets Lua and SQLite find the monitor of the node for which they run |
 //! | `profile` | finds the lines of Lua at which a call spends its time |
@@ -16,12 +17,14 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod activity;
+mod handlers;
 mod monitor;
 mod profile;
 mod scope;
 mod tally;
 
 pub use activity::{Activity, account_of, listing};
+pub use handlers::HandlerRun;
 pub use monitor::{Monitor, Registration, Window};
 pub use profile::{Line, wants_sample};
 pub use scope::{Scope, with_scope};

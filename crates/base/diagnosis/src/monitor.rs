@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 
 use cirrus_proto::internal::v1::NodeActivity;
 use cirrus_proto::{Failure, Reason, v1};
 use parking_lot::Mutex;
 
 use crate::activity::Activity;
+use crate::handlers::HandlerRun;
 use crate::tally::Tally;
 
 /// Each open window makes every request a little slower.
@@ -18,6 +19,8 @@ const WINDOWS_MAX: usize = 8;
 const ROWS_MAX: usize = 1024;
 /// More than a node uses, so that an id from before a restart matches nothing after it.
 const NUMBERS_PER_MS: u64 = 1024;
+
+type HandlerListener = Box<dyn Fn(&HandlerRun<'_>) + Send + Sync>;
 
 /// One node's open windows and activities.
 pub struct Monitor {
@@ -28,6 +31,7 @@ pub struct Monitor {
     windows: Mutex<BTreeMap<u64, Tally>>,
     /// Each kind of work has its own limit, and these bound the map.
     activities: Mutex<BTreeMap<u64, Arc<Activity>>>,
+    handler_listener: OnceLock<HandlerListener>,
 }
 
 impl Monitor {
@@ -39,6 +43,7 @@ impl Monitor {
             is_observed: AtomicBool::new(false),
             windows: Mutex::default(),
             activities: Mutex::default(),
+            handler_listener: OnceLock::new(),
         })
     }
 
@@ -89,6 +94,18 @@ impl Monitor {
             monitor: self.clone(),
             number,
             activity,
+        }
+    }
+
+    /// Sets the function that hears of each handler's run. Further calls do nothing.
+    pub fn on_handler_run(&self, listener: impl Fn(&HandlerRun<'_>) + Send + Sync + 'static) {
+        self.handler_listener.get_or_init(|| Box::new(listener));
+    }
+
+    /// Passes a run to the listener, whether or not a window is open.
+    pub fn note_handler_run(&self, run: &HandlerRun<'_>) {
+        if let Some(listener) = self.handler_listener.get() {
+            listener(run);
         }
     }
 

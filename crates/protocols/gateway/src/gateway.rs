@@ -99,13 +99,16 @@ impl Gateway {
         let deadlines = Deadlines::of(&limits);
         let capacity = Capacity::new(&limits, sql_limits, evaluators.procedure_settings());
         let stopping = Stopping::new(stopping);
+        let is_encrypted = evaluators.rights().keys().encrypts();
+        let slow_log = Arc::new(SlowLog::new(slow_request, is_encrypted));
+        slow_log.follow_handlers(evaluators.monitor());
         let shards = Arc::new(Shards::new(
             cluster,
             node.router(),
             evaluators,
             deadlines,
             capacity.requests.clone(),
-            SlowLog::new(slow_request, evaluators.rights().keys().encrypts()),
+            slow_log,
         ));
         let authorizer = Authorizer::new(cluster, evaluators, node.security());
 

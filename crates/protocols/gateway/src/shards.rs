@@ -32,7 +32,7 @@ pub(crate) struct Shards {
     evaluators: Arc<Evaluators>,
     deadlines: Deadlines,
     requests: Limiter,
-    slow_log: SlowLog,
+    slow_log: Arc<SlowLog>,
 }
 
 impl Shards {
@@ -44,7 +44,7 @@ impl Shards {
         evaluators: &Arc<Evaluators>,
         deadlines: Deadlines,
         requests: Limiter,
-        slow_log: SlowLog,
+        slow_log: Arc<SlowLog>,
     ) -> Shards {
         Shards {
             cluster: cluster.clone(),

@@ -203,7 +203,7 @@ impl Routing for Routes {
             took,
             outcome,
         };
-        log.write(&self.context, &request);
+        log.write(Some(&self.context), &request);
     }
 
     fn open(

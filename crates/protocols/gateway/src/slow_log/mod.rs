@@ -6,8 +6,10 @@
 
 mod subject;
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_diagnosis::{HandlerRun, Monitor};
 use cirrus_proto::internal::v1::{Caller, CallerKind, QueryResult, Reply, query_result, reply};
 use cirrus_proto::{Failure, v1};
 use metrics::Counter;
@@ -77,9 +79,28 @@ impl SlowLog {
         took >= self.threshold
     }
 
-    /// Counts a slow request, and logs it unless there are too many.
+    /// Also logs the slow calls of this node's timers, messages and schedules.
+    pub(crate) fn follow_handlers(self: &Arc<Self>, monitor: &Monitor) {
+        let log = self.clone();
+        monitor.on_handler_run(move |run| log.log_handler_if_slow(run));
+    }
+
+    fn log_handler_if_slow(&self, run: &HandlerRun<'_>) {
+        if self.is_slow(run.took) {
+            let request = SlowRequest {
+                method: run.method,
+                subject: Subject::Handler(run),
+                took: run.took,
+                outcome: run.failure.map_or(OK, |failure| failure.reason.as_str()),
+            };
+            self.write(None, &request);
+        }
+    }
+
+    /// Counts a slow request, and logs it unless there are too many. Only a client's request has a
+    /// context.
     #[cold]
-    pub(crate) fn write(&self, context: &RequestContext, request: &SlowRequest<'_>) {
+    pub(crate) fn write(&self, context: Option<&RequestContext>, request: &SlowRequest<'_>) {
         self.slow_requests.increment(1);
         let Some(suppressed) = self.rate_limit.lock().admit(Instant::now()) else {
             return;
@@ -87,11 +108,11 @@ impl SlowLog {
 
         let details = request.subject.details();
         tracing::warn!(
-            protocol = context.protocol,
+            protocol = context.map(|context| context.protocol),
             method = request.method,
             took_ms = request.took.as_millis() as u64,
             outcome = request.outcome,
-            caller = self.name_of(&context.caller),
+            caller = context.map(|context| self.name_of(&context.caller)),
             user = details.user.filter(|_| self.names_users),
             slot = details.slot,
             dbname = details.dbname,
@@ -150,7 +171,7 @@ impl Stopwatch<'_> {
                 took,
                 outcome: outcome(),
             };
-            self.log.write(self.context, &request);
+            self.log.write(Some(self.context), &request);
         }
     }
 }

@@ -2,6 +2,7 @@
 //! description is short.
 
 use bytes::Bytes;
+use cirrus_diagnosis::HandlerRun;
 use cirrus_kv::{Scope, describe, describe_query};
 use cirrus_proto::internal::v1::{Command, Query, command, query};
 use cirrus_proto::v1::sql_run_request::Action;
@@ -24,6 +25,7 @@ const REDIS_HEAD_BYTES: usize = 48;
 pub(crate) enum Subject<'r> {
     Command(&'r Command),
     Query(&'r Query),
+    Handler(&'r HandlerRun<'r>),
     /// A read of one key.
     Key(&'r Bytes),
     /// Work on one database, or on many, with the statements that it has.
@@ -46,6 +48,10 @@ impl Subject<'_> {
         match self {
             Subject::Command(command) => of_command(command),
             Subject::Query(query) => of_query(query),
+            Subject::Handler(run) => Details {
+                procedure: Some(shortened(run.procedure.as_bytes())),
+                ..of_scope(Scope::Keys(run.key, &[]))
+            },
             Subject::Key(key) => of_scope(Scope::Keys(key, &[])),
             Subject::Sql(database, statements) => Details {
                 sql: sql_of(statements, DoubleQuotes::Names),

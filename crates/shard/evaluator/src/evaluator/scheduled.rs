@@ -3,6 +3,7 @@
 
 use cirrus_catalog::CATALOG_WAIT;
 use cirrus_catalog::releases::ReleaseEpoch;
+use cirrus_diagnosis::HandlerRun;
 use cirrus_kv::Transaction;
 use cirrus_kv::schedules::{self, Next, Tick};
 use cirrus_proto::Principal;
@@ -11,6 +12,7 @@ use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{Schedule, ScheduleRun};
 use cirrus_quarantine::{Code, Suspect};
 use cirrus_replication::{Deferral, Evaluated, Stopped, ThreadKind};
+use tokio::time::Instant;
 
 use super::{ShardEvaluator, evaluated};
 
@@ -93,6 +95,7 @@ impl ShardEvaluator {
         tick: Tick,
         transaction: &mut Transaction<'_>,
     ) -> Result<ScheduleRun, Stopped> {
+        let began = Instant::now();
         let before = transaction.savepoint();
         let suspect = Suspect {
             code: Code::Handler(&schedule.procedure),
@@ -114,6 +117,16 @@ impl ShardEvaluator {
             Err(Stopped::Failed(failure)) if !failure.is_node_fault() => (0, Err(failure)),
             Err(stopped) => return Err(stopped),
         };
+
+        if !transaction.is_discarded() {
+            self.quarantine.monitor().note_handler_run(&HandlerRun {
+                method: "schedule",
+                procedure: &schedule.procedure,
+                key: &schedule.key,
+                took: began.elapsed(),
+                failure: outcome.as_ref().err(),
+            });
+        }
 
         let run = ScheduleRun {
             tick: tick.number,

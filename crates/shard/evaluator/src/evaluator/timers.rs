@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_catalog::{ANY_INDEX, CATALOG_WAIT};
+use cirrus_diagnosis::HandlerRun;
 use cirrus_kv::timers::{self, Holds, Timer};
 use cirrus_kv::{Savepoint, Transaction};
 use cirrus_proto::internal::v1::{
@@ -94,6 +95,9 @@ pub(super) fn run(
             let handled = evaluator.supervised(&suspect, |evaluator| {
                 run_handler(evaluator, &timer, claim, transaction, before)
             })?;
+            if !transaction.is_discarded() {
+                note_run(evaluator, &timer, began.elapsed(), &handled);
+            }
             match handled {
                 // These are problems of the node, after which nothing can be written.
                 Err(Stopped::Failed(failure)) if failure.is_node_fault() => {
@@ -127,6 +131,30 @@ pub(super) fn run(
         procedure,
         ..evaluated(reply::Kind::TimerTurn(turn))
     })
+}
+
+/// Offers a handler's run to the log of slow requests, unless it is deferred.
+fn note_run(
+    evaluator: &ShardEvaluator,
+    timer: &Timer,
+    took: Duration,
+    handled: &Result<u64, Stopped>,
+) {
+    let failure = match handled {
+        Ok(_version) => None,
+        Err(Stopped::Failed(failure)) => Some(failure),
+        Err(_deferred) => return,
+    };
+    evaluator
+        .quarantine
+        .monitor()
+        .note_handler_run(&HandlerRun {
+            method: "timer",
+            procedure: &timer.stored.procedure,
+            key: &timer.stored.key,
+            took,
+            failure,
+        });
 }
 
 /// Returns the pauses and the running drops, from a catalog that is as new as the shard requires.
