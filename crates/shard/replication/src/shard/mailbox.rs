@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_diagnosis::Activity;
+use cirrus_diagnosis::{Activity, NAME_BYTES_MAX};
 use cirrus_kv::transactions::Boundary;
 use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_proto::internal::v1::command::Kind;
@@ -146,7 +146,11 @@ impl Envelope {
     /// Names the command's procedure or kind for operators.
     pub(crate) fn summary(&self) -> String {
         match &self.command.kind {
-            Some(Kind::Call(request)) => request.procedure.clone(),
+            Some(Kind::Call(request)) => {
+                // Only the size of a request limits the name.
+                let name = &request.procedure;
+                name[..name.floor_char_boundary(NAME_BYTES_MAX)].to_owned()
+            }
             Some(Kind::Lock(_)) => "transaction across shards".to_owned(),
             Some(Kind::SqlCommit(_)) => "sql transaction".to_owned(),
             Some(Kind::RedisCommit(_)) => "large redis command".to_owned(),
