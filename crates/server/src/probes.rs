@@ -18,7 +18,7 @@ use tokio::sync::watch;
 
 use crate::lifecycle::liveness::Stuck;
 use crate::lifecycle::readiness::State;
-use crate::telemetry::process;
+use crate::telemetry;
 
 #[derive(Clone)]
 pub(crate) struct Pages {
@@ -64,8 +64,7 @@ async fn ready_without_reason(Shared(state): Shared<watch::Receiver<State>>) -> 
 }
 
 async fn metrics(Shared(pages): Shared<Pages>) -> impl IntoResponse {
-    let mut page = pages.recorder.render();
-    process::render(&mut page);
+    let page = telemetry::metrics::render(&pages.recorder);
     (
         [(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")],
         page,

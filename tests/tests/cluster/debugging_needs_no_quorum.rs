@@ -107,7 +107,12 @@ async fn a_bundle_has_no_secrets_and_no_values_even_at_the_level_trace() -> Test
         "PERMISSION_DENIED"
     );
     let contents = bundle(&cirrus, 0).await?;
-    for part in ["DEBUG cirrus_", "cirrus_requests_total", "\"data_dir\""] {
+    for part in [
+        "DEBUG cirrus_",
+        "cirrus_requests_total",
+        "process_cpu_seconds_total",
+        "\"data_dir\"",
+    ] {
         assert!(contents.contains(part), "the bundle lacks {part}");
     }
     for secret in ["planted", token.as_str(), "PRIVATE KEY"] {

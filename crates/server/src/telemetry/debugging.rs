@@ -63,7 +63,7 @@ impl Telemetry for ProcessTelemetry {
         Ok(GetDiagnosticsResponse {
             config_json: redacted_json(&self.config)?,
             // Anybody may read `/metrics`, so these have nothing to hide.
-            metrics: self.recorder.render(),
+            metrics: super::metrics::render(&self.recorder),
             log: log_ring::contents(),
             ..Default::default()
         })

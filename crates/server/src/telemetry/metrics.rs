@@ -103,6 +103,13 @@ fn install() -> Result<PrometheusHandle, BuildError> {
     Ok(handle)
 }
 
+/// Returns all metrics in Prometheus' text format.
+pub(crate) fn render(recorder: &PrometheusHandle) -> String {
+    let mut page = recorder.render();
+    super::process::render(&mut page);
+    page
+}
+
 /// Regularly adds the collected samples to the histograms, as long as the process runs.
 pub(crate) async fn drain_samples(handle: PrometheusHandle) {
     let mut interval = tokio::time::interval(DRAIN_INTERVAL);

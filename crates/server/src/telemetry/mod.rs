@@ -7,5 +7,5 @@ mod log_ring;
 pub(crate) mod logging;
 pub(crate) mod memory;
 pub(crate) mod metrics;
-pub(crate) mod process;
+mod process;
 pub(crate) mod traces;
