@@ -20,7 +20,7 @@ breaking:
   ignore:
     # buf.internal.yaml has the rules for these.
     - cirrus/internal
-  # The rest allows what CHANGELOG.md announces for 0.3.0. Remove it once that is the last release.
+  # The rest allows what the release notes announce for 0.3.0. Remove it once that is the last release.
   except:
     # 0.2.0 had none of these options.
     - FILE_SAME_CSHARP_NAMESPACE
