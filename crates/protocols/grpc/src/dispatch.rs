@@ -21,7 +21,7 @@ use tonic_health::server::HealthReporter;
 use tower_service::Service as _;
 
 use super::answer::{Answer, AnswerBody};
-use super::compression::Compression;
+use super::compression::{Compression, decompress_body};
 use super::methods::{self, Call, CallBody, Method, Pending};
 use super::whole_messages::{Expected, RequestBody};
 use super::{standard_services, timeout};
@@ -240,12 +240,12 @@ impl Dispatcher {
         }
 
         let Some(client) = client else {
-            return self.dispatch_other(None, info, request);
+            return self.dispatch_other(None, Compression::Off, info, request);
         };
         let tenant = client.tenant();
         let compression = Compression::of(headers)?;
         let Some(method) = self.methods.get(request.uri().path()) else {
-            return self.dispatch_other(Some(tenant), info, request);
+            return self.dispatch_other(Some(client), compression, info, request);
         };
 
         let head = RequestHead {
@@ -268,15 +268,17 @@ impl Dispatcher {
         Ok(compression.serve(method, call))
     }
 
-    /// Passes a request to tonic's router, which also refuses unknown methods. Without a tenant, it
+    /// Passes a request to tonic's router, which also refuses unknown methods. Without a client, it
     /// comes from another node.
     fn dispatch_other(
         &self,
-        tenant: Option<Tenant>,
+        client: Option<Authenticated>,
+        compression: Compression,
         info: RequestInfo,
         mut request: Request,
     ) -> Result<Pending, Status> {
         let path = request.uri().path();
+        let tenant = client.as_ref().map(Authenticated::tenant);
         let expected = match tenant {
             None => Expected::FromPeer,
             Some(_) if path.ends_with("/ServerReflectionInfo") => Expected::Stream,
@@ -296,7 +298,16 @@ impl Dispatcher {
         let tenant = tenant.unwrap_or(Tenant::NONE);
         let request = request.map(|body| RequestBody::new(body, bodies, tenant, expected));
 
-        let response = self.other_services.clone().call(request);
+        let response = match client {
+            // A health check has only one message, and must not wait behind strangers' work.
+            Some(client) if expected == Expected::Stream && compression != Compression::Off => {
+                let gateway = self.gateway.clone();
+                let bytes_max = standard_services::REQUEST_BYTES_MAX;
+                let plain = request.map(|body| decompress_body(gateway, client, body, bytes_max));
+                self.other_services.clone().call(plain)
+            }
+            _ => self.other_services.clone().call(request),
+        };
         let answer = response.map(|Ok(response)| {
             Ok(response.map(|body| match permit {
                 Some(permit) => AnswerBody::Stream(holding_permit(body, permit)),

@@ -12,9 +12,9 @@ use tonic_reflection::server::{Builder, Error};
 use crate::methods;
 
 /// Maximum size of a request, before and after decompression. A request only has a name or two.
-/// The limit is low because tonic decompresses on the runtime's threads, and because it quotes an
-/// unknown name in its error, which must fit into the headers.
-const REQUEST_BYTES_MAX: usize = 512;
+/// The limit is low because tonic decompresses health checks on the runtime's threads, and because
+/// it quotes an unknown name in its error, which must fit into the headers.
+pub(super) const REQUEST_BYTES_MAX: usize = 512;
 
 /// Returns the full names of all services that clients can call.
 pub fn public_services() -> BTreeSet<String> {

@@ -15,6 +15,7 @@ use tonic::metadata::MetadataValue;
 
 use crate::methods::{Call, Method, Pending};
 use answers::Compressor;
+pub(crate) use requests::decompress_body;
 
 const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 const ACCEPT_ENCODING: &str = "grpc-accept-encoding";

@@ -2,15 +2,17 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{BufMut as _, Bytes};
 use cirrus_gateway::{Authenticated, Gateway, RequestHead};
 use cirrus_limiter::Permit;
 use cirrus_proto::codec::framing::{self, COMPRESSED, PREFIX_BYTES, UNCOMPRESSED};
 use cirrus_proto::{Failure, Reason};
-use futures::stream;
-use http_body_util::BodyExt as _;
+use futures::{TryStreamExt as _, stream};
+use http_body::Frame;
+use http_body_util::{BodyExt as _, StreamBody};
 use tokio::time::Instant;
 use tonic::Status;
+use tonic::body::Body;
 
 use super::gzip::Compressed;
 use crate::answer::Answer;
@@ -61,6 +63,38 @@ pub(super) async fn decompress_and_serve(method: Method, mut call: Call) -> Resu
     };
     call.body = CallBody::Decompressed(Box::pin(stream::iter([Ok::<_, Status>(message)])));
     (method.serve)(call).await
+}
+
+/// Returns a stream's body with plain messages, for a service of tonic, which would otherwise
+/// decompress them on the runtime's threads.
+pub(crate) fn decompress_body(
+    gateway: Arc<Gateway>,
+    client: Authenticated,
+    body: RequestBody,
+    bytes_max: usize,
+) -> Body {
+    let reader = Reader {
+        body: Some(body),
+        unread: Bytes::new(),
+        bytes_max,
+    };
+    let requests = RequestStream {
+        reader,
+        gateway,
+        client,
+        memory: None,
+    };
+    let messages = stream::try_unfold(requests, RequestStream::advance);
+    let frames = messages.map_ok(|message| Frame::data(with_prefix(&message)));
+    Body::new(StreamBody::new(frames))
+}
+
+fn with_prefix(message: &[u8]) -> Bytes {
+    let mut framed: Vec<u8> = Vec::with_capacity(PREFIX_BYTES + message.len());
+    framed.put_u8(UNCOMPRESSED);
+    framed.put_u32(message.len() as u32);
+    framed.extend_from_slice(message);
+    framed.into()
 }
 
 /// Decompresses a request's only message, and takes the time for that from the client's timeout.
