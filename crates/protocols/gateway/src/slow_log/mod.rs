@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_diagnosis::{HandlerRun, Monitor};
+use cirrus_limiter::Tenant;
 use cirrus_proto::internal::v1::{Caller, CallerKind, QueryResult, Reply, query_result, reply};
 use cirrus_proto::{Failure, v1};
 use metrics::Counter;
@@ -26,7 +27,10 @@ const CANCELLED: &str = "CANCELLED";
 const REDIS_ERROR: &str = "REDIS_ERROR";
 
 const WINDOW: Duration = Duration::from_secs(1);
-const LINES_PER_WINDOW: u32 = 10;
+const LINES_PER_WINDOW: usize = 10;
+/// Further lines, for tenants that have none in the window yet. Without them, one tenant's slow
+/// requests would hide those of all others.
+const RESERVED_LINES: usize = 10;
 
 /// Writes a line for each request that reaches a threshold.
 pub(crate) struct SlowLog {
@@ -102,7 +106,8 @@ impl SlowLog {
     #[cold]
     pub(crate) fn write(&self, context: Option<&RequestContext>, request: &SlowRequest<'_>) {
         self.slow_requests.increment(1);
-        let Some(suppressed) = self.rate_limit.lock().admit(Instant::now()) else {
+        let tenant = context.map_or(Tenant::NONE, |context| Tenant::of_caller(&context.caller));
+        let Some(suppressed) = self.rate_limit.lock().admit(tenant, Instant::now()) else {
             return;
         };
 
@@ -213,27 +218,34 @@ fn has_error(response: &v1::RedisExecuteResponse) -> bool {
     replies.any(|reply| reply.starts_with(b"-"))
 }
 
-/// Allows [`LINES_PER_WINDOW`] lines in each [`WINDOW`], and counts the others.
+/// Limits the lines in each [`WINDOW`], and counts the others.
 #[derive(Default)]
 struct RateLimit {
     window_end: Option<Instant>,
-    lines: u32,
+    /// The tenant of each line in this window.
+    lines: Vec<Tenant>,
     suppressed: u64,
 }
 
 impl RateLimit {
     /// If a line may be written, returns how many were suppressed since the previous one.
-    fn admit(&mut self, now: Instant) -> Option<u64> {
+    fn admit(&mut self, tenant: Tenant, now: Instant) -> Option<u64> {
         if self.window_end.is_none_or(|end| now >= end) {
             self.window_end = Some(now + WINDOW);
-            self.lines = 0;
+            self.lines.clear();
         }
-        if self.lines == LINES_PER_WINDOW {
+
+        let lines_max = if self.lines.contains(&tenant) {
+            LINES_PER_WINDOW
+        } else {
+            LINES_PER_WINDOW + RESERVED_LINES
+        };
+        if self.lines.len() >= lines_max {
             self.suppressed += 1;
             return None;
         }
 
-        self.lines += 1;
+        self.lines.push(tenant);
         Some(std::mem::take(&mut self.suppressed))
     }
 }
@@ -247,13 +259,24 @@ mod tests {
         let mut limit = RateLimit::default();
         let now = Instant::now();
         for _ in 0..LINES_PER_WINDOW {
-            assert_eq!(limit.admit(now), Some(0));
+            assert_eq!(limit.admit(Tenant::NONE, now), Some(0));
         }
         for _ in 0..3 {
-            assert_eq!(limit.admit(now), None);
+            assert_eq!(limit.admit(Tenant::NONE, now), None);
         }
-        assert_eq!(limit.admit(now + WINDOW), Some(3));
-        assert_eq!(limit.admit(now + WINDOW), Some(0));
+        assert_eq!(limit.admit(Tenant::NONE, now + WINDOW), Some(3));
+        assert_eq!(limit.admit(Tenant::NONE, now + WINDOW), Some(0));
+    }
+
+    #[test]
+    fn one_tenant_does_not_take_the_lines_of_another() {
+        let mut limit = RateLimit::default();
+        let now = Instant::now();
+        for _ in 0..LINES_PER_WINDOW + RESERVED_LINES {
+            limit.admit(Tenant::NONE, now);
+        }
+        assert!(limit.admit(Tenant::UNAUTHENTICATED, now).is_some());
+        assert_eq!(limit.admit(Tenant::UNAUTHENTICATED, now), None);
     }
 
     #[test]
