@@ -75,7 +75,7 @@ impl Draft {
         if self.layout.paused {
             obstacles.push("moves are paused: `cirrus cluster resume`".to_owned());
         }
-        obstacles.extend(self.leaderless());
+        obstacles.extend(self.leaderless_except(self.emerging_shard()));
         obstacles.extend(self.waiting_split());
 
         for &node_id in self.layout.nodes.keys() {
@@ -150,8 +150,18 @@ impl Draft {
 
     /// Describes the shards without a leader, if there are any.
     pub(super) fn leaderless(&self) -> Option<String> {
+        self.leaderless_except(None)
+    }
+
+    /// Returns the new shard of the running split, until it has had its first leader.
+    fn emerging_shard(&self) -> Option<u32> {
+        let shard_id = self.layout.running_split()?.new_shard_id;
+        (!self.layout.shards.contains_key(&shard_id)).then_some(shard_id)
+    }
+
+    fn leaderless_except(&self, ignored_id: Option<u32>) -> Option<String> {
         let mut shard_ids: Vec<u32> = self.observed.shards.keys().copied().collect();
-        shard_ids.retain(|id| self.facts(*id).is_none());
+        shard_ids.retain(|id| self.facts(*id).is_none() && Some(*id) != ignored_id);
 
         let shards = name_if_any(&shard_ids)?;
         Some(format!("no leader answers for {shards}"))

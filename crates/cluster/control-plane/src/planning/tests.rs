@@ -286,6 +286,26 @@ fn a_split_waits_until_its_nodes_are_ready_and_then_cannot_be_cancelled() {
 }
 
 #[test]
+fn a_shard_that_is_being_split_off_is_no_obstacle() {
+    let mut draft = settled(cluster(&["", "", ""], 2));
+    let request = cirrus_proto::v1::SplitShardsRequest {
+        shard_count: 3,
+        ..Default::default()
+    };
+    draft.plan_splits(request).unwrap();
+    draft.advance();
+    let new_shard_id = draft.layout.running_split().unwrap().new_shard_id;
+
+    draft.observed.shards.insert(new_shard_id, None);
+    let plan = draft.plan();
+    assert!(!plan.obstacles.concat().contains("no leader"), "{plan:?}");
+    assert!(plan.incomplete);
+
+    draft.observed.shards.insert(1, None);
+    assert_eq!(draft.plan().obstacles[0], "no leader answers for shard 1");
+}
+
+#[test]
 fn the_only_shard_is_split_once_requests_may_cross_shards() {
     let request = cirrus_proto::v1::SplitShardsRequest {
         shard_count: 2,
