@@ -77,7 +77,7 @@ fn owner(user: &[u8], dbname: &str) -> String {
 }
 
 fn nodes(rows: &[TopNode]) -> Table {
-    let mut table = output::table(["NODE", "REQUESTS", "FSYNC MS", "DISK WAIT MS"]);
+    let mut table = output::table(["NODE", "REQUESTS", "FSYNC MS", "LOG WAIT MS"]);
     for row in rows {
         let fsync = (row.sync_latency_us > 0).then(|| milliseconds(row.sync_latency_us));
         table.add_row([

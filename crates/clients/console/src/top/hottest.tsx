@@ -60,7 +60,7 @@ export function Hottest({ top }: { top: TopResponse }) {
           ["Node", ({ nodeId }) => String(nodeId)],
           ["Requests/s", (node) => rate(node.requests), "number"],
           ["Typical fsync", ({ syncLatencyUs }) => (syncLatencyUs ? micros(syncLatencyUs) : "–"), "number"],
-          ["Waiting for its disk", ({ diskWaitMs }) => (diskWaitMs ? duration(Number(diskWaitMs)) : "–"), "number"],
+          ["Log wait", ({ diskWaitMs }) => (diskWaitMs ? duration(Number(diskWaitMs)) : "–"), "number"],
         ]}
       />
     </>
