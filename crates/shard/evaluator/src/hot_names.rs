@@ -66,7 +66,7 @@ fn count_redis(monitor: &Monitor, request: &RedisExecute) {
 /// Counts a request once for each key and user, however often it names them.
 pub(crate) fn count(monitor: &Monitor, scope: Scope<'_>, access: Access) {
     let keys: BTreeSet<&[u8]> = scope.keys().map(|key| &key[..]).collect();
-    let mut users: BTreeSet<&[u8]> = keys.iter().copied().map(routing_key).collect();
+    let mut users: BTreeSet<&[u8]> = keys.iter().copied().filter_map(hash_tag).collect();
     users.extend(scope.databases().map(|database| &database.user[..]));
 
     monitor.record(|tally| {
@@ -78,4 +78,23 @@ pub(crate) fn count(monitor: &Monitor, scope: Scope<'_>, access: Access) {
             tally.add_user(user, access);
         }
     });
+}
+
+/// Returns the key's user, unless that is the whole key. Every operator sees the names of users,
+/// but a key may be a secret, such as a session's id.
+fn hash_tag(key: &[u8]) -> Option<&[u8]> {
+    let user = routing_key(key);
+    (user.len() < key.len()).then_some(user)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_without_a_hash_tag_is_not_listed_as_a_user() {
+        assert_eq!(hash_tag(b"{ada}:secret"), Some(&b"ada"[..]));
+        assert_eq!(hash_tag(b"session:secret"), None);
+        assert_eq!(hash_tag(b"{}secret"), None);
+    }
 }
