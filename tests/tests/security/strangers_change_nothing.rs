@@ -619,9 +619,14 @@ async fn strangers_open_only_so_many_streams() -> TestResult {
     for _ in 0..3 {
         let health = HealthClient::new(Endpoint::from_shared(address.clone())?.connect().await?);
         let watch = async |_| health.clone().watch(HealthCheckRequest::default()).await;
-        watches.extend(futures::future::join_all((0..400).map(watch)).await);
+        let outcomes = futures::future::join_all((0..400).map(watch)).await;
+
+        // Each connection gets a share, whatever the earlier ones hold.
+        let opened = outcomes.iter().flatten().count();
+        assert!((100..200).contains(&opened), "{opened}");
+        watches.extend(outcomes);
         health.clone().check(HealthCheckRequest::default()).await?;
     }
-    assert_eq!(watches.iter().flatten().count(), 1024);
+    drop(watches);
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! Authenticates each request by its headers, and passes it to its method.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use cirrus_gateway::trace::TraceParent;
@@ -288,7 +289,9 @@ impl Dispatcher {
         // All methods of health and reflection are streams, except for `Health.Check`.
         let is_open_stream = path.starts_with("/grpc.") && !path.ends_with("/Check");
         let permit = if is_open_stream {
-            Some(self.open_streams.try_acquire(Tenant::NONE)?)
+            let address = info.connection.as_ref().and_then(|state| state.peer.get());
+            let holder = address.map_or(Tenant::NONE, tenant_of_address);
+            Some(self.open_streams.try_acquire(holder)?)
         } else {
             None
         };
@@ -323,6 +326,14 @@ fn credentials_of<'r>(headers: &'r HeaderMap, info: &'r RequestInfo) -> HeaderCr
         headers,
         connection: info.connection.as_deref(),
     }
+}
+
+/// Counts a machine like an account, and its connections like that account's users. The real
+/// account is unknown, since health watches and reflection are not authenticated.
+fn tenant_of_address(address: &SocketAddr) -> Tenant {
+    let machine = Tenant::of_user(address.ip().to_string().as_bytes());
+    let connection = Tenant::of_user(address.to_string().as_bytes());
+    Tenant::from_ids(machine.id(), connection.id())
 }
 
 /// Returns the same body, which keeps the permit until its stream ends.
@@ -365,4 +376,28 @@ fn claim_connection(
     }
     connection.belongs_to(tenant);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_machine_cannot_take_all_health_watches() {
+        let limiter = Limiter::new("watches", OPEN_STREAMS_MAX);
+        let watch = |machine: u8, port: u16| {
+            let address = SocketAddr::from(([10, 0, 0, machine], port));
+            limiter.try_acquire(tenant_of_address(&address)).ok()
+        };
+
+        let mut held = Vec::new();
+        for port in 0..20 {
+            held.extend(std::iter::from_fn(|| watch(1, port)));
+        }
+        assert!(watch(1, 20).is_some());
+
+        held.extend((20..2000).filter_map(|port| watch(1, port)));
+        assert!(held.len() < OPEN_STREAMS_MAX);
+        assert!(watch(2, 0).is_some());
+    }
 }
