@@ -27,13 +27,10 @@ pub fn visit_commands(request: &RedisExecute, mut visit: impl FnMut(Kind, &[Byte
 }
 
 /// Returns the name of the first command, without reading its arguments, which may be huge.
-pub fn first_command_name(request: &RedisExecute) -> Option<String> {
-    let commands = &request.units.first()?.commands;
-    if !request::is_array(commands) {
-        return None;
-    }
-    let head = &commands[..commands.len().min(HEAD_BYTES)];
-    let line = head.split(|byte| *byte == b'\n').nth(2)?;
-    let name = line.trim_ascii().to_ascii_uppercase();
-    Some(name.escape_ascii().to_string())
+pub fn first_command_name(commands: &[u8]) -> String {
+    // In an array, the number of words and the first word's length come before the name.
+    let position = if request::is_array(commands) { 2 } else { 0 };
+    let head = String::from_utf8_lossy(&commands[..commands.len().min(HEAD_BYTES)]);
+    let name = head.split_ascii_whitespace().nth(position).unwrap_or("?");
+    name.to_ascii_uppercase().escape_default().to_string()
 }

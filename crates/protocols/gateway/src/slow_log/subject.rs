@@ -8,6 +8,7 @@ use cirrus_proto::internal::v1::{Command, Query, command, query};
 use cirrus_proto::v1::sql_run_request::Action;
 use cirrus_proto::v1::write_operation::Operation;
 use cirrus_proto::v1::{RedisUnit, SqlDatabase, SqlStatement, WriteOperation};
+use cirrus_redis_commands::inspection::first_command_name;
 use cirrus_redis_commands::request;
 use cirrus_sql::DoubleQuotes;
 use cirrus_sql::text::normalize;
@@ -17,8 +18,6 @@ use crate::parsing::LARGE_REQUEST_BYTES;
 const NAME_BYTES_MAX: usize = 256;
 /// Of a request's statements or Redis commands, only this many are shown.
 const ITEMS_MAX: usize = 5;
-/// The name of a Redis command ends within this many bytes of its array.
-const REDIS_HEAD_BYTES: usize = 48;
 
 /// What a request asks for.
 #[derive(Clone, Copy)]
@@ -170,14 +169,6 @@ fn after_first_command(commands: &Bytes) -> Option<Bytes> {
     let mut rest = commands.clone();
     request::take(&mut rest).ok()?;
     (!rest.is_empty()).then_some(rest)
-}
-
-fn first_command_name(commands: &[u8]) -> String {
-    // In an array, the number of words and the first word's length come before the name.
-    let position = if commands.starts_with(b"*") { 2 } else { 0 };
-    let head = String::from_utf8_lossy(&commands[..commands.len().min(REDIS_HEAD_BYTES)]);
-    let name = head.split_ascii_whitespace().nth(position);
-    name.unwrap_or("?").to_ascii_uppercase()
 }
 
 /// Joins the first items. Returns `None` if there are none.

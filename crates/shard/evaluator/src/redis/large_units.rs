@@ -99,7 +99,11 @@ impl LargeUnits {
         let kind = ActivityKind::LargeRedisCommand;
         let activity = self.context.quarantine.monitor().register(Activity {
             shard_id: shard.id(),
-            description: first_command_name(request).unwrap_or_default(),
+            description: request
+                .units
+                .first()
+                .map(|unit| first_command_name(&unit.commands))
+                .unwrap_or_default(),
             ..listing(kind, command.principal(), routing_key(&request.key))
         });
         let unit = Arc::new(Unit {
