@@ -92,7 +92,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "Command.kind.sql_commit",
         "Command.kind.redis_commit",
         "RedisCommit.step.finish",
-        "RedisExecute.fetches",
         "Command.kind.sql_one_shot_statement",
         "Command.kind.sql_one_shot_batch",
         "Reply.kind.sql_one_shot_batch",
@@ -123,6 +122,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "RedisExecute.audience",
         "ExecuteRequest.kind.redis",
         "ExecuteResponse.kind.redis",
+        "ExecuteRequest.kind.redis_reply",
+        "ExecuteResponse.kind.redis_reply",
         "ExecuteResponse.kind.top",
     ];
     let builder = boxed.iter().fold(builder, |builder, field| {

@@ -494,3 +494,99 @@ async fn a_large_reply_ends_when_the_right_to_any_of_its_keys_does() -> TestResu
     assert!(reader.read().await.is_err());
     Ok(())
 }
+
+/// A pop that has committed, and whose client has not begun to read the reply.
+struct UnreadPop {
+    cluster: TestCluster,
+    /// The node that has run it. The client is connected to another one.
+    holder: u64,
+    redis: RedisClient,
+}
+
+impl UnreadPop {
+    async fn start() -> Result<UnreadPop> {
+        let config = "[limits]\nanswer_idle_ms = 600000\n";
+        let cluster = TestCluster::start(one_shard(3, config)).await?;
+        cluster.wait_spread().await?;
+        let holder = cluster.leader_of_shard(1).await?;
+        let mut redis = cluster.redis(holder % 3 + 1).await?;
+        build(&mut redis, Type::List, STEP).await?;
+        succeed(&mut redis, "SETRANGE padding 999999 x").await?;
+
+        // The padding exceeds the sockets' buffers. The range needs the holder's snapshot.
+        let padding = format!("MGET{}", " padding".repeat(12));
+        let commands = format!("MULTI\n{padding}\nLRANGE k 0 -1\nLPOP k {STEP}");
+        succeed(&mut redis, &commands).await?;
+        redis.send("EXEC").await?;
+
+        let mut observer = cluster.redis(holder).await?;
+        eventually("the pop has committed", async || {
+            observer.expect("EXISTS k", "0").await
+        })
+        .await?;
+        Ok(UnreadPop {
+            cluster,
+            holder,
+            redis,
+        })
+    }
+
+    async fn check_reply(&mut self) -> TestResult {
+        let reply = self.redis.read().await?;
+        assert_eq!(reply.elements().len(), 3);
+        for list in &reply.elements()[1..] {
+            let elements = list.elements().iter().map(show);
+            assert!(elements.eq((0..STEP).map(element)));
+        }
+        Ok(())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_reply_outlives_a_hand_over_and_the_move_of_its_replica() -> TestResult {
+    let mut pop = UnreadPop::start().await?;
+    pop.cluster.add_node(4, &[]).await?;
+    let holder = pop.holder.to_string();
+    pop.cluster.change(&["drain", &holder]).await?;
+    pop.check_reply().await?;
+
+    let replica = pop.cluster.data_directory(pop.holder)?.join("shards/1");
+    eventually("the replica is deleted", async || {
+        ensure!(!replica.exists());
+        Ok(())
+    })
+    .await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_reply_outlives_a_leader_that_hangs_and_is_replaced() -> TestResult {
+    let mut pop = UnreadPop::start().await?;
+    pop.cluster.pause(pop.holder)?;
+    pop.cluster.next_leader_of_shard(1, pop.holder).await?;
+    pop.cluster.resume(pop.holder)?;
+    pop.check_reply().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_reply_outlives_a_split() -> TestResult {
+    let mut pop = UnreadPop::start().await?;
+    pop.cluster.change(&["split", "--to", "4"]).await?;
+    pop.check_reply().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stopping_node_waits_until_its_large_reply_is_read() -> TestResult {
+    let mut pop = UnreadPop::start().await?;
+    pop.cluster.begin_stop(pop.holder)?;
+    eventually("the node has handed over its shards", async || {
+        let log = pop.cluster.log_of(pop.holder)?;
+        ensure!(log.contains("until large Redis replies are read"), "{log}");
+        Ok(())
+    })
+    .await?;
+
+    pop.check_reply().await?;
+    assert!(pop.cluster.wait_gone(pop.holder).await?.success());
+    Ok(())
+}

@@ -8,10 +8,12 @@ use cirrus_limiter::{Limiter, Reservation, Tenant};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{
     Caller, CountKeys, KeyCount, RedisExecute, RedisPeerRequest, RedisPeerResponse,
+    RedisReplyRequest,
 };
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{
-    KeyValuePair, RedisExecuteResponse, ScanRequest, StatusResponse, WatchRequest, WatchResponse,
+    KeyValuePair, RedisExecuteResponse, RedisResult, ScanRequest, StatusResponse, WatchRequest,
+    WatchResponse,
 };
 use futures::stream::BoxStream;
 
@@ -74,6 +76,8 @@ pub trait Backend: Send + Sync {
         request: RedisExecute,
         may_write: bool,
     ) -> Result<RedisExecuteResponse, Failure>;
+    /// Fetches a part of a large reply, or closes it. Retries while its holder is not reached.
+    async fn ask_reply_holder(&self, request: RedisReplyRequest) -> Result<RedisResult, Failure>;
     /// Returns all pairs of a scan, which must have a limit.
     async fn scan(&self, request: ScanRequest) -> Result<Vec<KeyValuePair>, Failure>;
     /// Counts the keys that a scan would return.

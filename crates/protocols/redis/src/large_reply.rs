@@ -1,11 +1,11 @@
-//! Passes a large unit's replies from its shard's leader to the client. Each part is fetched when
-//! the client has taken the last one, so this node holds one at a time.
+//! Passes a large unit's replies from the node that holds them to the client. Each part is fetched
+//! when the client has taken the last one, so this node has one at a time.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cirrus_proto::internal::v1::RedisExecute;
-use cirrus_proto::v1::{RedisReplyPart, RedisResult, RedisRoute};
+use cirrus_proto::internal::v1::RedisReplyRequest;
+use cirrus_proto::v1::{RedisReplyPart, RedisResult};
 use cirrus_redis_commands::names;
 
 use crate::backend::Backend;
@@ -15,7 +15,7 @@ use crate::socket::{Closed, Socket};
 
 pub(crate) struct LargeReply {
     backend: Arc<dyn Backend>,
-    /// The stored key that leads to the unit's shard.
+    /// The stored key of the unit's request.
     key: Bytes,
     first_part: RedisReplyPart,
 }
@@ -41,12 +41,9 @@ impl LargeReply {
             Ok(())
         };
 
-        // If this fails, the leader drops the replies once they are idle.
-        let close = RedisExecute {
-            closes_reply: self.first_part.reply_id,
-            ..self.request()
-        };
-        tokio::spawn(async move { self.backend.execute(close, false).await });
+        // If this fails, the holder drops the replies once they are idle.
+        let close = self.request(None);
+        tokio::spawn(async move { self.backend.ask_reply_holder(close).await });
         outcome
     }
 
@@ -79,24 +76,21 @@ impl LargeReply {
     }
 
     async fn fetch(&self, part: RedisReplyPart) -> Result<RedisResult, Closed> {
-        let request = RedisExecute {
-            fetches: Some(Box::new(part)),
-            ..self.request()
-        };
-        match self.backend.execute(request, false).await {
-            Ok(mut response) => response.results.pop().ok_or(Closed),
-            Err(failure) => {
-                tracing::info!(%failure, "a Redis connection ends within a large reply");
-                Err(Closed)
-            }
-        }
+        let request = self.request(Some(part.index));
+        let fetched = self.backend.ask_reply_holder(request).await;
+        fetched.map_err(|failure| {
+            tracing::info!(%failure, "a Redis connection ends within a large reply");
+            Closed
+        })
     }
 
-    fn request(&self) -> RedisExecute {
-        RedisExecute {
+    fn request(&self, part_index: Option<u64>) -> RedisReplyRequest {
+        RedisReplyRequest {
+            caller: None,
             key: self.key.clone(),
-            route: RedisRoute::Large.into(),
-            ..RedisExecute::default()
+            holder_node_id: self.first_part.holder_node_id,
+            reply_id: self.first_part.reply_id,
+            part_index,
         }
     }
 }

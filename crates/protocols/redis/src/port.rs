@@ -9,6 +9,7 @@ use cirrus_limiter::{Limiter, Tenant};
 use cirrus_platform::Stream;
 use cirrus_proto::internal::v1::{
     Caller, CountKeys, KeyCount, RedisExecute, RedisPeerRequest, RedisPeerResponse,
+    RedisReplyRequest,
 };
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, v1};
@@ -203,6 +204,13 @@ impl Backend for LoggedIn {
             ..request.clone()
         };
         session.write(attempt).await
+    }
+
+    async fn ask_reply_holder(
+        &self,
+        request: RedisReplyRequest,
+    ) -> Result<v1::RedisResult, Failure> {
+        self.session.read(request).await
     }
 
     async fn scan(&self, request: v1::ScanRequest) -> Result<Vec<v1::KeyValuePair>, Failure> {

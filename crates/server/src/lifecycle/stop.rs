@@ -6,6 +6,7 @@
 //! | probes answer 503, and the node pauses | load balancers choose other nodes, and clients are asked to move |
 //! | leadership is handed over | requests are answered here or forwarded to the new leaders |
 //! | open SQL transactions finish | no new one begins here |
+//! | large Redis replies are fetched | none |
 //! | the ports close, and streams end | new requests go to other nodes, and all others are answered |
 //! | requests that still wait for a leader are refused | `SHUTTING_DOWN`, which guarantees that the request had no effect |
 //! | the Raft groups stop, the state is flushed | none, since nobody is connected any more |
@@ -31,6 +32,9 @@ use super::readiness::{self, State};
 const HAND_OVER_BOUND: Duration = Duration::from_secs(1);
 /// How long a client may take to finish a transaction or a pipeline that it has begun.
 const FINISH_BOUND: Duration = Duration::from_secs(2);
+/// How long large Redis replies may keep the ports open, from the beginning of the hand-over. That
+/// and the SQL transactions may take as long together, so this adds nothing to the stop's limit.
+const LARGE_REPLIES_BOUND: Duration = Duration::from_millis(8500);
 /// How long requests may still wait for a leader after the ports have closed.
 const LEADERLESS_BOUND: Duration = Duration::from_millis(300);
 /// Time limit for stopping the groups that have no quorum, which waits for the disk. It runs within
@@ -106,6 +110,10 @@ impl Stop {
 
         let handed_over = Instant::now();
         finish_sql_transactions(gateway).await;
+        if has_peers {
+            let time_left = LARGE_REPLIES_BOUND.saturating_sub(began.elapsed());
+            finish_large_replies(node, time_left).await;
+        }
         self.close_connections(node, gateway).await;
 
         // Another stopping node may have made this one a leader in the meantime.
@@ -208,6 +216,19 @@ async fn finish_sql_transactions(gateway: &Gateway) {
     transactions.refuse_new();
     if !wait_until(FINISH_BOUND, || !transactions.is_any_open(Instant::now())).await {
         tracing::info!("open SQL transactions must go on through other nodes");
+    }
+}
+
+/// Lets other nodes fetch the large Redis replies that this one holds, which needs open ports.
+async fn finish_large_replies(node: &ClusterNode, bound: Duration) {
+    let reader = node.evaluators().large_units().reply_reader();
+    if !reader.has_open_replies() {
+        return;
+    }
+
+    tracing::info!("stopping: waiting until large Redis replies are read");
+    if !wait_until(bound, || !reader.has_open_replies()).await {
+        tracing::warn!("large Redis replies were not read in time");
     }
 }
 

@@ -176,6 +176,12 @@ impl NodeService {
                 let response = Box::pin(node.redis_peers().answer(*request)).await;
                 execute_response::Kind::Redis(Box::new(response))
             }
+            Some(execute_request::Kind::RedisReply(request)) => {
+                let _until_answered = self.gateway.drain().hold();
+                let reader = node.evaluators().large_units().reply_reader();
+                let result = Box::pin(reader.serve(*request, deadline)).await?;
+                execute_response::Kind::RedisReply(Box::new(result))
+            }
             Some(execute_request::Kind::Archiving(request)) => {
                 execute_response::Kind::Archiving(node.archivers().describe_archiving(request))
             }

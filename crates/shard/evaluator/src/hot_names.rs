@@ -24,8 +24,6 @@ pub(crate) fn count_command(monitor: &Monitor, command: &Command) {
     let access = match &command.kind {
         // It has been counted as a query.
         Some(Kind::ReadCall(_)) => return,
-        // It only fetches or closes an earlier request's reply.
-        Some(Kind::Redis(request)) if request.units.is_empty() => return,
         // A large unit would take too long to parse here, so only its first key counts.
         Some(Kind::Redis(request)) if request.route() != RedisRoute::Large => {
             return count_redis(monitor, request);

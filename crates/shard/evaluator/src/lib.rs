@@ -51,6 +51,6 @@ pub use procedure_settings::ProcedureSettings;
 pub use quotas::{Claim, Running, Shares, StoredBytes, Turn};
 pub use reads::{KillOnDrop, ReadOutcome, ReadRun, SnapshotRead};
 pub use reads::{await_consistency, check_user, export_database};
-pub use redis::LargeUnits;
+pub use redis::{LargeUnits, ReplyReader};
 pub use rights::{Rights, RightsSettings};
 pub use sql_transactions::{SqlConnections, only_refuses_one_shot};

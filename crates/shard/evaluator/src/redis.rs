@@ -3,6 +3,7 @@
 mod budget;
 mod large_units;
 mod open_replies;
+mod reply_reader;
 mod reply_rights;
 
 use std::cell::{Cell, RefCell};
@@ -17,6 +18,7 @@ use cirrus_redis_commands::{RunMode, Scope, ScriptOwner, ScriptSupervisor, names
 use prost::Message as _;
 
 pub use self::large_units::LargeUnits;
+pub use self::reply_reader::ReplyReader;
 use crate::quotas::Claim;
 use crate::rights::Rights;
 

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | this one | runs commands and queries, here or by forwarding them |
 //! | `leaders` | finds a shard's leader, and waits for one during an election |
+//! | `large_replies` | fetches a large Redis reply from the node that holds it, whoever leads |
 //! | `load_shedding` | refuses the requests that would not be answered in time |
 //! | `lock_free` | answers reads that need several shards without locks, if it can |
 //! | `fetch_budget` | bounds the memory of those reads |
@@ -17,6 +18,7 @@
 mod catalog;
 pub(crate) mod command_shard;
 mod fetch_budget;
+mod large_replies;
 mod leaders;
 mod load_shedding;
 mod lock_free;
@@ -309,8 +311,10 @@ impl Router {
             }
             Some(command::Kind::Redis(request)) if request.route() == RedisRoute::Large => {
                 let large_units = self.evaluators.large_units();
+                let node_id = self.cluster.node_id();
                 let response =
-                    Box::pin(large_units.serve(shard, &command, request, deadline)).await?;
+                    Box::pin(large_units.serve(node_id, shard, &command, request, deadline))
+                        .await?;
                 return Ok(without_log_entry(reply::Kind::Redis(response)));
             }
             // `None` means that the command does not wait for its caller's share. The later parts

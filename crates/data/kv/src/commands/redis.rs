@@ -59,8 +59,7 @@ impl Description for RedisExecute {
             ));
         }
 
-        let concerns_reply = self.fetches.is_some() || self.closes_reply != 0;
-        if self.units.is_empty() && !concerns_reply {
+        if self.units.is_empty() {
             return Err(Failure::invalid_field("units", "must not be empty"));
         }
         check_count(self.units.len().max(self.scripts.len()), limits)?;

@@ -10,7 +10,7 @@
 //! | lock | executor | [`KeyLocks`] makes other writers of its keys wait |
 //! | run | another thread | [`Runner::run_large`](crate::Runner::run_large), then [`Outcome::new`] |
 //! | stage, finish | executor | [`Runner::take_step`](crate::Runner::take_step) |
-//! | fetch | another thread | [`Replies::part`] |
+//! | fetch | another thread, even if the node no longer leads | [`Replies::part`] |
 
 mod key_locks;
 mod replies;

@@ -61,10 +61,10 @@ impl Replies {
         }
 
         self.next_part = Some(RedisReplyPart {
+            // Random, so that an id from before a restart finds nothing.
             reply_id: rand::random_range(1..=u64::MAX),
-            index: 0,
-            continues_reply: false,
             reply_count: self.remainders.len() as u32,
+            ..RedisReplyPart::default()
         });
         result.next_part = self.next_part;
         Answer {

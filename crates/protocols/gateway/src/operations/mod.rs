@@ -24,6 +24,7 @@ use crate::observation::MethodMetrics;
 
 /// A request that [`Gateway::serve`] can serve: those of `cirrus.v1`,
 /// [`RedisExecute`](cirrus_proto::internal::v1::RedisExecute),
+/// [`RedisReplyRequest`](cirrus_proto::internal::v1::RedisReplyRequest),
 /// [`CountKeys`](cirrus_proto::internal::v1::CountKeys),
 /// [`Pipeline`](crate::Pipeline), [`Import`](crate::Import),
 /// [`LibsqlStatement`](crate::LibsqlStatement), [`LibsqlBatch`](crate::LibsqlBatch) and

@@ -1,8 +1,10 @@
 //! Redis's commands, from gRPC and from the port for Redis's clients.
 
 use bytes::Bytes;
+use cirrus_auth::{Action, Resource};
 use cirrus_proto::internal::v1::{
-    CountKeys, KeyCount, RedisExecute, RedisJob, command, query, query_result, reply,
+    CountKeys, KeyCount, RedisExecute, RedisJob, RedisReplyRequest, command, query, query_result,
+    reply,
 };
 use cirrus_proto::{Failure, feature_level, v1};
 use cirrus_redis_commands::{Kind, Postponement, request, table};
@@ -19,8 +21,28 @@ operations! {
         |gateway, context, request| execute(gateway, context, from_public(request)).await;
     "Redis/Execute": RedisExecute => routed v1::RedisExecuteResponse, Need::Data,
         |gateway, context, request| execute(gateway, context, request).await;
+    "Redis/Execute": RedisReplyRequest => one v1::RedisResult, Need::Data,
+        |gateway, context, request| ask_reply_holder(gateway, context, request).await;
     "Redis/Execute": CountKeys => one KeyCount, Need::Data,
         |gateway, context, request| count_keys(gateway, context, request).await;
+}
+
+async fn ask_reply_holder(
+    gateway: &Gateway,
+    context: &RequestContext,
+    mut request: RedisReplyRequest,
+) -> Result<v1::RedisResult, Failure> {
+    // The holder checks the other keys. Closing needs no right, so a refused reply is freed, too.
+    if request.part_index.is_some() {
+        let rights = gateway.shards.rights();
+        rights.check_quietly(&rights.policy(), &context.caller, |check| {
+            check(Action::Read, Resource::Key(&request.key))
+        })?;
+    }
+
+    request.caller = Some(context.caller.clone());
+    let router = gateway.shards.router();
+    router.ask_reply_holder(request, context.deadline).await
 }
 
 /// Asks the shards that have the request's slots. That is one, unless it was split just now.
@@ -65,7 +87,7 @@ async fn execute(
     cluster.check_feature_level(feature_level::TRANSACTIONS)?;
 
     // Whoever names jobs repeats the postponed ones.
-    if request.jobs.is_empty() && !request.units.is_empty() {
+    if request.jobs.is_empty() {
         return Box::pin(execute_first_units(gateway, context, request)).await;
     }
 

@@ -16,7 +16,7 @@ use cirrus_lua_redis::Interpreter;
 use cirrus_proto::internal::v1::redis_commit::Step;
 use cirrus_proto::internal::v1::{
     Caller, CountKeys, KeyCount, RedisCommit, RedisExecute, RedisFinish, RedisPeerRequest,
-    RedisPeerResponse,
+    RedisPeerResponse, RedisReplyRequest,
 };
 use cirrus_proto::limits::Limits;
 use cirrus_proto::routing::routing_key;
@@ -75,19 +75,9 @@ impl Shard {
         Ok(response)
     }
 
-    /// Takes all steps of a large unit at once, or serves its replies.
+    /// Takes all steps of a large unit at once.
     fn serve_large(&mut self, request: &RedisExecute) -> Result<v1::RedisResult, Failure> {
         let limits = Limits::DEFAULT;
-        if let Some(part) = &request.fetches {
-            let (replies, snapshot) = self.large_replies.get_mut(&part.reply_id).unwrap();
-            // As if the first response was lost.
-            replies.part(part.index, snapshot, &limits)?;
-            return replies.part(part.index, snapshot, &limits);
-        }
-        if self.large_replies.remove(&request.closes_reply).is_some() {
-            return Ok(v1::RedisResult::default());
-        }
-
         let head = self.memory.head;
         let reads = ReadSet::new(&self.memory.view, head.clock_ms);
         let mut transaction = Transaction::new(&reads, head, &large::limits(&limits));
@@ -405,6 +395,22 @@ impl Backend for Node {
         Ok(v1::RedisExecuteResponse {
             results: vec![result],
         })
+    }
+
+    async fn ask_reply_holder(
+        &self,
+        request: RedisReplyRequest,
+    ) -> Result<v1::RedisResult, Failure> {
+        let mut shard = self.shard.lock();
+        let Some(index) = request.part_index else {
+            shard.large_replies.remove(&request.reply_id);
+            return Ok(v1::RedisResult::default());
+        };
+
+        let (replies, snapshot) = shard.large_replies.get_mut(&request.reply_id).unwrap();
+        // As if the first response was lost.
+        replies.part(index, snapshot, &Limits::DEFAULT)?;
+        replies.part(index, snapshot, &Limits::DEFAULT)
     }
 
     async fn scan(&self, request: v1::ScanRequest) -> Result<Vec<v1::KeyValuePair>, Failure> {

@@ -25,8 +25,7 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{
-    Activity, ActivityKind, RedisExecuteResponse, RedisReplyPart, RedisResult, RedisRoute,
-    RedisUnit,
+    Activity, ActivityKind, RedisExecuteResponse, RedisResult, RedisRoute, RedisUnit,
 };
 use cirrus_proto::{Failure, Reason};
 use cirrus_redis_commands::Postponement;
@@ -40,10 +39,10 @@ use tokio::time::{Instant, timeout_at};
 
 use super::budget::{Allowance, Budget, Grant};
 use super::open_replies::{OpenReplies, OpenReply};
+use super::reply_reader::ReplyReader;
 use super::reply_rights::ReplyRights;
 use super::{Runner, guarded};
 use crate::calls::CallContext;
-use crate::pool::ReadPool;
 use crate::quotas::Claim;
 use crate::reads::check_rights;
 use crate::sql_transactions::erasures_of;
@@ -60,7 +59,7 @@ pub struct LargeUnits {
     slots: UserSlots,
     budget: Budget,
     replies: Arc<OpenReplies>,
-    reply_readers: ReadPool<()>,
+    reply_reader: ReplyReader,
 }
 
 impl LargeUnits {
@@ -74,27 +73,28 @@ impl LargeUnits {
             context: context.clone(),
             slots: UserSlots::default(),
             budget: Budget::new(&context.limits, &replies),
+            reply_reader: ReplyReader::new(context, &replies),
             replies,
-            reply_readers: ReadPool::new("reply"),
         })
     }
 
-    /// Serves a request with the route for large units. This node must lead the shard.
+    /// Returns what serves the units' replies.
+    pub fn reply_reader(&self) -> &ReplyReader {
+        &self.reply_reader
+    }
+
+    /// Serves a request with the route for large units. This node, `node_id`, must lead the shard.
     ///
     /// # Errors
     /// Like those of the executor. After OUTCOME_UNKNOWN, the unit may still be running.
     pub async fn serve(
         self: &Arc<Self>,
+        node_id: u64,
         shard: &Arc<Shard>,
         command: &Arc<Command>,
         request: &RedisExecute,
         deadline: Instant,
     ) -> Result<RedisExecuteResponse, Failure> {
-        if request.closes_reply != 0 {
-            self.replies.close(request.closes_reply);
-            return Ok(RedisExecuteResponse::default());
-        }
-
         check_rights(&self.context.rights, shard, command, deadline).await?;
         let kind = ActivityKind::LargeRedisCommand;
         let activity = self.context.quarantine.monitor().register(Activity {
@@ -109,16 +109,14 @@ impl LargeUnits {
         let unit = Arc::new(Unit {
             activity,
             node: self.clone(),
+            node_id,
             shard: shard.clone(),
             command: command.clone(),
             request: request.clone(),
             erasures: erasures_of(&self.context.rights, routing_key(&request.key))?,
             deadline,
         });
-        let result = match &request.fetches {
-            Some(part) => unit.fetch(**part).await?,
-            None => unit.spawn().await?,
-        };
+        let result = unit.spawn().await?;
         Ok(RedisExecuteResponse {
             results: vec![result],
         })
@@ -129,6 +127,7 @@ impl LargeUnits {
 struct Unit {
     activity: Registration,
     node: Arc<LargeUnits>,
+    node_id: u64,
     shard: Arc<Shard>,
     command: Arc<Command>,
     request: RedisExecute,
@@ -172,36 +171,6 @@ impl Unit {
 
     fn may_write(&self) -> bool {
         self.request.request_id.is_some()
-    }
-
-    /// Returns a part of an earlier unit's replies. This does not wait for the caller's share,
-    /// since the replies may have elements that exist nowhere else.
-    async fn fetch(self: Arc<Self>, part: RedisReplyPart) -> Result<RedisResult, Failure> {
-        // The unit has taken effect, so it is too late to kill it.
-        self.activity.begin_commit()?;
-
-        let open = self.node.replies.get(part.reply_id);
-        let Some(open) = open.filter(|open| open.erasures == self.erasures) else {
-            let message = "the shard's leader does not have the rest of the reply";
-            return Err(Failure::new(Reason::ConditionFailed, message));
-        };
-
-        let unit = self.clone();
-        let read = move |(): &mut (), _: &_| {
-            let limits = unit.shard.limits();
-            let take = || {
-                let rights = &unit.node.context.rights;
-                open.rights.check(rights, unit.command.principal())?;
-                open.replies
-                    .lock()
-                    .part(part.index, &open.snapshot, &limits)
-            };
-            unit.node.context.shares.measure(unit.claim(), take)
-        };
-        let readers = &self.node.reply_readers;
-        readers
-            .run_without_snapshot(&self.shard, self.user(), self.deadline, || Ok(()), read)
-            .await
     }
 
     /// Executes the unit in a task, which goes on if the request ends.
@@ -342,7 +311,7 @@ impl Unit {
         allowance: Allowance,
         grant: Grant<'_>,
     ) -> Result<Attempt, Failure> {
-        let in_progress = self.delay_planned_changes().await?;
+        let _in_progress = self.delay_planned_changes().await?;
 
         let Run {
             outcome,
@@ -350,7 +319,7 @@ impl Unit {
             rights,
             relies_on_clock,
         } = *self.run(allowance).await?;
-        let Outcome { answer, change } = outcome;
+        let Outcome { mut answer, change } = outcome;
         if answer.is_out_of_memory && allowance == Allowance::Initial {
             return Ok(Attempt::NeedsFullAllowance);
         }
@@ -358,31 +327,42 @@ impl Unit {
             self.shard.store_clock(step_deadline()).await?;
         }
 
-        let has_written = change
-            .as_ref()
-            .is_some_and(|change| !change.commit.writes.is_empty());
-        let first_part = answer.result.next_part;
+        let (Some(part), Some(replies)) = (&mut answer.result.next_part, answer.replies) else {
+            let result = self.finish(answer.result, change).await?;
+            return Ok(Attempt::Finished(Box::new(result)));
+        };
+        part.holder_node_id = self.node_id;
+        let first_part = *part;
+
+        // The reply is opened before the commit. If this node loses its leadership meanwhile, a
+        // retry may get the stored result from the next leader before this node has learned of it.
+        let reply = OpenReply {
+            owner: self.command.principal().into_owned(),
+            shard_id: self.shard.id(),
+            limits: self.shard.limits(),
+            user: self.user().to_vec(),
+            request_id: self.request.request_id.clone(),
+            has_written: change
+                .as_ref()
+                .is_some_and(|change| !change.commit.writes.is_empty()),
+            memory_bytes: replies.memory_bytes() + rights.memory_bytes(),
+            replies: Mutex::new(replies),
+            snapshot,
+            rights,
+            erasures: self.erasures,
+        };
+        let open_replies = &self.node.replies;
+        open_replies.open(first_part.reply_id, reply);
+
         let finished = self.finish(answer.result, change).await;
         let may_be_fetched = match &finished {
-            Ok(result) => result.next_part == first_part,
+            Ok(result) => result.next_part == Some(first_part),
             Err(failure) => failure.reason == Reason::OutcomeUnknown,
         };
-        if may_be_fetched && let (Some(part), Some(replies)) = (first_part, answer.replies) {
-            let memory_bytes = replies.memory_bytes() + rights.memory_bytes();
-            let reply = OpenReply {
-                user: self.user().to_vec(),
-                request_id: self.request.request_id.clone(),
-                has_written,
-                memory_bytes,
-                replies: Mutex::new(replies),
-                snapshot,
-                rights,
-                erasures: self.erasures,
-                _memory: grant.keep(memory_bytes)?,
-                _in_progress: in_progress,
-            };
-            let idle_time = Duration::from_millis(self.shard.limits().answer_idle_ms);
-            self.node.replies.open(part.reply_id, reply, idle_time);
+        if may_be_fetched {
+            open_replies.keep(first_part.reply_id, |bytes| grant.keep(bytes))?;
+        } else {
+            open_replies.close(first_part.reply_id);
         }
         Ok(Attempt::Finished(Box::new(finished?)))
     }

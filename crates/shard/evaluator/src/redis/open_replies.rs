@@ -1,4 +1,4 @@
-//! The large replies that a leader keeps while their clients' nodes fetch them.
+//! The large replies that a node holds while their clients' nodes fetch them.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -6,9 +6,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use cirrus_limiter::Permit;
+use cirrus_proto::internal::v1::Caller;
+use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::RequestId;
+use cirrus_proto::{Failure, OwnedPrincipal, Principal};
 use cirrus_redis_commands::large::Replies;
-use cirrus_replication::{OwnedSnapshot, TransactionPermit};
+use cirrus_replication::OwnedSnapshot;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -20,6 +23,9 @@ const CONTENDED_IDLE_TIME: Duration = Duration::from_secs(5);
 const CONTENDED_LIFETIME: Duration = Duration::from_secs(15);
 
 pub(super) struct OpenReply {
+    pub(super) owner: OwnedPrincipal,
+    pub(super) shard_id: u32,
+    pub(super) limits: Limits,
     pub(super) user: Vec<u8>,
     pub(super) request_id: Option<RequestId>,
     /// The reply of a write may hold popped elements, so it is never evicted.
@@ -30,13 +36,12 @@ pub(super) struct OpenReply {
     pub(super) rights: ReplyRights,
     /// How often its user had been erased when the unit began.
     pub(super) erasures: u32,
-    pub(super) _memory: Permit,
-    /// Another leader could not continue the reply, so a planned change waits for it a little.
-    pub(super) _in_progress: TransactionPermit,
 }
 
 struct Entry {
     reply: Arc<OpenReply>,
+    /// `None` while the unit's own reservation covers the reply.
+    memory: Option<Permit>,
     opened_at: Instant,
     used_at: Instant,
 }
@@ -53,22 +58,52 @@ pub(super) struct OpenReplies {
 }
 
 impl OpenReplies {
-    /// Keeps a reply until it is closed, or nobody has asked for it for this long.
-    pub(super) fn open(self: &Arc<Self>, id: u64, reply: OpenReply, idle_time: Duration) {
+    /// Lets a reply be fetched. Its unit must end with [`Self::keep`] or [`Self::close`].
+    pub(super) fn open(&self, id: u64, reply: OpenReply) {
         let entry = Entry {
             reply: Arc::new(reply),
+            memory: None,
             opened_at: Instant::now(),
             used_at: Instant::now(),
         };
         self.by_id.lock().insert(id, entry);
-        tokio::spawn(close_when_idle(Arc::downgrade(self), id, idle_time));
     }
 
-    pub(super) fn get(&self, id: u64) -> Option<Arc<OpenReply>> {
+    /// Keeps a reply beyond its unit, until it is closed or idle. `reserve` gets its size.
+    pub(super) fn keep(
+        self: &Arc<Self>,
+        id: u64,
+        reserve: impl FnOnce(usize) -> Result<Permit, Failure>,
+    ) -> Result<(), Failure> {
+        let mut by_id = self.by_id.lock();
+        // A retry may have fetched and closed it already.
+        let Some(entry) = by_id.get_mut(&id) else {
+            return Ok(());
+        };
+
+        // The time for the commit does not count against the client.
+        entry.opened_at = Instant::now();
+        entry.used_at = entry.opened_at;
+        let idle_time = Duration::from_millis(entry.reply.limits.answer_idle_ms);
+        tokio::spawn(close_when_idle(Arc::downgrade(self), id, idle_time));
+
+        entry.memory = Some(reserve(entry.reply.memory_bytes)?);
+        Ok(())
+    }
+
+    /// Returns a reply, unless it is another caller's.
+    pub(super) fn get(&self, id: u64, caller: &Caller) -> Option<Arc<OpenReply>> {
         let mut by_id = self.by_id.lock();
         let entry = by_id.get_mut(&id)?;
+        if entry.reply.owner.as_principal() != Principal::Client(caller) {
+            return None;
+        }
         entry.used_at = Instant::now();
         Some(entry.reply.clone())
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_id.lock().is_empty()
     }
 
     pub(super) fn close(&self, id: u64) {
@@ -99,7 +134,7 @@ impl OpenReplies {
         }
 
         let overdue_id = selected()
-            .filter(|(_, entry)| !entry.reply.has_written)
+            .filter(|(_, entry)| !entry.reply.has_written && entry.memory.is_some())
             .max_by_key(|(_, entry)| (entry.reply.memory_bytes, Reverse(entry.overdue_at())))
             .filter(|(_, entry)| entry.overdue_at() <= Instant::now())
             .map(|(id, _)| *id);
