@@ -590,3 +590,35 @@ async fn a_stopping_node_waits_until_its_large_reply_is_read() -> TestResult {
     assert!(pop.cluster.wait_gone(pop.holder).await?.success());
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_timer_that_waits_for_a_large_command_fires_afterwards() -> TestResult {
+    let cluster = TestCluster::start(one_shard(1, LOW_LIMITS)).await?;
+    let client = cluster.client(true).await?;
+    let source = "function ring() redis.call('INCR', '{db0}runs') end
+        function arm() timer.set('t', now(), 'clock.ring') return 'ok' end";
+    client.admin().upload_library("clock", source).await?;
+    let mut redis = cluster.redis(1).await?;
+    build(&mut redis, Type::List, COUNT).await?;
+
+    // The copy makes the script large, and the loop keeps its keys locked while the timer is due.
+    let script = "redis.call('COPY', 'k', 'copy') redis.call('INCR', 'runs') \
+                  for i = 1, 2e7 do end return 'done'";
+    let command = format!("EVAL \"{script}\" 3 k copy runs");
+    let before = large_commands(&cluster).await?;
+    redis.send(&command).await?;
+    eventually("the script has begun", async || {
+        ensure!(large_commands(&cluster).await? > before);
+        Ok(())
+    })
+    .await?;
+    let arming = call_request("clock.arm", "db0", &[]);
+    client.raw().send(arming).await?;
+
+    assert_eq!(show(&redis.read().await?), "done");
+    eventually("the timer has fired", async || {
+        redis.expect("GET runs", "2").await
+    })
+    .await?;
+    Ok(())
+}
