@@ -44,6 +44,7 @@ use crate::lanes::PendingUnit;
 use crate::metering::{measured, pause};
 use crate::pipeline::{LocalReply, Pipeline, PreparedUnit, ReplyShape};
 use crate::refusal::{BadRequest, BadRequestKind};
+use crate::scripts::{CompiledScripts, NewScript};
 use crate::service::Service;
 use crate::session::Session;
 use crate::socket::{Closed, Socket};
@@ -462,10 +463,10 @@ impl<'c> Connection<'c> {
             work.skip_new_scripts();
         }
         self.run_pipeline().await?;
-        let erasures = self.session.backend().erasures();
+        let compiled = CompiledScripts::new(&self.session.tenant);
         let result = self.session.tenant.lanes.run_one(&pending).await?;
         if !result.is_aborted {
-            self.answer_local_commands(commands, &result, erasures, &mut shape)
+            self.answer_local_commands(commands, &result, compiled, &mut shape)
                 .await;
         }
 
@@ -476,20 +477,19 @@ impl<'c> Connection<'c> {
     /// Runs a transaction's local commands, and adds their replies to its shape. Once these exceed
     /// the limit for a reply, the remaining commands get an error instead.
     ///
-    /// Scripts enter the cache in their order among these commands, unless the caller's user has
-    /// been erased since the count of `erasures`.
+    /// Scripts enter the cache in their order among these commands.
     async fn answer_local_commands(
         &mut self,
         commands: &[Command],
         result: &RedisResult,
-        erasures: u32,
+        mut compiled: CompiledScripts,
         shape: &mut ReplyShape,
     ) {
         let mut reply_bytes = 0;
         for (index, command) in commands.iter().enumerate() {
-            if scripts::has_compiled(result, index) && self.session.backend().erasures() == erasures
-            {
-                let kept = scripts::keep(&self.session.tenant, command).await;
+            if scripts::has_compiled(result, index) {
+                let new = NewScript::of_command(index, command);
+                let kept = compiled.keep(&self.session.tenant, &new);
                 if let Err(error) = kept {
                     let reply = self.session.encode(Err(error));
                     shape.local_replies.push(LocalReply { index, reply });
@@ -499,6 +499,9 @@ impl<'c> Connection<'c> {
             if !command.is_local() {
                 continue;
             }
+
+            // The command may be a flush, after which no earlier script may be sent.
+            compiled.spread(&self.session.tenant).await;
 
             let backend = self.session.tenant.backend.clone();
             let limit = backend.limits().call_reply_bytes;
@@ -514,6 +517,7 @@ impl<'c> Connection<'c> {
             shape.local_replies.push(LocalReply { index, reply });
             pause(&*backend).await;
         }
+        compiled.spread(&self.session.tenant).await;
     }
 
     /// Runs a command on this node, after all earlier ones.

@@ -6,7 +6,7 @@
 //! 3. The shard runs the request.
 //! 4. The new scripts that have compiled are kept, here and on the other nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use cirrus_proto::Failure;
@@ -19,6 +19,7 @@ use crate::channels::Family;
 use crate::command::Command;
 use crate::lanes::PendingUnit;
 use crate::script_cache::CachedScript;
+use crate::scripts::{CompiledScripts, NewScript};
 use crate::tenant::Tenant;
 use crate::{pubsub, scripts};
 
@@ -45,15 +46,6 @@ impl PeerWork {
     pub(crate) fn skip_new_scripts(&mut self) {
         self.new_scripts.clear();
     }
-}
-
-#[derive(Clone)]
-struct NewScript {
-    /// The index of its command in the unit.
-    index: usize,
-    script: RedisScript,
-    /// Whether the command is SCRIPT LOAD, which has no other effect.
-    is_only_loaded: bool,
 }
 
 /// Collects what a unit's commands need besides their words.
@@ -101,23 +93,17 @@ impl UnitNeeds {
             .backend
             .limits()
             .check_source("script", &command.arguments()[0])?;
-        let script = scripts::of_command(command);
+        let new = NewScript::of_command(index, command);
 
-        // SCRIPT LOAD also spreads a known script, since other nodes may have restarted.
-        let is_only_loaded = command.spec.name == "script|load";
-        if !is_only_loaded {
-            if let Some(cached) = tenant.scripts.lock().get(&script.sha1) {
+        if !new.is_only_loaded {
+            if let Some(cached) = tenant.scripts.lock().get(&new.script.sha1) {
                 self.note_run(&cached, command);
                 return Ok(());
             }
-            self.note_run(&CachedScript::new(script.clone()), command);
+            self.note_run(&CachedScript::new(new.script.clone()), command);
         }
 
-        self.work().new_scripts.push(NewScript {
-            index,
-            script,
-            is_only_loaded,
-        });
+        self.work().new_scripts.push(new);
         Ok(())
     }
 
@@ -167,7 +153,7 @@ pub(crate) async fn execute(
         .iter()
         .filter_map(|unit| unit.peer_work.as_deref())
         .collect();
-    let erasures = tenant.backend.erasures();
+    let mut compiled = CompiledScripts::new(tenant);
 
     request.scripts.extend(missing_scripts(tenant, &work).await);
     if may_write {
@@ -176,10 +162,8 @@ pub(crate) async fn execute(
 
     let mut response = tenant.backend.execute(request, may_write).await?;
 
-    if tenant.backend.erasures() == erasures {
-        let compiled = keep_compiled(tenant, units, &mut response.results);
-        scripts::spread(tenant, compiled).await;
-    }
+    keep_compiled(tenant, units, &mut response.results, &mut compiled);
+    compiled.spread(tenant).await;
     Ok(response)
 }
 
@@ -276,30 +260,25 @@ fn named_channels(work: &[&PeerWork]) -> Vec<RedisTopic> {
         .collect()
 }
 
-/// Adds the new scripts that the leader has compiled to this node's cache, and returns them.
+/// Keeps the new scripts that the leader has compiled.
 fn keep_compiled(
     tenant: &Tenant,
     units: &[&PendingUnit],
     results: &mut [RedisResult],
-) -> Vec<RedisScript> {
-    let mut kept = BTreeMap::new();
+    compiled: &mut CompiledScripts,
+) {
     for (unit, result) in units.iter().zip(results) {
         for new in unit.peer_work.iter().flat_map(|work| &work.new_scripts) {
             if !scripts::has_compiled(result, new.index) {
                 continue;
             }
 
-            // An EVAL has run, so it keeps its reply even if the cache has no room.
-            let added = tenant.scripts.lock().add(&*tenant.backend, &new.script);
-            if new.is_only_loaded
-                && let Err(failure) = added
+            let kept = compiled.keep(tenant, new);
+            if let Err(error) = kept
                 && let Some(reply) = result.replies.get_mut(new.index)
             {
-                *reply = Reply::from(Error::from(failure)).to_bytes(false);
-            } else {
-                kept.insert(&new.script.sha1, &new.script);
+                *reply = Reply::from(error).to_bytes(false);
             }
         }
     }
-    kept.into_values().cloned().collect()
 }

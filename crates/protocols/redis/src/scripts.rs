@@ -26,11 +26,26 @@ const SPREAD_BYTES_MAX: usize = 8 << 20;
 /// A node that is behind, as after a restart, learns the others' epoch from its first attempt.
 const ATTEMPTS: usize = 2;
 
-/// Returns the script of an EVAL or a SCRIPT LOAD.
-pub(crate) fn of_command(command: &Command) -> RedisScript {
-    let source = command.arguments()[0].clone();
-    let sha1 = Bytes::from(names::sha1_hex(&source));
-    RedisScript { sha1, source }
+/// The script of an EVAL or a SCRIPT LOAD.
+#[derive(Clone)]
+pub(crate) struct NewScript {
+    /// The index of its command in the unit.
+    pub(crate) index: usize,
+    pub(crate) script: RedisScript,
+    /// Whether the command is SCRIPT LOAD, which has no other effect.
+    pub(crate) is_only_loaded: bool,
+}
+
+impl NewScript {
+    pub(crate) fn of_command(index: usize, command: &Command) -> NewScript {
+        let source = command.arguments()[0].clone();
+        let sha1 = Bytes::from(names::sha1_hex(&source));
+        NewScript {
+            index,
+            script: RedisScript { sha1, source },
+            is_only_loaded: command.spec.name == "script|load",
+        }
+    }
 }
 
 /// Whether the leader has compiled the source in one of a unit's commands.
@@ -41,21 +56,51 @@ pub(crate) fn has_compiled(result: &RedisResult, index: usize) -> bool {
         .is_ok()
 }
 
-/// Keeps the script of an EVAL or a SCRIPT LOAD that has compiled, here and on the other nodes.
-pub(crate) async fn keep(tenant: &Tenant, command: &Command) -> Result<(), Error> {
-    let script = of_command(command);
-    let is_only_loaded = command.spec.name == "script|load";
-    if !is_only_loaded && tenant.scripts.lock().get(&script.sha1).is_some() {
-        return Ok(());
+/// Collects the scripts that have compiled, so that they go to the other nodes together. It must be
+/// created before their commands run: if the caller's user is erased after that, none is kept.
+pub(crate) struct CompiledScripts {
+    erasures: u32,
+    /// By their hashes.
+    unsent: BTreeMap<Bytes, RedisScript>,
+}
+
+impl CompiledScripts {
+    pub(crate) fn new(tenant: &Tenant) -> CompiledScripts {
+        CompiledScripts {
+            erasures: tenant.backend.erasures(),
+            unsent: BTreeMap::new(),
+        }
     }
 
-    // An EVAL has run, so it keeps its reply even if the cache has no room.
-    let added = tenant.scripts.lock().add(&*tenant.backend, &script);
-    if is_only_loaded {
-        added?;
+    /// Adds a script to this node's cache. An error replaces its command's reply.
+    pub(crate) fn keep(&mut self, tenant: &Tenant, new: &NewScript) -> Result<(), Error> {
+        let script = &new.script;
+        if tenant.backend.erasures() != self.erasures {
+            return Ok(());
+        }
+
+        // SCRIPT LOAD also spreads a known script, since other nodes may have restarted.
+        let mut cache = tenant.scripts.lock();
+        if !new.is_only_loaded && cache.get(&script.sha1).is_some() {
+            return Ok(());
+        }
+
+        // An EVAL has run, so it keeps its reply even if the cache has no room.
+        let added = cache.add(&*tenant.backend, script);
+        if new.is_only_loaded {
+            added?;
+        }
+        self.unsent.insert(script.sha1.clone(), script.clone());
+        Ok(())
     }
-    spread(tenant, vec![script]).await;
-    Ok(())
+
+    /// Gives the other nodes the scripts that were kept since the last call.
+    pub(crate) async fn spread(&mut self, tenant: &Tenant) {
+        let scripts = Vec::from_iter(std::mem::take(&mut self.unsent).into_values());
+        if !scripts.is_empty() && tenant.backend.erasures() == self.erasures {
+            spread(tenant, scripts).await;
+        }
+    }
 }
 
 /// `SCRIPT EXISTS sha1 [sha1 ...]`
@@ -125,11 +170,7 @@ async fn fetch(tenant: &Tenant, hashes: Vec<Bytes>, found: &mut BTreeMap<Bytes, 
 }
 
 /// Gives new scripts to the other nodes. One that misses or refuses them asks when it needs them.
-pub(crate) async fn spread(tenant: &Tenant, scripts: Vec<RedisScript>) {
-    if scripts.is_empty() {
-        return;
-    }
-
+async fn spread(tenant: &Tenant, scripts: Vec<RedisScript>) {
     let erasures = tenant.backend.erasures();
     for _ in 0..ATTEMPTS {
         let epoch = tenant.scripts.lock().epoch();

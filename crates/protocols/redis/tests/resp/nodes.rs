@@ -290,6 +290,19 @@ async fn a_setting_for_streams_has_its_effect_on_all_nodes_or_is_refused() -> Re
 }
 
 #[tokio::test]
+async fn the_scripts_of_a_transaction_reach_the_other_nodes_together() -> Result<()> {
+    let [mut node, other, _] = Node::three();
+    let loads =
+        String::from_iter((0..20).map(|number| format!("SCRIPT LOAD \"return {number}\"\n")));
+    connect(&node).call(&format!("MULTI\n{loads}EXEC")).await?;
+    assert_eq!(node.peer_requests.load(Relaxed), 1);
+
+    node.restart();
+    let run = format!("EVALSHA {} 0", sha1_hex(b"return 19"));
+    connect(&other).expect(&run, "19").await
+}
+
+#[tokio::test]
 async fn oversized_questions_reach_no_other_node() -> Result<()> {
     let [node, ..] = Node::three();
     let mut client = connect(&node);
