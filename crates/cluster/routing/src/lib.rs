@@ -22,6 +22,7 @@
 
 mod calls;
 mod databases;
+mod fan_out;
 mod peers;
 mod redis_peers;
 mod replica_reader;

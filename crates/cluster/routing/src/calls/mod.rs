@@ -3,7 +3,6 @@
 
 mod logs;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cirrus_evaluator::{CallId, ErrorGroups, Evaluators, ShadowTally};
@@ -16,6 +15,7 @@ use cirrus_proto::v1::{
 use cirrus_replication::{Node, Recipient};
 use tokio::time::Instant;
 
+use crate::fan_out::{self, Answers};
 use crate::peers::PeerClient;
 use crate::router::Router;
 use crate::view::ClusterView;
@@ -26,12 +26,6 @@ pub struct Calls {
     router: Arc<Router>,
     evaluators: Arc<Evaluators>,
     peers: Arc<PeerClient>,
-}
-
-/// What the nodes have answered to one question, in the order of their ids.
-struct Answers<T> {
-    responses: Vec<T>,
-    unreachable_node_ids: Vec<u64>,
 }
 
 impl Calls {
@@ -76,10 +70,10 @@ impl Calls {
         let answers = self.ask_all(question, local, unpack, deadline).await;
 
         let mut all = ListRunningCallsResponse {
-            unreachable_node_ids: answers.unreachable_node_ids,
+            unreachable_node_ids: answers.failures.into_keys().collect(),
             ..ListRunningCallsResponse::default()
         };
-        for response in answers.responses {
+        for response in answers.responses.into_values() {
             all.calls.extend(response.calls);
             all.suspended.extend(response.suspended);
         }
@@ -106,13 +100,13 @@ impl Calls {
         let answers = self.ask_all(question, local, unpack, deadline).await;
 
         let mut merged = ErrorGroups::default();
-        for response in answers.responses {
+        for response in answers.responses.into_values() {
             for group in response.groups {
                 merged.merge(group);
             }
         }
         ListCallErrorsResponse {
-            unreachable_node_ids: answers.unreachable_node_ids,
+            unreachable_node_ids: answers.failures.into_keys().collect(),
             ..merged.list(&request.library)
         }
     }
@@ -128,12 +122,12 @@ impl Calls {
         let answers = self.ask_all(question, local, unpack, deadline).await;
 
         let mut report = GetShadowResponse::default();
-        for node_id in answers.unreachable_node_ids {
+        for node_id in answers.failures.keys() {
             report.gaps.push(format!("node {node_id} does not answer"));
         }
 
         let mut tally = ShadowTally::default();
-        for findings in answers.responses {
+        for findings in answers.responses.into_values() {
             report.gaps.extend(findings.gaps);
             for function in findings.functions {
                 tally.add(function);
@@ -159,46 +153,26 @@ impl Calls {
         let mut others = self.cluster.members();
         let own_node = others.remove(&own_id);
 
-        let mut requests = Vec::new();
-        for node in others.values() {
-            requests.push(self.ask(node, question.clone(), deadline));
-        }
-        let replies = futures::future::join_all(requests).await;
-
-        let mut responses = BTreeMap::new();
+        let ask = |node| self.ask(node, question.clone(), unpack, deadline);
+        let mut answers = fan_out::ask_all(others, ask).await;
         if own_node.is_some() {
-            responses.insert(own_id, local);
+            answers.responses.insert(own_id, local);
         }
-        let mut unreachable_node_ids = Vec::new();
-        for (node_id, reply) in others.keys().zip(replies) {
-            if let Some(response) = reply.and_then(unpack) {
-                responses.insert(*node_id, response);
-            } else {
-                unreachable_node_ids.push(*node_id);
-            }
-        }
-        Answers {
-            responses: responses.into_values().collect(),
-            unreachable_node_ids,
-        }
+        answers
     }
 
-    /// Returns another node's answer, or `None` if it gives none.
-    async fn ask(
+    async fn ask<T>(
         &self,
-        node: &Node,
-        kind: execute_request::Kind,
+        node: Node,
+        question: execute_request::Kind,
+        unpack: fn(execute_response::Kind) -> Option<T>,
         deadline: Instant,
-    ) -> Option<execute_response::Kind> {
-        let recipient = Recipient::from(node);
-        let request = request_to_node(kind);
-        match self.peers.execute(&recipient, request, deadline).await {
-            Ok(answer) => answer.kind,
-            Err(failure) => {
-                tracing::debug!(node = node.node_id, %failure, "does not list its calls");
-                None
-            }
-        }
+    ) -> Result<T, Failure> {
+        let recipient = Recipient::from(&node);
+        let request = request_to_node(question);
+        let answer = self.peers.execute(&recipient, request, deadline).await?;
+        let response = answer.kind.and_then(unpack);
+        response.ok_or_else(|| Failure::internal("the response is of another kind"))
     }
 
     /// Kills a call, on this node or, if `may_forward` is set, on another one. A killed call has no

@@ -22,6 +22,7 @@ use tokio::time::Instant;
 
 use self::id::{ActivityId, LocalId};
 use crate::calls::request_to_node;
+use crate::fan_out::ask_all;
 use crate::peers::PeerClient;
 use crate::router::Router;
 use crate::view::ClusterView;
@@ -78,23 +79,9 @@ impl Top {
             check_limits(request)?;
             let node_deadline = deadline_for_nodes(request, deadline)?;
 
-            let members = self.cluster.members();
-            let mut questions = Vec::new();
-            for node in members.values() {
-                questions.push(self.ask(node, request, node_deadline));
-            }
-            let answers = join_all(questions).await;
-
-            let mut reports = Vec::new();
-            let mut gaps = Vec::new();
-            for (node_id, answer) in members.keys().zip(answers) {
-                match answer {
-                    Ok(report) => reports.push(report),
-                    Err(failure) => {
-                        gaps.push(format!("node {node_id} is left out: {}", failure.message));
-                    }
-                }
-            }
+            let ask = |node| self.ask(node, request, node_deadline);
+            let answers = ask_all(self.cluster.members(), ask).await;
+            let reports = Vec::from_iter(answers.responses.into_values());
 
             let limit = match request.limit {
                 0 => LIMIT_DEFAULT,
@@ -104,14 +91,17 @@ impl Top {
             let map = self.router.shard_map()?;
             merge::name_shards(&mut response, &map);
             response.window_ms = request.window_ms;
-            response.gaps.extend(gaps);
+            for (node_id, failure) in answers.failures {
+                let gap = format!("node {node_id} is left out: {}", failure.message);
+                response.gaps.push(gap);
+            }
             Ok(response)
         })
     }
 
     async fn ask(
         &self,
-        node: &Node,
+        node: Node,
         request: TopRequest,
         deadline: Instant,
     ) -> Result<NodeTop, Failure> {
@@ -119,12 +109,12 @@ impl Top {
             return self.watch_node(request, deadline).await;
         }
 
-        let recipient = Recipient::from(node);
+        let recipient = Recipient::from(&node);
         let question = request_to_node(execute_request::Kind::Top(request));
         let answer = self.peers.execute(&recipient, question, deadline).await?;
         match answer.kind {
             Some(execute_response::Kind::Top(report)) => Ok(*report),
-            _ => Err(wrong_answer(node)),
+            _ => Err(wrong_answer(&node)),
         }
     }
 
