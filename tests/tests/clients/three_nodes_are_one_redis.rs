@@ -27,11 +27,12 @@ async fn until_one_is_left_without_a_quorum() -> TestResult {
     let run = format!("EVALSHA {sha1} 0");
     await_reply(&mut third, &run, "7").await?;
 
-    // The first question finds the node silent, so it gets the flush only after its return.
+    // A silent node is left out of a count, but a flush needs it.
     cluster.pause(3)?;
     await_reply(&mut first, "PUBSUB NUMSUB room", "[room 1]").await?;
-    first.expect("SCRIPT FLUSH", "OK").await?;
+    await_reply(&mut first, "SCRIPT FLUSH", "-ERR node 3 does not answer…").await?;
     cluster.resume(3)?;
+    await_reply(&mut first, "SCRIPT FLUSH", "OK").await?;
     await_reply(&mut third, &run, "-NOSCRIPT…").await?;
 
     await_reply(&mut first, "SUBSCRIBE quiet", "[subscribe quiet 1]").await?;

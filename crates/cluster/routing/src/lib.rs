@@ -36,7 +36,7 @@ mod view;
 pub use calls::Calls;
 pub use databases::Databases;
 pub use peers::PeerClient;
-pub use redis_peers::{RedisPeers, RedisResponder};
+pub use redis_peers::{AbsentNodes, RedisAnswers, RedisPeers, RedisResponder};
 pub use replica_reader::{REQUEST_TIMEOUT, ReplicaReader, check_cursor, read_page};
 pub use request_stream::{RequestHandler, RequestReceiver};
 pub use router::command_shard::shard_of_command;

@@ -1,31 +1,56 @@
 //! Carries requests between the nodes' services for Redis's clients (docs/decisions/0127).
 //!
 //! Clients wait for these requests, so a node that has failed to answer one counts as absent, and
-//! is left out until a task in the background has reached it again.
+//! most requests leave it out until a task in the background has reached it again.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use cirrus_platform::retry::RetryPolicy;
-use cirrus_proto::internal::v1::redis_peer_request::Kind;
 use cirrus_proto::internal::v1::{
     RedisPeerRequest, RedisPeerResponse, execute_request, execute_response,
 };
 use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_replication::{Node, Replication};
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::fan_out::ask_all;
 use crate::peers::PeerClient;
 use crate::view::ClusterView;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(100));
-/// An absent node later gets the SCRIPT FLUSH of at most this many callers.
-const MISSED_FLUSHES_MAX: usize = 1024;
+
+/// What a request does about the nodes that are unlikely to answer.
+#[derive(Clone, Copy, PartialEq)]
+pub enum AbsentNodes {
+    /// Leaves them out, so that they cause no delay.
+    Skip,
+    /// Waits for them, too, since they may just have returned.
+    Ask,
+}
+
+/// What the other nodes have answered to a request.
+#[derive(Default)]
+pub struct RedisAnswers {
+    /// Those of the nodes that were reached, including refusals.
+    pub responses: Vec<RedisPeerResponse>,
+    /// Why responses are missing, in words for the client. Empty if all nodes have answered.
+    pub gaps: Vec<String>,
+}
+
+impl RedisAnswers {
+    fn none(reason: &str) -> RedisAnswers {
+        RedisAnswers {
+            responses: Vec::new(),
+            gaps: vec![reason.to_owned()],
+        }
+    }
+}
 
 /// A node's service for Redis's clients, as other nodes see it.
 pub trait RedisResponder: Send + Sync {
@@ -40,8 +65,8 @@ pub struct RedisPeers {
     peers: Arc<PeerClient>,
     /// Weak, since the service holds the whole node.
     responder: Mutex<Option<Weak<dyn RedisResponder>>>,
-    /// The absent nodes by their ids, with the flushes of scripts that they have missed.
-    absent: Mutex<BTreeMap<u64, VecDeque<RedisPeerRequest>>>,
+    /// The ids of the absent nodes.
+    absent: Mutex<BTreeSet<u64>>,
     has_absent: Notify,
 }
 
@@ -82,58 +107,83 @@ impl RedisPeers {
         nodes.range(..self.cluster.node_id()).count() as u64
     }
 
-    /// Returns the responses of all other nodes that are reached.
-    pub async fn ask_others(&self, request: &RedisPeerRequest) -> Vec<RedisPeerResponse> {
-        // Version 0.2 does not know the request.
-        if self.replication.feature_level() < feature_level::TRANSACTIONS {
-            return Vec::new();
-        }
-
-        let nodes = self.cluster.snapshot().nodes;
-        let mut calls = Vec::new();
-        for (node_id, known) in nodes.iter() {
-            if *node_id != self.cluster.node_id() {
-                calls.push(self.ask_unless_absent(&known.node, request));
-            }
-        }
-        join_all(calls).await.into_iter().flatten().collect()
-    }
-
-    async fn ask_unless_absent(
+    /// Sends a request to all other nodes at once.
+    pub async fn ask_others(
         &self,
-        node: &Node,
         request: &RedisPeerRequest,
-    ) -> Option<RedisPeerResponse> {
-        let is_absent = self.absent.lock().contains_key(&node.node_id);
-        if !is_absent {
-            match self.ask(node, request.clone()).await {
-                Ok(response) => return Some(response),
-                // The node has answered, so only this request's caller is concerned.
-                Err(rejection) if rejection.reason != Reason::NoLeader => {
-                    return Some(RedisPeerResponse {
-                        error: format!("ERR {rejection}"),
-                        ..RedisPeerResponse::default()
-                    });
-                }
-                Err(failure) => {
-                    tracing::debug!(node = node.node_id, %failure, "is absent for Redis's clients");
-                }
-            }
+        absent: AbsentNodes,
+    ) -> RedisAnswers {
+        let mut others = match absent {
+            AbsentNodes::Skip => self.cached_members(),
+            AbsentNodes::Ask => self.cluster.members(),
+        };
+        let own_node = others.remove(&self.cluster.node_id());
+        if own_node.is_none() {
+            return RedisAnswers::none("this node does not know its cluster yet");
         }
-        self.note_missed(node.node_id, request);
-        None
+        // Version 0.2 does not know the request.
+        if !others.is_empty() && self.replication.feature_level() < feature_level::TRANSACTIONS {
+            return RedisAnswers::none("the cluster has not finished its start or its upgrade");
+        }
+
+        let answers = ask_all(others, |node| self.ask(node, request, absent)).await;
+        let silent = answers.failures.into_keys();
+        RedisAnswers {
+            responses: answers.responses.into_values().collect(),
+            gaps: silent
+                .map(|node_id| format!("node {node_id} does not answer"))
+                .collect(),
+        }
     }
 
+    /// Spares each PUBLISH a read of the catalog, but may lack a node that has just joined.
+    fn cached_members(&self) -> BTreeMap<u64, Node> {
+        let nodes = self.cluster.snapshot().nodes;
+        nodes
+            .iter()
+            .map(|(node_id, known)| (*node_id, known.node.clone()))
+            .collect()
+    }
+
+    /// Fails if the node gives no answer, and notes whether it is absent.
     async fn ask(
+        &self,
+        node: Node,
+        request: &RedisPeerRequest,
+        absent: AbsentNodes,
+    ) -> Result<RedisPeerResponse, Failure> {
+        let node_id = node.node_id;
+        let is_absent = self.absent.lock().contains(&node_id);
+        if absent == AbsentNodes::Skip && (is_absent || !self.has_link(node_id)) {
+            return Err(Failure::new(Reason::NoLeader, "the node is absent"));
+        }
+
+        let response = match self.send(&node, request.clone()).await {
+            Ok(response) => response,
+            // The node has answered, so only this request's caller is concerned.
+            Err(rejection) if rejection.reason != Reason::NoLeader => RedisPeerResponse {
+                error: format!("ERR {rejection}"),
+                ..RedisPeerResponse::default()
+            },
+            Err(failure) => {
+                self.absent.lock().insert(node_id);
+                self.has_absent.notify_one();
+                return Err(failure);
+            }
+        };
+        self.absent.lock().remove(&node_id);
+        Ok(response)
+    }
+
+    fn has_link(&self, node_id: u64) -> bool {
+        self.replication.can_call(node_id) || self.replication.is_called_by(node_id)
+    }
+
+    async fn send(
         &self,
         node: &Node,
         request: RedisPeerRequest,
     ) -> Result<RedisPeerResponse, Failure> {
-        let node_id = node.node_id;
-        if !self.replication.can_call(node_id) && !self.replication.is_called_by(node_id) {
-            return Err(Failure::new(Reason::NoLeader, "the node has no link"));
-        }
-
         let recipient = self.cluster.recipient(node);
         let kind = execute_request::Kind::Redis(Box::new(request));
         let deadline = Instant::now() + TIMEOUT;
@@ -143,61 +193,24 @@ impl RedisPeers {
         }
     }
 
-    fn note_missed(&self, node_id: u64, request: &RedisPeerRequest) {
-        let mut absent = self.absent.lock();
-        let missed = absent.entry(node_id).or_default();
-
-        // A node asks for the scripts and settings that it lacks, but runs those scripts that it
-        // has without asking.
-        if matches!(request.kind, Some(Kind::FlushScripts(_))) {
-            missed.retain(|earlier| {
-                earlier.caller != request.caller || earlier.script_epoch > request.script_epoch
-            });
-            if missed.len() < MISSED_FLUSHES_MAX {
-                missed.push_back(request.clone());
-            }
-        }
-        self.has_absent.notify_one();
-    }
-
     /// Tries to reach the absent nodes, until the future is dropped.
     pub async fn follow_absent_nodes(self: Arc<Self>) {
+        let probe = RedisPeerRequest::default();
         let mut retries = RETRY.start();
         loop {
-            let nodes = self.cluster.snapshot().nodes;
+            let mut nodes = self.cached_members();
             self.absent
                 .lock()
-                .retain(|node_id, _| nodes.contains_key(node_id));
-            join_all(nodes.values().map(|known| self.readmit(&known.node))).await;
-
-            let are_all_present = self.absent.lock().is_empty();
-            if are_all_present {
+                .retain(|node_id| nodes.contains_key(node_id));
+            let absent = self.absent.lock().clone();
+            if absent.is_empty() {
                 self.has_absent.notified().await;
-            } else {
-                retries.pause().await;
+                continue;
             }
+
+            nodes.retain(|node_id, _| absent.contains(node_id) && self.has_link(*node_id));
+            ask_all(nodes, |node| self.ask(node, &probe, AbsentNodes::Ask)).await;
+            retries.pause().await;
         }
-    }
-
-    /// Ends a node's absence if it answers, and takes all that it has missed.
-    async fn readmit(&self, node: &Node) {
-        while let Some(request) = self.next_request_for(node.node_id) {
-            if self.ask(node, request.clone()).await.is_err() {
-                return;
-            }
-
-            let mut absent = self.absent.lock();
-            let missed = absent.entry(node.node_id).or_default();
-            missed.retain(|other| *other != request);
-            if missed.is_empty() {
-                absent.remove(&node.node_id);
-            }
-        }
-    }
-
-    /// Returns a flush that an absent node has missed, or else an empty request.
-    fn next_request_for(&self, node_id: u64) -> Option<RedisPeerRequest> {
-        let absent = self.absent.lock();
-        Some(absent.get(&node_id)?.front().cloned().unwrap_or_default())
     }
 }

@@ -67,7 +67,7 @@ pub mod trace;
 
 pub use authentication::{Authenticated, Credentials, Peer};
 pub use cirrus_auth::baton::BatonKeys;
-pub use cirrus_routing::{RedisResponder, Routed};
+pub use cirrus_routing::{AbsentNodes, RedisAnswers, RedisResponder, Routed};
 pub use context::{Deadlines, RequestHead};
 pub use forwarder::{BrokenStream, Forwarder, Opening, PeerMessages};
 pub use gateway::Gateway;

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cirrus_gateway::{AbsentNodes, RedisAnswers};
 use cirrus_limiter::{Limiter, Reservation, Tenant};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{
-    Caller, CountKeys, KeyCount, RedisExecute, RedisPeerRequest, RedisPeerResponse,
-    RedisReplyRequest,
+    Caller, CountKeys, KeyCount, RedisExecute, RedisPeerRequest, RedisReplyRequest,
 };
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{
@@ -59,7 +59,7 @@ pub trait Backend: Send + Sync {
     fn node_rank(&self) -> u64;
     /// Passes a request to [`Service::answer_peer`](crate::Service::answer_peer) on all other nodes
     /// that are reached.
-    async fn ask_others(&self, request: &RedisPeerRequest) -> Vec<RedisPeerResponse>;
+    async fn ask_others(&self, request: &RedisPeerRequest, absent: AbsentNodes) -> RedisAnswers;
     /// Whether this node has been without a quorum for longer than an election takes.
     fn is_cut_off(&self) -> bool;
     /// Counts a command that this node answers by itself, once the caller's credentials, share and

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cirrus_gateway::AbsentNodes;
 use cirrus_proto::internal::v1::redis_peer_request::Kind;
 use cirrus_proto::internal::v1::{RedisClientCommand, RedisPeerResponse};
 use cirrus_proto::{Failure, Reason};
@@ -59,9 +60,23 @@ async fn run_on_all_nodes(
         arguments: arguments.to_vec(),
     };
     let mut all = run_on_node(&session.tenant, &command)?;
-    for response in peers::try_ask(&session.tenant, Kind::ClientCommand(command)).await? {
+
+    let is_kill = subcommand == "kill";
+    let absent = if is_kill {
+        AbsentNodes::Ask
+    } else {
+        AbsentNodes::Skip
+    };
+    let answers = peers::send(&session.tenant, Kind::ClientCommand(command), absent).await;
+    for response in peers::unless_refused(answers.responses)? {
         all.client_lines.extend(response.client_lines);
         all.affected_clients += response.affected_clients;
+    }
+
+    // KILL's reply says that no such client is left.
+    let is_only_target_found = all.affected_clients > 0 && names_one_client(arguments);
+    if is_kill && !is_only_target_found {
+        peers::check_no_gaps(&answers.gaps)?;
     }
 
     match (subcommand, arguments) {
@@ -71,6 +86,14 @@ async fn run_on_all_nodes(
         ("kill", [_address]) if all.affected_clients == 0 => fail("No such client"),
         ("kill", [_address]) => Ok(Reply::OK),
         _ => Ok(all.affected_clients.into()),
+    }
+}
+
+fn names_one_client(filters: &[Bytes]) -> bool {
+    match filters {
+        [_address] => true,
+        [keyword, _] => is(keyword, "id") || is(keyword, "addr"),
+        _ => false,
     }
 }
 

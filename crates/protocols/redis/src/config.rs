@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::redis_peer_request::Kind;
-use cirrus_proto::internal::v1::{RedisMergeSettings, RedisSetting};
+use cirrus_proto::internal::v1::{RedisMergeSettings, RedisPeerResponse, RedisSetting};
 use cirrus_redis_commands::arguments::{Words, integer, is, lower};
 use cirrus_redis_commands::{Error, Reply, fail, pattern};
 
@@ -48,30 +48,39 @@ pub(crate) async fn get(
     patterns: &[Bytes],
     databases: usize,
 ) -> Result<Reply, Error> {
-    exchange(tenant).await?;
+    let responses = peers::try_ask(tenant, merge_request(tenant)).await?;
+    adopt(tenant, responses);
     tenant.config.lock().get(patterns, databases)
 }
 
 /// `CONFIG SET name value [name value ...]`
 pub(crate) async fn set(tenant: &Tenant, arguments: &[Bytes]) -> Result<Reply, Error> {
+    // All settings are checked first, so that a bad one changes nothing.
+    let changes = parse_changes(Words(arguments))?;
+    if changes.is_empty() {
+        return Ok(Reply::OK);
+    }
+
     // The new versions must be above those of all nodes, whatever their clocks say.
-    exchange(tenant).await?;
-    tenant
-        .config
-        .lock()
-        .set(Words(arguments), tenant.backend.now_ms())?;
-    exchange(tenant).await?;
+    let responses = peers::confirm(tenant, merge_request(tenant)).await?;
+    adopt(tenant, responses);
+
+    tenant.config.lock().set(changes, tenant.backend.now_ms());
+    let responses = peers::confirm(tenant, merge_request(tenant)).await?;
+    adopt(tenant, responses);
     Ok(Reply::OK)
 }
 
-/// Gives this node's settings to the others, and adopts their newer ones.
-async fn exchange(tenant: &Tenant) -> Result<(), Error> {
+/// Returns the request that gives this node's settings to another one, and asks for its own.
+fn merge_request(tenant: &Tenant) -> Kind {
     let settings = tenant.config.lock().changes();
-    let request = Kind::MergeSettings(RedisMergeSettings { settings });
-    for response in peers::try_ask(tenant, request).await? {
+    Kind::MergeSettings(RedisMergeSettings { settings })
+}
+
+fn adopt(tenant: &Tenant, responses: Vec<RedisPeerResponse>) {
+    for response in responses {
         tenant.config.lock().merge(response.settings);
     }
-    Ok(())
 }
 
 #[derive(Default)]
@@ -141,18 +150,7 @@ impl Config {
         settings
     }
 
-    fn set(&mut self, mut words: Words<'_>, now_ms: u64) -> Result<(), Error> {
-        // All settings are checked first, so that a bad one changes nothing.
-        let mut changes = BTreeMap::new();
-        while let Some(name) = words.keyword() {
-            let value = words.value()?;
-            if let Some(threshold) = find_threshold(&name) {
-                changes.insert(threshold, parse_threshold(threshold, value)?);
-            } else {
-                check_fixed(&name, value)?;
-            }
-        }
-
+    fn set(&mut self, changes: BTreeMap<&str, i64>, now_ms: u64) {
         for (name, value) in changes {
             let setting = self.changed_thresholds.entry(name.to_owned()).or_default();
             *setting = RedisSetting {
@@ -161,8 +159,21 @@ impl Config {
                 version: now_ms.max(setting.version + 1),
             };
         }
-        Ok(())
     }
+}
+
+/// Returns the new values of thresholds, by their current names.
+fn parse_changes(mut words: Words<'_>) -> Result<BTreeMap<&'static str, i64>, Error> {
+    let mut changes = BTreeMap::new();
+    while let Some(name) = words.keyword() {
+        let value = words.value()?;
+        if let Some(threshold) = find_threshold(&name) {
+            changes.insert(threshold, parse_threshold(threshold, value)?);
+        } else {
+            check_fixed(&name, value)?;
+        }
+    }
+    Ok(changes)
 }
 
 /// Returns the current name of a threshold, which may be given by its old one.

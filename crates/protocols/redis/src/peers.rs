@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_gateway::{AbsentNodes, RedisAnswers};
 use cirrus_proto::internal::v1::redis_peer_request::Kind;
 use cirrus_proto::internal::v1::{RedisPeerRequest, RedisPeerResponse};
 use cirrus_redis_commands::{Error, fail};
@@ -18,10 +19,10 @@ use crate::{client_commands, totals};
 /// absent for all callers.
 const WORK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the responses of the other nodes that are reached; none in a Redis Cluster.
-pub(crate) async fn ask(tenant: &Tenant, kind: Kind) -> Vec<RedisPeerResponse> {
+/// Sends a request to the other nodes. In a Redis Cluster, it concerns none of them.
+pub(crate) async fn send(tenant: &Tenant, kind: Kind, absent: AbsentNodes) -> RedisAnswers {
     if !tenant.spans_nodes {
-        return Vec::new();
+        return RedisAnswers::default();
     }
 
     let backend = &tenant.backend;
@@ -31,17 +32,46 @@ pub(crate) async fn ask(tenant: &Tenant, kind: Kind) -> Vec<RedisPeerResponse> {
         script_epoch: tenant.scripts.lock().epoch(),
         kind: Some(kind),
     };
-    let responses = backend.ask_others(&request).await;
+    let answers = backend.ask_others(&request, absent).await;
 
-    for response in &responses {
+    for response in &answers.responses {
         tenant.scripts.lock().advance_to(response.script_epoch);
     }
-    responses
+    answers
+}
+
+/// Returns the responses of the other nodes that are reached.
+pub(crate) async fn ask(tenant: &Tenant, kind: Kind) -> Vec<RedisPeerResponse> {
+    send(tenant, kind, AbsentNodes::Skip).await.responses
 }
 
 /// Like [`ask`], but fails if a node refuses the request.
 pub(crate) async fn try_ask(tenant: &Tenant, kind: Kind) -> Result<Vec<RedisPeerResponse>, Error> {
-    let responses = ask(tenant, kind).await;
+    unless_refused(ask(tenant, kind).await)
+}
+
+/// Like [`try_ask`], but also fails unless every node answers. The request must be safe to repeat.
+pub(crate) async fn confirm(tenant: &Tenant, kind: Kind) -> Result<Vec<RedisPeerResponse>, Error> {
+    let answers = send(tenant, kind, AbsentNodes::Ask).await;
+    check_no_gaps(&answers.gaps)?;
+    unless_refused(answers.responses)
+}
+
+/// A node that seems to be dead may only be cut off, and still have its clients and their state.
+pub(crate) fn check_no_gaps(gaps: &[String]) -> Result<(), Error> {
+    if gaps.is_empty() {
+        return Ok(());
+    }
+    fail(format!(
+        "{}. This command needs all nodes. It may have taken effect on some of them, and is safe \
+         to repeat",
+        gaps.join(", and ")
+    ))
+}
+
+pub(crate) fn unless_refused(
+    responses: Vec<RedisPeerResponse>,
+) -> Result<Vec<RedisPeerResponse>, Error> {
     match responses.iter().find(|response| !response.error.is_empty()) {
         Some(refusal) => Err(Error::Reply(refusal.error.clone().into())),
         None => Ok(responses),

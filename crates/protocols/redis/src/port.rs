@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use cirrus_gateway::{Gateway, Messages, RedisResponder, Session, Sessions, Transport};
+use cirrus_gateway::{
+    AbsentNodes, Gateway, Messages, RedisAnswers, RedisResponder, Session, Sessions, Transport,
+};
 use cirrus_limiter::{Limiter, Tenant};
 use cirrus_platform::Stream;
 use cirrus_proto::internal::v1::{
@@ -159,8 +161,8 @@ impl Backend for LoggedIn {
         self.gateway.redis_peers().node_rank()
     }
 
-    async fn ask_others(&self, request: &RedisPeerRequest) -> Vec<RedisPeerResponse> {
-        self.gateway.redis_peers().ask_others(request).await
+    async fn ask_others(&self, request: &RedisPeerRequest, absent: AbsentNodes) -> RedisAnswers {
+        self.gateway.redis_peers().ask_others(request, absent).await
     }
 
     fn is_cut_off(&self) -> bool {

@@ -121,7 +121,7 @@ pub(crate) async fn flush(tenant: &Tenant, options: &[Bytes]) -> Result<Reply, E
 
     for _ in 0..ATTEMPTS {
         let epoch = tenant.scripts.lock().flush(tenant.backend.now_ms());
-        let responses = peers::try_ask(tenant, Kind::FlushScripts(RedisFlushScripts {})).await?;
+        let responses = peers::confirm(tenant, Kind::FlushScripts(RedisFlushScripts {})).await?;
         if responses
             .iter()
             .all(|response| response.script_epoch < epoch)

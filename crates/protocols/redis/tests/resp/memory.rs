@@ -8,6 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use async_trait::async_trait;
 use cirrus_gateway::drain::Drain;
+use cirrus_gateway::{AbsentNodes, RedisAnswers};
 use cirrus_kv::key_counts::{Selection, Tally};
 use cirrus_kv::staged_changes::ReadSet;
 use cirrus_kv::{AnyKey, MemoryShard, MemoryView, ShardHead, Transaction, Value};
@@ -16,7 +17,7 @@ use cirrus_lua_redis::Interpreter;
 use cirrus_proto::internal::v1::redis_commit::Step;
 use cirrus_proto::internal::v1::{
     Caller, CountKeys, KeyCount, RedisCommit, RedisExecute, RedisFinish, RedisPeerRequest,
-    RedisPeerResponse, RedisReplyRequest,
+    RedisReplyRequest,
 };
 use cirrus_proto::limits::Limits;
 use cirrus_proto::routing::routing_key;
@@ -137,8 +138,8 @@ impl Shard {
 pub(crate) struct Node {
     service: Arc<Service>,
     rank: u64,
-    /// Those of all running nodes, by their ranks.
-    services: Arc<Mutex<BTreeMap<u64, Arc<Service>>>>,
+    /// Those of all nodes, by their ranks; `None` for one that is not reached.
+    services: Arc<Mutex<BTreeMap<u64, Option<Arc<Service>>>>>,
     pub(crate) peer_requests: Arc<AtomicUsize>,
     pub(crate) drain: Drain,
     shard: Arc<Mutex<Shard>>,
@@ -222,12 +223,8 @@ impl Node {
 
     /// Decides whether the other nodes reach this one.
     pub(crate) fn set_reachable(&self, is_reachable: bool) {
-        let mut services = self.services.lock();
-        if is_reachable {
-            services.insert(self.rank, self.service.clone());
-        } else {
-            services.remove(&self.rank);
-        }
+        let service = is_reachable.then(|| self.service.clone());
+        self.services.lock().insert(self.rank, service);
     }
 
     /// Replaces the service with one that remembers nothing.
@@ -235,7 +232,7 @@ impl Node {
         let fresh = Node::new();
         self.service = fresh.service;
         self.drain = fresh.drain;
-        self.services.lock().insert(self.rank, self.service.clone());
+        self.set_reachable(true);
     }
 
     pub(crate) fn accept(&self, stream: Box<dyn cirrus_platform::Stream>) {
@@ -318,13 +315,18 @@ impl Backend for Node {
         self.rank
     }
 
-    async fn ask_others(&self, request: &RedisPeerRequest) -> Vec<RedisPeerResponse> {
+    async fn ask_others(&self, request: &RedisPeerRequest, _: AbsentNodes) -> RedisAnswers {
         self.peer_requests.fetch_add(1, Relaxed);
         let mut others = self.services.lock().clone();
         others.remove(&self.rank);
 
         let mut responses = Vec::new();
+        let mut gaps = Vec::new();
         for (rank, service) in others {
+            let Some(service) = service else {
+                gaps.push(format!("node {rank} does not answer"));
+                continue;
+            };
             let backend = Arc::new(Node {
                 rank,
                 service: service.clone(),
@@ -332,7 +334,7 @@ impl Backend for Node {
             });
             responses.push(service.answer_peer(backend, request.clone()).await);
         }
-        responses
+        RedisAnswers { responses, gaps }
     }
 
     fn is_cut_off(&self) -> bool {

@@ -177,7 +177,9 @@ async fn a_missed_flush_neither_revives_old_scripts_nor_drops_new_ones() -> Resu
     connect(&nodes[0]).expect(load, "7").await?;
 
     nodes[2].set_reachable(false);
-    connect(&nodes[0]).expect("SCRIPT FLUSH", "OK").await?;
+    connect(&nodes[0])
+        .expect("SCRIPT FLUSH", "-ERR node 2 does not answer…")
+        .await?;
     nodes[0].restart();
     nodes[2].set_reachable(true);
     for node in &nodes {
@@ -300,6 +302,31 @@ async fn the_scripts_of_a_transaction_reach_the_other_nodes_together() -> Result
     node.restart();
     let run = format!("EVALSHA {} 0", sha1_hex(b"return 19"));
     connect(&other).expect(&run, "19").await
+}
+
+#[tokio::test]
+async fn a_change_that_a_node_has_missed_is_not_acknowledged() -> Result<()> {
+    let nodes = Node::three();
+    let [mut admin, mut worker, _] = nodes.each_ref().map(connect);
+    for (command, reply) in [
+        ("SCRIPT FLUSH", "OK"),
+        ("CONFIG SET stream-node-max-entries 10", "OK"),
+        ("CLIENT KILL TYPE pubsub", "0"),
+        ("CLIENT KILL ID 1", "0"),
+    ] {
+        nodes[2].set_reachable(false);
+        admin
+            .expect(command, "-ERR node 2 does not answer…")
+            .await?;
+        nodes[2].set_reachable(true);
+        admin.expect(command, reply).await?;
+    }
+
+    // These cannot concern the missing node.
+    nodes[2].set_reachable(false);
+    let id = show(&worker.call("CLIENT ID").await?);
+    admin.expect(&format!("CLIENT KILL ID {id}"), "1").await?;
+    admin.expect("CONFIG SET appendonly yes", "OK").await
 }
 
 #[tokio::test]
