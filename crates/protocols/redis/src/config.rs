@@ -1,12 +1,17 @@
-//! CONFIG.
+//! CONFIG. A change succeeds only if all nodes have it. A node that has since joined, restarted or
+//! evicted the caller's profile fetches the settings before it first needs them.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_gateway::{AbsentNodes, RedisAnswers};
+use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::redis_peer_request::Kind;
 use cirrus_proto::internal::v1::{RedisMergeSettings, RedisPeerResponse, RedisSetting};
 use cirrus_redis_commands::arguments::{Words, integer, is, lower};
 use cirrus_redis_commands::{Error, Reply, fail, pattern};
+use tokio::time::Instant;
 
 use crate::peers;
 use crate::tenant::Tenant;
@@ -42,6 +47,12 @@ const THRESHOLDS: [(&str, i64); 10] = [
 ];
 const PATTERNS_MAX: usize = 100;
 
+/// How long the first fetch tries to reach any other node.
+const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
+const FIRST_CONTACT_RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(50));
+/// While a node does not answer, the settings are fetched at most this often.
+const REFETCH_INTERVAL: Duration = Duration::from_secs(1);
+
 /// `CONFIG GET pattern [pattern ...]`
 pub(crate) async fn get(
     tenant: &Tenant,
@@ -71,6 +82,45 @@ pub(crate) async fn set(tenant: &Tenant, arguments: &[Bytes]) -> Result<Reply, E
     Ok(Reply::OK)
 }
 
+/// Adopts the other nodes' settings, if that is due. It does not fail, since a missing node must
+/// not stop a caller's streams and scripts.
+pub(crate) async fn fetch(tenant: &Tenant) {
+    let state = tenant.config.lock().fetch_state;
+    let timeout = match state {
+        FetchState::Unfetched => FIRST_CONTACT_TIMEOUT,
+        _ if state.is_due() => Duration::ZERO,
+        _ => return,
+    };
+
+    let RedisAnswers { responses, gaps } = ask_until_any_answers(tenant, timeout).await;
+    let is_refused = responses.iter().any(|response| !response.error.is_empty());
+    let new_state = if gaps.is_empty() && !is_refused {
+        FetchState::Complete
+    } else if responses.is_empty() {
+        // It takes no time to ask absent nodes.
+        FetchState::RetryAt(Instant::now())
+    } else {
+        FetchState::RetryAt(Instant::now() + REFETCH_INTERVAL)
+    };
+    adopt(tenant, responses);
+    tenant.config.lock().fetch_state = new_state;
+}
+
+/// A node that has just started may have no links yet. The command would then wait for its leader,
+/// and run with the defaults.
+async fn ask_until_any_answers(tenant: &Tenant, timeout: Duration) -> RedisAnswers {
+    let deadline = Instant::now() + timeout;
+    let mut retries = FIRST_CONTACT_RETRY.start();
+    loop {
+        let answers = peers::send(tenant, merge_request(tenant), AbsentNodes::Skip).await;
+        let is_isolated = answers.responses.is_empty() && !answers.gaps.is_empty();
+        if !is_isolated || Instant::now() >= deadline {
+            return answers;
+        }
+        retries.pause().await;
+    }
+}
+
 /// Returns the request that gives this node's settings to another one, and asks for its own.
 fn merge_request(tenant: &Tenant) -> Kind {
     let settings = tenant.config.lock().changes();
@@ -83,12 +133,37 @@ fn adopt(tenant: &Tenant, responses: Vec<RedisPeerResponse>) {
     }
 }
 
+/// Whether a profile has the changes that were made before it existed.
+#[derive(Clone, Copy, Default)]
+enum FetchState {
+    #[default]
+    Unfetched,
+    /// Some node has not answered, and may be the only one that remembers them.
+    RetryAt(Instant),
+    Complete,
+}
+
+impl FetchState {
+    fn is_due(self) -> bool {
+        match self {
+            FetchState::Unfetched => true,
+            FetchState::RetryAt(time) => Instant::now() >= time,
+            FetchState::Complete => false,
+        }
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct Config {
     changed_thresholds: BTreeMap<String, RedisSetting>,
+    fetch_state: FetchState,
 }
 
 impl Config {
+    pub(crate) fn needs_fetch(&self) -> bool {
+        self.fetch_state.is_due()
+    }
+
     /// Returns 0 unless the setting was changed.
     pub(crate) fn stream_block_entries(&self) -> u32 {
         let setting = self.changed_thresholds.get(STREAM_BLOCK_ENTRIES);

@@ -1,7 +1,7 @@
 //! What a request to a shard needs from the other nodes. It is noted for each unit, and done once
 //! for the whole request, so pipelines and concurrent clients share the round trips.
 //!
-//! 1. The scripts that this node lacks are fetched.
+//! 1. The scripts and settings that this node lacks are fetched.
 //! 2. Subscribers are counted. Later, one might have left because of the very message.
 //! 3. The shard runs the request.
 //! 4. The new scripts that have compiled are kept, here and on the other nodes.
@@ -13,7 +13,7 @@ use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{RedisAudience, RedisExecute, RedisTopic};
 use cirrus_proto::v1::{RedisExecuteResponse, RedisResult, RedisScript};
 use cirrus_redis_commands::arguments::is;
-use cirrus_redis_commands::{Error, Reply, names};
+use cirrus_redis_commands::{Error, Kind, Reply, names};
 
 use crate::channels::Family;
 use crate::command::Command;
@@ -21,7 +21,7 @@ use crate::lanes::PendingUnit;
 use crate::script_cache::CachedScript;
 use crate::scripts::{CompiledScripts, NewScript};
 use crate::tenant::Tenant;
-use crate::{pubsub, scripts};
+use crate::{config, pubsub, scripts};
 
 /// This many of a script's keys and arguments are taken for possible channels.
 const GUESSED_CHANNELS_MAX: usize = 16;
@@ -34,6 +34,8 @@ pub(crate) struct PeerWork {
     /// Their hashes, in lower case.
     missing_scripts: Vec<Bytes>,
     new_scripts: Vec<NewScript>,
+    /// Whether it may trim a stream in blocks, whose size this node may not know.
+    needs_settings: bool,
     /// Those of PUBLISH and SPUBLISH.
     channels: Vec<RedisTopic>,
     has_publishing_script: bool,
@@ -65,10 +67,22 @@ impl UnitNeeds {
         command: &Command,
     ) -> Result<(), Error> {
         match command.spec.name {
-            "eval" | "eval_ro" | "script|load" => self.note_source(tenant, index, command)?,
-            "evalsha" | "evalsha_ro" => self.note_hash(tenant, command),
+            "eval" | "eval_ro" | "script|load" => {
+                self.note_source(tenant, index, command)?;
+                self.note_possible_trim(tenant, command);
+            }
+            "evalsha" | "evalsha_ro" => {
+                self.note_hash(tenant, command);
+                self.note_possible_trim(tenant, command);
+            }
             // Only the leader has a function's source.
-            "fcall" => self.note_publishing_script(command),
+            "fcall" => {
+                self.note_publishing_script(command);
+                self.note_possible_trim(tenant, command);
+            }
+            "xadd" | "xtrim" if command.words.iter().any(|word| is(word, "~")) => {
+                self.note_possible_trim(tenant, command);
+            }
             // The leader refuses a longer channel.
             "publish" | "spublish" if command.words[1].len() <= names::CHANNEL_BYTES_MAX => {
                 let channel = pubsub::topic(Family::of(command.spec.name), &command.words[1]);
@@ -81,6 +95,12 @@ impl UnitNeeds {
 
     fn work(&mut self) -> &mut PeerWork {
         self.peer_work.get_or_insert_default()
+    }
+
+    fn note_possible_trim(&mut self, tenant: &Tenant, command: &Command) {
+        if command.spec.kind != Kind::Read && tenant.config.lock().needs_fetch() {
+            self.work().needs_settings = true;
+        }
     }
 
     fn note_source(
@@ -155,6 +175,10 @@ pub(crate) async fn execute(
         .collect();
     let mut compiled = CompiledScripts::new(tenant);
 
+    if work.iter().any(|unit| unit.needs_settings) {
+        Box::pin(config::fetch(tenant)).await;
+        request.stream_block_entries = tenant.config.lock().stream_block_entries();
+    }
     request.scripts.extend(missing_scripts(tenant, &work).await);
     if may_write {
         add_audience(tenant, units, &mut request).await;

@@ -67,6 +67,7 @@ async fn pipelines_share_their_questions_and_known_scripts_ask_none() -> Result<
     let mut client = connect(&node);
     client.expect(&"PUBLISH c m\n".repeat(1000), "0").await?;
     let sha1 = show(&client.call("SCRIPT LOAD \"return 7\"").await?);
+    client.expect(&format!("EVALSHA {sha1} 0"), "7").await?;
     assert!(node.peer_requests.swap(0, Relaxed) < 50);
 
     client
@@ -327,6 +328,57 @@ async fn a_change_that_a_node_has_missed_is_not_acknowledged() -> Result<()> {
     let id = show(&worker.call("CLIENT ID").await?);
     admin.expect(&format!("CLIENT KILL ID {id}"), "1").await?;
     admin.expect("CONFIG SET appendonly yes", "OK").await
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restarted_node_fetches_the_settings_once_before_it_trims() -> Result<()> {
+    let [mut node, other, _] = Node::three();
+    connect(&other)
+        .expect("CONFIG SET stream-node-max-entries 10", "OK")
+        .await?;
+
+    for (trim, length) in [
+        ("XTRIM s MAXLEN ~ 5", "10"),
+        ("MULTI\nXADD s MAXLEN ~ 5 * f v\nEXEC", "11"),
+        (
+            "EVAL \"return redis.call('xtrim', KEYS[1], 'maxlen', '~', 5)\" 1 s",
+            "10",
+        ),
+    ] {
+        node.restart();
+        node.peer_requests.store(0, Relaxed);
+        let mut client = connect(&node);
+        client.call("DEL s").await?;
+        client.call(&"XADD s * f v\n".repeat(30)).await?;
+        assert_eq!(node.peer_requests.load(Relaxed), 0);
+
+        client.call(trim).await?;
+        client.expect("XLEN s", length).await?;
+
+        node.peer_requests.store(0, Relaxed);
+        client.call(trim).await?;
+        assert_eq!(node.peer_requests.load(Relaxed), 0);
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_missing_node_fails_no_trim_and_is_asked_again() -> Result<()> {
+    let mut nodes = Node::three();
+    connect(&nodes[2])
+        .expect("CONFIG SET stream-node-max-entries 10", "OK")
+        .await?;
+    nodes[0].restart();
+    nodes[1].restart();
+    nodes[2].set_reachable(false);
+
+    let mut client = connect(&nodes[0]);
+    client.call(&"XADD s * f v\n".repeat(30)).await?;
+    client.expect("XTRIM s MAXLEN ~ 5", "0").await?;
+
+    nodes[2].set_reachable(true);
+    tokio::time::advance(std::time::Duration::from_secs(1)).await;
+    client.expect("XTRIM s MAXLEN ~ 5", "20").await
 }
 
 #[tokio::test]
