@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
-use cirrus_tests::wait::PATIENCE;
+use cirrus_tests::wait::{PATIENCE, eventually};
 use cirrus_tests::writers::Writers;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
@@ -232,5 +232,30 @@ async fn a_refusal_drops_only_a_stale_item_and_spares_the_next_command() -> Test
     let stats = exchange(address, "stats|").await?;
     assert!(stats.contains("|STAT cmd_set 7|"), "{stats}");
     assert!(stats.contains("|STAT noreply_errors 2|"), "{stats}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_touch_that_has_taken_effect_is_answered_even_without_room() -> TestResult {
+    let cluster = start("[limits]\nanswer_bytes = 524288\nanswer_idle_ms = 600000\n").await?;
+    let address = cluster.memcached_address(1)?;
+    let value = "x".repeat(9000);
+    let writes = format!("ms a 9000|{value}|ms b 9000|{value}|");
+    assert_eq!(exchange(address, &writes).await?, "HD|HD|");
+
+    // A value that never arrives holds all the room for buffers.
+    let mut stalled = TcpStream::connect(address).await?;
+    stalled.write_all(b"ms large 1000000\r\n").await?;
+    eventually("a read finds no room", async || {
+        let reply = exchange(address, "get a|").await?;
+        ensure!(reply.contains("TOO_MANY_REQUESTS"), "{reply:.80}");
+        Ok(())
+    })
+    .await?;
+
+    assert_eq!(
+        exchange(address, "gat -1 a|mg b v T-1|mg a|mg b|").await?,
+        format!("VALUE a 0 9000|{value}|END|VA 9000|{value}|EN|EN|")
+    );
     Ok(())
 }
