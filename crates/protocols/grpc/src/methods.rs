@@ -278,16 +278,22 @@ async fn read_single_message(body: &mut CallBody, bytes_max: usize) -> Result<By
     message.finish()
 }
 
-/// Adds a part to a request's message. One that is too large is refused with a reason, since a
-/// client cannot tell from a bare status code that its request has had no effect.
 #[inline]
 fn add_part(message: &mut OneMessage, part: &[u8], bytes_max: usize) -> Result<(), Status> {
-    let Err(status) = message.push(part) else {
-        return Ok(());
-    };
+    message
+        .push(part)
+        .map_err(|status| explain_refusal(status, message, bytes_max))
+}
+
+/// Gives a reason to the refusal of a message that is too large, since a client cannot tell from a
+/// bare status code that its request has had no effect.
+#[cold]
+pub(super) fn explain_refusal(status: Status, message: &OneMessage, bytes_max: usize) -> Status {
     let bytes = message.announced_bytes().unwrap_or_default();
-    Failure::check_size(Reason::ValueTooLarge, "request", bytes, bytes_max)?;
-    Err(status)
+    match Failure::check_size(Reason::ValueTooLarge, "request", bytes, bytes_max) {
+        Ok(()) => status,
+        Err(failure) => failure.into(),
+    }
 }
 
 /// Turns a body into a stream of requests. Large ones are decoded on other threads.

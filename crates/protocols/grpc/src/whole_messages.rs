@@ -32,7 +32,7 @@ pub(super) enum Expected {
     FromPeer,
 }
 
-/// The body of a gRPC request.
+/// The body of a gRPC request. Each of its frames has bytes of only one message.
 pub(super) struct RequestBody {
     body: Incoming,
     bodies: Arc<Bodies>,
@@ -323,6 +323,25 @@ mod tests {
                 passed == sent && body.held_parts.is_empty(),
                 "{part_bytes} bytes at a time"
             );
+        }
+    }
+
+    #[test]
+    fn no_part_has_bytes_of_two_messages() {
+        let one = message(7);
+        let sent = one.repeat(3);
+        for part_bytes in 1..=sent.len() {
+            let mut body = Splitter::default();
+            for part in sent.chunks(part_bytes) {
+                body.take(Bytes::copy_from_slice(part));
+            }
+
+            let mut offset = 0_usize;
+            for part in body.ready_parts {
+                assert!(offset % one.len() + part.len() <= one.len());
+                offset += part.len();
+            }
+            assert_eq!(offset, sent.len());
         }
     }
 

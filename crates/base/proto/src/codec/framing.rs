@@ -74,6 +74,17 @@ impl OneMessage {
         length(&self.framed)
     }
 
+    /// Returns whether the message is marked as compressed.
+    pub fn is_compressed(&self) -> bool {
+        self.framed.first() == Some(&COMPRESSED)
+    }
+
+    /// Returns whether the whole message has arrived.
+    #[inline]
+    pub fn is_complete(&self) -> bool {
+        length(&self.framed).is_some_and(|length| PREFIX_BYTES + length == self.framed.len())
+    }
+
     /// Adds the body's next part. Once the prefix is there, this allocates memory for the whole
     /// message.
     ///
@@ -81,13 +92,26 @@ impl OneMessage {
     /// OUT_OF_RANGE if the message is too long; INTERNAL if it is compressed, or if more follows
     /// it.
     pub fn push(&mut self, part: &[u8]) -> Result<(), Status> {
+        self.append::<UNCOMPRESSED>(part)
+    }
+
+    /// Like [`Self::push`], for a call that has agreed on compression.
+    ///
+    /// # Errors
+    /// The same, except that the message may be compressed.
+    pub fn push_maybe_compressed(&mut self, part: &[u8]) -> Result<(), Status> {
+        self.append::<COMPRESSED>(part)
+    }
+
+    #[inline]
+    fn append<const FLAG_MAX: u8>(&mut self, part: &[u8]) -> Result<(), Status> {
         self.framed.extend_from_slice(part);
         let Some(length) = length(&self.framed) else {
             return Ok(());
         };
-        if self.framed[0] != UNCOMPRESSED {
+        if self.framed[0] > FLAG_MAX {
             return Err(Status::internal(
-                "the message is marked as compressed, but no compression was agreed on",
+                "the message is marked with a compression that was not agreed on",
             ));
         }
         if length > self.bytes_max {
@@ -106,9 +130,8 @@ impl OneMessage {
     /// # Errors
     /// INTERNAL if the message is missing or incomplete.
     pub fn finish(self) -> Result<Bytes, Status> {
-        let arrived = self.framed.len();
-        let expected = length(&self.framed).map(|length| PREFIX_BYTES + length);
-        if expected != Some(arrived) {
+        if !self.is_complete() {
+            let arrived = self.framed.len();
             return Err(Status::internal(format!(
                 "the body ended after {arrived} bytes, without a whole message"
             )));

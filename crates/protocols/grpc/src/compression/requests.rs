@@ -5,52 +5,46 @@ use std::sync::Arc;
 use bytes::{BufMut as _, Bytes};
 use cirrus_gateway::{Authenticated, Gateway, RequestHead};
 use cirrus_limiter::Permit;
-use cirrus_proto::codec::framing::{self, COMPRESSED, PREFIX_BYTES, UNCOMPRESSED};
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::Failure;
+use cirrus_proto::codec::framing::{OneMessage, PREFIX_BYTES, UNCOMPRESSED};
 use futures::{TryStreamExt as _, stream};
 use http_body::Frame;
-use http_body_util::{BodyExt as _, StreamBody};
+use http_body_util::{BodyExt as _, Full, StreamBody};
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 
 use super::gzip::Compressed;
 use crate::answer::Answer;
-use crate::methods::{Call, CallBody, Method};
+use crate::methods::{Call, CallBody, Method, explain_refusal};
 use crate::whole_messages::{Expected, RequestBody};
 
 /// Passes a call to its method, with plain messages.
 pub(super) async fn decompress_and_serve(method: Method, mut call: Call) -> Result<Answer, Status> {
     let bytes_max = call.message_bytes_max;
-    let reader = match call.body {
-        CallBody::Arriving(body) => Reader {
-            body: Some(body),
-            unread: Bytes::new(),
-            bytes_max,
-        },
-        CallBody::Whole(unread) if method.expected == Expected::One => Reader {
-            body: None,
-            unread,
-            bytes_max,
-        },
+    let message = match call.body {
+        CallBody::Arriving(body) if method.expected == Expected::Stream => {
+            let requests = RequestStream {
+                body: Body::new(body),
+                bytes_max,
+                gateway: call.gateway.clone(),
+                client: call.head.client.clone(),
+                memory: None,
+            };
+            let messages = stream::try_unfold(requests, RequestStream::advance);
+            call.body = CallBody::Decompressed(Box::pin(messages));
+            return (method.serve)(call).await;
+        }
+        CallBody::Arriving(body) => only_message(Body::new(body), bytes_max).await?,
+        CallBody::Whole(body) if method.expected == Expected::One => {
+            only_message(Body::new(Full::new(body)), bytes_max).await?
+        }
         // gRPC-Web has no streams of requests, as the method will say.
         body => return (method.serve)(Call { body, ..call }).await,
     };
 
-    if method.expected == Expected::Stream {
-        let requests = RequestStream {
-            reader,
-            gateway: call.gateway.clone(),
-            client: call.head.client.clone(),
-            memory: None,
-        };
-        let messages = stream::try_unfold(requests, RequestStream::advance);
-        call.body = CallBody::Decompressed(Box::pin(messages));
-        return (method.serve)(call).await;
-    }
-
     // The memory counts until the request is answered.
-    let (message, _memory) = match reader.only_message().await? {
+    let (message, _memory) = match message {
         Message::Plain(message) => (message, None),
         Message::Gzip(compressed) => {
             let bytes = compressed.declared_bytes();
@@ -73,13 +67,9 @@ pub(crate) fn decompress_body(
     body: RequestBody,
     bytes_max: usize,
 ) -> Body {
-    let reader = Reader {
-        body: Some(body),
-        unread: Bytes::new(),
-        bytes_max,
-    };
     let requests = RequestStream {
-        reader,
+        body: Body::new(body),
+        bytes_max,
         gateway,
         client,
         memory: None,
@@ -118,7 +108,9 @@ async fn decompress_by_deadline(
 
 /// A stream of requests. Each is only decompressed when the method asks for it.
 struct RequestStream {
-    reader: Reader,
+    body: Body,
+    /// The limit on a message, both before and after decompression.
+    bytes_max: usize,
     gateway: Arc<Gateway>,
     client: Authenticated,
     /// Counts the latest message, until the method has room for another.
@@ -129,7 +121,7 @@ impl RequestStream {
     /// Returns the next message, and the rest of the stream.
     async fn advance(mut self) -> Result<Option<(Bytes, RequestStream)>, Status> {
         drop(self.memory.take());
-        let compressed = match self.reader.next_message().await? {
+        let compressed = match next_message(&mut self.body, self.bytes_max).await? {
             None => return Ok(None),
             Some(Message::Plain(message)) => return Ok(Some((message, self))),
             Some(Message::Gzip(compressed)) => compressed,
@@ -151,76 +143,44 @@ enum Message {
     Gzip(Compressed),
 }
 
-/// Divides a body into messages.
-struct Reader {
-    /// `None` once everything has arrived.
-    body: Option<RequestBody>,
-    unread: Bytes,
-    /// The limit on a message, both before and after decompression.
-    bytes_max: usize,
+/// Reads a body to its end. It must contain exactly one message.
+async fn only_message(mut body: Body, bytes_max: usize) -> Result<Message, Status> {
+    let Some(message) = next_message(&mut body, bytes_max).await? else {
+        return Err(Status::internal("the body has no message"));
+    };
+    if next_part(&mut body).await?.is_some() {
+        return Err(Status::internal("the body has more than one message"));
+    }
+    Ok(message)
 }
 
-impl Reader {
-    /// Reads the body to its end. It must contain exactly one message.
-    async fn only_message(mut self) -> Result<Message, Status> {
-        let message = self.next_message().await?.ok_or_else(incomplete)?;
-        if self.has_more().await? {
-            return Err(Status::internal("the body has more than one message"));
+/// Collects the next message. [`RequestBody`] has already cut the parts where messages end.
+async fn next_message(body: &mut Body, bytes_max: usize) -> Result<Option<Message>, Status> {
+    let mut collected: Option<OneMessage> = None;
+    while let Some(part) = next_part(body).await? {
+        let message = collected.get_or_insert_with(|| OneMessage::new(bytes_max));
+        if let Err(status) = message.push_maybe_compressed(&part) {
+            return Err(explain_refusal(status, message, bytes_max));
         }
-        Ok(message)
-    }
-
-    async fn next_message(&mut self) -> Result<Option<Message>, Status> {
-        if !self.has_more().await? {
-            return Ok(None);
-        }
-        let prefix = self.read_exactly(PREFIX_BYTES).await?;
-        let length = framing::length(&prefix).ok_or_else(incomplete)?;
-        Failure::check_size(Reason::ValueTooLarge, "request", length, self.bytes_max)?;
-
-        let data = self.read_exactly(length).await?;
-        match prefix[0] {
-            UNCOMPRESSED => Ok(Some(Message::Plain(data))),
-            COMPRESSED => Ok(Some(Message::Gzip(Compressed::new(data, self.bytes_max)?))),
-            flag => Err(Status::internal(format!(
-                "the message's compression flag is {flag}, and not 0 or 1"
-            ))),
+        if message.is_complete() {
+            break;
         }
     }
 
-    /// Returns a copy of the next bytes. It can allocate in advance, since [`RequestBody`] holds
-    /// back a large message's prefix until the message is complete.
-    async fn read_exactly(&mut self, count: usize) -> Result<Bytes, Status> {
-        let mut data: Vec<u8> = Vec::with_capacity(count);
-        while data.len() < count {
-            if !self.has_more().await? {
-                return Err(incomplete());
-            }
-            let available = self.unread.len().min(count - data.len());
-            data.extend_from_slice(&self.unread.split_to(available));
+    match collected {
+        None => Ok(None),
+        Some(message) if message.is_compressed() => {
+            let compressed = Compressed::new(message.finish()?, bytes_max)?;
+            Ok(Some(Message::Gzip(compressed)))
         }
-        Ok(data.into())
-    }
-
-    /// Waits until there are unread bytes, or the body has ended.
-    async fn has_more(&mut self) -> Result<bool, Status> {
-        while self.unread.is_empty() {
-            let Some(body) = &mut self.body else {
-                return Ok(false);
-            };
-            let frame = body.frame().await.transpose()?;
-            match frame {
-                // A frame without data has trailers, which mean nothing in a request.
-                Some(frame) => self.unread = frame.into_data().unwrap_or_default(),
-                None => self.body = None,
-            }
-        }
-        Ok(true)
+        Some(message) => Ok(Some(Message::Plain(message.finish()?))),
     }
 }
 
-fn incomplete() -> Status {
-    Status::internal("the body ended without a whole message")
+/// Returns `None` at the body's end, or at its trailers, which mean nothing in a request.
+async fn next_part(body: &mut Body) -> Result<Option<Bytes>, Status> {
+    let frame = body.frame().await.transpose()?;
+    Ok(frame.and_then(|frame| frame.into_data().ok()))
 }
 
 #[cfg(test)]
@@ -228,12 +188,8 @@ mod tests {
     use super::*;
 
     async fn read(body: &[u8]) -> Result<Message, Status> {
-        let reader = Reader {
-            body: None,
-            unread: Bytes::copy_from_slice(body),
-            bytes_max: 2,
-        };
-        reader.only_message().await
+        let body = Full::new(Bytes::copy_from_slice(body));
+        only_message(Body::new(body), 2).await
     }
 
     #[tokio::test]
