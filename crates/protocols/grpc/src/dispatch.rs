@@ -22,7 +22,7 @@ use tonic_health::server::HealthReporter;
 use tower_service::Service as _;
 
 use super::answer::{Answer, AnswerBody};
-use super::compression::{Compression, decompress_body};
+use super::compression::{Compression, ENCODING, decompress_small_body, decompress_stream_body};
 use super::methods::{self, Call, CallBody, Method, Pending};
 use super::whole_messages::{Expected, RequestBody};
 use super::{standard_services, timeout};
@@ -299,14 +299,19 @@ impl Dispatcher {
         request.extensions_mut().insert(info);
         let bodies = self.gateway.bodies().clone();
         let tenant = tenant.unwrap_or(Tenant::NONE);
-        let request = request.map(|body| RequestBody::new(body, bodies, tenant, expected));
+        let mut request = request.map(|body| RequestBody::new(body, bodies, tenant, expected));
 
         let response = match client {
-            // A health check has only one message, and must not wait behind strangers' work.
-            Some(client) if expected == Expected::Stream && compression != Compression::Off => {
-                let gateway = self.gateway.clone();
+            Some(client) if compression != Compression::Off => {
+                request.headers_mut().remove(ENCODING);
                 let bytes_max = standard_services::REQUEST_BYTES_MAX;
-                let plain = request.map(|body| decompress_body(gateway, client, body, bytes_max));
+                let plain = request.map(|body| {
+                    if expected == Expected::Stream {
+                        decompress_stream_body(self.gateway.clone(), client, body, bytes_max)
+                    } else {
+                        decompress_small_body(body, bytes_max)
+                    }
+                });
                 self.other_services.clone().call(plain)
             }
             _ => self.other_services.clone().call(request),

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use tonic::codec::CompressionEncoding::Gzip;
 use tonic::service::Routes;
 use tonic_health::pb::health_server::{self, HealthServer};
 use tonic_health::server::{HealthReporter, HealthService};
@@ -12,8 +11,8 @@ use tonic_reflection::server::{Builder, Error};
 use crate::methods;
 
 /// Maximum size of a request, before and after decompression. A request only has a name or two.
-/// The limit is low because tonic decompresses health checks on the runtime's threads, and because
-/// it quotes an unknown name in its error, which must fit into the headers.
+/// The limit is low because health checks are decompressed on the runtime's threads, and because
+/// tonic quotes an unknown name in its error, which must fit into the headers.
 pub(super) const REQUEST_BYTES_MAX: usize = 512;
 
 /// Returns the full names of all services that clients can call.
@@ -32,16 +31,13 @@ pub fn public_services() -> BTreeSet<String> {
 /// Adds the standard services to the routes.
 pub(super) fn add_to(routes: Routes, reporter: HealthReporter) -> Result<Routes, Error> {
     let health = HealthServer::new(HealthService::from_health_reporter(reporter))
-        .accept_compressed(Gzip)
         .max_decoding_message_size(REQUEST_BYTES_MAX);
     let reflection = descriptors()
         .build_v1()?
-        .accept_compressed(Gzip)
         .max_decoding_message_size(REQUEST_BYTES_MAX);
     // Most released clients of the reflection service still use v1alpha.
     let earlier_reflection = descriptors()
         .build_v1alpha()?
-        .accept_compressed(Gzip)
         .max_decoding_message_size(REQUEST_BYTES_MAX);
 
     Ok(routes

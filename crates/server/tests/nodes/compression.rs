@@ -6,7 +6,6 @@ use cirrus_proto::v1::pipeline_response::Response as Answered;
 use cirrus_proto::v1::security_client::SecurityClient;
 use cirrus_proto::v1::{EnrollRequest, PipelineRequest, ScanRequest};
 use futures::TryStreamExt as _;
-use tonic::Code;
 use tonic::codec::CompressionEncoding::Gzip;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
@@ -69,6 +68,6 @@ async fn gzip_lets_no_anonymous_client_exceed_a_limit() {
         service: "s".repeat(10_000),
     };
     let refusal = health.check(request).await.unwrap_err();
-    assert_eq!(refusal.code(), Code::ResourceExhausted);
+    assert_eq!(reason(&refusal), Reason::ValueTooLarge);
     node.stop().await;
 }

@@ -1,20 +1,27 @@
 //! Compresses and decompresses one message, within limits on memory and time.
+//!
+//! Decompression uses zlib-rs, whose tables for deflate's fixed codes are constants. flate2's
+//! default back end builds them for each block, which takes microseconds for ten bits of input.
 
 use std::fmt::Display;
-use std::io::{self, BufReader, Read, Write as _};
+use std::io::{self, Write as _};
 use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_platform::threads::CpuTimer;
 use cirrus_proto::{Failure, Reason};
-use flate2::bufread::MultiGzDecoder;
 use flate2::write::GzEncoder;
+use zlib_rs::{Inflate, InflateFlush, Status};
 
 /// The first bytes of all gzip data.
 const MAGIC: [u8; 2] = [0x1f, 0x8b];
-/// Maximum processor time for decompressing a message. The limit on its size is not enough, since
-/// millions of empty blocks take time without producing anything.
+/// zlib's notation for a gzip header (16) and a window of up to 2^15 bytes.
+const GZIP_WINDOW_BITS: u8 = 16 + 15;
+/// Maximum processor time for decompressing a message. Only megabytes of tiny blocks, each with
+/// codes of its own, come near it.
 const CPU_TIME_MAX: Duration = Duration::from_secs(2);
+/// The time is checked after each piece of input of this size.
+const PIECE_BYTES: usize = 64 * 1024;
 
 /// A compressed message that claims to be within its method's limit.
 pub(super) struct Compressed {
@@ -47,44 +54,49 @@ impl Compressed {
 
     /// Returns the message, if it has exactly the declared size.
     pub(super) fn decompress(self) -> Result<Bytes, Failure> {
-        let input = TimedInput {
-            rest: &self.data,
-            timer: CpuTimer::start(),
-        };
-        // Asking for one more byte either exposes a false size, or reaches the checksum.
-        let room = self.declared_bytes + 1;
-        let mut message = Vec::with_capacity(room);
-        // Unlike `GzDecoder`, this does not ignore what follows the first member.
-        MultiGzDecoder::new(BufReader::new(input))
-            .take(room as u64)
-            .read_to_end(&mut message)
-            .map_err(malformed)?;
-
-        if message.len() != self.declared_bytes {
+        // Room for one more byte either exposes a false size, or lets it reach the checksum.
+        let mut message = vec![0_u8; self.declared_bytes + 1];
+        if inflate(&self.data, &mut message)? != self.declared_bytes {
             return Err(malformed(format!(
                 "it does not have the {} bytes that its gzip trailer declares",
                 self.declared_bytes
             )));
         }
+        message.truncate(self.declared_bytes);
         Ok(message.into())
     }
 }
 
-/// A decoder's input, which fails once the decoder has used up its time.
-struct TimedInput<'a> {
-    rest: &'a [u8],
-    timer: CpuTimer,
-}
+/// Decompresses one gzip member until it ends or `output` is full. Returns the bytes written.
+fn inflate(data: &[u8], output: &mut [u8]) -> Result<usize, Failure> {
+    let timer = CpuTimer::start();
+    let expects_header = true;
+    let mut decoder = Inflate::new(expects_header, GZIP_WINDOW_BITS);
+    let mut unread = data;
+    let mut written = 0_usize;
 
-impl Read for TimedInput<'_> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.timer.used() > CPU_TIME_MAX {
-            return Err(io::Error::other(format!(
+    while written < output.len() {
+        if timer.used() > CPU_TIME_MAX {
+            return Err(malformed(format!(
                 "it takes more than {CPU_TIME_MAX:?} of processor time, the limit"
             )));
         }
-        self.rest.read(buffer)
+
+        let piece = &unread[..unread.len().min(PIECE_BYTES)];
+        let status = decoder
+            .decompress(piece, &mut output[written..], InflateFlush::NoFlush)
+            .map_err(|error| malformed(decoder.error_message().unwrap_or(error.as_str())))?;
+        unread = &data[decoder.total_in() as usize..];
+        written = decoder.total_out() as usize;
+
+        match status {
+            Status::Ok => {}
+            Status::StreamEnd if unread.is_empty() => break,
+            Status::StreamEnd => return Err(malformed("more follows its first gzip member")),
+            Status::BufError => return Err(malformed("it is incomplete")),
+        }
     }
+    Ok(written)
 }
 
 fn malformed(problem: impl Display) -> Failure {
@@ -113,6 +125,37 @@ mod tests {
             let message = vec![7_u8; length];
             assert_eq!(decompress(&compress(&message).unwrap()).unwrap(), message);
         }
+    }
+
+    #[test]
+    fn an_encoder_may_use_any_level_name_its_file_and_flush_at_any_time() {
+        let message: Vec<u8> = (0..50_000_u32).flat_map(u32::to_le_bytes).collect();
+        for level in [0, 1, 6] {
+            for flushed_bytes in [50, message.len()] {
+                let mut encoder = flate2::GzBuilder::new()
+                    .filename("name")
+                    .write(Vec::<u8>::new(), flate2::Compression::new(level));
+                for part in message.chunks(flushed_bytes) {
+                    encoder.write_all(part).unwrap();
+                    encoder.flush().unwrap();
+                }
+
+                let data = Bytes::from(encoder.finish().unwrap());
+                let compressed = Compressed::new(data, message.len()).unwrap();
+                assert_eq!(compressed.decompress().unwrap(), message);
+            }
+        }
+    }
+
+    #[test]
+    fn two_million_empty_blocks_stay_within_the_limit_on_processor_time() {
+        let empty = compress(b"").unwrap();
+        let (header, end) = empty.split_at(10);
+        let four_empty_blocks = [0x02_u8, 0x08, 0x20, 0x80, 0x00];
+        let blocks = four_empty_blocks.repeat(500_000);
+
+        let data = [header, blocks.as_slice(), end].concat();
+        assert!(decompress(&data).unwrap().is_empty());
     }
 
     #[test]

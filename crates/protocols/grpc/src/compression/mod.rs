@@ -1,7 +1,7 @@
 //! Serves calls that use gzip (docs/decisions/0129).
 //!
 //! Compression is a layer around a method, which only sees plain messages. All its work runs on the
-//! gateway's threads for parsing, at the caller's cost.
+//! gateway's threads for parsing, at the caller's cost. Only health checks are an exception.
 //!
 //! Source: "gRPC Compression" (<https://github.com/grpc/grpc/blob/master/doc/compression.md>).
 
@@ -15,9 +15,9 @@ use tonic::metadata::MetadataValue;
 
 use crate::methods::{Call, Method, Pending};
 use answers::Compressor;
-pub(crate) use requests::decompress_body;
+pub(crate) use requests::{decompress_small_body, decompress_stream_body};
 
-const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
+pub(crate) const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
 const GZIP: &str = "gzip";
 const SUPPORTED: &str = "gzip,identity";

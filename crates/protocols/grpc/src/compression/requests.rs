@@ -59,9 +59,23 @@ pub(super) async fn decompress_and_serve(method: Method, mut call: Call) -> Resu
     (method.serve)(call).await
 }
 
-/// Returns a stream's body with plain messages, for a service of tonic, which would otherwise
-/// decompress them on the runtime's threads.
-pub(crate) fn decompress_body(
+/// Returns the body of a request to the health service, with a plain message. It must not wait
+/// behind strangers' work, so it is decompressed on the runtime's thread. That takes microseconds,
+/// if `bytes_max` is a few hundred.
+pub(crate) fn decompress_small_body(body: RequestBody, bytes_max: usize) -> Body {
+    let body = Body::new(body);
+    let frame = async move {
+        let message = match only_message(body, bytes_max).await? {
+            Message::Plain(message) => message,
+            Message::Gzip(compressed) => compressed.decompress()?,
+        };
+        Ok::<_, Status>(Frame::data(with_prefix(&message)))
+    };
+    Body::new(StreamBody::new(stream::once(frame)))
+}
+
+/// Returns a stream's body with plain messages, for a service of tonic.
+pub(crate) fn decompress_stream_body(
     gateway: Arc<Gateway>,
     client: Authenticated,
     body: RequestBody,
