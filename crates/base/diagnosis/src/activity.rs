@@ -29,8 +29,8 @@ pub fn account_of(principal: Principal<'_>) -> String {
     }
 }
 
-/// Work that can be killed until it calls [`Activity::begin_commit`].
-pub struct Activity {
+/// Work that can be killed until it calls [`KillableWork::begin_commit`].
+pub struct KillableWork {
     listing: v1::Activity,
     registered_at: Instant,
     /// Only set while `state` is locked.
@@ -47,9 +47,9 @@ struct State {
     describe: Option<Box<dyn Fn() -> String + Send>>,
 }
 
-impl Activity {
-    pub(crate) fn new(listing: v1::Activity) -> Activity {
-        Activity {
+impl KillableWork {
+    pub(crate) fn new(listing: v1::Activity) -> KillableWork {
+        KillableWork {
             listing,
             registered_at: Instant::now(),
             is_killed: AtomicBool::new(false),
@@ -164,23 +164,23 @@ mod tests {
 
     #[test]
     fn killed_work_never_invites_a_retry() {
-        let reason_of = |activity: &Activity| {
+        let reason_of = |activity: &KillableWork| {
             let failure = Failure::new(Reason::NoLeader, "the shard is being split");
             activity.conclude::<()>(Err(failure)).unwrap_err().reason
         };
 
-        let killed = Activity::new(v1::Activity::default());
+        let killed = KillableWork::new(v1::Activity::default());
         assert!(killed.kill());
         assert_eq!(reason_of(&killed), Reason::CallKilled);
 
-        let retried = Activity::new(v1::Activity::default());
+        let retried = KillableWork::new(v1::Activity::default());
         assert_eq!(reason_of(&retried), Reason::NoLeader);
         assert!(!retried.kill());
     }
 
     #[test]
     fn either_the_kill_or_the_commit_wins() {
-        let activity = Activity::new(v1::Activity::default());
+        let activity = KillableWork::new(v1::Activity::default());
         activity.begin_commit().unwrap();
         assert!(!activity.kill());
         activity.check().unwrap();

@@ -23,9 +23,9 @@ mod profile;
 mod scope;
 mod tally;
 
-pub use activity::{Activity, account_of, listing};
+pub use activity::{KillableWork, account_of, listing};
 pub use handlers::HandlerRun;
 pub use monitor::{Monitor, Registration, Window};
 pub use profile::{Line, wants_sample};
-pub use scope::{Scope, with_scope};
+pub use scope::{MonitorScope, with_scope};
 pub use tally::{Access, NAME_BYTES_MAX, Tally, short_name};

@@ -9,7 +9,7 @@ use cirrus_proto::internal::v1::NodeActivity;
 use cirrus_proto::{Failure, Reason, v1};
 use parking_lot::Mutex;
 
-use crate::activity::Activity;
+use crate::activity::KillableWork;
 use crate::handlers::HandlerRun;
 use crate::tally::Tally;
 
@@ -30,7 +30,7 @@ pub struct Monitor {
     is_observed: AtomicBool,
     windows: Mutex<BTreeMap<u64, Tally>>,
     /// Each kind of work has its own limit, and these bound the map.
-    activities: Mutex<BTreeMap<u64, Arc<Activity>>>,
+    activities: Mutex<BTreeMap<u64, Arc<KillableWork>>>,
     handler_listener: OnceLock<HandlerListener>,
 }
 
@@ -88,7 +88,7 @@ impl Monitor {
     /// Lists some work until the result is dropped. The listing's age is that until now.
     pub fn register(self: &Arc<Self>, listing: v1::Activity) -> Registration {
         let number = self.next_number.fetch_add(1, Relaxed);
-        let activity = Arc::new(Activity::new(listing));
+        let activity = Arc::new(KillableWork::new(listing));
         self.activities.lock().insert(number, activity.clone());
         Registration {
             monitor: self.clone(),
@@ -152,24 +152,24 @@ impl Drop for Window<'_> {
     }
 }
 
-/// Keeps an [`Activity`] listed.
+/// Keeps some [`KillableWork`] listed.
 pub struct Registration {
     monitor: Arc<Monitor>,
     number: u64,
-    activity: Arc<Activity>,
+    activity: Arc<KillableWork>,
 }
 
 impl Registration {
     /// Returns the activity for another task or thread. That does not keep it listed.
-    pub fn share(&self) -> Arc<Activity> {
+    pub fn share(&self) -> Arc<KillableWork> {
         self.activity.clone()
     }
 }
 
 impl Deref for Registration {
-    type Target = Activity;
+    type Target = KillableWork;
 
-    fn deref(&self) -> &Activity {
+    fn deref(&self) -> &KillableWork {
         &self.activity
     }
 }

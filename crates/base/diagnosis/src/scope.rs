@@ -10,12 +10,12 @@ use cirrus_proto::Principal;
 use cirrus_proto::v1::{self, HotLine, HotProcedure};
 use tokio::time::Instant;
 
-use crate::activity::Activity;
+use crate::activity::KillableWork;
 use crate::monitor::{Monitor, Registration};
 use crate::profile::{Line, Profile};
 
 thread_local! {
-    /// Points to the scope of the innermost [`Scope::run`].
+    /// Points to the scope of the innermost [`MonitorScope::run`].
     static CURRENT: Cell<*const ()> = const { Cell::new(ptr::null()) };
 }
 
@@ -31,15 +31,15 @@ impl Drop for Outer {
 
 /// Calls `question` with this thread's scope. Returns `None` if there is none.
 #[allow(unsafe_code)]
-pub fn with_scope<R>(question: impl FnOnce(&Scope<'_>) -> R) -> Option<R> {
-    // SAFETY: the pointer is only set while `Scope::run` borrows the scope, and the type of
-    // `question` lets no reference escape.
-    let scope = unsafe { CURRENT.get().cast::<Scope<'_>>().as_ref() };
+pub fn with_scope<R>(question: impl FnOnce(&MonitorScope<'_>) -> R) -> Option<R> {
+    // SAFETY: the pointer is only set while `MonitorScope::run` borrows the scope, and the type
+    // of `question` lets no reference escape.
+    let scope = unsafe { CURRENT.get().cast::<MonitorScope<'_>>().as_ref() };
     scope.map(question)
 }
 
 /// One run of users' code.
-pub struct Scope<'a> {
+pub struct MonitorScope<'a> {
     /// The node's monitor.
     pub monitor: &'a Arc<Monitor>,
     /// For whom the code runs.
@@ -58,11 +58,11 @@ struct MeasuredCall {
     profile: RefCell<Profile>,
 }
 
-impl<'a> Scope<'a> {
+impl<'a> MonitorScope<'a> {
     /// Creates a scope that measures no call, and lists no statements.
     #[inline]
-    pub fn new(monitor: &'a Arc<Monitor>, principal: Principal<'a>) -> Scope<'a> {
-        Scope {
+    pub fn new(monitor: &'a Arc<Monitor>, principal: Principal<'a>) -> MonitorScope<'a> {
+        MonitorScope {
             monitor,
             principal,
             lists_statements: false,
@@ -103,7 +103,7 @@ impl<'a> Scope<'a> {
     }
 
     /// Lists the running statement, until [`Self::unlist_statement`] or the scope's end.
-    pub fn list_statement(&self, listing: v1::Activity) -> Arc<Activity> {
+    pub fn list_statement(&self, listing: v1::Activity) -> Arc<KillableWork> {
         let registration = self.monitor.register(listing);
         let activity = registration.share();
         self.statement.set(Some(registration));
@@ -128,7 +128,7 @@ impl<'a> Scope<'a> {
     }
 }
 
-impl Drop for Scope<'_> {
+impl Drop for MonitorScope<'_> {
     #[inline]
     fn drop(&mut self) {
         if let Some(call) = &self.call {

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use cirrus_diagnosis::{Monitor, Scope};
+use cirrus_diagnosis::{Monitor, MonitorScope};
 use cirrus_guarded_stack::Cause;
 use cirrus_platform::SystemClock;
 use cirrus_proto::internal::v1::{CallerKind, Incident};
@@ -155,7 +155,7 @@ impl Quarantine {
             return Err(self.record(suspect, Cause::Fault { signal: "SIGSEGV" }));
         }
 
-        let mut scope = Scope::new(&self.monitor, suspect.principal);
+        let mut scope = MonitorScope::new(&self.monitor, suspect.principal);
         scope.lists_statements = matches!(suspect.code, Code::Sql(_));
         if self.monitor.is_observed()
             && let Some(procedure) = suspect.code.procedure()

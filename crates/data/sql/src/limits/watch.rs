@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cirrus_diagnosis::{Activity, listing, short_name, with_scope};
+use cirrus_diagnosis::{KillableWork, listing, short_name, with_scope};
 use cirrus_proto::Failure;
 use cirrus_proto::v1::{self, ActivityKind, HotStatement};
 
@@ -26,7 +26,7 @@ pub(crate) struct StatementWatch<'a> {
     /// A copy of that statement, since SQLite's callbacks cannot borrow it.
     sql: RefCell<String>,
     double_quotes: Cell<DoubleQuotes>,
-    listed: RefCell<Option<Arc<Activity>>>,
+    listed: RefCell<Option<Arc<KillableWork>>>,
     rows_scanned: Cell<u64>,
 }
 
@@ -91,7 +91,7 @@ impl<'a> StatementWatch<'a> {
         false
     }
 
-    fn list(&self, age: Duration) -> Option<Arc<Activity>> {
+    fn list(&self, age: Duration) -> Option<Arc<KillableWork>> {
         let database = self.database?;
         let description = normalize(&self.sql.borrow(), self.double_quotes.get());
         with_scope(|scope| {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cirrus_diagnosis::Activity;
+use cirrus_diagnosis::KillableWork;
 use cirrus_kv::named_database;
 use cirrus_platform::chance::Seed;
 use cirrus_proto::Failure;
@@ -267,7 +267,7 @@ impl SqlConnections {
 /// Waits until this node no longer leads the shard, or an operator kills the transaction.
 async fn wait_until_lost(
     leader: &mut watch::Receiver<LeaderView>,
-    activity: Option<Arc<Activity>>,
+    activity: Option<Arc<KillableWork>>,
 ) {
     let killed = async {
         match &activity {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_diagnosis::{Activity, Registration};
+use cirrus_diagnosis::{KillableWork, Registration};
 use cirrus_kv::named_database;
 use cirrus_platform::chance::{Generator, Seed, Source};
 use cirrus_proto::internal::v1::command::Kind;
@@ -361,7 +361,7 @@ fn execute_on_copy(
     target: &Target,
     execute: SqlExecute,
     seed: Option<Seed>,
-    activity: &Activity,
+    activity: &KillableWork,
 ) -> Result<PendingExecute, Failure> {
     let CopyAndSchema { mut copy, schema } = target.copy()?;
     // An `Execute` is one SQL request, so the executor's run has drawn from the first generator.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_diagnosis::Activity;
+use cirrus_diagnosis::KillableWork;
 use cirrus_proto::Failure;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::SqlConnection;
@@ -104,7 +104,7 @@ impl ServerConnection {
     }
 
     /// Returns what operators see of the open transaction.
-    pub(super) fn activity(&self) -> Option<Arc<Activity>> {
+    pub(super) fn activity(&self) -> Option<Arc<KillableWork>> {
         Some(self.transaction.as_ref()?.activity.as_ref()?.share())
     }
 

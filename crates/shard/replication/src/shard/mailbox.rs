@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_diagnosis::{Activity, NAME_BYTES_MAX};
+use cirrus_diagnosis::{KillableWork, NAME_BYTES_MAX};
 use cirrus_kv::transactions::Boundary;
 use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_proto::internal::v1::command::Kind;
@@ -139,7 +139,7 @@ impl Envelope {
 
     /// Returns what operators see of the transaction across shards of which this is a run.
     #[inline]
-    pub(crate) fn activity(&self) -> Option<&Activity> {
+    pub(crate) fn activity(&self) -> Option<&KillableWork> {
         self.run.as_ref()?.activity.as_deref()
     }
 

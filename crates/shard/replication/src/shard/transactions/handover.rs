@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cirrus_diagnosis::{Activity, Monitor, Registration, listing};
+use cirrus_diagnosis::{KillableWork, Monitor, Registration, listing};
 use cirrus_kv::transactions::Needs;
 use cirrus_proto::internal::v1::{Age, Command};
 use cirrus_proto::v1::{self, ActivityKind};
@@ -20,7 +20,7 @@ pub struct Handover {
     /// What the run has missed.
     pub needs: Needs,
     /// Set by [`Handover::register`].
-    pub activity: Option<Arc<Activity>>,
+    pub activity: Option<Arc<KillableWork>>,
     pub(crate) envelope: Box<Envelope>,
     pub(crate) guard: PlaceGuard,
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use cirrus_diagnosis::Activity;
+use cirrus_diagnosis::KillableWork;
 use cirrus_kv::transactions::{Needs, RemoteData, commits};
 use cirrus_kv::{MemoryView, ShardHead, Transaction};
 use cirrus_proto::cipher::Sealer;
@@ -74,7 +74,7 @@ pub(crate) struct Run {
     pub(crate) remote: Arc<RemoteData>,
     /// If it holds locks, it waits for others only until then.
     pub(crate) parks_until: Option<Instant>,
-    pub(crate) activity: Option<Arc<Activity>>,
+    pub(crate) activity: Option<Arc<KillableWork>>,
     discarded: Mutex<Option<RunOutcome>>,
     commit: Mutex<Option<Box<StoredCommit>>>,
 }
