@@ -5,17 +5,22 @@
 //! name with more than 2 / capacity of all weight always stays, however late it first appears.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::hash::BuildHasher as _;
 
 use bytes::Bytes;
 use cirrus_proto::v1::{HotLine, HotName, HotProcedure, HotStatement, TopResponse};
+use hashbrown::{DefaultHashBuilder, HashTable};
 
 /// The names of users and keys are cut to this length.
 pub const NAME_BYTES_MAX: usize = 256;
 
 /// Copies the beginning of a name. A slice would keep its whole request in memory.
 pub fn short_name(name: &[u8]) -> Bytes {
-    Bytes::copy_from_slice(&name[..name.len().min(NAME_BYTES_MAX)])
+    Bytes::copy_from_slice(beginning_of(name))
+}
+
+fn beginning_of(name: &[u8]) -> &[u8] {
+    &name[..name.len().min(NAME_BYTES_MAX)]
 }
 
 /// What a request may do to the names in it.
@@ -55,12 +60,12 @@ impl Tally {
 
     /// Counts a request for a user.
     pub fn add_user(&mut self, user: &[u8], access: Access) {
-        self.users.add(&one_request(user, access));
+        self.users.add_request(user, access);
     }
 
     /// Counts a request for a key.
     pub fn add_key(&mut self, key: &[u8], access: Access) {
-        self.keys.add(&one_request(key, access));
+        self.keys.add_request(key, access);
     }
 
     /// Counts runs of a statement.
@@ -105,19 +110,11 @@ impl Tally {
     }
 }
 
-fn one_request(name: &[u8], access: Access) -> HotName {
-    HotName {
-        name: short_name(name),
-        shard_id: 0,
-        reads: u64::from(access == Access::Read),
-        writes: u64::from(access == Access::Write),
-    }
-}
+/// The fields that identify a row. If one is enough, the second is empty.
+type Name<'r> = [&'r [u8]; 2];
 
 trait Row: Clone {
-    type Name: Ord;
-
-    fn name(&self) -> Self::Name;
+    fn name(&self) -> Name<'_>;
 
     /// Returns the number by which rows are ranked.
     fn weight(&self) -> u64;
@@ -131,8 +128,16 @@ struct Scored<R> {
     score: u64,
 }
 
+impl<R: Row> Scored<R> {
+    fn absorb(&mut self, other: &R) {
+        self.row.absorb(other);
+        self.score += other.weight();
+    }
+}
+
 struct Table<R: Row> {
-    rows: BTreeMap<R::Name, Scored<R>>,
+    rows: HashTable<Scored<R>>,
+    hasher: DefaultHashBuilder,
     capacity: usize,
     has_dropped: bool,
 }
@@ -140,26 +145,35 @@ struct Table<R: Row> {
 impl<R: Row> Table<R> {
     fn new(capacity: usize) -> Self {
         Table {
-            rows: BTreeMap::new(),
+            rows: HashTable::new(),
+            hasher: DefaultHashBuilder::default(),
             capacity,
             has_dropped: false,
         }
     }
 
     fn add(&mut self, row: &R) {
-        let name = row.name();
-        let score = row.weight();
-        if let Some(known) = self.rows.get_mut(&name) {
-            known.row.absorb(row);
-            known.score += score;
-            return;
+        match self.find(row.name()) {
+            Some(known) => known.absorb(row),
+            None => self.insert(row.clone()),
         }
+    }
 
+    fn find(&mut self, name: Name<'_>) -> Option<&mut Scored<R>> {
+        let hash = self.hasher.hash_one(name);
+        self.rows.find_mut(hash, |known| known.row.name() == name)
+    }
+
+    /// Adds a row whose name is new.
+    fn insert(&mut self, row: R) {
         if self.rows.len() >= self.capacity {
             self.drop_lighter_half();
         }
-        let row = row.clone();
-        self.rows.insert(name, Scored { row, score });
+
+        let score = row.weight();
+        let scored = Scored { row, score };
+        let hash_of = |scored: &Scored<R>| self.hasher.hash_one(scored.row.name());
+        self.rows.insert_unique(hash_of(&scored), scored, hash_of);
     }
 
     fn add_all(&mut self, rows: &[R]) {
@@ -169,11 +183,11 @@ impl<R: Row> Table<R> {
     }
 
     fn drop_lighter_half(&mut self) {
-        let mut scores: Vec<u64> = self.rows.values().map(|scored| scored.score).collect();
+        let mut scores: Vec<u64> = self.rows.iter().map(|scored| scored.score).collect();
         scores.sort_unstable();
         let median = scores[scores.len() / 2];
 
-        self.rows.retain(|_, scored| {
+        self.rows.retain(|scored| {
             scored.score = scored.score.saturating_sub(median);
             scored.score > 0
         });
@@ -181,18 +195,35 @@ impl<R: Row> Table<R> {
     }
 
     fn into_heaviest(self, limit: usize) -> Vec<R> {
-        let mut rows: Vec<R> = self.rows.into_values().map(|scored| scored.row).collect();
+        let mut rows: Vec<R> = self.rows.into_iter().map(|scored| scored.row).collect();
+        // The table has no fixed order, so the names decide between equal weights.
+        rows.sort_by(|a, b| a.name().cmp(&b.name()));
         rows.sort_by_key(|row| Reverse(row.weight()));
         rows.truncate(limit);
         rows
     }
 }
 
-impl Row for HotName {
-    type Name = Bytes;
+impl Table<HotName> {
+    fn add_request(&mut self, name: &[u8], access: Access) {
+        let mut row = HotName {
+            reads: u64::from(access == Access::Read),
+            writes: u64::from(access == Access::Write),
+            ..HotName::default()
+        };
+        match self.find([beginning_of(name), &[]]) {
+            Some(known) => known.absorb(&row),
+            None => {
+                row.name = short_name(name);
+                self.insert(row);
+            }
+        }
+    }
+}
 
-    fn name(&self) -> Bytes {
-        self.name.clone()
+impl Row for HotName {
+    fn name(&self) -> Name<'_> {
+        [&self.name[..], &[]]
     }
 
     fn weight(&self) -> u64 {
@@ -206,10 +237,8 @@ impl Row for HotName {
 }
 
 impl Row for HotProcedure {
-    type Name = String;
-
-    fn name(&self) -> String {
-        self.procedure.clone()
+    fn name(&self) -> Name<'_> {
+        [self.procedure.as_bytes(), &[]]
     }
 
     fn weight(&self) -> u64 {
@@ -224,10 +253,8 @@ impl Row for HotProcedure {
 }
 
 impl Row for HotStatement {
-    type Name = [String; 2];
-
-    fn name(&self) -> [String; 2] {
-        [self.dbname.clone(), self.sql.clone()]
+    fn name(&self) -> Name<'_> {
+        [self.dbname.as_bytes(), self.sql.as_bytes()]
     }
 
     fn weight(&self) -> u64 {
@@ -247,10 +274,8 @@ impl Row for HotStatement {
 }
 
 impl Row for HotLine {
-    type Name = [String; 2];
-
-    fn name(&self) -> [String; 2] {
-        [self.procedure.clone(), self.location.clone()]
+    fn name(&self) -> Name<'_> {
+        [self.procedure.as_bytes(), self.location.as_bytes()]
     }
 
     fn weight(&self) -> u64 {
