@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use cirrus_proto::internal::v1::NodeActivity;
+use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{self, ActivityKind};
 use cirrus_proto::{Failure, Principal, Reason};
 use parking_lot::Mutex;
@@ -19,6 +20,13 @@ pub fn listing(kind: ActivityKind, principal: Principal<'_>, user: &[u8]) -> v1:
         account: account_of(principal),
         ..Default::default()
     }
+}
+
+/// Returns the key's user, unless that is the whole key. Every operator sees the names of users,
+/// but a key may be a secret, such as a session's id.
+pub fn visible_user(key: &[u8]) -> Option<&[u8]> {
+    let user = routing_key(key);
+    (user.len() < key.len()).then_some(user)
 }
 
 /// Returns the name of a caller; empty if it has none.
@@ -161,6 +169,13 @@ impl KillableWork {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_key_without_a_hash_tag_is_not_listed_as_a_user() {
+        assert_eq!(visible_user(b"{ada}:secret"), Some(&b"ada"[..]));
+        assert_eq!(visible_user(b"session:secret"), None);
+        assert_eq!(visible_user(b"{}secret"), None);
+    }
 
     #[test]
     fn killed_work_never_invites_a_retry() {

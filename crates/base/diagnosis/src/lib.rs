@@ -23,7 +23,7 @@ mod profile;
 mod scope;
 mod tally;
 
-pub use activity::{KillableWork, account_of, listing};
+pub use activity::{KillableWork, account_of, listing, visible_user};
 pub use handlers::HandlerRun;
 pub use monitor::{Monitor, Registration, Window};
 pub use profile::{Line, wants_sample};

@@ -3,12 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use cirrus_diagnosis::{Access, Monitor};
+use cirrus_diagnosis::{Access, Monitor, visible_user};
 use cirrus_kv::{Scope, describe, describe_query, may_write};
 use cirrus_proto::Principal;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Query, RedisExecute};
-use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::RedisRoute;
 use cirrus_proto::v1::sql_run_request::Action;
 use cirrus_redis_commands::Kind as RedisKind;
@@ -64,7 +63,7 @@ fn count_redis(monitor: &Monitor, request: &RedisExecute) {
 /// Counts a request once for each key and user, however often it names them.
 pub(crate) fn count(monitor: &Monitor, scope: Scope<'_>, access: Access) {
     let keys: BTreeSet<&[u8]> = scope.keys().map(|key| &key[..]).collect();
-    let mut users: BTreeSet<&[u8]> = keys.iter().copied().filter_map(hash_tag).collect();
+    let mut users: BTreeSet<&[u8]> = keys.iter().copied().filter_map(visible_user).collect();
     users.extend(scope.databases().map(|database| &database.user[..]));
 
     monitor.record(|tally| {
@@ -76,23 +75,4 @@ pub(crate) fn count(monitor: &Monitor, scope: Scope<'_>, access: Access) {
             tally.add_user(user, access);
         }
     });
-}
-
-/// Returns the key's user, unless that is the whole key. Every operator sees the names of users,
-/// but a key may be a secret, such as a session's id.
-fn hash_tag(key: &[u8]) -> Option<&[u8]> {
-    let user = routing_key(key);
-    (user.len() < key.len()).then_some(user)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_key_without_a_hash_tag_is_not_listed_as_a_user() {
-        assert_eq!(hash_tag(b"{ada}:secret"), Some(&b"ada"[..]));
-        assert_eq!(hash_tag(b"session:secret"), None);
-        assert_eq!(hash_tag(b"{}secret"), None);
-    }
 }

@@ -7,11 +7,10 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_diagnosis::short_name;
+use cirrus_diagnosis::{short_name, visible_user};
 use cirrus_evaluator::Evaluators;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{NodeActivity, NodeTop, execute_request, execute_response};
-use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{
     Activity, ActivityKind, KillActivityRequest, KillActivityResponse, RunningCall, TopNode,
     TopRequest, TopResponse,
@@ -288,7 +287,7 @@ fn activity_of(call: RunningCall) -> NodeActivity {
         kind: ActivityKind::Call.into(),
         node_id: call.node_id,
         shard_id: call.shard_id,
-        user: short_name(routing_key(&call.key)),
+        user: short_name(visible_user(&call.key).unwrap_or_default()),
         description: call.procedure,
         age_us: call.running_us,
         ..Activity::default()

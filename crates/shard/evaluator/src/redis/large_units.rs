@@ -10,7 +10,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_diagnosis::{Registration, listing};
+use cirrus_diagnosis::{Registration, listing, visible_user};
 use cirrus_kv::staged_changes::{ReadSet, StagedChange};
 use cirrus_kv::transactions::{Footprint, Interruption, Isolation};
 use cirrus_kv::{ShardHead, Transaction, describe, split};
@@ -97,6 +97,7 @@ impl LargeUnits {
     ) -> Result<RedisExecuteResponse, Failure> {
         check_rights(&self.context.rights, shard, command, deadline).await?;
         let kind = ActivityKind::LargeRedisCommand;
+        let user = visible_user(&request.key).unwrap_or_default();
         let activity = self.context.quarantine.monitor().register(Activity {
             shard_id: shard.id(),
             description: request
@@ -104,7 +105,7 @@ impl LargeUnits {
                 .first()
                 .map(|unit| first_command_name(&unit.commands))
                 .unwrap_or_default(),
-            ..listing(kind, command.principal(), routing_key(&request.key))
+            ..listing(kind, command.principal(), user)
         });
         let unit = Arc::new(Unit {
             activity,

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_diagnosis::{KillableWork, NAME_BYTES_MAX};
+use cirrus_diagnosis::{KillableWork, NAME_BYTES_MAX, visible_user};
 use cirrus_kv::transactions::Boundary;
 use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_proto::internal::v1::command::Kind;
@@ -128,6 +128,15 @@ impl Envelope {
         match &self.on_behalf_of {
             Some(user) => user,
             None => cirrus_kv::describe(&self.command).scope().user(),
+        }
+    }
+
+    /// Returns the user whom operators see; empty if that could be a key without a hash tag.
+    pub(crate) fn visible_user(&self) -> &[u8] {
+        let scope = cirrus_kv::describe(&self.command).scope();
+        match scope.keys().next() {
+            Some(key) => visible_user(key).unwrap_or_default(),
+            None => scope.user(),
         }
     }
 

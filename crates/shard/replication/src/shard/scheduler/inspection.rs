@@ -3,7 +3,6 @@
 use cirrus_diagnosis::{account_of, short_name};
 use cirrus_kv::describe;
 use cirrus_proto::internal::v1::NodeLockWait;
-use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::v1::LockWait;
 use cirrus_proto::{Failure, Reason};
 
@@ -20,15 +19,11 @@ impl Scheduler {
                 continue;
             };
 
-            let user = match &envelope.command.kind {
-                Some(Kind::Lock(lock)) => lock.users.first().unwrap_or(&waiter.user),
-                _ => &waiter.user,
-            };
             let since = waiter.reservation.since.unwrap_or(envelope.queued_at);
             let wait = LockWait {
                 id: format!("w{}-{:x}", self.shard_id, number_of(place)),
                 shard_id: self.shard_id,
-                user: short_name(user),
+                user: short_name(envelope.visible_user()),
                 account: account_of(envelope.command.principal()),
                 description: envelope.summary(),
                 waited_us: since.elapsed().as_micros() as u64,

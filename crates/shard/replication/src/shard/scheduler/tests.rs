@@ -293,6 +293,20 @@ async fn others_pass_a_slow_command_but_its_user_and_pipelines_keep_their_order(
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_waiting_key_without_a_hash_tag_is_not_shown() {
+    let mut shard = Harness::new();
+    let _lock = shard.begin("holder", "a");
+    shard.write("{ada}secret", "a");
+    shard.write("secret", "a");
+    assert_eq!(shard.run(), ["holder"]);
+
+    let waits = shard.scheduler.lock_waits().into_iter();
+    let mut users: Vec<Bytes> = waits.map(|entry| entry.wait.unwrap().user).collect();
+    users.sort();
+    assert_eq!(users, ["", "ada"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_command_whose_preparation_is_killed_never_runs_again() {
     let mut shard = Harness::new();
     shard.write("{ada}1", "");

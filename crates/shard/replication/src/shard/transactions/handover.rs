@@ -32,7 +32,11 @@ impl Handover {
         let registration = monitor.register(v1::Activity {
             shard_id: self.shard_id,
             description: self.envelope.summary(),
-            ..listing(kind, self.command().principal(), self.envelope.user())
+            ..listing(
+                kind,
+                self.command().principal(),
+                self.envelope.visible_user(),
+            )
         });
         self.activity = Some(registration.share());
         registration
