@@ -5,6 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Instant;
 
 use bytes::Bytes;
+use cirrus_proto::Principal;
+use cirrus_proto::internal::v1::{Caller, CallerKind};
 use parking_lot::Mutex;
 
 use crate::invocation::Invocation;
@@ -41,6 +43,22 @@ pub struct RunningCall {
     pub key: Bytes,
     /// When the call began.
     pub began: Instant,
+    /// As in [`Caller`], of which a whole copy would be too costly for each call.
+    caller_kind: i32,
+    /// Left over from an earlier call if the caller is anonymous.
+    caller_name: Bytes,
+}
+
+impl RunningCall {
+    /// Returns the name of the caller; empty if it has none.
+    pub fn account(&self) -> String {
+        let caller = Caller {
+            kind: self.caller_kind,
+            name: self.caller_name.clone(),
+            ..Caller::default()
+        };
+        cirrus_diagnosis::account_of(Principal::Client(&caller))
+    }
 }
 
 impl CallControl {
@@ -53,6 +71,8 @@ impl CallControl {
             function: String::new(),
             key: Bytes::new(),
             began: Instant::now(),
+            caller_kind: CallerKind::Unspecified.into(),
+            caller_name: Bytes::new(),
         };
         CallControl {
             state: Mutex::new(State {
@@ -98,6 +118,13 @@ impl CallControl {
         call.function.push_str(invocation.function);
         call.key = invocation.key.clone();
         call.began = Instant::now();
+        match invocation.principal {
+            Principal::Client(caller) if !caller.is_anonymous() => {
+                call.caller_kind = caller.kind;
+                call.caller_name = caller.name.clone();
+            }
+            _ => call.caller_kind = CallerKind::Unspecified.into(),
+        }
 
         self.killed.store(false, Relaxed);
     }

@@ -288,6 +288,7 @@ fn activity_of(call: RunningCall) -> NodeActivity {
         node_id: call.node_id,
         shard_id: call.shard_id,
         user: short_name(visible_user(&call.key).unwrap_or_default()),
+        account: call.account,
         description: call.procedure,
         age_us: call.running_us,
         ..Activity::default()

@@ -57,6 +57,7 @@ impl CallControls {
                 shard_id,
                 procedure: format!("{}.{}", call.library, call.function),
                 library_version: call.version,
+                account: call.account(),
                 key: call.key,
                 running_us: call.began.elapsed().as_micros() as u64,
             });
