@@ -115,12 +115,16 @@ impl KillableWork {
         if !self.is_killed.load(Relaxed) {
             return Ok(());
         }
+        Err(self.failure())
+    }
+
+    fn failure(&self) -> Failure {
         let reason = if self.listing.dbname.is_empty() {
             Reason::CallKilled
         } else {
             Reason::SqlKilled
         };
-        Err(Failure::new(reason, "an operator has killed the request"))
+        Failure::new(reason, "an operator has killed the request")
     }
 
     /// Returns the flag that a kill sets, for code that polls one. Nobody else may set it.
@@ -135,6 +139,12 @@ impl KillableWork {
         if !self.is_killed.load(Relaxed) {
             notified.await;
         }
+    }
+
+    /// Waits until the work is killed, and returns its client's answer.
+    pub async fn failure_on_kill(&self) -> Failure {
+        self.killed().await;
+        self.failure()
     }
 
     /// Returns whether the work is now certain to fail.

@@ -92,9 +92,11 @@ impl Coordinator {
         let registration = handover.register(&self.monitor);
         let mut progress = Progress::begin(handover.command());
         let mut unfinished = Vec::new();
-        let outcome = self
-            .decide(&home, &handover, &mut progress, &mut unfinished)
-            .await;
+        let outcome = tokio::select! {
+            biased;
+            outcome = self.decide(&home, &handover, &mut progress, &mut unfinished) => outcome,
+            never = handover.answer_on_kill(&registration) => match never {},
+        };
         let mut result = registration.conclude(outcome);
         drop(registration);
         progress.end(&mut result);

@@ -117,7 +117,12 @@ impl LargeUnits {
             erasures: erasures_of(&self.context.rights, routing_key(&request.key))?,
             deadline,
         });
-        let result = unit.spawn().await?;
+        // A sender that had to wait for the end of a killed unit might send it again.
+        let result = tokio::select! {
+            biased;
+            outcome = unit.clone().spawn() => outcome?,
+            failure = unit.activity.failure_on_kill() => return Err(failure),
+        };
         Ok(RedisExecuteResponse {
             results: vec![result],
         })

@@ -244,14 +244,7 @@ impl Scheduler {
         };
         let guard = self.send_elsewhere(&mut envelope);
 
-        let handover = Handover {
-            shard_id: self.shard_id,
-            home_slot,
-            needs,
-            activity: None,
-            envelope,
-            guard,
-        };
+        let handover = Handover::new(self.shard_id, home_slot, needs, envelope, guard);
         if let Err(SendError(handover)) = self.handovers.send(handover) {
             let failure = Failure::new(Reason::ShuttingDown, "the node is stopping");
             handover.answer(Err(failure));

@@ -1,11 +1,14 @@
 //! A command that needs other shards, on its way from the executor to the coordinator.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use cirrus_diagnosis::{KillableWork, Monitor, Registration, listing};
 use cirrus_kv::transactions::Needs;
 use cirrus_proto::internal::v1::{Age, Command};
 use cirrus_proto::v1::{self, ActivityKind};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::shard::mailbox::{CommandResult, Envelope, PlaceGuard};
@@ -23,9 +26,31 @@ pub struct Handover {
     pub activity: Option<Arc<KillableWork>>,
     pub(crate) envelope: Box<Envelope>,
     pub(crate) guard: PlaceGuard,
+    /// Taken out of the envelope, so that a kill can answer while the transaction still runs.
+    reply_to: Mutex<Option<oneshot::Sender<CommandResult>>>,
 }
 
 impl Handover {
+    pub(crate) fn new(
+        shard_id: u32,
+        home_slot: u32,
+        needs: Needs,
+        mut envelope: Box<Envelope>,
+        guard: PlaceGuard,
+    ) -> Handover {
+        let (unused, _) = oneshot::channel();
+        let reply_to = std::mem::replace(&mut envelope.reply_to, unused);
+        Handover {
+            shard_id,
+            home_slot,
+            needs,
+            activity: None,
+            envelope,
+            guard,
+            reply_to: Mutex::new(Some(reply_to)),
+        }
+    }
+
     /// Lets operators see and kill the transaction, until the result is dropped.
     pub fn register(&mut self, monitor: &Arc<Monitor>) -> Registration {
         let kind = ActivityKind::CrossShardTransaction;
@@ -69,6 +94,27 @@ impl Handover {
 
     /// Sends the client its answer.
     pub fn answer(self, result: CommandResult) {
-        self.envelope.answer(result);
+        self.answer_once(result);
+    }
+
+    /// Answers the client as soon as the transaction is killed, and never returns. If the answer
+    /// waited for the transaction's end, the request might be sent again in the meantime.
+    pub async fn answer_on_kill(&self, activity: &KillableWork) -> Infallible {
+        let failure = activity.failure_on_kill().await;
+        self.answer_once(Err(failure));
+        std::future::pending().await
+    }
+
+    /// Whether the client has left, or has its answer.
+    pub(crate) fn is_abandoned(&self) -> bool {
+        let reply_to = self.reply_to.lock();
+        reply_to.as_ref().is_none_or(oneshot::Sender::is_closed)
+    }
+
+    fn answer_once(&self, result: CommandResult) {
+        if let Some(reply_to) = self.reply_to.lock().take() {
+            // A client that has given up needs no answer.
+            let _ = reply_to.send(result);
+        }
     }
 }
