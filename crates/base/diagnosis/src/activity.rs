@@ -1,6 +1,7 @@
 //! Work that an operator can see and kill.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
 
 use cirrus_proto::internal::v1::NodeActivity;
 use cirrus_proto::routing::routing_key;
@@ -10,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::kills::{KilledAttempt, Uncertainty};
 use crate::tally::short_name;
 
 /// Returns the fields that every activity has.
@@ -50,6 +52,7 @@ pub struct KillableWork {
 #[derive(Default)]
 struct State {
     is_committing: bool,
+    uncertainty: Option<Uncertainty>,
     lock_id: Option<u64>,
     idle_since: Option<Instant>,
     describe: Option<Box<dyn Fn() -> String + Send>>,
@@ -69,6 +72,20 @@ impl KillableWork {
     /// Names the local lock, or the transaction across shards, by which waiters know this work.
     pub fn set_lock(&self, lock_id: u64) {
         self.state.lock().lock_id = Some(lock_id);
+    }
+
+    /// Notes that a later kill may not end the work's request.
+    pub fn set_uncertainty(&self, uncertainty: Uncertainty) {
+        let mut state = self.state.lock();
+        if !self.is_killed.load(Relaxed) {
+            state.uncertainty = Some(uncertainty);
+        }
+    }
+
+    /// Hold the result while the sender waits for work that would go on without it. A sender that
+    /// leaves without an answer may try again.
+    pub fn sender_guard(&self) -> SenderGuard<'_> {
+        SenderGuard(self)
     }
 
     /// Notes that the work waits for its client from now on.
@@ -157,6 +174,16 @@ impl KillableWork {
         self.is_killed.load(Relaxed)
     }
 
+    pub(crate) fn attempt(&self) -> KilledAttempt {
+        KilledAttempt {
+            shard_id: self.listing.shard_id,
+            user: self.listing.user.clone(),
+            age: Duration::from_micros(self.listing.age_us) + self.registered_at.elapsed(),
+            may_run_on_follower: false,
+            uncertainty: self.state.lock().uncertainty,
+        }
+    }
+
     pub(crate) fn report(&self, node_id: u64, number: u64) -> NodeActivity {
         let state = self.state.lock();
         let micros_since = |since: Instant| since.elapsed().as_micros() as u64;
@@ -176,9 +203,35 @@ impl KillableWork {
     }
 }
 
+/// See [`KillableWork::sender_guard`].
+pub struct SenderGuard<'w>(&'w KillableWork);
+
+impl Drop for SenderGuard<'_> {
+    fn drop(&mut self) {
+        self.0.set_uncertainty(Uncertainty::OtherAttempt);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_kill_is_uncertain_once_the_sender_has_left() {
+        let abandoned = KillableWork::new(v1::Activity::default());
+        drop(abandoned.sender_guard());
+        assert!(abandoned.kill());
+        assert_eq!(
+            abandoned.attempt().uncertainty,
+            Some(Uncertainty::OtherAttempt)
+        );
+
+        let awaited = KillableWork::new(v1::Activity::default());
+        let sender = awaited.sender_guard();
+        assert!(awaited.kill());
+        drop(sender);
+        assert_eq!(awaited.attempt().uncertainty, None);
+    }
 
     #[test]
     fn a_key_without_a_hash_tag_is_not_listed_as_a_user() {

@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | `monitor` | counts requests while a [`Window`] is open, and lists what runs |
 //! | `activity` | decides the race between an operator's kill and a commit |
+//! | `kills` | says why a request may outlive the kill of an attempt |
 //! | `handlers` | describes the calls of timers and schedules for the log of slow requests |
 //! | `tally` | keeps the heaviest of any number of names, in bounded memory |
 //! | `scope` | lets Lua and SQLite find the monitor of the node for which they run |
@@ -18,13 +19,15 @@
 
 mod activity;
 mod handlers;
+mod kills;
 mod monitor;
 mod profile;
 mod scope;
 mod tally;
 
-pub use activity::{KillableWork, account_of, listing, visible_user};
+pub use activity::{KillableWork, SenderGuard, account_of, listing, visible_user};
 pub use handlers::HandlerRun;
+pub use kills::{KilledAttempt, Uncertainty};
 pub use monitor::{Monitor, Registration, Window};
 pub use profile::{Line, wants_sample};
 pub use scope::{MonitorScope, with_scope};

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 
 use crate::activity::KillableWork;
 use crate::handlers::HandlerRun;
+use crate::kills::KilledAttempt;
 use crate::tally::Tally;
 
 /// Each open window makes every request a little slower.
@@ -125,10 +126,11 @@ impl Monitor {
             .collect()
     }
 
-    /// Kills the activity with the number in its id. Returns false if it is too late for that.
-    pub fn kill(&self, number: u64) -> bool {
+    /// Kills the activity with the number in its id. Returns `None` if it is too late for that.
+    pub fn kill(&self, number: u64) -> Option<KilledAttempt> {
         let activities = self.activities.lock();
-        activities.get(&number).is_some_and(|found| found.kill())
+        let found = activities.get(&number)?;
+        found.kill().then(|| found.attempt())
     }
 }
 

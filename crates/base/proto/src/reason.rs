@@ -140,6 +140,8 @@ reasons! {
     CallTimeout = "CALL_TIMEOUT", Aborted, FixRequest;
     /// Somebody killed the call.
     CallKilled = "CALL_KILLED", Aborted, FixRequest;
+    /// A kill has ended one attempt, but its request may go on, or may have taken effect.
+    KillUncertain = "KILL_UNCERTAIN", Aborted, FixRequest;
     /// The procedure used more memory than the limit and was killed.
     CallMemory = "CALL_MEMORY", Aborted, FixRequest;
     /// The procedure's result is longer than the limit.

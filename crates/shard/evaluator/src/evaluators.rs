@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use cirrus_catalog::timer_controls::TimerControls;
 use cirrus_catalog::{ANY_INDEX, CATALOG_SHARD, CatalogHandle, offers_dbfile, schemas};
-use cirrus_diagnosis::{Access, Monitor};
+use cirrus_diagnosis::{Access, KilledAttempt, Monitor};
 use cirrus_kv::Transaction;
 use cirrus_kv::sessions::{self, Admission};
 use cirrus_platform::chance::Seed;
@@ -511,9 +511,9 @@ impl Evaluators {
         self.controls.running(self.settings.node_id, map)
     }
 
-    /// Kills a call. Returns false if it has already ended.
-    pub fn kill(&self, id: &CallId) -> bool {
-        self.controls.kill(id)
+    /// Kills a call. Returns `None` if it has already ended.
+    pub fn kill(&self, id: &CallId, map: &ShardMap) -> Option<KilledAttempt> {
+        self.controls.kill(id, map)
     }
 
     /// Returns the procedures that are suspended now.

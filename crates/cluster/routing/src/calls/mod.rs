@@ -180,7 +180,7 @@ impl Calls {
     ///
     /// # Errors
     /// INVALID_FIELD if the id is malformed, or names a node outside the cluster. Also the errors
-    /// of the request to the other node.
+    /// of the request to the other node, and KILL_UNCERTAIN.
     pub async fn kill_call(
         &self,
         request: KillCallRequest,
@@ -189,9 +189,9 @@ impl Calls {
     ) -> Result<KillCallResponse, Failure> {
         let id = CallId::parse(&request.call_id)?;
         if id.node_id() == self.cluster.node_id() {
-            return Ok(KillCallResponse {
-                killed: self.evaluators.kill(&id),
-            });
+            let attempt = self.evaluators.kill(&id, &*self.router.shard_map()?);
+            let killed = self.router.confirm_kill(attempt, deadline).await?;
+            return Ok(KillCallResponse { killed });
         }
 
         let members = self.cluster.members();

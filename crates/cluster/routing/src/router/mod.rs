@@ -5,6 +5,7 @@
 //! | this one | runs commands and queries, here or by forwarding them |
 //! | `leaders` | finds a shard's leader, and waits for one during an election |
 //! | `large_replies` | fetches a large Redis reply from the node that holds it, whoever leads |
+//! | `kills` | finds out whether a killed request may have gone to another leader |
 //! | `load_shedding` | refuses the requests that would not be answered in time |
 //! | `lock_free` | answers reads that need several shards without locks, if it can |
 //! | `fetch_budget` | bounds the memory of those reads |
@@ -18,6 +19,7 @@
 mod catalog;
 pub(crate) mod command_shard;
 mod fetch_budget;
+mod kills;
 mod large_replies;
 mod leaders;
 mod load_shedding;

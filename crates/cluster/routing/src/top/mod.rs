@@ -206,7 +206,7 @@ impl Top {
     ///
     /// # Errors
     /// INVALID_FIELD if the id is malformed, or names a node outside the cluster. Also the errors
-    /// of the request to the other node.
+    /// of the request to the other node, and KILL_UNCERTAIN.
     pub fn kill(
         &self,
         request: KillActivityRequest,
@@ -240,14 +240,15 @@ impl Top {
     }
 
     async fn kill_here(&self, id: LocalId, deadline: Instant) -> Result<bool, Failure> {
-        match id {
-            LocalId::Call(call_id) => Ok(self.evaluators.kill(&call_id)),
-            LocalId::Registered(number) => Ok(self.evaluators.monitor().kill(number)),
+        let killed = match id {
+            LocalId::Call(call_id) => self.evaluators.kill(&call_id, &*self.router.shard_map()?),
+            LocalId::Registered(number) => self.evaluators.monitor().kill(number),
             LocalId::Waiter { shard_id, number } => match self.replication.shard(shard_id) {
-                Some(shard) => shard.kill_waiter(number, deadline).await,
-                None => Ok(false),
+                Some(shard) => shard.kill_waiter(number, deadline).await?,
+                None => None,
             },
-        }
+        };
+        self.router.confirm_kill(killed, deadline).await
     }
 }
 

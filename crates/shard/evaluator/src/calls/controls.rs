@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use cirrus_diagnosis::KilledAttempt;
 use cirrus_lua::CallControl;
 use cirrus_proto::v1::RunningCall;
 use cirrus_proto::{Failure, ShardMap};
@@ -18,6 +19,17 @@ pub(crate) enum RuntimeId {
     Shard(u32),
     /// A runtime for read-only calls.
     Reader(u32),
+}
+
+impl RuntimeId {
+    /// Returns the shard of this runtime's call with that key.
+    fn shard_of(self, key: &[u8], map: &ShardMap) -> u32 {
+        match self {
+            RuntimeId::Shard(shard_id) => shard_id,
+            // Such a runtime serves all shards.
+            RuntimeId::Reader(_) => map.shard_of(key),
+        }
+    }
 }
 
 /// The [`CallControl`]s of this node's runtimes.
@@ -46,11 +58,7 @@ impl CallControls {
                 runtime,
                 sequence: call.sequence,
             };
-            let shard_id = match runtime {
-                RuntimeId::Shard(shard_id) => shard_id,
-                // Such a runtime serves all shards.
-                RuntimeId::Reader(_) => map.shard_of(&call.key),
-            };
+            let shard_id = runtime.shard_of(&call.key, map);
             calls.push(RunningCall {
                 call_id: call_id.to_string(),
                 node_id,
@@ -65,11 +73,17 @@ impl CallControls {
         calls
     }
 
-    pub(crate) fn kill(&self, id: &CallId) -> bool {
-        self.0
-            .lock()
-            .get(&id.runtime)
-            .is_some_and(|control| control.kill(id.sequence))
+    pub(crate) fn kill(&self, id: &CallId, map: &ShardMap) -> Option<KilledAttempt> {
+        let controls = self.0.lock();
+        let control = controls.get(&id.runtime)?;
+        let call = control.running()?;
+
+        control.kill(id.sequence).then(|| KilledAttempt {
+            shard_id: id.runtime.shard_of(&call.key, map),
+            age: call.began.elapsed(),
+            may_run_on_follower: matches!(id.runtime, RuntimeId::Reader(_)),
+            ..KilledAttempt::default()
+        })
     }
 }
 

@@ -10,7 +10,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_diagnosis::{Registration, listing, visible_user};
+use cirrus_diagnosis::{Registration, Uncertainty, listing, visible_user};
 use cirrus_kv::staged_changes::{ReadSet, StagedChange};
 use cirrus_kv::transactions::{Footprint, Interruption, Isolation};
 use cirrus_kv::{ShardHead, Transaction, describe, split};
@@ -181,6 +181,11 @@ impl Unit {
 
     /// Executes the unit in a task, which goes on if the request ends.
     async fn spawn(self: Arc<Self>) -> Result<RedisResult, Failure> {
+        let _sender = self.activity.sender_guard();
+        if self.may_write() && !self.request.is_first_attempt {
+            self.activity.set_uncertainty(Uncertainty::OtherAttempt);
+        }
+
         let context = &self.node.context;
         let policy = context.rights.policy();
         let turn = context.shares.enter(self.claim(), &policy, self.deadline);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use cirrus_proto::{Failure, Reason};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::node::Node;
 
@@ -15,6 +16,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 pub struct LeaderView {
     /// The newest term that this replica has seen.
     pub term: u64,
+    /// When that term was first sent through the channel from which this view comes.
+    pub term_known_since: Option<Instant>,
     /// The leader's node; `None` if none is known.
     pub leader: Option<Node>,
     /// Whether this replica leads.
@@ -45,8 +48,13 @@ impl LeaderView {
     }
 
     /// Stores this view in a channel. Its receivers are only woken if it differs from the last one.
-    pub(super) fn send_if_changed(self, sender: &watch::Sender<LeaderView>) {
+    pub(super) fn send_if_changed(mut self, sender: &watch::Sender<LeaderView>) {
         sender.send_if_modified(|current| {
+            self.term_known_since = if self.term == current.term {
+                current.term_known_since
+            } else {
+                Some(Instant::now())
+            };
             let has_changed = *current != self;
             *current = self;
             has_changed

@@ -138,6 +138,7 @@ fn view_of(
 
     LeaderView {
         term: metrics.vote.leader_id().term,
+        term_known_since: None,
         leader: leader.cloned(),
         is_here,
         is_overdue: false,

@@ -1,5 +1,6 @@
 //! Asks a shard's scheduler about the commands that wait for locks. It answers between two batches.
 
+use cirrus_diagnosis::KilledAttempt;
 use cirrus_proto::internal::v1::NodeLockWait;
 use cirrus_proto::{Failure, Reason};
 use tokio::sync::oneshot;
@@ -19,11 +20,15 @@ impl Shard {
         Some(answer.unwrap_or_default())
     }
 
-    /// Fails the command with the number in its id. Returns false if it no longer waits for a lock.
+    /// Fails the command with the number in its id. Returns `None` if it no longer waits.
     ///
     /// # Errors
     /// OUTCOME_UNKNOWN if the executor is busy until the deadline.
-    pub async fn kill_waiter(&self, number: u64, deadline: Instant) -> Result<bool, Failure> {
+    pub async fn kill_waiter(
+        &self,
+        number: u64,
+        deadline: Instant,
+    ) -> Result<Option<KilledAttempt>, Failure> {
         let (reply_to, reply) = oneshot::channel();
         self.mailbox.notify(Event::KillWaiter { number, reply_to });
 
@@ -31,6 +36,6 @@ impl Shard {
             let text = format!("shard {} is busy, and may yet kill the request", self.id);
             return Err(Failure::new(Reason::OutcomeUnknown, text));
         };
-        Ok(answer.unwrap_or(false))
+        Ok(answer.unwrap_or_default())
     }
 }

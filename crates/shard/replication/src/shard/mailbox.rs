@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_diagnosis::{KillableWork, NAME_BYTES_MAX, visible_user};
+use cirrus_diagnosis::{KillableWork, NAME_BYTES_MAX, Uncertainty, visible_user};
 use cirrus_kv::transactions::Boundary;
 use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_proto::internal::v1::command::Kind;
@@ -150,6 +150,14 @@ impl Envelope {
     #[inline]
     pub(crate) fn activity(&self) -> Option<&KillableWork> {
         self.run.as_ref()?.activity.as_deref()
+    }
+
+    /// Returns why a kill of this command may not end its client's request.
+    pub(crate) fn uncertainty_of_kill(&self) -> Option<Uncertainty> {
+        match &self.command.kind {
+            Some(Kind::Lock(_)) => Some(Uncertainty::PartOfTransaction),
+            _ => None,
+        }
     }
 
     /// Names the command's procedure or kind for operators.

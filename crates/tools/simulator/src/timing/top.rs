@@ -1,12 +1,13 @@
 //! Checks that `cirrus top` counts exactly, finds who waits for whom, and kills as it says
 //! (docs/decisions/0130).
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use cirrus_client::{Client, ClientConfig, ClientError};
 use cirrus_proto::Reason;
-use cirrus_proto::v1::{Activity, ActivityKind, TopRequest, TopResponse};
+use cirrus_proto::v1::{Activity, ActivityKind, KillActivityRequest, TopRequest, TopResponse};
 use cirrus_tests::shards::keys_of_shard;
 use tokio::time::sleep;
 
@@ -49,6 +50,7 @@ pub(super) fn run(cluster: &mut Cluster) -> Result<()> {
         check_kills_beside_commits(&client, &owner).await
     })??;
 
+    check_cut_off_leader_promises_nothing(cluster)?;
     check_hung_node_is_named(cluster)
 }
 
@@ -166,6 +168,35 @@ async fn check_kills_beside_commits(client: &Client, owner: &str) -> Result<()> 
         ensure!(rows == commits, "{commits} commits have left {rows} rows");
     }
     Ok(())
+}
+
+fn check_cut_off_leader_promises_nothing(cluster: &mut Cluster) -> Result<()> {
+    let client = cluster.connect()?;
+    let activity = cluster.block_on(async move {
+        let database = client.database("eve", DBNAME);
+        database.execute("CREATE TABLE notes (body)", ()).await?;
+        let mut transaction = database.begin().await?;
+        transaction.execute(INSERT, ()).await?;
+        // Dropping it would roll it back.
+        std::mem::forget(transaction);
+        let seen = top(&client, 0).await?;
+        let found = seen
+            .activities
+            .into_iter()
+            .find(|found| found.user == "eve");
+        found.context("the transaction is not listed")
+    })??;
+
+    let leader = activity.node_id as usize;
+    let mut node = cluster.client(leader, Duration::from_secs(10))?;
+    cluster.isolate(leader);
+    let request = KillActivityRequest { id: activity.id };
+    let answer = cluster.block_on(async move { node.cluster.kill_activity(request).await })?;
+    let status = answer.err().context("the kill has not failed")?;
+    ensure!(status.message().contains("may go on"), "{status:?}");
+
+    cluster.network().cut(BTreeSet::new());
+    cluster.run_for(Duration::from_secs(20))
 }
 
 fn check_hung_node_is_named(cluster: &mut Cluster) -> Result<()> {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
+use cirrus_diagnosis::KilledAttempt;
 use cirrus_kv::transactions::Needs;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Age, NodeLockWait};
@@ -24,7 +25,7 @@ pub(crate) enum Event {
     ListLockWaits(oneshot::Sender<Vec<NodeLockWait>>),
     KillWaiter {
         number: u64,
-        reply_to: oneshot::Sender<bool>,
+        reply_to: oneshot::Sender<Option<KilledAttempt>>,
     },
 }
 

@@ -1,6 +1,6 @@
 //! Shows operators the commands that wait for locks, and kills them.
 
-use cirrus_diagnosis::{account_of, short_name};
+use cirrus_diagnosis::{KilledAttempt, account_of, short_name};
 use cirrus_kv::describe;
 use cirrus_proto::internal::v1::NodeLockWait;
 use cirrus_proto::v1::LockWait;
@@ -42,13 +42,17 @@ impl Scheduler {
         waits
     }
 
-    /// Fails the command with the number in its id. Returns false if it no longer waits for a lock.
-    pub(super) fn kill_waiter(&mut self, number: u64) -> bool {
+    /// Fails the command with the number in its id. Returns `None` if it no longer waits.
+    pub(super) fn kill_waiter(&mut self, number: u64) -> Option<KilledAttempt> {
         let found = self.waiters.iter().find_map(|(place, waiter)| {
             (number_of(place) == number && blocked_command(waiter).is_some()).then_some(place)
         });
-        let Some(envelope) = found.and_then(|place| self.waiters.take(place)) else {
-            return false;
+        let envelope = self.waiters.take(found?)?;
+        let attempt = KilledAttempt {
+            shard_id: self.shard_id,
+            age: envelope.queued_at.elapsed(),
+            uncertainty: envelope.uncertainty_of_kill(),
+            ..KilledAttempt::default()
         };
 
         let is_sql = describe(&envelope.command)
@@ -63,7 +67,7 @@ impl Scheduler {
         };
         let text = "an operator has killed the request while it waited for a lock";
         self.fail(envelope, Failure::new(reason, text));
-        true
+        Some(attempt)
     }
 }
 

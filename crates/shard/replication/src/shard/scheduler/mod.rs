@@ -196,8 +196,8 @@ impl Scheduler {
                 let _ = reply_to.send(self.lock_waits());
             }
             Event::KillWaiter { number, reply_to } => {
-                let is_killed = self.kill_waiter(number);
-                let _ = reply_to.send(is_killed);
+                let killed = self.kill_waiter(number);
+                let _ = reply_to.send(killed);
             }
         }
     }

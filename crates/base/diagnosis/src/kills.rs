@@ -1,0 +1,50 @@
+//! A kill ends one attempt on one node. That need not be the end of its request.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_proto::{Failure, Reason};
+
+/// An attempt that is now certain to fail.
+#[derive(Debug, Default)]
+pub struct KilledAttempt {
+    /// 0 if only the user is known.
+    pub shard_id: u32,
+    /// Determines the shard if that is 0.
+    pub user: Bytes,
+    /// For how long it had run or waited.
+    pub age: Duration,
+    /// Whether followers serve such requests, too.
+    pub may_run_on_follower: bool,
+    /// Set if the request may go on, whoever leads the shard.
+    pub uncertainty: Option<Uncertainty>,
+}
+
+/// Why a request may go on after the kill of an attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Uncertainty {
+    /// A request is sent again if its shard gets another leader.
+    Leadership,
+    /// Its sender may have made an earlier or a later attempt.
+    OtherAttempt,
+    /// It asked for a lock, and only the transaction's coordinator knows the request.
+    PartOfTransaction,
+}
+
+impl Uncertainty {
+    /// Returns the operator's answer.
+    pub fn into_failure(self) -> Failure {
+        let cause = match self {
+            Uncertainty::Leadership => {
+                "its node cannot confirm that it has led the shard all along"
+            }
+            Uncertainty::OtherAttempt => "it may have been sent more than once",
+            Uncertainty::PartOfTransaction => "this was only one step of a transaction",
+        };
+        let text = format!(
+            "this attempt was killed, but the request may go on or have taken effect, since \
+             {cause}; look again at what runs and waits"
+        );
+        Failure::new(Reason::KillUncertain, text)
+    }
+}
