@@ -29,6 +29,8 @@ pub enum Uncertainty {
     OtherAttempt,
     /// It asked for a lock, and only the transaction's coordinator knows the request.
     PartOfTransaction,
+    /// It had several Redis commands, and nobody knows which of them the operator means.
+    RedisBatch,
 }
 
 impl Uncertainty {
@@ -40,6 +42,7 @@ impl Uncertainty {
             }
             Uncertainty::OtherAttempt => "it may have been sent more than once",
             Uncertainty::PartOfTransaction => "this was only one step of a transaction",
+            Uncertainty::RedisBatch => "it had several Redis commands, which now run separately",
         };
         let text = format!(
             "this attempt was killed, but the request may go on or have taken effect, since \

@@ -29,7 +29,7 @@ use bytes::Bytes;
 use cirrus_proto::internal::v1::{RedisExecute, RedisJob, RedisWaiter, redis_waiter};
 use cirrus_proto::v1::{RedisResult, RedisRoute, RedisScript, RedisUnit};
 use cirrus_proto::{Failure, Reason};
-use cirrus_redis_commands::{Error, Kind, Postponement, Reply, names, rank_of_job};
+use cirrus_redis_commands::{Error, Kind, Postponement, Reply, large, names, rank_of_job};
 use hashbrown::HashMap;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -420,9 +420,7 @@ fn finish_jobs(jobs: Vec<Job>, outcome: Outcome) -> Vec<Job> {
     let mut results = match outcome {
         Ok(results) => results.into_iter(),
         Err(failure) => {
-            for job in jobs {
-                job.finish(Err(failure.clone()));
-            }
+            fail_jobs(jobs, failure);
             return Vec::new();
         }
     };
@@ -437,6 +435,21 @@ fn finish_jobs(jobs: Vec<Job>, outcome: Outcome) -> Vec<Job> {
         }
     }
     unfinished
+}
+
+/// Passes a request's failure to its jobs. But a kill must not harm the units that only share a
+/// request with its victim. They are all sent again separately, so that an operator can name one.
+#[cold]
+fn fail_jobs(jobs: Vec<Job>, failure: Failure) {
+    let unit_count: u32 = jobs.iter().map(|job| job.description.unit_count).sum();
+    let outcome = if failure.reason == Reason::CallKilled && unit_count > 1 {
+        Ok(vec![large::rerouted(RedisRoute::Batched)])
+    } else {
+        Err(failure)
+    };
+    for job in jobs {
+        job.finish(outcome.clone());
+    }
 }
 
 /// Returns the result that reports a job's failure. Fails if the job may have written nevertheless,

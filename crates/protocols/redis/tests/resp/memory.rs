@@ -163,6 +163,8 @@ pub(crate) struct Standing {
     pub(crate) is_over_quota: bool,
     /// Whether commands have waited for the quota in vain.
     pub(crate) is_refused: bool,
+    /// Whether an operator kills the next request.
+    pub(crate) kills_next_request: bool,
     pub(crate) is_cut_off: bool,
     pub(crate) erasures: u32,
 }
@@ -371,6 +373,9 @@ impl Backend for Node {
         may_write: bool,
     ) -> Result<v1::RedisExecuteResponse, Failure> {
         self.requests.fetch_add(1, Relaxed);
+        if std::mem::take(&mut self.standing.lock().kills_next_request) {
+            return Err(Failure::new(Reason::CallKilled, "killed"));
+        }
         let mut latency = *self.latency.lock();
         // A flush repeats its postponed requests, and relies on the gateway for a pause.
         if request.jobs.is_empty() {

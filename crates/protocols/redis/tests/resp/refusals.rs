@@ -99,3 +99,17 @@ async fn a_revocation_ends_the_skipping_of_a_request() -> Result<()> {
     assert!(client.read().await.is_err());
     Ok(())
 }
+
+#[tokio::test]
+async fn a_kill_fails_a_command_only_if_it_is_alone_in_its_request() -> Result<()> {
+    let node = Node::new();
+    let mut client = connect(&node);
+    node.standing.lock().kills_next_request = true;
+    client.write(b"INCR n\r\nINCR n\r\n").await?;
+    client.expect("", "1").await?;
+    client.expect("", "2").await?;
+
+    node.standing.lock().kills_next_request = true;
+    client.expect("INCR n", "-ERR CALL_KILLED…").await?;
+    client.expect("INCR n", "3").await
+}

@@ -63,6 +63,9 @@ impl Handover {
                 self.envelope.visible_user(),
             )
         });
+        if let Some(uncertainty) = self.envelope.uncertainty_of_kill() {
+            registration.set_uncertainty(uncertainty);
+        }
         self.activity = Some(registration.share());
         registration
     }
