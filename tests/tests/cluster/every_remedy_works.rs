@@ -150,6 +150,7 @@ async fn break_disk(cluster: &mut TestCluster, fault: Fault, probe: &str) -> Res
             ensure!(
                 status
                     .lines()
+                    .filter(|line| !line.starts_with("note:"))
                     .any(|line| line.contains("disk") && line.contains(&format!("node {node_id}"))),
                 "{status}"
             );

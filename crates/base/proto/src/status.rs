@@ -70,6 +70,7 @@ pub fn to_json(status: &StatusResponse) -> Value {
         "answering_node_id": status.answering_node_id,
         "not_ready": status.not_ready,
         "warnings": status.warnings,
+        "notes": status.notes,
         "nodes": nodes.collect::<Vec<_>>(),
         "shards": shards.collect::<Vec<_>>(),
     })

@@ -92,6 +92,7 @@ fn print(format: Format, status: &StatusResponse) -> io::Result<()> {
     output::line("")?;
     print_shards(&status.shards)?;
     print_contention(&status.shards)?;
+    print_notes(&status.notes)?;
     print_warnings(status)
 }
 
@@ -148,6 +149,16 @@ fn print_contention(shards: &[ShardStatus]) -> io::Result<()> {
     table.add_rows(rows);
     output::line("")?;
     output::print_table(&table)
+}
+
+fn print_notes(notes: &[String]) -> io::Result<()> {
+    if !notes.is_empty() {
+        output::line("")?;
+    }
+    for note in notes {
+        output::line(format!("note: {}", output::on_one_line(note)))?;
+    }
+    Ok(())
 }
 
 fn print_warnings(status: &StatusResponse) -> io::Result<()> {

@@ -1,5 +1,5 @@
 import type { StatusResponse } from "cirrus-db/v1/cluster";
-import { Badge, Loaded, Notice, Prose, Requires } from "../components/feedback";
+import { Badge, Loaded, Notice, Prose, Requires, type Tone } from "../components/feedback";
 import { Card, Page } from "../components/layout";
 import { capitalized, counted } from "../format";
 import type { Query } from "../requests";
@@ -7,6 +7,21 @@ import { useSession } from "../session";
 import { Backups, Events, Plan, Upgrade } from "./activity";
 import { ClusterMap } from "./map";
 import { Traffic } from "./traffic";
+
+function Findings({ tone, texts }: { tone: Tone; texts: string[] }) {
+  if (texts.length === 0) return null;
+  return (
+    <Notice tone={tone}>
+      <ul>
+        {texts.map((text) => (
+          <li>
+            <Prose text={capitalized(text)} />
+          </li>
+        ))}
+      </ul>
+    </Notice>
+  );
+}
 
 export function ClusterPage({ status }: { status: Query<StatusResponse> }) {
   const { may } = useSession();
@@ -35,17 +50,8 @@ export function ClusterPage({ status }: { status: Query<StatusResponse> }) {
   );
   return (
     <Page title="Cluster" actions={summary}>
-      {warnings.length > 0 && (
-        <Notice tone="warning">
-          <ul>
-            {warnings.map((text) => (
-              <li>
-                <Prose text={capitalized(text)} />
-              </li>
-            ))}
-          </ul>
-        </Notice>
-      )}
+      <Findings tone="warning" texts={warnings} />
+      <Findings tone="info" texts={data.notes} />
       <Upgrade status={data} />
       <ClusterMap status={data} isOutdated={isOutdated} />
       {may.cluster && <Traffic />}

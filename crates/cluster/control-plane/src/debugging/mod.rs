@@ -18,7 +18,7 @@ use cirrus_routing::{ClusterView, PeerClient};
 use tokio::time::Instant;
 
 use crate::status::survey::{Surveyor, no_catalog};
-use crate::status::warnings::warnings;
+use crate::status::warnings::{notes, warnings};
 
 /// Stands for the node that gets a request. With this id, a request is never passed on again.
 const RECEIVER: u64 = 0;
@@ -129,6 +129,7 @@ impl Debugging {
         redaction::redact_status(&mut status);
         let layout = self.cluster.layout();
         status.warnings = warnings(&status, &layout);
+        status.notes = notes(&status);
         response.status = Some(status);
 
         match self.events() {

@@ -108,6 +108,7 @@ impl LocalStatus {
             answering_node_id: self.cluster.node_id(),
             feature_level: self.replication.feature_level(),
             warnings: Vec::new(),
+            notes: Vec::new(),
             nodes,
             shards,
             version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -16,7 +16,7 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use super::LocalStatus;
-use super::warnings::{has_hung_disk, warnings};
+use super::warnings::{has_hung_disk, notes, warnings};
 use crate::catalog_watcher::CatalogWatcher;
 use crate::planning::{Draft, NodeFacts, Observed, ShardFacts, SpreadSchedule};
 
@@ -88,7 +88,12 @@ impl Surveyor {
 
                 let mut warnings = warnings(&status, &layout);
                 warnings.extend(draft.split_warnings());
-                StatusResponse { warnings, ..status }
+                let notes = notes(&status);
+                StatusResponse {
+                    warnings,
+                    notes,
+                    ..status
+                }
             }
         }
     }

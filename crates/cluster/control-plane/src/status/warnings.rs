@@ -23,6 +23,8 @@ const LOCK_AGE_MAX_MS: u64 = 5000;
 const DISK_FULL_IN_SECONDS_MIN: u64 = 24 * 60 * 60;
 /// A disk whose fsyncs take longer is reported even if the other disks are no quicker.
 const SYNC_LATENCY_MAX_US: u64 = 400_000;
+/// A disk whose fsyncs take longer gets a note. Even a spinning disk is usually quicker.
+const SYNC_LATENCY_USUAL_MAX_US: u64 = 30_000;
 /// What a shard reports as its leader if it knows none.
 const NO_LEADER: u64 = 0;
 
@@ -65,6 +67,12 @@ pub(crate) fn warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<St
         ));
     }
     warnings
+}
+
+/// Returns what may explain slow requests. Unlike a warning, a note fails no check, since it may be
+/// normal for the hardware.
+pub(crate) fn notes(status: &StatusResponse) -> Vec<String> {
+    status.nodes.iter().filter_map(slow_disk_note).collect()
 }
 
 fn backup_warnings(status: &StatusResponse) -> Vec<String> {
@@ -555,6 +563,21 @@ fn slow_disk_warning(node: &NodeStatus) -> Option<String> {
     None
 }
 
+/// Names a disk that delays writes, but too little for a warning.
+fn slow_disk_note(node: &NodeStatus) -> Option<String> {
+    let has_warning = node.disk_failed || has_hung_disk(node) || slow_disk_warning(node).is_some();
+    if has_warning || !node.reachable || node.sync_latency_us <= SYNC_LATENCY_USUAL_MAX_US {
+        return None;
+    }
+
+    let id = node.node_id;
+    let latency_ms = node.sync_latency_us / 1000;
+    Some(format!(
+        "node {id} may have a slow disk: its last fsyncs took {latency_ms} ms, which can delay \
+         writes. Check the disk, its limits, and what else uses it"
+    ))
+}
+
 /// Warns of a node that is starved of processor time.
 fn slow_processor_warning(node: &NodeStatus) -> Option<String> {
     if !node.processor_slow {
@@ -688,6 +711,23 @@ mod tests {
         for found in [warning(150_000, true), warning(1_000_000, false)] {
             assert!(found.is_some_and(|text| text.starts_with("the disk of node 2 is slow")));
         }
+    }
+
+    #[test]
+    fn a_slow_disk_gets_a_note_until_it_gets_a_warning() {
+        let node = |sync_latency_us| NodeStatus {
+            node_id: 2,
+            reachable: true,
+            sync_latency_us,
+            ..Default::default()
+        };
+        assert_eq!(slow_disk_note(&node(5000)), None);
+
+        let note = slow_disk_note(&node(91_000));
+        assert!(note.is_some_and(|text| text.contains("node 2") && text.contains("91 ms")));
+        assert_eq!(slow_disk_warning(&node(91_000)), None);
+
+        assert_eq!(slow_disk_note(&node(1_000_000)), None);
     }
 
     #[test]
