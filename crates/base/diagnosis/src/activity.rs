@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::kills::{KilledAttempt, Uncertainty};
-use crate::tally::short_name;
+use crate::names::short_name;
 
 /// Returns the fields that every activity has.
 pub fn listing(kind: ActivityKind, principal: Principal<'_>, user: &[u8]) -> v1::Activity {

@@ -7,6 +7,7 @@
 //! | `activity` | decides the race between an operator's kill and a commit |
 //! | `kills` | says why a request may outlive the kill of an attempt |
 //! | `handlers` | describes the calls of timers and schedules for the log of slow requests |
+//! | `names` | cuts and escapes the names that clients choose |
 //! | `tally` | keeps the heaviest of any number of names, in bounded memory |
 //! | `scope` | lets Lua and SQLite find the monitor of the node for which they run |
 //! | `profile` | finds the lines of Lua at which a call spends its time |
@@ -21,6 +22,7 @@ mod activity;
 mod handlers;
 mod kills;
 mod monitor;
+mod names;
 mod profile;
 mod scope;
 mod tally;
@@ -29,6 +31,7 @@ pub use activity::{KillableWork, SenderGuard, account_of, listing, visible_user}
 pub use handlers::HandlerRun;
 pub use kills::{KilledAttempt, Uncertainty};
 pub use monitor::{Monitor, Registration, Window};
+pub use names::{NAME_BYTES_MAX, printable, short_name};
 pub use profile::{Line, wants_sample};
 pub use scope::{MonitorScope, with_scope};
-pub use tally::{Access, NAME_BYTES_MAX, Tally, short_name};
+pub use tally::{Access, Tally};

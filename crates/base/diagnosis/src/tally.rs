@@ -7,21 +7,10 @@
 use std::cmp::Reverse;
 use std::hash::BuildHasher as _;
 
-use bytes::Bytes;
 use cirrus_proto::v1::{HotLine, HotName, HotProcedure, HotStatement, TopResponse};
 use hashbrown::{DefaultHashBuilder, HashTable};
 
-/// The names of users and keys are cut to this length.
-pub const NAME_BYTES_MAX: usize = 256;
-
-/// Copies the beginning of a name. A slice would keep its whole request in memory.
-pub fn short_name(name: &[u8]) -> Bytes {
-    Bytes::copy_from_slice(beginning_of(name))
-}
-
-fn beginning_of(name: &[u8]) -> &[u8] {
-    &name[..name.len().min(NAME_BYTES_MAX)]
-}
+use crate::names::{beginning_of, short_name};
 
 /// What a request may do to the names in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use cirrus_diagnosis::{Monitor, MonitorScope};
+use cirrus_diagnosis::{Monitor, MonitorScope, printable};
 use cirrus_guarded_stack::Cause;
 use cirrus_platform::SystemClock;
 use cirrus_proto::internal::v1::{CallerKind, Incident};
@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::incidents::Incidents;
-use crate::suspect::{Code, Suspect, printable};
+use crate::suspect::{Code, Suspect};
 
 type FaultPlan = fn(&Suspect<'_>) -> bool;
 type Listener = Box<dyn Fn(&Incident) + Send>;

@@ -1,5 +1,6 @@
 //! Says whose code is about to run.
 
+use cirrus_diagnosis::printable;
 use cirrus_proto::Principal;
 use cirrus_proto::internal::v1::{Caller, CallerKind, Fingerprints};
 use cirrus_proto::name::ProcedureName;
@@ -7,8 +8,6 @@ use cirrus_proto::v1::{CallRequest, SqlStatement};
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
-/// Names in an incident are cut to this many bytes, before they are escaped.
-const NAME_BYTES_MAX: usize = 128;
 /// The fingerprint of the cluster itself.
 pub(crate) const NO_CALLER: u64 = 0;
 
@@ -154,13 +153,6 @@ fn without_version(procedure: &str) -> String {
         // The call will fail for its name.
         Err(_) => printable(procedure.as_bytes()),
     }
-}
-
-/// Makes a name that a client has chosen safe for a terminal.
-pub(crate) fn printable(name: &[u8]) -> String {
-    name[..name.len().min(NAME_BYTES_MAX)]
-        .escape_ascii()
-        .to_string()
 }
 
 /// Hashes the parts with their lengths, so that moving a border between them changes the result.

@@ -2,7 +2,7 @@
 //! description is short.
 
 use bytes::Bytes;
-use cirrus_diagnosis::HandlerRun;
+use cirrus_diagnosis::{HandlerRun, printable};
 use cirrus_kv::{Scope, describe, describe_query};
 use cirrus_proto::internal::v1::{Command, Query, command, query};
 use cirrus_proto::v1::sql_run_request::Action;
@@ -15,7 +15,6 @@ use cirrus_sql::text::normalize;
 
 use crate::parsing::LARGE_REQUEST_BYTES;
 
-const NAME_BYTES_MAX: usize = 256;
 /// Of a request's statements or Redis commands, only this many are shown.
 const ITEMS_MAX: usize = 5;
 
@@ -48,7 +47,7 @@ impl Subject<'_> {
             Subject::Command(command) => of_command(command),
             Subject::Query(query) => of_query(query),
             Subject::Handler(run) => Details {
-                procedure: Some(shortened(run.procedure.as_bytes())),
+                procedure: Some(printable(run.procedure.as_bytes())),
                 ..of_scope(Scope::Keys(run.key, &[]))
             },
             Subject::Key(key) => of_scope(Scope::Keys(key, &[])),
@@ -70,9 +69,9 @@ fn of_scope(scope: Scope<'_>) -> Details {
     let has_user = !user.is_empty() && !is_whole_key;
     let database = scope.databases().next();
     Details {
-        user: has_user.then(|| shortened(user)),
+        user: has_user.then(|| printable(user)),
         slot: scope.slots().next().map(|slots| slots.first),
-        dbname: database.map(|database| shortened(database.dbname.as_bytes())),
+        dbname: database.map(|database| printable(database.dbname.as_bytes())),
         ..Details::default()
     }
 }
@@ -81,7 +80,7 @@ fn of_command(command: &Command) -> Details {
     let mut details = of_scope(describe(command).scope());
     match &command.kind {
         Some(command::Kind::Call(call)) => {
-            details.procedure = Some(shortened(call.procedure.as_bytes()));
+            details.procedure = Some(printable(call.procedure.as_bytes()));
         }
         Some(command::Kind::Redis(request)) => details.command = redis_commands(&request.units),
         Some(command::Kind::ChangeItem(change)) => {
@@ -98,7 +97,7 @@ fn of_query(query: &Query) -> Details {
     let mut details = of_scope(describe_query(query).scope);
     match &query.kind {
         Some(query::Kind::Call(call)) => {
-            details.procedure = Some(shortened(call.procedure.as_bytes()));
+            details.procedure = Some(printable(call.procedure.as_bytes()));
         }
         Some(query::Kind::SqlQuery(request)) => {
             details.sql = sql_of(&request.statements, DoubleQuotes::Names);
@@ -178,10 +177,6 @@ fn listed(mut items: impl Iterator<Item = String>) -> Option<String> {
         shown.push("…".to_owned());
     }
     (!shown.is_empty()).then(|| shown.join("; "))
-}
-
-fn shortened(name: &[u8]) -> String {
-    String::from_utf8_lossy(&name[..name.len().min(NAME_BYTES_MAX)]).into_owned()
 }
 
 #[cfg(test)]
