@@ -1,28 +1,39 @@
-//! Describes a request's commands for operators, without running them.
+//! Describes a request's commands without running them.
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::RedisExecute;
 
 use crate::runner::prefix_of;
-use crate::spec::Kind;
+use crate::spec::{Kind, Spec};
 use crate::{names, request, table};
 
 /// Enough for the two headers before a command's name, and for the longest name.
 const HEAD_BYTES: usize = 64;
 
+pub(crate) struct ParsedCommand {
+    pub(crate) spec: &'static Spec,
+    pub(crate) words: Vec<Bytes>,
+}
+
+/// Returns the commands of each unit, up to its first invalid one, which the run reports.
+pub(crate) fn commands_of(request: &RedisExecute) -> impl Iterator<Item = ParsedCommand> {
+    request.units.iter().flat_map(|unit| {
+        let mut commands = unit.commands.clone();
+        std::iter::from_fn(move || {
+            let words = request::take(&mut commands).ok()?;
+            let spec = table::find(&words).ok()?;
+            Some(ParsedCommand { spec, words })
+        })
+    })
+}
+
 /// Passes each command's kind, and its keys as they are stored, to `visit`.
 pub fn visit_commands(request: &RedisExecute, mut visit: impl FnMut(Kind, &[Bytes])) {
     let prefix = prefix_of(request);
-    for unit in &request.units {
-        let mut commands = unit.commands.clone();
-        // The run reports what is wrong with a command.
-        while let Ok(words) = request::take(&mut commands)
-            && let Ok(spec) = table::find(&words)
-        {
-            let named = spec.keys_of(&words);
-            let keys: Vec<Bytes> = named.map(|key| names::stored(&prefix, key)).collect();
-            visit(spec.kind, &keys);
-        }
+    for ParsedCommand { spec, words } in commands_of(request) {
+        let named = spec.keys_of(&words);
+        let keys: Vec<Bytes> = named.map(|key| names::stored(&prefix, key)).collect();
+        visit(spec.kind, &keys);
     }
 }
 

@@ -11,8 +11,9 @@ use cirrus_kv::{Savepoint, Transaction};
 use cirrus_proto::internal::v1::{RedisExecute, RedisJob, RedisKeyLock, Table};
 use cirrus_proto::routing::routing_key;
 
+use crate::inspection::{ParsedCommand, commands_of};
+use crate::names;
 use crate::runner::prefix_of;
-use crate::{names, request, table};
 
 /// A unit that names more keys locks all of its user's.
 const NAMED_KEYS_MAX: usize = 256;
@@ -26,17 +27,11 @@ pub fn lock_name(user: &[u8]) -> Bytes {
 pub fn named_keys(request: &RedisExecute) -> RedisKeyLock {
     let prefix = prefix_of(request);
     let mut keys = BTreeSet::new();
-    for unit in &request.units {
-        let mut commands = unit.commands.clone();
-        // The run reports what is wrong with a command.
-        while let Ok(words) = request::take(&mut commands)
-            && let Ok(spec) = table::find(&words)
-        {
-            let named = spec.keys_of(&words).take(NAMED_KEYS_MAX + 1);
-            keys.extend(named.map(|key| names::stored(&prefix, key)));
-            if keys.len() > NAMED_KEYS_MAX {
-                return RedisKeyLock::default();
-            }
+    for ParsedCommand { spec, words } in commands_of(request) {
+        let named = spec.keys_of(&words).take(NAMED_KEYS_MAX + 1);
+        keys.extend(named.map(|key| names::stored(&prefix, key)));
+        if keys.len() > NAMED_KEYS_MAX {
+            return RedisKeyLock::default();
         }
     }
     RedisKeyLock {
