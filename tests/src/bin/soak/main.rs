@@ -27,7 +27,8 @@ const ROUND: Duration = Duration::from_secs(60);
 const OPERATIONS_BETWEEN_FAULTS: usize = 500;
 /// This node never fails, so that its memory shows whether it grows.
 const STEADY: u64 = 3;
-/// Budgets so small that even the light load fills them in the first third of a run.
+/// Small budgets, so that caches that fill do not look like a leak. The change feeds have no
+/// setting: under the light load, they need about 50 minutes to reach their 8 MiB.
 const CONFIG: &str = "
 [replication]
 snapshot_log_entries = 1000

@@ -16,6 +16,7 @@ use std::task::{Poll, Waker};
 
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{LogCursor, LogSegment, LoggedProposal};
+use metrics::Gauge;
 use parking_lot::Mutex;
 
 use super::index::{Interest, SubscriberIndex};
@@ -36,6 +37,8 @@ struct State {
     /// The newest entries that concern somebody.
     recent: VecDeque<Arc<LoggedProposal>>,
     recent_bytes: usize,
+    /// The sum of `recent_bytes` over the node's feeds.
+    memory_gauge: Gauge,
     index: SubscriberIndex,
     inboxes: BTreeMap<u64, Inbox>,
     last_id: u64,
@@ -64,6 +67,7 @@ impl ShardFeed {
             failure: None,
             recent: Default::default(),
             recent_bytes: 0,
+            memory_gauge: metrics::gauge!("cirrus_memory_bytes", "use" => "change_feeds"),
             index: Default::default(),
             inboxes: Default::default(),
             last_id: 0,
@@ -162,9 +166,14 @@ impl State {
         while self.recent_bytes > RECENT_BYTES_MAX
             && let Some(oldest) = self.recent.pop_front()
         {
-            self.recent_bytes -= memory_bytes(&oldest);
+            let freed_bytes = memory_bytes(&oldest);
+            self.recent_bytes -= freed_bytes;
+            self.memory_gauge.decrement(freed_bytes as f64);
         }
-        self.recent_bytes += memory_bytes(&entry);
+
+        let added_bytes = memory_bytes(&entry);
+        self.recent_bytes += added_bytes;
+        self.memory_gauge.increment(added_bytes as f64);
         self.recent.push_back(Arc::new(entry));
     }
 
@@ -188,6 +197,12 @@ impl State {
 
         let is_complete = inbox.after_index <= index;
         is_complete.then_some(inbox)
+    }
+}
+
+impl Drop for State {
+    fn drop(&mut self) {
+        self.memory_gauge.decrement(self.recent_bytes as f64);
     }
 }
 
@@ -268,6 +283,8 @@ impl Drop for Subscriber {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+
+    use std::sync::atomic::{AtomicU64, Ordering};
 
     use cirrus_kv::effect;
     use cirrus_proto::internal::v1::{Effect, Proposal, Table};
@@ -370,5 +387,24 @@ mod tests {
                 "it can return"
             );
         }
+    }
+
+    #[test]
+    fn the_metric_counts_entries_only_while_the_feed_keeps_them() {
+        let gauge_bits = Arc::new(AtomicU64::new(0));
+        let reported_bytes = || f64::from_bits(gauge_bits.load(Ordering::Relaxed)) as i64;
+        let feed = ShardFeed::new(at(0));
+        feed.0.lock().memory_gauge = Gauge::from_arc(gauge_bits.clone());
+        let subscriber = feed.subscribe(Interest::Everything).unwrap();
+
+        for index in 1..=10 {
+            publish(&feed, index, put("key", RECENT_BYTES_MAX / 3));
+        }
+        let limit = RECENT_BYTES_MAX as i64;
+        assert!((limit..2 * limit).contains(&reported_bytes()));
+
+        drop(subscriber);
+        drop(feed);
+        assert_eq!(reported_bytes(), 0);
     }
 }
