@@ -369,6 +369,11 @@ fn failure_at(node: &impl Display, failure: Failure) -> Failure {
         // It is not the client's node that stops, so the request can wait there for the next
         // leader.
         Reason::ShuttingDown => Failure::new(Reason::NoLeader, format!("{node} is stopping")),
+        // Nodes always set a request's kind. It only looks unset to a version that lacks this kind.
+        Reason::InvalidField if failure.message == "kind: one must be set" => Failure {
+            message: format!("{node} runs an older version, which does not know this request"),
+            ..failure
+        },
         _ => failure,
     }
 }
@@ -399,5 +404,14 @@ mod tests {
     fn a_request_that_a_stopping_leader_refuses_waits_for_the_next_one() {
         let refusal = Failure::new(Reason::ShuttingDown, "the node is stopping").into();
         assert_eq!(failure_of(&"node 2", &refusal).reason, Reason::NoLeader);
+    }
+
+    #[test]
+    fn a_node_that_does_not_know_a_request_is_said_to_be_older() {
+        let refusal = Failure::invalid_field("kind", "one must be set").into();
+        assert_eq!(
+            failure_of(&"node 2", &refusal).message,
+            "node 2 runs an older version, which does not know this request"
+        );
     }
 }
