@@ -200,7 +200,7 @@ fn push_events(node_id: u64, update: NodeUpdate, events: &mut Vec<Event>) {
                 }));
             }
         }
-        NodeUpdate::Lost(failure) => events.push(lost(node_id, failure.to_string())),
+        NodeUpdate::Lost(failure) => events.push(lost(node_id, failure.message)),
     }
 }
 
@@ -423,7 +423,7 @@ mod tests {
         assert!(merge.missing.is_empty());
         // Node 1 returns while its events are still being held back.
         merge.add(1, NodeUpdate::Began);
-        let expected = ["1 lost: INTERNAL: broken", "1 followed"];
+        let expected = ["1 lost: broken", "1 followed"];
         assert_eq!(told(merge.into_events(10)), expected);
     }
 }
