@@ -2,6 +2,7 @@ type Numeric = number | bigint;
 
 const whole = new Intl.NumberFormat("en");
 const short = new Intl.NumberFormat("en", { maximumSignificantDigits: 3, maximumFractionDigits: 2, roundingPriority: "lessPrecision" });
+const list = new Intl.ListFormat("en-GB");
 const moment = new Intl.DateTimeFormat("en", {
   month: "short",
   day: "numeric",
@@ -14,6 +15,9 @@ const moment = new Intl.DateTimeFormat("en", {
 export const count = (value: Numeric): string => whole.format(value);
 export const rounded = (value: number): string => short.format(value);
 export const counted = (value: Numeric, noun: string): string => `${count(value)} ${noun}${Number(value) === 1 ? "" : "s"}`;
+/** For example "node 2", or "nodes 2 and 3". */
+export const listed = (noun: string, items: (string | Numeric)[]): string =>
+  `${noun}${items.length === 1 ? "" : "s"} ${list.format(items.map(String))}`;
 export const sum = (values: Numeric[]): number => values.reduce<number>((total, value) => total + Number(value), 0);
 export const capitalized = (text: string): string => text.charAt(0).toUpperCase() + text.slice(1);
 /** Turns the name of an enum's value into words. */

@@ -14,6 +14,7 @@ import { href, usePath } from "./route";
 import { SchemasPage } from "./schemas/page";
 import { db, hasReason, hasToken, signOut, useSession } from "./session";
 import { SignIn } from "./sign-in";
+import { isUpgrading, StatusContext } from "./status";
 import { toggleTheme } from "./theme";
 import { TopPage } from "./top/page";
 import { UserSearch } from "./users/search";
@@ -26,11 +27,13 @@ export function Shell() {
   const [section = "cluster", ...rest] = usePath();
   const showsMap = useRef(false);
   showsMap.current = section === "cluster";
-  // A node waits 800 ms for a silent one. Only the map needs all nodes' answers; other pages only ask whether their own node is there.
+  // A node waits 800 ms for a silent one. Outside an upgrade, only the map needs all nodes' answers. Other pages only ask whether their
+  // own node is there.
   const details = useRef<StatusResponse | undefined>(undefined);
   const status = useQuery(
     async (signal) => {
-      const scope = showsMap.current || !details.current ? StatusScope.CLUSTER : StatusScope.UNSPECIFIED;
+      const needsAllNodes = showsMap.current || !details.current || isUpgrading(details.current);
+      const scope = needsAllNodes ? StatusScope.CLUSTER : StatusScope.UNSPECIFIED;
       const answer = await db.raw.send(Cluster.method.status, { scope }, { signal, timeoutMs: details.current ? 1800 : 10_000 });
       if (scope === StatusScope.CLUSTER) details.current = answer;
       return details.current!;
@@ -83,7 +86,9 @@ export function Shell() {
             <OtherNodes status={status.data} />
           </Notice>
         )}
-        <Section key={href(section, section === "access" ? "" : (rest[0] ?? ""))} section={section} path={rest} status={status} />
+        <StatusContext.Provider value={status.data}>
+          <Section key={href(section, section === "access" ? "" : (rest[0] ?? ""))} section={section} path={rest} status={status} />
+        </StatusContext.Provider>
       </main>
     </div>
   );

@@ -6,18 +6,23 @@ import { Table } from "../components/table";
 import { capitalized, duration, size, time } from "../format";
 import { useQuery } from "../requests";
 import { db } from "../session";
+import { isUpgrading, versions } from "../status";
 
 const PAUSE_MS = 2000;
 
-export function Upgrade({ status: { nodes, featureLevel } }: { status: StatusResponse }) {
+export function Upgrade({ status }: { status: StatusResponse }) {
+  const { nodes, featureLevel } = status;
   const known = nodes.flatMap((node) => node.details ?? []);
-  const newest = known.toSorted((a, b) => b.version.localeCompare(a.version, "en", { numeric: true }))[0];
+  const newest = known.find(({ version }) => version === versions(status).at(-1));
   const upgraded = known.filter(({ version }) => version === newest?.version).length;
-  if (newest === undefined || (upgraded === known.length && newest.featureLevelMax <= featureLevel)) return null;
+  if (newest === undefined || !isUpgrading(status)) return null;
   return (
     <Notice tone="info">
       Upgrade: {upgraded} of {nodes.length} nodes run version {newest.version}. The cluster is at feature level {featureLevel} of{" "}
       {newest.featureLevelMax}.
+      {upgraded === nodes.length && (
+        <Prose text=" Once you trust this version, `cirrus upgrade finalize` switches on its features. You cannot go back after that." />
+      )}
       <progress aria-label="Upgraded nodes" value={upgraded} max={nodes.length} />
     </Notice>
   );

@@ -1,9 +1,10 @@
 import type { StatusResponse } from "cirrus-db/v1/cluster";
 import { Badge, Loaded, Notice, Prose, Requires, type Tone } from "../components/feedback";
 import { Card, Page } from "../components/layout";
-import { capitalized, counted } from "../format";
+import { capitalized, counted, listed } from "../format";
 import type { Query } from "../requests";
 import { useSession } from "../session";
+import { versions } from "../status";
 import { Backups, Events, Plan, Upgrade } from "./activity";
 import { ClusterMap } from "./map";
 import { Traffic } from "./traffic";
@@ -37,7 +38,7 @@ export function ClusterPage({ status }: { status: Query<StatusResponse> }) {
   const summary = (
     <>
       <span class="muted">
-        {counted(data.nodes.length, "node")} · {counted(Math.max(0, data.shards.length - 1), "shard")} · version {data.version}
+        {counted(data.nodes.length, "node")} · {counted(Math.max(0, data.shards.length - 1), "shard")} · {listed("version", versions(data))}
       </span>
       {isOutdated ? (
         <Badge tone="bad">Unknown</Badge>

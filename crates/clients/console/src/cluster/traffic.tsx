@@ -25,7 +25,7 @@ function Charts({ metrics }: { metrics: GetMetricsResponse }) {
           title="Requests a second"
           timesMs={timesMs}
           format={rounded}
-          series={[{ label: "all nodes", colour: "blue", values: rates("requests") }]}
+          series={[{ label: "total", colour: "blue", values: rates("requests") }]}
         />
         <Chart
           title="Latency"

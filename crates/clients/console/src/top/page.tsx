@@ -50,7 +50,7 @@ function Top() {
         <>
           <div class="heading">
             <p class="muted">
-              The whole cluster in the {duration(top.windowMs)} before {time(atMs)}.
+              {top.gaps.length > 0 ? "A part of the cluster" : "The whole cluster"} in the {duration(top.windowMs)} before {time(atMs)}.
               {top.isApproximate && " There were more names than a node keeps, so rare ones may be missing, and counts may be too low."}
             </p>
             <div class="row">

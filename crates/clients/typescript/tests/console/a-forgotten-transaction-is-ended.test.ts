@@ -3,23 +3,11 @@ import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { test } from "node:test";
-import { create, type DescMessage, type MessageInitShape, toBinary } from "@bufbuild/protobuf";
 import { ActivityKind, KillActivityResponseSchema, TopResponseSchema } from "cirrus-db/v1/top";
 import { launch, Visitor } from "../browser.js";
 import { eventually } from "../eventually.js";
 import { TestCluster } from "../nodes/cluster.js";
-
-function frame(flags: number, payload: Uint8Array): Buffer {
-  const header = Buffer.of(flags, 0, 0, 0, 0);
-  header.writeUInt32BE(payload.length, 1);
-  return Buffer.concat([header, payload]);
-}
-
-/** A successful answer in gRPC-Web. */
-function answer<Schema extends DescMessage>(schema: Schema, message: MessageInitShape<Schema>) {
-  const frames = [frame(0, toBinary(schema, create(schema, message))), frame(0x80, Buffer.from("grpc-status: 0\r\n"))];
-  return { contentType: "application/grpc-web+proto", body: Buffer.concat(frames) };
-}
+import { answer } from "./answer.js";
 
 test("on the page Top", async (context) => {
   // By default, the node would itself end an idle transaction that others wait for.
