@@ -2,7 +2,7 @@
 //! description is short.
 
 use bytes::Bytes;
-use cirrus_diagnosis::{HandlerRun, printable};
+use cirrus_diagnosis::{HandlerRun, short_name};
 use cirrus_kv::{Scope, describe, describe_query};
 use cirrus_proto::internal::v1::{Command, Query, command, query};
 use cirrus_proto::v1::sql_run_request::Action;
@@ -47,7 +47,7 @@ impl Subject<'_> {
             Subject::Command(command) => of_command(command),
             Subject::Query(query) => of_query(query),
             Subject::Handler(run) => Details {
-                procedure: Some(printable(run.procedure.as_bytes())),
+                procedure: Some(shortened(run.procedure.as_bytes())),
                 ..of_scope(Scope::Keys(run.key, &[]))
             },
             Subject::Key(key) => of_scope(Scope::Keys(key, &[])),
@@ -69,9 +69,9 @@ fn of_scope(scope: Scope<'_>) -> Details {
     let has_user = !user.is_empty() && !is_whole_key;
     let database = scope.databases().next();
     Details {
-        user: has_user.then(|| printable(user)),
+        user: has_user.then(|| shortened(user)),
         slot: scope.slots().next().map(|slots| slots.first),
-        dbname: database.map(|database| printable(database.dbname.as_bytes())),
+        dbname: database.map(|database| shortened(database.dbname.as_bytes())),
         ..Details::default()
     }
 }
@@ -80,7 +80,7 @@ fn of_command(command: &Command) -> Details {
     let mut details = of_scope(describe(command).scope());
     match &command.kind {
         Some(command::Kind::Call(call)) => {
-            details.procedure = Some(printable(call.procedure.as_bytes()));
+            details.procedure = Some(shortened(call.procedure.as_bytes()));
         }
         Some(command::Kind::Redis(request)) => details.command = redis_commands(&request.units),
         Some(command::Kind::ChangeItem(change)) => {
@@ -97,7 +97,7 @@ fn of_query(query: &Query) -> Details {
     let mut details = of_scope(describe_query(query).scope);
     match &query.kind {
         Some(query::Kind::Call(call)) => {
-            details.procedure = Some(printable(call.procedure.as_bytes()));
+            details.procedure = Some(shortened(call.procedure.as_bytes()));
         }
         Some(query::Kind::SqlQuery(request)) => {
             details.sql = sql_of(&request.statements, DoubleQuotes::Names);
@@ -179,6 +179,11 @@ fn listed(mut items: impl Iterator<Item = String>) -> Option<String> {
     (!shown.is_empty()).then(|| shown.join("; "))
 }
 
+/// Does not escape the name, since the log does that.
+fn shortened(name: &[u8]) -> String {
+    String::from_utf8_lossy(&short_name(name)).into_owned()
+}
+
 #[cfg(test)]
 mod tests {
     use cirrus_proto::internal::v1::SqlExecute;
@@ -190,6 +195,7 @@ mod tests {
     fn only_the_hash_tag_of_a_key_is_named() {
         let user_of = |key: &'static str| Subject::Key(&Bytes::from(key)).details().user;
         assert_eq!(user_of("{ada}:secret").as_deref(), Some("ada"));
+        assert_eq!(user_of("{o'hara}:secret").as_deref(), Some("o'hara"));
         assert_eq!(user_of("session:secret"), None);
     }
 
