@@ -9,6 +9,7 @@ use cirrus_lua::extension::{ExtensionState, Levels, Safepoints, bytecode, run_pr
 use cirrus_lua::sandbox::{
     Platform, Source, VirtualMachine, may_reuse, redis_command, redis_reply,
 };
+use cirrus_platform::cpu_clock::kernel_tick;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason};
 use cirrus_redis_commands::arguments::{is, shown};
@@ -444,6 +445,7 @@ impl Machine {
             context,
             may_write: invocation.may_write,
             fatal_error: None,
+            checked_tick: kernel_tick(),
         };
 
         let outcome = lua.scope(|scope| {
@@ -476,6 +478,8 @@ struct CommandRunner<'r, 'a, 'b> {
     may_write: bool,
     /// A failure ends the whole script, so no further command runs after it.
     fatal_error: Option<Error>,
+    /// The kernel's tick at the script's start, or when its time was last checked.
+    checked_tick: u64,
 }
 
 impl CommandRunner<'_, '_, '_> {
@@ -496,7 +500,20 @@ impl CommandRunner<'_, '_, '_> {
         }
     }
 
+    /// Commands only read the clock after much work of their own. A script that computes between
+    /// a few small ones would therefore be killed before it is found to be large.
+    fn check_time(&mut self) -> Result<()> {
+        let tick = kernel_tick();
+        if tick == self.checked_tick {
+            return Ok(());
+        }
+        self.checked_tick = tick;
+        self.context.check_time_now()
+    }
+
     fn run(&mut self, arguments: &[Value]) -> Result<Reply> {
+        self.check_time()?;
+
         let words = redis_command(self.context, arguments)?;
         let spec = table::find(&words).map_err(|error| reword_lookup_error(&words[0], error))?;
 

@@ -249,6 +249,14 @@ impl Context<'_, '_> {
         self.work_spent.get()
     }
 
+    /// Reads the clock, which takes a system call. For work that nobody has counted.
+    ///
+    /// # Errors
+    /// If the time is up.
+    pub fn check_time_now(&self) -> Result<()> {
+        self.check_time(usize::MAX)
+    }
+
     /// Fails if the time is up. For a step of work that was counted in advance.
     pub(crate) fn check_time(&self, work: usize) -> Result<()> {
         if let Some(time_limit) = self.time_limit

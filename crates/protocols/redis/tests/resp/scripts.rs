@@ -1,5 +1,7 @@
 //! EVAL and FCALL.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use anyhow::Result;
 use cirrus_redis_commands::request;
 use cirrus_tests::redis::RealRedis;
@@ -64,6 +66,17 @@ async fn a_script_that_exceeds_a_limit_changes_nothing_even_if_it_catches_the_er
             "-ERR Write commands are not allowed…",
         )
         .await
+}
+
+#[tokio::test]
+async fn a_script_that_computes_between_a_few_commands_becomes_large() -> Result<()> {
+    let node = Node::new();
+    let script = "for _ = 1, 8 do for _ = 1, 2e6 do end redis.call('get', 'k') end \
+                  return redis.call('incr', 'k')";
+    let command = format!("EVAL \"{script}\" 1 k");
+    connect(&node).expect(&command, "1").await?;
+    assert!(node.requests.load(Relaxed) > 1, "it was not rerouted");
+    Ok(())
 }
 
 #[tokio::test]
