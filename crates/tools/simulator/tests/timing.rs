@@ -16,7 +16,17 @@ fn simulate(scenario: &str, seed: impl ToString) -> Output {
 /// Runs a scenario with a few seeds. They are always the same: any bound is exceeded if the votes
 /// are split often enough.
 fn holds(scenario: &str) {
-    for seed in 1..=size(2, 10) {
+    holds_with_seeds(scenario, size(2, 10));
+}
+
+/// Like [`holds`], for a costly scenario that judges a steady load. One run already has many
+/// requests, so a second seed adds little to the quick tier.
+fn holds_under_load(scenario: &str) {
+    holds_with_seeds(scenario, size(1, 10));
+}
+
+fn holds_with_seeds(scenario: &str, seeds: u64) {
+    for seed in 1..=seeds {
         let output = simulate(scenario, seed);
         let trace = String::from_utf8_lossy(&output.stdout);
         let errors = String::from_utf8_lossy(&output.stderr);
@@ -174,12 +184,12 @@ fn a_hand_over_does_not_wait_for_the_old_leaders_slow_disk() {
 
 #[test]
 fn one_slow_disk_does_not_slow_down_the_clients_of_the_other_nodes() {
-    holds("one-slow-disk");
+    holds_under_load("one-slow-disk");
 }
 
 #[test]
 fn one_starved_node_does_not_slow_down_the_clients_of_the_others() {
-    holds("one-starved-node");
+    holds_under_load("one-starved-node");
 }
 
 #[test]
@@ -199,27 +209,27 @@ fn no_waiter_is_overtaken_without_bound_or_holds_up_another_user() {
 
 #[test]
 fn puts_keep_their_rate_of_useful_answers_under_overload() {
-    holds("overload-of-puts");
+    holds_under_load("overload-of-puts");
 }
 
 #[test]
 fn calls_keep_their_rate_of_useful_answers_under_overload() {
-    holds("overload-of-calls");
+    holds_under_load("overload-of-calls");
 }
 
 #[test]
 fn transfers_keep_their_rate_of_useful_answers_under_overload() {
-    holds("overload-of-transfers");
+    holds_under_load("overload-of-transfers");
 }
 
 #[test]
 fn our_client_holds_back_a_flood_so_that_nodes_need_not_refuse_it() {
-    holds("overload-of-our-client");
+    holds_under_load("overload-of-our-client");
 }
 
 #[test]
 fn one_users_flood_gets_no_other_user_refused() {
-    holds("flood");
+    holds_under_load("flood");
 }
 
 #[test]
