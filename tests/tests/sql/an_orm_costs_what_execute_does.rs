@@ -11,6 +11,7 @@ use cirrus_client::Reason;
 use cirrus_proto::v1::sql_run_request::Action;
 use cirrus_proto::v1::{RequestId, SqlRunRequest};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
+use cirrus_tests::node_client::NodeClient;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::writers::Writers;
 use cirrus_tests::{http, sql, tier};
@@ -189,13 +190,13 @@ async fn a_single_write_waits_for_an_open_transaction_and_is_busy_at_its_deadlin
     let mut open = database.begin().await?;
     open.execute(INSERT, ()).await?;
 
-    let mut request = tonic::Request::new(SqlRunRequest {
+    let request = SqlRunRequest {
         database: Some(sql::database("ada", "d")),
         action: Some(Action::Statement(sql::statement(INSERT, []))),
         ..Default::default()
-    });
-    request.set_timeout(Duration::from_secs(1));
-    let refusal = cluster.node(1)?.sql.clone().run(request).await.err();
+    };
+    let mut impatient = NodeClient::new(&cluster.endpoint(1)?, Duration::from_secs(5))?;
+    let refusal = impatient.sql.run(request).await.err();
     assert!(refusal.is_some(), "the write has not waited");
     let reason = refusal.as_ref().and_then(cirrus_tests::node_client::reason);
     // On a busy machine, the client's own timeout may come first.
