@@ -16,7 +16,7 @@ thread_local! {
 }
 
 /// Whether an interrupt at this tick of the kernel should call
-/// [`Scope::sample`](crate::Scope::sample).
+/// [`MonitorScope::sample`](crate::MonitorScope::sample).
 #[inline]
 pub fn wants_sample(tick: u64) -> bool {
     tick >= WANTED_FROM_TICK.get()
