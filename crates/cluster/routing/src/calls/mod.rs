@@ -20,6 +20,9 @@ use crate::peers::PeerClient;
 use crate::router::Router;
 use crate::view::ClusterView;
 
+/// The shard in a request that concerns a node as a whole. Its receiver ignores it.
+pub(crate) const ANY_SHARD: u32 = 0;
+
 /// Serves the requests about procedure calls that concern all nodes.
 pub struct Calls {
     cluster: Arc<ClusterView>,
@@ -169,9 +172,8 @@ impl Calls {
         deadline: Instant,
     ) -> Result<T, Failure> {
         let recipient = Recipient::from(&node);
-        let request = request_to_node(question);
-        let answer = self.peers.execute(&recipient, request, deadline).await?;
-        let response = answer.kind.and_then(unpack);
+        let asking = self.peers.ask(&recipient, ANY_SHARD, question, deadline);
+        let response = asking.await?.and_then(unpack);
         response.ok_or_else(|| Failure::internal("the response is of another kind"))
     }
 
@@ -215,10 +217,10 @@ impl Calls {
     }
 }
 
-/// Wraps a request that concerns a node as a whole. Its receiver ignores the shard.
+/// Wraps a request that concerns a node as a whole.
 pub(crate) fn request_to_node(kind: execute_request::Kind) -> ExecuteRequest {
     ExecuteRequest {
-        shard_id: 0,
+        shard_id: ANY_SHARD,
         kind: Some(kind),
     }
 }

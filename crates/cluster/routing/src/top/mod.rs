@@ -20,7 +20,7 @@ use futures::future::{BoxFuture, join_all};
 use tokio::time::Instant;
 
 use self::id::{ActivityId, LocalId};
-use crate::calls::request_to_node;
+use crate::calls::{ANY_SHARD, request_to_node};
 use crate::fan_out::ask_all;
 use crate::peers::PeerClient;
 use crate::router::Router;
@@ -109,9 +109,9 @@ impl Top {
         }
 
         let recipient = Recipient::from(&node);
-        let question = request_to_node(execute_request::Kind::Top(request));
-        let answer = self.peers.execute(&recipient, question, deadline).await?;
-        match answer.kind {
+        let question = execute_request::Kind::Top(request);
+        let asking = self.peers.ask(&recipient, ANY_SHARD, question, deadline);
+        match asking.await? {
             Some(execute_response::Kind::Top(report)) => Ok(*report),
             _ => Err(wrong_answer(&node)),
         }
