@@ -28,7 +28,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{RedisExecute, RedisJob, RedisWaiter, redis_waiter};
 use cirrus_proto::v1::{RedisResult, RedisRoute, RedisScript, RedisUnit};
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, is_redis_batch};
 use cirrus_redis_commands::{Error, Kind, Postponement, Reply, large, names, rank_of_job};
 use hashbrown::HashMap;
 use parking_lot::Mutex;
@@ -441,8 +441,9 @@ fn finish_jobs(jobs: Vec<Job>, outcome: Outcome) -> Vec<Job> {
 /// request with its victim. They are all sent again separately, so that an operator can name one.
 #[cold]
 fn fail_jobs(jobs: Vec<Job>, failure: Failure) {
-    let unit_count: u32 = jobs.iter().map(|job| job.description.unit_count).sum();
-    let outcome = if failure.reason == Reason::CallKilled && unit_count > 1 {
+    let descriptions = jobs.iter().map(|job| &job.description);
+    let is_batch = is_redis_batch(RedisRoute::Batched, descriptions);
+    let outcome = if failure.reason == Reason::CallKilled && is_batch {
         Ok(vec![large::rerouted(RedisRoute::Batched)])
     } else {
         Err(failure)

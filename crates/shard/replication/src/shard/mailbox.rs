@@ -9,9 +9,8 @@ use cirrus_diagnosis::{KillableWork, NAME_BYTES_MAX, Uncertainty, visible_user};
 use cirrus_kv::transactions::Boundary;
 use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, RedisExecute, Reply};
-use cirrus_proto::v1::RedisRoute;
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::internal::v1::{Command, Reply};
+use cirrus_proto::{Failure, Reason, is_redis_batch};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -157,7 +156,9 @@ impl Envelope {
     pub(crate) fn uncertainty_of_kill(&self) -> Option<Uncertainty> {
         match &self.command.kind {
             Some(Kind::Lock(_)) => Some(Uncertainty::PartOfTransaction),
-            Some(Kind::Redis(request)) if is_batch(request) => Some(Uncertainty::RedisBatch),
+            Some(Kind::Redis(request)) if is_redis_batch(request.route(), &request.jobs) => {
+                Some(Uncertainty::RedisBatch)
+            }
             _ => None,
         }
     }
@@ -172,7 +173,9 @@ impl Envelope {
             }
             Some(Kind::Lock(_)) => "transaction across shards".to_owned(),
             Some(Kind::SqlCommit(_)) => "sql transaction".to_owned(),
-            Some(Kind::Redis(request)) if is_batch(request) => "batch of redis commands".to_owned(),
+            Some(Kind::Redis(request)) if is_redis_batch(request.route(), &request.jobs) => {
+                "batch of redis commands".to_owned()
+            }
             Some(Kind::RedisCommit(_)) => "large redis command".to_owned(),
             _ => {
                 let cause = cirrus_kv::describe(&self.command).properties().cause;
@@ -217,13 +220,6 @@ impl Envelope {
     pub(crate) fn answer(self, result: CommandResult) {
         let _ = self.reply_to.send(result);
     }
-}
-
-/// Whether a Redis port has joined several units for this request. After a kill, it sends them
-/// again separately.
-fn is_batch(request: &RedisExecute) -> bool {
-    request.route() == RedisRoute::Batched
-        && request.jobs.iter().map(|job| job.unit_count).sum::<u32>() > 1
 }
 
 /// A message for the executor.
