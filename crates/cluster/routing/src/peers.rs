@@ -369,13 +369,19 @@ fn failure_at(node: &impl Display, failure: Failure) -> Failure {
         // It is not the client's node that stops, so the request can wait there for the next
         // leader.
         Reason::ShuttingDown => Failure::new(Reason::NoLeader, format!("{node} is stopping")),
-        // Nodes always set a request's kind. It only looks unset to a version that lacks this kind.
-        Reason::InvalidField if failure.message == "kind: one must be set" => Failure {
+        Reason::InvalidField if is_about_kind(&failure) => Failure {
             message: format!("{node} runs an older version, which does not know this request"),
             ..failure
         },
         _ => failure,
     }
+}
+
+/// Whether a failure names the field `kind`. Nodes always set the kind of a request or a command,
+/// so it only looks unset to a version that lacks this kind. Version 0.2 names the field, too.
+fn is_about_kind(failure: &Failure) -> bool {
+    let field = failure.metadata.get("field");
+    field.is_some_and(|field| field == "kind")
 }
 
 /// Turns the status of a failed call into a failure: the node's own if it has sent one, NO_LEADER
@@ -408,10 +414,18 @@ mod tests {
 
     #[test]
     fn a_node_that_does_not_know_a_request_is_said_to_be_older() {
-        let refusal = Failure::invalid_field("kind", "one must be set").into();
+        for problem in ["one must be set", "no command is set"] {
+            let refusal = Failure::invalid_field("kind", problem).into();
+            assert_eq!(
+                failure_of(&"node 2", &refusal).message,
+                "node 2 runs an older version, which does not know this request"
+            );
+        }
+
+        let refusal = Failure::invalid_field("step", "one must be set").into();
         assert_eq!(
             failure_of(&"node 2", &refusal).message,
-            "node 2 runs an older version, which does not know this request"
+            "step: one must be set"
         );
     }
 }
