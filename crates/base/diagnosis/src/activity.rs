@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::kills::{KilledAttempt, Uncertainty};
+use crate::kills::{AttemptShard, KilledAttempt, Uncertainty};
 use crate::names::short_name;
 
 /// Returns the fields that every activity has.
@@ -175,9 +175,12 @@ impl KillableWork {
     }
 
     pub(crate) fn attempt(&self) -> KilledAttempt {
+        let shard = match self.listing.kind() {
+            ActivityKind::SqlStatement => AttemptShard::OfUser(self.listing.user.clone()),
+            _ => AttemptShard::Id(self.listing.shard_id),
+        };
         KilledAttempt {
-            shard_id: self.listing.shard_id,
-            user: self.listing.user.clone(),
+            shard,
             age: Duration::from_micros(self.listing.age_us) + self.registered_at.elapsed(),
             may_run_on_follower: false,
             uncertainty: self.state.lock().uncertainty,

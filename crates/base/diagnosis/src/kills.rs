@@ -6,18 +6,25 @@ use bytes::Bytes;
 use cirrus_proto::{Failure, Reason};
 
 /// An attempt that is now certain to fail.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct KilledAttempt {
-    /// 0 if only the user is known.
-    pub shard_id: u32,
-    /// Determines the shard if that is 0.
-    pub user: Bytes,
+    /// Where it ran or waited.
+    pub shard: AttemptShard,
     /// For how long it had run or waited.
     pub age: Duration,
     /// Whether followers serve such requests, too.
     pub may_run_on_follower: bool,
     /// Set if the request may go on, whoever leads the shard.
     pub uncertainty: Option<Uncertainty>,
+}
+
+/// Identifies the shard of an attempt.
+#[derive(Debug)]
+pub enum AttemptShard {
+    /// The shard with this id.
+    Id(u32),
+    /// The shard that holds this user. A SQL statement only knows its database.
+    OfUser(Bytes),
 }
 
 /// Why a request may go on after the kill of an attempt.

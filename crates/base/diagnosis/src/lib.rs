@@ -29,7 +29,7 @@ mod tally;
 
 pub use activity::{KillableWork, SenderGuard, account_of, listing, visible_user};
 pub use handlers::HandlerRun;
-pub use kills::{KilledAttempt, Uncertainty};
+pub use kills::{AttemptShard, KilledAttempt, Uncertainty};
 pub use monitor::{Monitor, Registration, Window};
 pub use names::{NAME_BYTES_MAX, printable, short_name};
 pub use profile::{Line, wants_sample};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cirrus_diagnosis::{KilledAttempt, Uncertainty};
+use cirrus_diagnosis::{AttemptShard, KilledAttempt, Uncertainty};
 use cirrus_proto::Failure;
 use cirrus_replication::Shard;
 use futures::future::BoxFuture;
@@ -31,9 +31,9 @@ impl Router {
                 return Err(uncertainty.into_failure());
             }
 
-            let shard_id = match attempt.shard_id {
-                0 => self.shard_of_user(&attempt.user)?,
-                shard_id => shard_id,
+            let shard_id = match &attempt.shard {
+                AttemptShard::Id(shard_id) => *shard_id,
+                AttemptShard::OfUser(user) => self.shard_of_user(user)?,
             };
             if let Some(shard) = self.replication.shard(shard_id)
                 && has_kept_leader(&shard, &attempt, deadline).await

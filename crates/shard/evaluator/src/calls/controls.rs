@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use cirrus_diagnosis::KilledAttempt;
+use cirrus_diagnosis::{AttemptShard, KilledAttempt};
 use cirrus_lua::CallControl;
 use cirrus_proto::v1::RunningCall;
 use cirrus_proto::{Failure, ShardMap};
@@ -79,10 +79,10 @@ impl CallControls {
         let call = control.running()?;
 
         control.kill(id.sequence).then(|| KilledAttempt {
-            shard_id: id.runtime.shard_of(&call.key, map),
+            shard: AttemptShard::Id(id.runtime.shard_of(&call.key, map)),
             age: call.began.elapsed(),
             may_run_on_follower: matches!(id.runtime, RuntimeId::Reader(_)),
-            ..KilledAttempt::default()
+            uncertainty: None,
         })
     }
 }

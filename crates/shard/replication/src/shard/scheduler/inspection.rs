@@ -1,6 +1,6 @@
 //! Shows operators the commands that wait for locks, and kills them.
 
-use cirrus_diagnosis::{KilledAttempt, account_of, short_name};
+use cirrus_diagnosis::{AttemptShard, KilledAttempt, account_of, short_name};
 use cirrus_kv::describe;
 use cirrus_proto::internal::v1::NodeLockWait;
 use cirrus_proto::v1::LockWait;
@@ -49,10 +49,10 @@ impl Scheduler {
         });
         let envelope = self.waiters.take(found?)?;
         let attempt = KilledAttempt {
-            shard_id: self.shard_id,
+            shard: AttemptShard::Id(self.shard_id),
             age: envelope.queued_at.elapsed(),
+            may_run_on_follower: false,
             uncertainty: envelope.uncertainty_of_kill(),
-            ..KilledAttempt::default()
         };
 
         let is_sql = describe(&envelope.command)
