@@ -20,6 +20,7 @@ use std::time::Duration;
 use cirrus_gateway::Gateway;
 use cirrus_gateway::drain::{Drain, Phase};
 use cirrus_node::ClusterNode;
+use cirrus_replication::EXTENDED_HAND_OVER_MAX;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -34,7 +35,7 @@ const HAND_OVER_BOUND: Duration = Duration::from_secs(1);
 const FINISH_BOUND: Duration = Duration::from_secs(2);
 /// How long large Redis replies may keep the ports open, from the beginning of the hand-over. That
 /// and the SQL transactions may take as long together, so this adds nothing to the stop's limit.
-const LARGE_REPLIES_BOUND: Duration = Duration::from_millis(8500);
+const LARGE_REPLIES_BOUND: Duration = EXTENDED_HAND_OVER_MAX.saturating_add(FINISH_BOUND);
 /// How long requests may still wait for a leader after the ports have closed.
 const LEADERLESS_BOUND: Duration = Duration::from_millis(300);
 /// Time limit for stopping the groups that have no quorum, which waits for the disk. It runs within

@@ -51,7 +51,9 @@ pub use health::disk_health::DiskHealth;
 pub use health::disk_space::ReadDiskUsage;
 pub use health::speed::NodeSpeed;
 pub use node::{Incarnation, Node};
-pub use replication::{MakeEvaluator, Replication, ReplicationConfig, WantedReplica};
+pub use replication::{
+    EXTENDED_HAND_OVER_MAX, MakeEvaluator, Replication, ReplicationConfig, WantedReplica,
+};
 pub use shard::batcher::is_final;
 pub use shard::evaluator::{
     Attempt, Deferral, Evaluated, Evaluator, Outcome, Preparation, Stopped, ThreadKind, WaitLimit,

@@ -15,7 +15,7 @@ use crate::health::connectivity::Connectivity;
 use crate::health::disk_health::DiskHealth;
 use crate::health::disk_reports::unfit_to_lead;
 use crate::raft::quorum::is_quorum;
-use crate::shard::{LeaderView, Quiesced, Shard};
+use crate::shard::{LeaderView, Quiesced, Shard, quiescence};
 use crate::transport::links::Links;
 
 /// Time limit for a voter to become leader. A healthy voter needs only a few milliseconds.
@@ -23,6 +23,9 @@ const TRANSFER_BOUND: Duration = Duration::from_millis(500);
 /// The longest time for which slow disks or links may delay a stop. The others finish the election
 /// without this node.
 const SLOW_HAND_OVER_MAX: Duration = Duration::from_secs(5);
+/// The longest time that a hand-over with a short time limit takes, if both open transactions and
+/// slow elections extend that limit.
+pub const EXTENDED_HAND_OVER_MAX: Duration = quiescence::GRACE.saturating_add(SLOW_HAND_OVER_MAX);
 /// The pause after each attempt. An attempt can end at once: if no voter has caught up, or if only
 /// the pings name the next leader so far.
 const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(20));

@@ -72,6 +72,7 @@ use crate::transport::peer_records::{PeerRecordsFile, keep_peer_records};
 use crate::transport::peers::Peers;
 
 pub use self::groups::WantedReplica;
+pub use self::hand_over::EXTENDED_HAND_OVER_MAX;
 
 /// Maximum number of requests to start a replica that can wait. A peer repeats one that is dropped.
 const WANTED_REPLICAS_MAX: usize = 64;

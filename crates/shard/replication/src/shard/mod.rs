@@ -22,7 +22,7 @@ pub(crate) mod load;
 mod lock_waits;
 pub(crate) mod mailbox;
 mod membership;
-mod quiescence;
+pub(crate) mod quiescence;
 pub(crate) mod read_index;
 mod reads;
 mod report;

@@ -23,7 +23,7 @@ use crate::health::disk_health::DiskHealth;
 /// How long open transactions may delay a planned change. That is enough for a transaction of one
 /// second and its commit. New transactions wait this long, too, so it must stay well below their
 /// deadlines.
-const GRACE: Duration = Duration::from_millis(1500);
+pub(crate) const GRACE: Duration = Duration::from_millis(1500);
 /// Nobody waits for a transaction that has been open for this long, since it is unlikely to end
 /// soon.
 const LONG_RUNNING_FROM: Duration = Duration::from_secs(5);
