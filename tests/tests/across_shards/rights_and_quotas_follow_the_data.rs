@@ -268,6 +268,8 @@ async fn the_status_names_hot_users_only_to_those_who_look_after_the_cluster() -
     let app = cluster
         .client_with_token(&cluster.account("app", &["allow read,write,call"]).await?)
         .await?;
+    let token = cluster.account("ops", &["allow cluster"]).await?;
+    let operator = cluster.client_with_token(&token).await?;
     let address = cluster.endpoint(1)?;
     let status = async |client: &Client| {
         client
@@ -290,6 +292,15 @@ async fn the_status_names_hot_users_only_to_those_who_look_after_the_cluster() -
             let full = status(admin).await?;
             let narrow = status(&app).await?;
             assert!(!format!("{narrow:?}").contains(bob), "{narrow:?}");
+            // This user is a whole key, which the operator may not read.
+            let keyless = status(&operator).await?;
+            assert!(
+                keyless
+                    .shards
+                    .iter()
+                    .all(|shard| shard.hot_users.is_empty()),
+                "{keyless:?}"
+            );
             ensure!(narrow.shards[2].locks > 0, "no lock");
             ensure!(
                 full.shards[2]
@@ -312,4 +323,35 @@ async fn the_status_names_hot_users_only_to_those_who_look_after_the_cluster() -
         seen
     };
     Ok(tokio::join!(look, contend(ada), contend(eve)).0?)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_running_call_shows_its_key_only_to_those_who_may_read_it() -> TestResult {
+    let config = "[limits]\ncall_cpu_ms = 20000\n".to_owned();
+    let library = "---@procedure nap\nfunction nap(key) _sleep(0.2) return 'ok' end";
+    let (cluster, admin, [ada, _, _]) =
+        &start(ClusterOptions { config, ..secure() }, library).await?;
+    let token = cluster.account("dev", &["allow upload"]).await?;
+    let developer = cluster.client_with_token(&token).await?;
+
+    let is_done = std::cell::Cell::new(false);
+    let keep_calling = async {
+        while !is_done.get() {
+            assert_eq!(outcome(admin, request("nap", &[ada], &[])).await, "ok");
+        }
+    };
+    let look = async {
+        let seen = eventually("both see a running call", async || {
+            for (client, key) in [(admin, ada.as_str()), (&developer, "")] {
+                let running = client.admin().list_running_calls().await?;
+                let call = running.calls.first().context("no call runs")?;
+                assert_eq!(call.key, key);
+            }
+            Ok(())
+        })
+        .await;
+        is_done.set(true);
+        seen
+    };
+    Ok(tokio::join!(look, keep_calling).0?)
 }

@@ -145,6 +145,14 @@ impl Authorizer {
         policy.decide(caller, action, &resource).allowed
     }
 
+    /// Whether a diagnosis may name a key to the caller. A key's name is part of its user's data,
+    /// and may be a secret, such as a session's id.
+    pub(crate) fn may_see_key(&self, caller: &Caller, key: &[u8]) -> bool {
+        let policy = self.rights().policy();
+        let resource = Resource::Key(key);
+        policy.decide(caller, Action::Read, &resource).allowed
+    }
+
     /// Whether a caller whose request is allowed may also read a user's data, with which the answer
     /// then includes more. If so, that is recorded as a read.
     pub(crate) fn may_read_user(&self, caller: &Caller, user: &[u8]) -> bool {

@@ -160,14 +160,11 @@ async fn status(
     }
 
     // As for usage, only those who look after the cluster learn the names of other users.
-    let names_users = status
-        .shards
-        .iter()
-        .any(|shard| !shard.hot_users.is_empty());
-    if names_users && !is_operator() {
-        for shard in &mut status.shards {
-            shard.hot_users.clear();
-        }
+    // A lock does not say whether its user is a hash tag or a whole key.
+    for shard in &mut status.shards {
+        shard.hot_users.retain(|hot| {
+            is_operator() && gateway.authorizer.may_see_key(&context.caller, &hot.user)
+        });
     }
 
     if scope == v1::StatusScope::Cluster {

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use crate::authorization::Need;
 use crate::context::RequestContext;
+use crate::gateway::Gateway;
 use crate::library_tests;
 use crate::shards::Shards;
 use crate::streams::logs;
@@ -77,9 +78,7 @@ operations! {
         |gateway, context, request| call(&gateway.shards, context, request).await;
     "Procedures/ListRunningCalls": v1::ListRunningCallsRequest => one v1::ListRunningCallsResponse,
         Need::RightToLook(Action::Upload),
-        |gateway, context, _| {
-            Ok(gateway.node.calls().list_running_calls(deadline_for_nodes(context)).await)
-        };
+        |gateway, context, _| Ok(running_calls(gateway, context).await);
     "Procedures/ListCallErrors": v1::ListCallErrorsRequest => one v1::ListCallErrorsResponse,
         Need::RightToLook(Action::Upload),
         |gateway, context, request| {
@@ -127,6 +126,21 @@ pub(super) fn deadline_for_nodes(context: &RequestContext) -> Instant {
     let now = Instant::now();
     let time_left = context.deadline.saturating_duration_since(now);
     now + NODE_TIMEOUT.min(time_left / 2)
+}
+
+/// Lists the running calls, without the keys that the caller may not read.
+async fn running_calls(
+    gateway: &Gateway,
+    context: &RequestContext,
+) -> v1::ListRunningCallsResponse {
+    let deadline = deadline_for_nodes(context);
+    let mut response = gateway.node.calls().list_running_calls(deadline).await;
+    for call in &mut response.calls {
+        if !gateway.authorizer.may_see_key(&context.caller, &call.key) {
+            call.key.clear();
+        }
+    }
+    response
 }
 
 /// Serves a call. A shared function decides itself whom it admits, so its refusal of a guest goes

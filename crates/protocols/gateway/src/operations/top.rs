@@ -1,6 +1,6 @@
 //! What `cirrus top` sends. Both must work while the catalog has no leader.
 
-use cirrus_auth::{Action, Resource};
+use cirrus_auth::Action;
 use cirrus_proto::{Failure, counted, v1};
 
 use crate::authorization::Need;
@@ -29,15 +29,10 @@ async fn top(
         response = gateway.node.top().watch_cluster(request, context.deadline) => response?,
     };
 
-    // The right `cluster` shows the names of users, but a key's name is part of its user's data.
-    let policy = gateway.node.evaluators().rights().policy();
     let key_count = response.keys.len();
-    response.keys.retain(|key| {
-        let resource = Resource::Key(&key.name);
-        policy
-            .decide(&context.caller, Action::Read, &resource)
-            .allowed
-    });
+    response
+        .keys
+        .retain(|key| gateway.authorizer.may_see_key(&context.caller, &key.name));
     if response.keys.len() < key_count {
         let hidden = counted(key_count - response.keys.len(), "key");
         response
