@@ -158,3 +158,53 @@ impl Remainder {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use cirrus_kv::MemoryView;
+    use cirrus_proto::Reason;
+
+    use super::*;
+
+    const LIMITS: Limits = Limits {
+        call_reply_bytes: 4,
+        ..Limits::DEFAULT
+    };
+
+    fn three_parts() -> Replies {
+        let mut replies = Replies::default();
+        replies.push_encoded(Bytes::from_static(b"aaaabbbbcc"));
+        let answer = replies.into_answer(RedisResult::default(), &LIMITS);
+        answer.replies.unwrap()
+    }
+
+    fn fetch(replies: &mut Replies, index: u64) -> Result<RedisResult, Failure> {
+        replies.part(index, &MemoryView::new(), &LIMITS)
+    }
+
+    #[test]
+    fn a_retried_fetch_gets_the_same_part() {
+        let mut replies = three_parts();
+        for (index, expected) in [(0, "aaaa"), (1, "bbbb"), (2, "cc")] {
+            let part = fetch(&mut replies, index).unwrap();
+            assert_eq!(part.replies, [Bytes::from(expected)]);
+            assert_eq!(part.next_part.is_none(), index == 2);
+            assert_eq!(fetch(&mut replies, index).unwrap(), part);
+        }
+    }
+
+    #[test]
+    fn a_fetch_out_of_order_is_refused_and_loses_nothing() {
+        let mut replies = three_parts();
+        fetch(&mut replies, 0).unwrap();
+        let second = fetch(&mut replies, 1).unwrap();
+
+        for index in [0, 3] {
+            let refusal = fetch(&mut replies, index).unwrap_err();
+            assert_eq!(refusal.reason, Reason::InvalidField);
+        }
+
+        assert_eq!(fetch(&mut replies, 1).unwrap(), second);
+        assert_eq!(fetch(&mut replies, 2).unwrap().replies, [Bytes::from("cc")]);
+    }
+}

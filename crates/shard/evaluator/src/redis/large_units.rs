@@ -343,7 +343,7 @@ impl Unit {
             return Ok(Attempt::Finished(Box::new(result)));
         };
         part.holder_node_id = self.node_id;
-        let first_part = *part;
+        let reply_id = part.reply_id;
 
         // The reply is opened before the commit. If this node loses its leadership meanwhile, a
         // retry may get the stored result from the next leader before this node has learned of it.
@@ -358,23 +358,15 @@ impl Unit {
                 .is_some_and(|change| !change.commit.writes.is_empty()),
             memory_bytes: replies.memory_bytes() + rights.memory_bytes(),
             replies: Mutex::new(replies),
-            snapshot,
+            snapshot: Box::new(snapshot),
             rights,
             erasures: self.erasures,
         };
         let open_replies = &self.node.replies;
-        open_replies.open(first_part.reply_id, reply);
+        open_replies.open(reply_id, reply);
 
         let finished = self.finish(answer.result, change).await;
-        let may_be_fetched = match &finished {
-            Ok(result) => result.next_part == Some(first_part),
-            Err(failure) => failure.reason == Reason::OutcomeUnknown,
-        };
-        if may_be_fetched {
-            open_replies.keep(first_part.reply_id, |bytes| grant.keep(bytes))?;
-        } else {
-            open_replies.close(first_part.reply_id);
-        }
+        open_replies.settle(reply_id, &finished, |bytes| grant.keep(bytes))?;
         Ok(Attempt::Finished(Box::new(finished?)))
     }
 

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use cirrus_kv::View;
 use cirrus_limiter::Permit;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::limits::Limits;
-use cirrus_proto::v1::RequestId;
-use cirrus_proto::{Failure, OwnedPrincipal, Principal};
+use cirrus_proto::v1::{RedisResult, RequestId};
+use cirrus_proto::{Failure, OwnedPrincipal, Principal, Reason};
 use cirrus_redis_commands::large::Replies;
-use cirrus_replication::OwnedSnapshot;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -32,7 +32,7 @@ pub(super) struct OpenReply {
     pub(super) has_written: bool,
     pub(super) memory_bytes: usize,
     pub(super) replies: Mutex<Replies>,
-    pub(super) snapshot: OwnedSnapshot,
+    pub(super) snapshot: Box<dyn View + Send + Sync>,
     pub(super) rights: ReplyRights,
     /// How often its user had been erased when the unit began.
     pub(super) erasures: u32,
@@ -58,7 +58,7 @@ pub(super) struct OpenReplies {
 }
 
 impl OpenReplies {
-    /// Lets a reply be fetched. Its unit must end with [`Self::keep`] or [`Self::close`].
+    /// Lets a reply be fetched. Its unit must end with [`Self::settle`].
     pub(super) fn open(&self, id: u64, reply: OpenReply) {
         let entry = Entry {
             reply: Arc::new(reply),
@@ -69,8 +69,27 @@ impl OpenReplies {
         self.by_id.lock().insert(id, entry);
     }
 
+    /// Keeps a reply if its unit may have committed, and closes it otherwise. A client only learns
+    /// the id from a committed result, so an unknown outcome reveals nothing.
+    pub(super) fn settle(
+        self: &Arc<Self>,
+        id: u64,
+        finished: &Result<RedisResult, Failure>,
+        reserve: impl FnOnce(usize) -> Result<Permit, Failure>,
+    ) -> Result<(), Failure> {
+        let may_be_fetched = match finished {
+            Ok(result) => result.next_part.is_some_and(|part| part.reply_id == id),
+            Err(failure) => failure.reason == Reason::OutcomeUnknown,
+        };
+        if may_be_fetched {
+            return self.keep(id, reserve);
+        }
+        self.close(id);
+        Ok(())
+    }
+
     /// Keeps a reply beyond its unit, until it is closed or idle. `reserve` gets its size.
-    pub(super) fn keep(
+    fn keep(
         self: &Arc<Self>,
         id: u64,
         reserve: impl FnOnce(usize) -> Result<Permit, Failure>,
@@ -161,5 +180,160 @@ async fn close_when_idle(replies: Weak<OpenReplies>, id: u64, idle_time: Duratio
     let expire = || replies.upgrade()?.expire(id, idle_time);
     while let Some(expires_at) = expire() {
         tokio::time::sleep_until(expires_at).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use cirrus_auth::Policy;
+    use cirrus_kv::MemoryView;
+    use cirrus_kv::staged_changes::ReadSet;
+    use cirrus_limiter::{Limiter, Tenant};
+    use cirrus_proto::v1::RedisReplyPart;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    const REPLY_ID: u64 = 7;
+    const REPLY_BYTES: usize = 1000;
+    const OWNER: &str = "alice";
+    const USER: &[u8] = b"db0";
+    /// A reply survives one such pause, but not two in a row.
+    const PAUSE: Duration = Duration::from_millis(Limits::DEFAULT.answer_idle_ms * 2 / 3);
+
+    /// A node with the reply of one write.
+    struct Holder {
+        replies: Arc<OpenReplies>,
+        memory: Limiter,
+    }
+
+    impl Holder {
+        fn during_commit() -> Holder {
+            let snapshot = MemoryView::new();
+            let rights = ReplyRights::new(&Policy::default(), &ReadSet::new(&snapshot, 0));
+            let reply = OpenReply {
+                owner: OwnedPrincipal::Client(caller(OWNER)),
+                shard_id: 1,
+                limits: Limits::DEFAULT,
+                user: USER.to_vec(),
+                request_id: Some(request_id(1)),
+                has_written: true,
+                memory_bytes: REPLY_BYTES,
+                replies: Mutex::default(),
+                snapshot: Box::new(snapshot),
+                rights,
+                erasures: 0,
+            };
+
+            let replies = Arc::new(OpenReplies::default());
+            replies.open(REPLY_ID, reply);
+            let memory = Limiter::of_reserved_bytes("replies", "bytes in replies", 1 << 20);
+            Holder { replies, memory }
+        }
+
+        fn after(finished: Result<RedisResult, Failure>) -> Holder {
+            let holder = Holder::during_commit();
+            holder.settle(finished);
+            holder
+        }
+
+        fn settle(&self, finished: Result<RedisResult, Failure>) {
+            let reserve = |bytes: usize| self.memory.try_acquire_many(Tenant::NONE, bytes);
+            self.replies.settle(REPLY_ID, &finished, reserve).unwrap();
+        }
+
+        fn serves(&self, name: &'static str) -> bool {
+            self.replies.get(REPLY_ID, &caller(name)).is_some()
+        }
+
+        #[track_caller]
+        fn assert_freed(&self) {
+            assert!(!self.serves(OWNER));
+            assert!(self.replies.is_empty());
+            assert_eq!(self.memory.in_use(), 0);
+        }
+    }
+
+    fn caller(name: &'static str) -> Caller {
+        Caller {
+            name: Bytes::from(name),
+            ..Caller::default()
+        }
+    }
+
+    fn request_id(sequence: u64) -> RequestId {
+        RequestId {
+            sequence,
+            ..RequestId::default()
+        }
+    }
+
+    fn result_with(reply_id: u64) -> RedisResult {
+        let part = RedisReplyPart {
+            reply_id,
+            ..RedisReplyPart::default()
+        };
+        RedisResult {
+            next_part: Some(part),
+            ..RedisResult::default()
+        }
+    }
+
+    fn leader_lost(reason: Reason) -> Failure {
+        Failure::new(reason, "the leader has changed")
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn another_caller_neither_gets_a_reply_nor_keeps_it_open() {
+        let holder = Holder::after(Ok(result_with(REPLY_ID)));
+        for _ in 0..2 {
+            sleep(PAUSE).await;
+            assert!(!holder.serves("bob"));
+            assert!(!holder.serves(""));
+            assert!(holder.serves(OWNER));
+        }
+
+        sleep(PAUSE).await;
+        assert!(!holder.serves("bob"));
+        sleep(PAUSE).await;
+        holder.assert_freed();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_reply_of_a_write_that_did_not_commit_is_freed_at_once() {
+        Holder::after(Err(leader_lost(Reason::NotLeader))).assert_freed();
+        Holder::after(Err(leader_lost(Reason::NoLeader))).assert_freed();
+
+        let aborted = RedisResult {
+            is_aborted: true,
+            ..RedisResult::default()
+        };
+        Holder::after(Ok(aborted)).assert_freed();
+
+        let of_another_attempt = result_with(REPLY_ID + 1);
+        Holder::after(Ok(of_another_attempt)).assert_freed();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn after_an_unknown_outcome_a_reply_waits_for_a_retry_until_it_is_idle() {
+        let holder = Holder::after(Err(leader_lost(Reason::OutcomeUnknown)));
+        sleep(PAUSE).await;
+        assert!(!holder.replies.fit_or_evict(0, |_| true));
+        assert!(holder.serves(OWNER));
+        assert_eq!(holder.memory.in_use(), REPLY_BYTES);
+
+        sleep(PAUSE * 2).await;
+        holder.assert_freed();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_retry_may_take_a_reply_before_the_old_leader_gives_up() {
+        let holder = Holder::during_commit();
+        assert!(holder.serves(OWNER));
+        holder.replies.close(REPLY_ID);
+
+        holder.settle(Err(leader_lost(Reason::OutcomeUnknown)));
+        holder.assert_freed();
     }
 }

@@ -88,7 +88,7 @@ impl ReplyReader {
             shares.measure(Claim::of_caller(&caller, &reply.user), || {
                 reply.rights.check(&rights, reply.owner.as_principal())?;
                 let mut replies = reply.replies.lock();
-                replies.part(index, &reply.snapshot, &reply.limits)
+                replies.part(index, &*reply.snapshot, &reply.limits)
             })
         });
         reading.await.map_err(Failure::internal)?
