@@ -270,9 +270,13 @@ impl Unit {
         // A repeated request must not wait for the memory that its own reply holds.
         if let (Some(id), Some(keys)) = (&self.request.request_id, &keys)
             && self.node.replies.has_reply_to(id)
-            && let ControlFlow::Break(earlier_result) = self.lock(keys.clone()).await?
         {
-            return Ok(earlier_result);
+            match self.lock(keys.clone()).await? {
+                ControlFlow::Break(earlier_result) => return Ok(earlier_result),
+                ControlFlow::Continue(_lock) => {
+                    self.node.replies.close_uncommitted(self.user(), id)
+                }
+            }
         }
 
         loop {

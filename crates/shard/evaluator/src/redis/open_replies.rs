@@ -138,6 +138,18 @@ impl OpenReplies {
             .any(|entry| entry.reply.request_id.as_ref() == Some(request_id))
     }
 
+    /// Closes the reply of this request's earlier write, which is now known not to have committed.
+    pub(super) fn close_uncommitted(&self, user: &[u8], request_id: &RequestId) {
+        let found = self.by_id.lock().iter().find_map(|(id, entry)| {
+            let reply = &entry.reply;
+            let is_of_request = reply.user == user && reply.request_id.as_ref() == Some(request_id);
+            (is_of_request && reply.has_written).then_some(*id)
+        });
+        if let Some(id) = found {
+            self.close(id);
+        }
+    }
+
     /// Returns whether the selected replies fit into `bytes_max`. If they do not, evicts the
     /// largest reply of a read, provided that it is overdue.
     pub(super) fn fit_or_evict(
@@ -324,6 +336,17 @@ mod tests {
         assert_eq!(holder.memory.in_use(), REPLY_BYTES);
 
         sleep(PAUSE * 2).await;
+        holder.assert_freed();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_retry_that_finds_no_commit_frees_only_its_own_reply() {
+        let holder = Holder::after(Err(leader_lost(Reason::OutcomeUnknown)));
+        holder.replies.close_uncommitted(USER, &request_id(2));
+        holder.replies.close_uncommitted(b"db1", &request_id(1));
+        assert!(holder.serves(OWNER));
+
+        holder.replies.close_uncommitted(USER, &request_id(1));
         holder.assert_freed();
     }
 
