@@ -1,9 +1,11 @@
 //! What connections need from their node.
+//!
+//! The methods box their futures by hand, since `async_trait` is slow to compile here
+//! (docs/decisions/0054).
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use cirrus_gateway::{AbsentNodes, RedisAnswers};
 use cirrus_limiter::{Limiter, Reservation, Tenant};
 use cirrus_proto::Failure;
@@ -15,21 +17,23 @@ use cirrus_proto::v1::{
     KeyValuePair, RedisExecuteResponse, RedisResult, ScanRequest, StatusResponse, WatchRequest,
     WatchResponse,
 };
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 
 /// A buffer up to this size counts towards no limit.
 pub(crate) const FREE_BYTES: usize = 8 << 10;
 
 /// Verifies one connection's credentials.
-#[async_trait]
 pub trait Login: Sync {
     /// `secret` is a name and a password. Without one, the connection's certificate counts, if
     /// anything does.
-    async fn log_in(&self, secret: Option<[&[u8]; 2]>) -> Result<Arc<dyn Backend>, Failure>;
+    fn log_in<'a>(
+        &'a self,
+        secret: Option<[&'a [u8]; 2]>,
+    ) -> BoxFuture<'a, Result<Arc<dyn Backend>, Failure>>;
 }
 
 /// The cluster, as one caller may use it. Requests are retried through a change of leader.
-#[async_trait]
 pub trait Backend: Send + Sync {
     /// Returns who has logged in.
     fn caller(&self) -> &Caller;
@@ -59,34 +63,41 @@ pub trait Backend: Send + Sync {
     fn node_rank(&self) -> u64;
     /// Passes a request to [`Service::answer_peer`](crate::Service::answer_peer) on all other nodes
     /// that are reached.
-    async fn ask_others(&self, request: &RedisPeerRequest, absent: AbsentNodes) -> RedisAnswers;
+    fn ask_others<'a>(
+        &'a self,
+        request: &'a RedisPeerRequest,
+        absent: AbsentNodes,
+    ) -> BoxFuture<'a, RedisAnswers>;
     /// Whether this node has been without a quorum for longer than an election takes.
     fn is_cut_off(&self) -> bool;
     /// Counts a command that this node answers by itself, once the caller's credentials, share and
     /// quota allow it.
-    async fn admit(&self) -> Result<(), Failure>;
+    fn admit(&self) -> BoxFuture<'_, Result<(), Failure>>;
     /// Returns how long the caller's work must pause, to pay for the time that it has taken.
     fn pause_owed(&self) -> Duration;
     /// Runs work, and charges its time to the caller.
     fn measure(&self, work: &mut dyn FnMut());
     /// If the request may write, it takes effect at most once. After any failure but
     /// OUTCOME_UNKNOWN, it has changed nothing.
-    async fn execute(
+    fn execute(
         &self,
         request: RedisExecute,
         may_write: bool,
-    ) -> Result<RedisExecuteResponse, Failure>;
+    ) -> BoxFuture<'_, Result<RedisExecuteResponse, Failure>>;
     /// Fetches a part of a large reply, or closes it. Retries while its holder is not reached.
-    async fn ask_reply_holder(&self, request: RedisReplyRequest) -> Result<RedisResult, Failure>;
+    fn ask_reply_holder(
+        &self,
+        request: RedisReplyRequest,
+    ) -> BoxFuture<'_, Result<RedisResult, Failure>>;
     /// Returns all pairs of a scan, which must have a limit.
-    async fn scan(&self, request: ScanRequest) -> Result<Vec<KeyValuePair>, Failure>;
+    fn scan(&self, request: ScanRequest) -> BoxFuture<'_, Result<Vec<KeyValuePair>, Failure>>;
     /// Counts the keys that a scan would return.
-    async fn count_keys(&self, request: CountKeys) -> Result<KeyCount, Failure>;
+    fn count_keys(&self, request: CountKeys) -> BoxFuture<'_, Result<KeyCount, Failure>>;
     /// See `KeyValue.Watch`.
-    async fn watch(
+    fn watch(
         &self,
         request: WatchRequest,
-    ) -> Result<BoxStream<'static, Result<WatchResponse, Failure>>, Failure>;
+    ) -> BoxFuture<'_, Result<BoxStream<'static, Result<WatchResponse, Failure>>, Failure>>;
     /// Returns the nodes and shards, as this node knows them.
-    async fn status(&self) -> Result<StatusResponse, Failure>;
+    fn status(&self) -> BoxFuture<'_, Result<StatusResponse, Failure>>;
 }

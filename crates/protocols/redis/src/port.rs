@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use cirrus_gateway::{
     AbsentNodes, Gateway, Messages, RedisAnswers, RedisResponder, Session, Sessions, Transport,
 };
@@ -99,16 +98,20 @@ struct Accepted<'a> {
     transport: &'a dyn Transport,
 }
 
-#[async_trait]
 impl Login for Accepted<'_> {
-    async fn log_in(&self, secret: Option<[&[u8]; 2]>) -> Result<Arc<dyn Backend>, Failure> {
-        let session = self
-            .port
-            .shared
-            .sessions
-            .log_in(self.transport, secret)
-            .await?;
-        Ok(self.port.shared.backend_for(session))
+    fn log_in<'a>(
+        &'a self,
+        secret: Option<[&'a [u8]; 2]>,
+    ) -> BoxFuture<'a, Result<Arc<dyn Backend>, Failure>> {
+        Box::pin(async move {
+            let session = self
+                .port
+                .shared
+                .sessions
+                .log_in(self.transport, secret)
+                .await?;
+            Ok(self.port.shared.backend_for(session))
+        })
     }
 }
 
@@ -118,7 +121,6 @@ struct LoggedIn {
     buffers: Limiter,
 }
 
-#[async_trait]
 impl Backend for LoggedIn {
     fn caller(&self) -> &Caller {
         self.session.client().caller()
@@ -161,8 +163,12 @@ impl Backend for LoggedIn {
         self.gateway.redis_peers().node_rank()
     }
 
-    async fn ask_others(&self, request: &RedisPeerRequest, absent: AbsentNodes) -> RedisAnswers {
-        self.gateway.redis_peers().ask_others(request, absent).await
+    fn ask_others<'a>(
+        &'a self,
+        request: &'a RedisPeerRequest,
+        absent: AbsentNodes,
+    ) -> BoxFuture<'a, RedisAnswers> {
+        Box::pin(self.gateway.redis_peers().ask_others(request, absent))
     }
 
     fn is_cut_off(&self) -> bool {
@@ -173,8 +179,8 @@ impl Backend for LoggedIn {
         self.session.may_read_prefix(prefix)
     }
 
-    async fn admit(&self) -> Result<(), Failure> {
-        self.session.admit().await
+    fn admit(&self) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(self.session.admit())
     }
 
     fn pause_owed(&self) -> Duration {
@@ -185,52 +191,57 @@ impl Backend for LoggedIn {
         self.session.measure(work);
     }
 
-    async fn execute(
+    fn execute(
         &self,
         request: RedisExecute,
         may_write: bool,
-    ) -> Result<v1::RedisExecuteResponse, Failure> {
-        let is_slow = matches!(
-            request.route(),
-            v1::RedisRoute::Alone | v1::RedisRoute::Large
-        );
-        let slow_session = is_slow.then(|| Box::new(self.session.with_longest_deadline()));
-        let session = slow_session.as_deref().unwrap_or(&self.session);
-        if !may_write {
-            return session.read(request).await;
-        }
+    ) -> BoxFuture<'_, Result<v1::RedisExecuteResponse, Failure>> {
+        Box::pin(async move {
+            let is_slow = matches!(
+                request.route(),
+                v1::RedisRoute::Alone | v1::RedisRoute::Large
+            );
+            let slow_session = is_slow.then(|| Box::new(self.session.with_longest_deadline()));
+            let session = slow_session.as_deref().unwrap_or(&self.session);
+            if !may_write {
+                return session.read(request).await;
+            }
 
-        let attempt = |id, is_first_attempt| RedisExecute {
-            request_id: Some(id),
-            is_first_attempt,
-            ..request.clone()
-        };
-        session.write(attempt).await
+            let attempt = |id, is_first_attempt| RedisExecute {
+                request_id: Some(id),
+                is_first_attempt,
+                ..request.clone()
+            };
+            session.write(attempt).await
+        })
     }
 
-    async fn ask_reply_holder(
+    fn ask_reply_holder(
         &self,
         request: RedisReplyRequest,
-    ) -> Result<v1::RedisResult, Failure> {
-        self.session.read(request).await
+    ) -> BoxFuture<'_, Result<v1::RedisResult, Failure>> {
+        Box::pin(self.session.read(request))
     }
 
-    async fn scan(&self, request: v1::ScanRequest) -> Result<Vec<v1::KeyValuePair>, Failure> {
-        self.session.scan(request).await
+    fn scan(
+        &self,
+        request: v1::ScanRequest,
+    ) -> BoxFuture<'_, Result<Vec<v1::KeyValuePair>, Failure>> {
+        Box::pin(self.session.scan(request))
     }
 
-    async fn count_keys(&self, request: CountKeys) -> Result<KeyCount, Failure> {
-        self.session.read(request).await
+    fn count_keys(&self, request: CountKeys) -> BoxFuture<'_, Result<KeyCount, Failure>> {
+        Box::pin(self.session.read(request))
     }
 
-    async fn watch(
+    fn watch(
         &self,
         request: v1::WatchRequest,
-    ) -> Result<Messages<v1::WatchResponse>, Failure> {
-        self.session.read(request).await
+    ) -> BoxFuture<'_, Result<Messages<v1::WatchResponse>, Failure>> {
+        Box::pin(self.session.read(request))
     }
 
-    async fn status(&self) -> Result<v1::StatusResponse, Failure> {
-        self.session.topology().await
+    fn status(&self) -> BoxFuture<'_, Result<v1::StatusResponse, Failure>> {
+        Box::pin(self.session.topology())
     }
 }

@@ -20,6 +20,7 @@ use cirrus_proto::internal::v1::{
 use cirrus_proto::v1::FollowLogsRequest;
 use cirrus_proto::{Failure, Reason};
 use cirrus_routing::RequestReceiver;
+use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
 use tokio::time::Instant;
@@ -234,15 +235,57 @@ fn check_sender(extensions: &http::Extensions, greeting: Option<&Greeting>) -> R
     Ok(())
 }
 
-#[tonic::async_trait]
-impl Node for NodeService {
-    type FollowLocalLogsStream = BoxStream<'static, Result<FollowLocalLogsResponse, Status>>;
-    type ExecuteStreamStream = RequestReceiver<Streaming<RequestBatch>, StreamHandler>;
+type LogStream = BoxStream<'static, Result<FollowLocalLogsResponse, Status>>;
+type ResponseStream = RequestReceiver<Streaming<RequestBatch>, StreamHandler>;
 
+/// Implements a method of [`Node`] with the inherent method of the same name.
+///
+/// `async_trait` would box the future under the bound `'s: 'f`, where the compiler needs seconds to
+/// prove it `Send` (docs/decisions/0054). An inner function does not inherit that bound.
+macro_rules! delegate {
+    ($method:ident, $request:ty, $response:ty) => {
+        fn $method<'s: 'f, 'f>(
+            &'s self,
+            request: Request<$request>,
+        ) -> BoxFuture<'f, Result<Response<$response>, Status>> {
+            fn boxed(
+                service: &NodeService,
+                request: Request<$request>,
+            ) -> BoxFuture<'_, Result<Response<$response>, Status>> {
+                Box::pin(service.$method(request))
+            }
+            boxed(self, request)
+        }
+    };
+}
+
+impl Node for NodeService {
+    type FollowLocalLogsStream = LogStream;
+    type ExecuteStreamStream = ResponseStream;
+
+    delegate!(follow_local_logs, FollowLogsRequest, LogStream);
+    delegate!(
+        install_snapshot,
+        Streaming<SnapshotChunk>,
+        InstallSnapshotResponse
+    );
+    delegate!(execute, ExecuteRequest, ExecuteResponse);
+    delegate!(execute_stream, Streaming<RequestBatch>, ResponseStream);
+    delegate!(greet, GreetRequest, GreetResponse);
+    delegate!(join, JoinRequest, JoinResponse);
+    delegate!(
+        describe_replica,
+        DescribeReplicaRequest,
+        DescribeReplicaResponse
+    );
+    delegate!(hash_replica, HashReplicaRequest, HashReplicaResponse);
+}
+
+impl NodeService {
     async fn follow_local_logs(
         &self,
         request: Request<FollowLogsRequest>,
-    ) -> Result<Response<Self::FollowLocalLogsStream>, Status> {
+    ) -> Result<Response<LogStream>, Status> {
         let messages = self.node.calls().follow_local_logs(&request.into_inner())?;
         Ok(Response::new(messages.map_err(Status::from).boxed()))
     }
@@ -278,7 +321,7 @@ impl Node for NodeService {
     async fn execute_stream(
         &self,
         request: Request<Streaming<RequestBatch>>,
-    ) -> Result<Response<Self::ExecuteStreamStream>, Status> {
+    ) -> Result<Response<ResponseStream>, Status> {
         Ok(Response::new(streams::open(self.clone(), request)?))
     }
 

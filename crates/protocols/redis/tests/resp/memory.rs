@@ -6,7 +6,6 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, UNIX_EPOCH};
 
-use async_trait::async_trait;
 use cirrus_gateway::drain::Drain;
 use cirrus_gateway::{AbsentNodes, RedisAnswers};
 use cirrus_kv::key_counts::{Selection, Tally};
@@ -25,6 +24,7 @@ use cirrus_proto::{Failure, Reason, v1};
 use cirrus_redis::{Backend, Login, Service, Settings};
 use cirrus_redis_commands::{RunMode, Runner, Unsupervised, large};
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -252,18 +252,23 @@ impl Node {
 }
 
 /// A password names the only user whom the connection reaches.
-#[async_trait]
 impl Login for Node {
-    async fn log_in(&self, secret: Option<[&[u8]; 2]>) -> Result<Arc<dyn Backend>, Failure> {
-        let only_user = secret.unwrap_or_default()[1].to_vec().into();
-        Ok(Arc::new(Node {
-            caller: Caller {
-                only_user,
-                name: secret.unwrap_or_default()[0].to_vec().into(),
-                ..self.caller.clone()
-            },
-            ..self.clone()
-        }))
+    fn log_in<'a>(
+        &'a self,
+        secret: Option<[&'a [u8]; 2]>,
+    ) -> BoxFuture<'a, Result<Arc<dyn Backend>, Failure>> {
+        Box::pin(async move {
+            let only_user = secret.unwrap_or_default()[1].to_vec().into();
+            let backend: Arc<dyn Backend> = Arc::new(Node {
+                caller: Caller {
+                    only_user,
+                    name: secret.unwrap_or_default()[0].to_vec().into(),
+                    ..self.caller.clone()
+                },
+                ..self.clone()
+            });
+            Ok(backend)
+        })
     }
 }
 
@@ -276,7 +281,6 @@ fn pair(key: &[u8], value: Value) -> v1::KeyValuePair {
     }
 }
 
-#[async_trait]
 impl Backend for Node {
     fn caller(&self) -> &Caller {
         &self.caller
@@ -317,26 +321,32 @@ impl Backend for Node {
         self.rank
     }
 
-    async fn ask_others(&self, request: &RedisPeerRequest, _: AbsentNodes) -> RedisAnswers {
-        self.peer_requests.fetch_add(1, Relaxed);
-        let mut others = self.services.lock().clone();
-        others.remove(&self.rank);
+    fn ask_others<'a>(
+        &'a self,
+        request: &'a RedisPeerRequest,
+        _: AbsentNodes,
+    ) -> BoxFuture<'a, RedisAnswers> {
+        Box::pin(async move {
+            self.peer_requests.fetch_add(1, Relaxed);
+            let mut others = self.services.lock().clone();
+            others.remove(&self.rank);
 
-        let mut responses = Vec::new();
-        let mut gaps = Vec::new();
-        for (rank, service) in others {
-            let Some(service) = service else {
-                gaps.push(format!("node {rank} does not answer"));
-                continue;
-            };
-            let backend = Arc::new(Node {
-                rank,
-                service: service.clone(),
-                ..self.clone()
-            });
-            responses.push(service.answer_peer(backend, request.clone()).await);
-        }
-        RedisAnswers { responses, gaps }
+            let mut responses = Vec::new();
+            let mut gaps = Vec::new();
+            for (rank, service) in others {
+                let Some(service) = service else {
+                    gaps.push(format!("node {rank} does not answer"));
+                    continue;
+                };
+                let backend = Arc::new(Node {
+                    rank,
+                    service: service.clone(),
+                    ..self.clone()
+                });
+                responses.push(service.answer_peer(backend, request.clone()).await);
+            }
+            RedisAnswers { responses, gaps }
+        })
     }
 
     fn is_cut_off(&self) -> bool {
@@ -347,16 +357,18 @@ impl Backend for Node {
         true
     }
 
-    async fn admit(&self) -> Result<(), Failure> {
-        if self.standing.lock().is_refused {
-            return Err(Failure::new(Reason::QuotaExceeded, "too many requests"));
-        }
-        let is_over_quota = self.standing.lock().is_over_quota;
-        if is_over_quota {
-            std::future::pending().await
-        } else {
-            Ok(())
-        }
+    fn admit(&self) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move {
+            if self.standing.lock().is_refused {
+                return Err(Failure::new(Reason::QuotaExceeded, "too many requests"));
+            }
+            let is_over_quota = self.standing.lock().is_over_quota;
+            if is_over_quota {
+                std::future::pending().await
+            } else {
+                Ok(())
+            }
+        })
     }
 
     fn pause_owed(&self) -> Duration {
@@ -367,115 +379,129 @@ impl Backend for Node {
         work();
     }
 
-    async fn execute(
+    fn execute(
         &self,
         request: RedisExecute,
         may_write: bool,
-    ) -> Result<v1::RedisExecuteResponse, Failure> {
-        self.requests.fetch_add(1, Relaxed);
-        if std::mem::take(&mut self.standing.lock().kills_next_request) {
-            return Err(Failure::new(Reason::CallKilled, "killed"));
-        }
-        let mut latency = *self.latency.lock();
-        // A flush repeats its postponed requests, and relies on the gateway for a pause.
-        if request.jobs.is_empty() {
-            latency += Duration::from_millis(1);
-        }
-        if !latency.is_zero() {
-            tokio::time::sleep(latency).await;
-        }
+    ) -> BoxFuture<'_, Result<v1::RedisExecuteResponse, Failure>> {
+        Box::pin(async move {
+            self.requests.fetch_add(1, Relaxed);
+            if std::mem::take(&mut self.standing.lock().kills_next_request) {
+                return Err(Failure::new(Reason::CallKilled, "killed"));
+            }
+            let mut latency = *self.latency.lock();
+            // A flush repeats its postponed requests, and relies on the gateway for a pause.
+            if request.jobs.is_empty() {
+                latency += Duration::from_millis(1);
+            }
+            if !latency.is_zero() {
+                tokio::time::sleep(latency).await;
+            }
 
-        let mut shard = self.shard.lock();
-        shard.memory.advance_to(self.now_ms());
-        let result = match request.route() {
-            v1::RedisRoute::Large => shard.serve_large(&request)?,
-            v1::RedisRoute::Batched if self.standing.lock().are_all_units_large => {
-                large::rerouted(v1::RedisRoute::Large)
-            }
-            _ => {
-                return shard.evaluate(|runner, transaction| {
-                    transaction.set_read_only(!may_write);
-                    runner.run(&request, transaction, &AnyKey, RunMode::OwnThread)
-                });
-            }
-        };
-        Ok(v1::RedisExecuteResponse {
-            results: vec![result],
+            let mut shard = self.shard.lock();
+            shard.memory.advance_to(self.now_ms());
+            let result = match request.route() {
+                v1::RedisRoute::Large => shard.serve_large(&request)?,
+                v1::RedisRoute::Batched if self.standing.lock().are_all_units_large => {
+                    large::rerouted(v1::RedisRoute::Large)
+                }
+                _ => {
+                    return shard.evaluate(|runner, transaction| {
+                        transaction.set_read_only(!may_write);
+                        runner.run(&request, transaction, &AnyKey, RunMode::OwnThread)
+                    });
+                }
+            };
+            Ok(v1::RedisExecuteResponse {
+                results: vec![result],
+            })
         })
     }
 
-    async fn ask_reply_holder(
+    fn ask_reply_holder(
         &self,
         request: RedisReplyRequest,
-    ) -> Result<v1::RedisResult, Failure> {
-        let mut shard = self.shard.lock();
-        let Some(index) = request.part_index else {
-            shard.large_replies.remove(&request.reply_id);
-            return Ok(v1::RedisResult::default());
-        };
+    ) -> BoxFuture<'_, Result<v1::RedisResult, Failure>> {
+        Box::pin(async move {
+            let mut shard = self.shard.lock();
+            let Some(index) = request.part_index else {
+                shard.large_replies.remove(&request.reply_id);
+                return Ok(v1::RedisResult::default());
+            };
 
-        let (replies, snapshot) = shard.large_replies.get_mut(&request.reply_id).unwrap();
-        // As if the first response was lost.
-        replies.part(index, snapshot, &Limits::DEFAULT)?;
-        replies.part(index, snapshot, &Limits::DEFAULT)
+            let (replies, snapshot) = shard.large_replies.get_mut(&request.reply_id).unwrap();
+            // As if the first response was lost.
+            replies.part(index, snapshot, &Limits::DEFAULT)?;
+            replies.part(index, snapshot, &Limits::DEFAULT)
+        })
     }
 
-    async fn scan(&self, request: v1::ScanRequest) -> Result<Vec<v1::KeyValuePair>, Failure> {
-        let shard = self.shard.lock();
-        let end = cirrus_kv::tables::database_keys::past(&request.prefix);
-        let mut pairs = Vec::new();
-        let head = ShardHead {
-            clock_ms: self.now_ms(),
-            ..shard.memory.head
-        };
-        Transaction::new(&shard.memory.view, head, &self.limits()).scan(
-            &request.start,
-            Some(&end),
-            &mut |key, value| {
-                pairs.extend(value.map(|value| pair(key, value)));
-                if pairs.len() < request.limit as usize {
-                    std::ops::ControlFlow::Continue(())
-                } else {
-                    std::ops::ControlFlow::Break(())
-                }
-            },
-        )?;
-        Ok(pairs)
+    fn scan(
+        &self,
+        request: v1::ScanRequest,
+    ) -> BoxFuture<'_, Result<Vec<v1::KeyValuePair>, Failure>> {
+        Box::pin(async move {
+            let shard = self.shard.lock();
+            let end = cirrus_kv::tables::database_keys::past(&request.prefix);
+            let mut pairs = Vec::new();
+            let head = ShardHead {
+                clock_ms: self.now_ms(),
+                ..shard.memory.head
+            };
+            Transaction::new(&shard.memory.view, head, &self.limits()).scan(
+                &request.start,
+                Some(&end),
+                &mut |key, value| {
+                    pairs.extend(value.map(|value| pair(key, value)));
+                    if pairs.len() < request.limit as usize {
+                        std::ops::ControlFlow::Continue(())
+                    } else {
+                        std::ops::ControlFlow::Break(())
+                    }
+                },
+            )?;
+            Ok(pairs)
+        })
     }
 
-    async fn count_keys(&self, request: CountKeys) -> Result<KeyCount, Failure> {
-        let selection = Selection {
-            prefix: &request.prefix,
-            filter: &|_| true,
-        };
-        let shard = self.shard.lock();
-        Ok(Tally::scan(&shard.memory.view, selection, self.now_ms())?.count())
+    fn count_keys(&self, request: CountKeys) -> BoxFuture<'_, Result<KeyCount, Failure>> {
+        Box::pin(async move {
+            let selection = Selection {
+                prefix: &request.prefix,
+                filter: &|_| true,
+            };
+            let shard = self.shard.lock();
+            Ok(Tally::scan(&shard.memory.view, selection, self.now_ms())?.count())
+        })
     }
 
-    async fn watch(
+    fn watch(
         &self,
         request: v1::WatchRequest,
-    ) -> Result<BoxStream<'static, Result<v1::WatchResponse, Failure>>, Failure> {
-        let (watcher, changes) = mpsc::unbounded_channel();
-        watcher.send(Vec::new()).unwrap();
-        self.shard.lock().watchers.push((request.prefix, watcher));
-        let message = |keys| {
-            Ok(v1::WatchResponse {
-                changes: vec![v1::Change {
-                    keys,
-                    ..Default::default()
-                }],
-                position: "now".into(),
-            })
-        };
-        Ok(
-            tokio_stream::wrappers::UnboundedReceiverStream::new(changes)
-                .map(message)
-                .boxed(),
-        )
+    ) -> BoxFuture<'_, Result<BoxStream<'static, Result<v1::WatchResponse, Failure>>, Failure>>
+    {
+        Box::pin(async move {
+            let (watcher, changes) = mpsc::unbounded_channel();
+            watcher.send(Vec::new()).unwrap();
+            self.shard.lock().watchers.push((request.prefix, watcher));
+            let message = |keys| {
+                Ok(v1::WatchResponse {
+                    changes: vec![v1::Change {
+                        keys,
+                        ..Default::default()
+                    }],
+                    position: "now".into(),
+                })
+            };
+            Ok(
+                tokio_stream::wrappers::UnboundedReceiverStream::new(changes)
+                    .map(message)
+                    .boxed(),
+            )
+        })
     }
 
-    async fn status(&self) -> Result<v1::StatusResponse, Failure> {
-        Ok(v1::StatusResponse::default())
+    fn status(&self) -> BoxFuture<'_, Result<v1::StatusResponse, Failure>> {
+        Box::pin(async move { Ok(v1::StatusResponse::default()) })
     }
 }
