@@ -72,6 +72,8 @@ async fn levels_change_and_expire_and_missing_nodes_are_named() -> TestResult {
     assert!(changed.errors.contains("missing: node 3"), "{changed:?}");
     wait_for_line(&cluster, 1, "its configured filter again").await?;
 
+    run(&cirrus, "cluster events", 0).await?;
+
     let partial = bundle(&cirrus, 1).await?;
     for part in [
         "\"node 2: ",

@@ -53,7 +53,7 @@ operations! {
             gateway.node.placement().split_shards(request, context.deadline).await
         };
     "Cluster/GetPlan": v1::GetPlanRequest => one v1::GetPlanResponse,
-        Need::RightToLook(Action::Cluster),
+        Need::LocalRightToLook(Action::Cluster),
         |gateway, context, request| {
             gateway.node.placement().get_plan(request, context.deadline).await
         };
@@ -63,12 +63,12 @@ operations! {
             gateway.node.placement().pause_moves(request, context.deadline).await
         };
     "Cluster/ListEvents": v1::ListEventsRequest => one v1::ListEventsResponse,
-        Need::RightToLook(Action::Cluster),
+        Need::LocalRightToLook(Action::Cluster),
         |gateway, context, request| {
             gateway.node.placement().list_events(request, context.deadline).await
         };
     "Cluster/GetSettings": v1::GetSettingsRequest => one v1::GetSettingsResponse,
-        Need::RightToLook(Action::Cluster),
+        Need::LocalRightToLook(Action::Cluster),
         |gateway, context, request| {
             gateway.node.placement().get_settings(request, context.deadline).await
         };
