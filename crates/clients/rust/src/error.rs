@@ -40,6 +40,16 @@ impl ClientError {
         }
     }
 
+    /// Creates the error for a kill that found nothing, after an attempt with an unknown outcome.
+    pub(crate) fn uncertain_kill() -> Self {
+        let problem = "an earlier attempt of this kill got no answer, and may have ended the work; \
+                       look again at what runs and waits";
+        ClientError {
+            outcome_unknown: true,
+            ..ClientError::from(Failure::new(Reason::KillUncertain, problem))
+        }
+    }
+
     /// Whether nothing was written because a [`Condition`](crate::Condition) did not hold.
     pub fn is_condition_failed(&self) -> bool {
         self.reason() == Some(Reason::ConditionFailed)

@@ -312,6 +312,21 @@ async fn a_change_without_a_request_id_is_retried_and_keeps_its_unknown_outcome(
     }
 }
 
+#[tokio::test]
+async fn a_kill_says_not_killed_only_if_no_attempt_can_have_killed() {
+    let node = FakeNode::start();
+    form_cluster(&[&node], 0);
+    let client = Client::connect(config(&[&node])).await.unwrap();
+
+    refuse(&node, Reason::NotReady, 1);
+    assert!(!client.admin().kill_activity("id").await.unwrap());
+
+    refuse(&node, Reason::OutcomeUnknown, 1);
+    let error = client.admin().kill_activity("id").await.unwrap_err();
+    assert_eq!(error.reason(), Some(Reason::KillUncertain));
+    assert!(error.outcome_unknown);
+}
+
 /// Makes a node refuse this many requests.
 fn refuse(node: &FakeNode, reason: Reason, count: usize) {
     for _ in 0..count {

@@ -82,6 +82,11 @@ export function conditionFailed(foundVersion: bigint): CirrusError {
   return new CirrusError("FAILED_PRECONDITION", `${found}; nothing was written`, details);
 }
 
+export function uncertainKill(): CirrusError {
+  const details = { reason: "KILL_UNCERTAIN", outcomeUnknown: true };
+  return new CirrusError("ABORTED", "an earlier attempt of this kill got no answer, and may have ended the work", details);
+}
+
 export function malformedAnswer(problem: string): CirrusError {
   return new CirrusError("INTERNAL", `the node's answer ${problem}`, { outcomeUnknown: true });
 }

@@ -7,7 +7,7 @@ import {
   type MessageShape,
   toBinary,
 } from "@bufbuild/protobuf";
-import { withOutcome } from "./error.js";
+import { uncertainKill, withOutcome } from "./error.js";
 import type { RequestOptions } from "./options.js";
 import { Attempt } from "./transport/attempt.js";
 import type { Nodes } from "./transport/nodes.js";
@@ -23,6 +23,10 @@ const SLOW =
 
 function mayChange(method: { name: string }, fields: object): boolean {
   return !READS.test(method.name) && !("dryRun" in fields && fields.dryRun === true);
+}
+
+function isMissedKill(answer: object): boolean {
+  return "killed" in answer && answer.killed === false;
 }
 
 /** The level below the everyday API: sends the protocol's own messages, which are in the modules `cirrus-db/v1/…`. */
@@ -60,6 +64,7 @@ export class RawClient {
           const patienceMs = isSlow ? Infinity : retry.patienceMs;
           const answer = await attempt.exchange(encoded, retry.remainingMs, patienceMs).finally(() => attempt.close());
           this.#nodes.retryBudget.noteSuccess();
+          if (retry.outcomeUnknown && isMissedKill(answer)) throw uncertainKill();
           return answer;
         } catch (failed) {
           const clockMs = failed instanceof FailedAttempt ? failed.refusedByClockMs : undefined;

@@ -226,6 +226,9 @@ impl RawClient {
                         router.learn_leader(request.route(), leader);
                     }
                     self.shared.retry_budget.note_success();
+                    if R::is_missed_kill(&answer.message) && retry.outcome_unknown {
+                        return Err(ClientError::uncertain_kill());
+                    }
                     return Ok(answer.message);
                 }
                 Err(cause) => cause,

@@ -53,6 +53,11 @@ pub trait UnaryRequest: prost::Message + Clone + 'static {
     fn is_idempotent_write(&self) -> bool {
         false
     }
+    /// Whether this is the answer to a kill that found nothing to end. After a retry, the cause may
+    /// be an earlier attempt.
+    fn is_missed_kill(_response: &Self::Response) -> bool {
+        false
+    }
 }
 
 /// Declares a request that has no id. `writes` says whether a given one changes something.
@@ -60,6 +65,7 @@ macro_rules! idempotent {
     (
         $request:ty => $response:ty, $path:literal,
         route: $route:expr, is_slow: $is_slow:literal, writes: $writes:expr
+        $(, is_missed_kill: $is_missed_kill:expr)?
     ) => {
         impl UnaryRequest for $request {
             type Response = $response;
@@ -75,6 +81,10 @@ macro_rules! idempotent {
                 let writes: fn(&$request) -> bool = $writes;
                 writes(self)
             }
+            $(fn is_missed_kill(response: &$response) -> bool {
+                let is_missed_kill: fn(&$response) -> bool = $is_missed_kill;
+                is_missed_kill(response)
+            })?
         }
     };
 }
@@ -144,8 +154,9 @@ unary!(read ListCallErrorsRequest => ListCallErrorsResponse,
     "/cirrus.v1.Procedures/ListCallErrors", |_| Route::Any);
 unary!(read ListRunningCallsRequest => ListRunningCallsResponse,
     "/cirrus.v1.Procedures/ListRunningCalls", |_| Route::Any);
-// Counts as a read, since killing the same call again changes nothing.
-unary!(read KillCallRequest => KillCallResponse, "/cirrus.v1.Procedures/KillCall", |_| Route::Any);
+idempotent!(KillCallRequest => KillCallResponse, "/cirrus.v1.Procedures/KillCall",
+    route: Route::Any, is_slow: false, writes: |_| true,
+    is_missed_kill: |response| !response.killed);
 unary!(write ScheduleProcedureRequest => ScheduleProcedureResponse,
     "/cirrus.v1.Procedures/ScheduleProcedure", |_| Route::Catalog);
 unary!(write DeleteScheduleRequest => DeleteScheduleResponse,
@@ -196,7 +207,8 @@ unary!(read v1::GetMetricsRequest => v1::GetMetricsResponse,
     "/cirrus.v1.Cluster/GetMetrics", |_| Route::Any);
 unary!(slow v1::TopRequest => v1::TopResponse, "/cirrus.v1.Cluster/Top");
 idempotent!(v1::KillActivityRequest => v1::KillActivityResponse, "/cirrus.v1.Cluster/KillActivity",
-    route: Route::Any, is_slow: false, writes: |_| true);
+    route: Route::Any, is_slow: false, writes: |_| true,
+    is_missed_kill: |response| !response.killed);
 idempotent!(v1::AddNodeRequest => v1::AddNodeResponse, "/cirrus.v1.Cluster/AddNode",
     route: Route::Catalog, is_slow: false, writes: |request| !request.dry_run);
 idempotent!(v1::DrainNodeRequest => v1::DrainNodeResponse, "/cirrus.v1.Cluster/DrainNode",

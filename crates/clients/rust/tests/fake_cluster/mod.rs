@@ -408,7 +408,7 @@ impl Cluster for Service {
         &self,
         _: Request<v1::KillActivityRequest>,
     ) -> Answer<v1::KillActivityResponse> {
-        Err(Status::unimplemented("not part of these tests"))
+        self.play(v1::KillActivityResponse { killed: false }).await
     }
 
     async fn get_metrics(

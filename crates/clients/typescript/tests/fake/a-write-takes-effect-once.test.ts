@@ -1,5 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { Cluster } from "cirrus-db/v1/cluster";
 import { KeyValue } from "cirrus-db/v1/key_value";
 import { RequestIds } from "../../dist/transport/request-ids.js";
 import { FAILED_PRECONDITION, FakeNetwork, UNAVAILABLE } from "./network.js";
@@ -120,4 +121,13 @@ test("the caller's own id is left alone", async () => {
   request.refuse(WRONG_TIME);
   await assert.rejects(sum, { reason: "REQUEST_ID_EXPIRED" });
   assert.equal(request.message.requestId?.sequence, 7n);
+});
+
+test("a kill whose answer is lost does not say that it has killed nothing", async () => {
+  const network = new FakeNetwork();
+  const { killActivity } = Cluster.method;
+  const kill = network.db.raw.send(killActivity, {});
+  (await network.next(killActivity)).fail("ECONNRESET");
+  (await network.next(killActivity)).answer({ killed: false });
+  await assert.rejects(kill, { reason: "KILL_UNCERTAIN", outcomeUnknown: true });
 });
