@@ -42,7 +42,7 @@ pub use durable_files::{
 };
 pub use error::StorageError;
 pub use inspection::{InspectedLog, InspectedState, LoggedReplica};
-pub use log::{Done, EncodedEntry, LogConfig, LogState, NodeLog, ShardLog, fuzz_record};
+pub use log::{Done, EncodedEntry, LogConfig, LogState, NodeLog, ShardLog, SyncWatch, fuzz_record};
 pub use open_files::STATE_FILES_MIN;
 pub use resources::{ScrubConfig, SharedResources, StorageConfig};
 pub use sealed::{seal, unseal};

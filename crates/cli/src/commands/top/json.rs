@@ -47,6 +47,8 @@ fn node(row: &TopNode) -> Value {
         "node_id": row.node_id,
         "requests": row.requests,
         "sync_latency_us": row.sync_latency_us,
+        "longest_sync_us": row.longest_sync_us,
+        "disk_failed": row.disk_failed,
         "disk_wait_ms": row.disk_wait_ms,
     })
 }

@@ -46,6 +46,13 @@ fn print_notes(top: &TopResponse) -> io::Result<()> {
         output::line("There were too many names to keep them all, so counts may be too low.")?;
     }
 
+    for node in top.nodes.iter().filter(|node| node.disk_failed) {
+        output::line(format!(
+            "Node {} cannot write its log: repair its disk, and restart it.",
+            node.node_id
+        ))?;
+    }
+
     let scans_much = |row: &HotStatement| row.rows_scanned > row.full_scans * NOTABLE_SCAN_ROWS;
     if top.statements.iter().any(scans_much) {
         output::line("A statement scans many rows, and may lack an index.")?;
@@ -58,6 +65,14 @@ fn print_notes(top: &TopResponse) -> io::Result<()> {
 
 fn milliseconds(micros: u64) -> String {
     format!("{:.1}", micros as f64 / 1000.0)
+}
+
+fn milliseconds_if_known(micros: u64) -> String {
+    if micros == 0 {
+        "-".to_owned()
+    } else {
+        milliseconds(micros)
+    }
 }
 
 fn or_dash(text: &str) -> String {
@@ -77,13 +92,24 @@ fn owner(user: &[u8], dbname: &str) -> String {
 }
 
 fn nodes(rows: &[TopNode]) -> Table {
-    let mut table = output::table(["NODE", "REQUESTS", "FSYNC MS", "LOG WAIT MS"]);
+    let mut table = output::table([
+        "NODE",
+        "REQUESTS",
+        "FSYNC MS",
+        "LONGEST FSYNC MS",
+        "LOG WAIT MS",
+    ]);
     for row in rows {
-        let fsync = (row.sync_latency_us > 0).then(|| milliseconds(row.sync_latency_us));
+        let fsync = if row.disk_failed {
+            "failed".to_owned()
+        } else {
+            milliseconds_if_known(row.sync_latency_us)
+        };
         table.add_row([
             row.node_id.to_string(),
             row.requests.to_string(),
-            or_dash(&fsync.unwrap_or_default()),
+            fsync,
+            milliseconds_if_known(row.longest_sync_us),
             row.disk_wait_ms.to_string(),
         ]);
     }
@@ -191,4 +217,21 @@ fn lock_waits(rows: &[LockWait]) -> Table {
         ]);
     }
     table
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_disk_and_a_stall_are_shown() {
+        let node = TopNode {
+            disk_failed: true,
+            longest_sync_us: 1_500_000,
+            ..TopNode::default()
+        };
+        let table = nodes(&[node]).to_string();
+        assert!(table.contains("failed"), "{table}");
+        assert!(table.contains("1500.0"), "{table}");
+    }
 }

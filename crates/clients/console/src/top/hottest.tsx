@@ -8,6 +8,8 @@ import { count, duration, rounded } from "../format";
 import { href } from "../route";
 import { longText, micros, UserLink } from "./cells";
 
+const microsIfKnown = (us: bigint): string => (us ? micros(us) : "–");
+
 export function Hottest({ top }: { top: TopResponse }) {
   const rate = (requests: bigint) => rounded((1000 * Number(requests)) / top.windowMs);
   const requests: Column<HotName>[] = [
@@ -59,7 +61,8 @@ export function Hottest({ top }: { top: TopResponse }) {
         columns={[
           ["Node", ({ nodeId }) => String(nodeId)],
           ["Requests/s", (node) => rate(node.requests), "number"],
-          ["Typical fsync", ({ syncLatencyUs }) => (syncLatencyUs ? micros(syncLatencyUs) : "–"), "number"],
+          ["Typical fsync", (node) => (node.diskFailed ? "failed" : microsIfKnown(node.syncLatencyUs)), "number"],
+          ["Longest fsync", (node) => microsIfKnown(node.longestSyncUs), "number"],
           ["Log wait", ({ diskWaitMs }) => (diskWaitMs ? duration(Number(diskWaitMs)) : "–"), "number"],
         ]}
       />

@@ -59,6 +59,13 @@ function Top() {
             </div>
           </div>
           {top.gaps.length > 0 && <Notice tone="warning">These figures are incomplete: {top.gaps.join("; ")}.</Notice>}
+          {top.nodes
+            .filter((node) => node.diskFailed)
+            .map(({ nodeId }) => (
+              <Notice key={String(nodeId)} tone="warning">
+                Node {String(nodeId)} cannot write its log: repair its disk, and restart it.
+              </Notice>
+            ))}
           <Running top={top} />
           <Hottest top={top} />
         </>

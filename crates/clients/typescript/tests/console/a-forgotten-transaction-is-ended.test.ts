@@ -75,12 +75,16 @@ test("on the page Top", async (context) => {
       activities: [holder],
       lockWaits: [{ id: "1-1-18", user, account: "backend", description: "Execute", holderIds: [holder.id] }],
       lockWaitCount: 12n,
-      nodes: [{ nodeId: 1n, requests: 259_000n, syncLatencyUs: 800n }],
+      nodes: [
+        { nodeId: 1n, requests: 259_000n, syncLatencyUs: 800n, longestSyncUs: 1_500_000n },
+        { nodeId: 2n, diskFailed: true },
+      ],
       gaps: ["node 3 does not answer"],
     };
     await page.route("**/cirrus.v1.Cluster/Top", (route) => route.fulfill(answer(TopResponseSchema, top)));
     await page.route("**/cirrus.v1.Cluster/KillActivity", (route) => route.fulfill(answer(KillActivityResponseSchema, { killed: false })));
     await visitor.sees("incomplete: node 3 does not answer");
+    await visitor.sees("Node 2 cannot write its log");
     await visitor.sees("The first 1 of 12");
     await row("Hottest users", "125,000").waitFor();
     await row("Hottest keys", "<img src=x>").waitFor();

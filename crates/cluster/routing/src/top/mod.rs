@@ -129,17 +129,26 @@ impl Top {
         Box::pin(async move {
             check_limits(request)?;
             let window = self.evaluators.monitor().open_window()?;
+            let syncs = self.replication.watch_syncs();
             if request.window_ms > 0 {
                 tokio::time::sleep(Duration::from_millis(request.window_ms.into())).await;
             }
             let tally = window.close();
 
             let disk = self.replication.disk();
+            // The latency from before a failure would make the disk look healthy.
+            let sync_latency = if disk.has_failed {
+                Duration::ZERO
+            } else {
+                disk.sync_latency
+            };
             let node = TopNode {
                 node_id: self.cluster.node_id(),
                 requests: tally.requests,
-                sync_latency_us: disk.sync_latency.as_micros() as u64,
+                sync_latency_us: sync_latency.as_micros() as u64,
                 disk_wait_ms: disk.wait.as_millis() as u64,
+                disk_failed: disk.has_failed,
+                longest_sync_us: syncs.longest().as_micros() as u64,
             };
             let counts = TopResponse {
                 nodes: vec![node],

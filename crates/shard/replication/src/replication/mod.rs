@@ -35,7 +35,7 @@ use cirrus_proto::cipher::Cipher;
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::internal::v1::LogOwner;
 use cirrus_proto::limits::CurrentLimits;
-use cirrus_storage::{SharedResources, StorageConfig, remove_directory};
+use cirrus_storage::{SharedResources, StorageConfig, SyncWatch, remove_directory};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, mpsc};
 use tonic::{Status, Streaming};
@@ -270,6 +270,11 @@ impl Replication {
     /// Returns the condition of this node's disk.
     pub fn disk(&self) -> DiskHealth {
         DiskHealth::of(&self.context.log)
+    }
+
+    /// Begins to look for the longest fsync of this node's log.
+    pub fn watch_syncs(&self) -> SyncWatch {
+        self.context.log.watch_syncs()
     }
 
     /// Returns the condition of each reachable node's disk.

@@ -66,6 +66,7 @@ mod replay;
 mod segment;
 mod shard;
 mod space;
+mod sync_times;
 mod tail;
 mod writer;
 
@@ -76,7 +77,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use cirrus_limiter::RecentMedian;
 use cirrus_platform::{Disk, SystemDisk};
 use cirrus_proto::internal::v1::LogOwner;
 use parking_lot::{Mutex, RwLock};
@@ -85,6 +85,7 @@ pub use entry::EncodedEntry;
 pub use queue::Done;
 pub use record::fuzz_record;
 pub use shard::ShardLog;
+pub use sync_times::SyncWatch;
 pub use tail::LogState;
 
 use crate::durable_files::create_directory;
@@ -96,6 +97,7 @@ use queue::{Change, Operation, Queue};
 use record::SECTOR_BYTES;
 use segment::SegmentFiles;
 use shard::{REMOVED, Shard};
+use sync_times::SyncTimes;
 use writer::Writer;
 
 /// Minimum and maximum size of a segment, in bytes. A configured size outside this range is
@@ -104,10 +106,6 @@ const SEGMENT_BYTES: std::ops::RangeInclusive<usize> = 4 << 10..=1 << 30;
 
 /// An eviction frees one part in this many of the cache's limit, on top of what it must free.
 const EXTRA_EVICTION_DIVISOR: usize = 32;
-
-/// How many fsyncs are remembered. The median of five ignores two outliers, and follows a lasting
-/// change after three fsyncs, which matters if each takes seconds.
-const SYNC_SAMPLES: usize = 5;
 
 /// Limits of the node's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -173,7 +171,7 @@ struct Core {
     /// Whether the files are much larger than the entries that are still needed.
     is_sparse: AtomicBool,
     /// How long the last fsyncs took.
-    sync_times: Mutex<RecentMedian<SYNC_SAMPLES>>,
+    sync_times: Mutex<SyncTimes>,
     /// Prevents other processes from opening the log.
     _lock: Box<dyn Any + Send + Sync>,
     #[cfg(test)]
@@ -420,8 +418,12 @@ impl NodeLog {
     /// An fsync that has not ended does not count (see [`Self::waits_for`]), and the value stays as
     /// it is while nothing is written.
     pub fn sync_latency(&self) -> Duration {
-        // The elections after a start need the latency when there has been only one fsync.
-        self.core.sync_times.lock().early_estimate()
+        self.core.sync_times.lock().typical()
+    }
+
+    /// Begins to look for the longest fsync, which the median hides.
+    pub fn watch_syncs(&self) -> SyncWatch {
+        self.core.sync_times.lock().watch()
     }
 
     /// Returns the size of the entries that are cached for all shards.
