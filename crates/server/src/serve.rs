@@ -144,6 +144,7 @@ pub async fn run(
         advertised_http_address,
     );
     descriptors.limit_storage(&mut node_config);
+    node_config.health_sources.push(descriptors.health_source());
     let node = ClusterNode::start(node_config).await?;
     node.debugging().attach(Arc::new(ProcessTelemetry {
         config: config.clone(),
@@ -347,6 +348,7 @@ pub(crate) fn node_config(
         storage: config.storage.storage(),
         procedures: config.procedures,
         security,
+        health_sources: Vec::new(),
     }
 }
 

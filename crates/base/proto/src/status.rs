@@ -159,6 +159,7 @@ fn details_to_json(details: &NodeDetails) -> Value {
         "not_ready": details.not_ready,
         "damaged_shards": details.damaged_shards,
         "idle_processor_percent": details.idle_processor_percent,
+        "accept_problem": details.accept_problem,
         "foreign_node": details.foreign_node,
         "new_replica_problem": details.new_replica_problem,
         "timers": timers_to_json(&details.timers.unwrap_or_default()),

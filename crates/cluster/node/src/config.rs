@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use cirrus_archive::Stores;
-use cirrus_control_plane::{MembershipConfig, ReportedConfig, Timing};
+use cirrus_control_plane::{HealthSource, MembershipConfig, ReportedConfig, Timing};
 use cirrus_evaluator::ProcedureSettings;
 use cirrus_platform::Machine;
 use cirrus_proto::limits::{Limits, SqlLimits};
@@ -56,6 +56,8 @@ pub struct NodeConfig {
     pub procedures: ProcedureSettings,
     /// TLS, rights and encryption.
     pub security: SecurityConfig,
+    /// Parts around the node, such as its ports, that also report to its status.
+    pub health_sources: Vec<Arc<dyn HealthSource>>,
 }
 
 impl NodeConfig {

@@ -138,13 +138,14 @@ impl ClusterNode {
         );
         let split_reasons = SplitReasons::new(&cluster, &router, &replication);
         let timer_monitor = TimerMonitor::new(&cluster, &replication);
-        let health_sources: Vec<Arc<dyn HealthSource>> = vec![
+        let mut health_sources: Vec<Arc<dyn HealthSource>> = vec![
             security.state().clone(),
             archivers.clone(),
             creator.clone(),
             trends.clone(),
             timer_monitor.clone(),
         ];
+        health_sources.extend_from_slice(&config.health_sources);
         let status = LocalStatus::new(
             config.reported(),
             health_sources,

@@ -17,7 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{Interval, MissedTickBehavior};
+use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use super::state::ConnectionState;
 use super::table::{ConnectionTable, Protocol};
@@ -136,6 +136,7 @@ impl Connections {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     if !is_of_one_connection(&error) {
+                        self.table.accept_failures.record(&error, Instant::now());
                         if retries.attempt() == 1 {
                             tracing::warn!(%error, "cannot accept a connection");
                         }

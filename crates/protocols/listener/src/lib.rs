@@ -11,6 +11,7 @@
 mod accept;
 mod counted_body;
 mod credentials;
+mod failures;
 mod pooled;
 mod state;
 mod table;
@@ -19,6 +20,7 @@ mod transport;
 pub use accept::{Connections, PortLifetime};
 pub use counted_body::CountedBody;
 pub use credentials::HeaderCredentials;
+pub use failures::AcceptFailures;
 pub use pooled::serve_each;
 pub use state::{ConnectionState, RequestInfo};
 pub use table::{ConnectionTable, Protocol, Timeouts};

@@ -33,6 +33,7 @@ use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::failures::AcceptFailures;
 use super::state::{ConnectionState, phase, role};
 
 /// Length of the first bytes that an HTTP/2 client sends, "PRI * HTTP/2.0…". Once they have
@@ -201,6 +202,7 @@ pub struct ConnectionTable {
     /// the client must send a complete request.
     opening_bytes: u64,
     pub(crate) timeouts: Timeouts,
+    pub(crate) accept_failures: Arc<AcceptFailures>,
     answers: Arc<Answers>,
     /// The open connections, the oldest first.
     open: Mutex<BTreeMap<u64, Open>>,
@@ -252,6 +254,7 @@ impl ConnectionTable {
             },
             timeouts,
             answers,
+            accept_failures: Arc::default(),
             open: Mutex::default(),
             open_gauge: metrics::gauge!("cirrus_connections", "listener" => name),
             refused: metrics::counter!("cirrus_connections_refused_total", "listener" => name),
@@ -278,6 +281,14 @@ impl ConnectionTable {
     pub fn with_reserved_slots(self, reserved_slots: usize) -> ConnectionTable {
         ConnectionTable {
             reserved_slots,
+            ..self
+        }
+    }
+
+    /// Sets where the listener records that it cannot accept connections.
+    pub fn reporting_to(self, accept_failures: Arc<AcceptFailures>) -> ConnectionTable {
+        ConnectionTable {
+            accept_failures,
             ..self
         }
     }

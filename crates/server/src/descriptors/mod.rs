@@ -6,12 +6,15 @@ mod budget;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_control_plane::HealthSource;
 use cirrus_gateway::Answers;
 use cirrus_limiter::Limiter;
-use cirrus_listener::{ConnectionTable, Protocol, Timeouts};
+use cirrus_listener::{AcceptFailures, ConnectionTable, Protocol, Timeouts};
 use cirrus_node::NodeConfig;
+use cirrus_proto::v1::NodeDetails;
 use cirrus_replication::Replication;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use tokio::time::Instant;
 
 use self::budget::{Budget, ClientShares, FILES_MIN, reserved_at_start};
 use crate::config::ServerConfig;
@@ -27,6 +30,7 @@ pub(crate) struct Descriptors {
     timeouts: Timeouts,
     ports: Vec<Arc<ConnectionTable>>,
     answers: Arc<Answers>,
+    accept_failures: Arc<AcceptFailures>,
     pub(crate) http: Arc<ConnectionTable>,
     pub(crate) http_requests: Limiter,
     pub(crate) subscriptions: Limiter,
@@ -60,19 +64,22 @@ impl Descriptors {
         let answers = Answers::new(limits.answer_bytes_per_connection, limits.answer_bytes);
         let timeouts = Timeouts::new(Duration::from_millis(limits.answer_idle_ms));
         let subscriptions = Limiter::with_metric("subscriptions over HTTP", shares.per_port);
+        let accept_failures = Arc::new(AcceptFailures::default());
         let http = ConnectionTable::new(
             "http",
             Protocol::Http1,
             shares.http,
             timeouts,
             answers.clone(),
-        );
+        )
+        .reporting_to(accept_failures.clone());
         Ok(Descriptors {
             budget,
             shares,
             timeouts,
             ports: Vec::new(),
             answers,
+            accept_failures,
             http: Arc::new(http.with_slots_for(subscriptions.clone())),
             http_requests: Limiter::with_metric("http", shares.http_requests),
             subscriptions,
@@ -83,6 +90,11 @@ impl Descriptors {
     pub(crate) fn limit_storage(&self, config: &mut NodeConfig) {
         config.storage.open_files = self.budget.state_files();
         config.timing.node_log_bytes = self.budget.log_bytes();
+    }
+
+    /// Returns what tells the node's status that a port cannot accept connections.
+    pub(crate) fn health_source(&self) -> Arc<dyn HealthSource> {
+        Arc::new(PortHealth(self.accept_failures.clone()))
     }
 
     /// Creates the slots of the port for gRPC, Redis or memcached.
@@ -97,7 +109,8 @@ impl Descriptors {
         };
         let slots = self.shares.per_port;
         let table =
-            ConnectionTable::new(name, protocol, slots, self.timeouts, self.answers.clone());
+            ConnectionTable::new(name, protocol, slots, self.timeouts, self.answers.clone())
+                .reporting_to(self.accept_failures.clone());
 
         let table = Arc::new(table.with_reserved_slots(reserved_slots));
         self.ports.push(table.clone());
@@ -134,6 +147,14 @@ impl Descriptors {
         for port in &self.ports {
             port.set_connections_max(shares.per_port);
         }
+    }
+}
+
+struct PortHealth(Arc<AcceptFailures>);
+
+impl HealthSource for PortHealth {
+    fn describe(&self, details: &mut NodeDetails) {
+        details.accept_problem = self.0.recent(Instant::now()).unwrap_or_default();
     }
 }
 

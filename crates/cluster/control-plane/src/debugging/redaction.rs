@@ -44,6 +44,7 @@ pub(super) fn redact_status(status: &mut StatusResponse) {
     {
         details.not_ready = without_cause(&details.not_ready);
         redact(&mut details.new_replica_problem);
+        redact(&mut details.accept_problem);
         redact(&mut details.security_problem);
         details.backup_problems.iter_mut().for_each(redact);
     }
@@ -74,6 +75,7 @@ mod tests {
         let details = NodeDetails {
             not_ready: "the log failed: planted".into(),
             new_replica_problem: "planted".into(),
+            accept_problem: "planted".into(),
             security_problem: "planted".into(),
             backup_problems: vec!["planted".into()],
             ..Default::default()

@@ -39,6 +39,7 @@ pub(crate) fn warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<St
 
     for node in &status.nodes {
         warnings.extend(presence_warning(node, status, layout));
+        warnings.extend(accept_warning(node));
         warnings.extend(disk_warning(node));
         warnings.extend(slow_disk_warning(node));
         warnings.extend(slow_processor_warning(node));
@@ -497,6 +498,20 @@ fn command_line_warning(node: &NodeStatus, status: &StatusResponse) -> Option<St
     None
 }
 
+/// Warns of a node that new clients cannot reach, although its peers' connections still work.
+fn accept_warning(node: &NodeStatus) -> Option<String> {
+    let problem = &node.details.as_ref()?.accept_problem;
+    if problem.is_empty() {
+        return None;
+    }
+
+    let id = node.node_id;
+    Some(format!(
+        "node {id} cannot accept connections, or could not recently: {problem}. Check its limit on \
+         open files (ulimit -n), and its machine's file descriptors and memory"
+    ))
+}
+
 /// Warns of the gravest problem with a node's disk.
 fn disk_warning(node: &NodeStatus) -> Option<String> {
     const REMEDY: &str = "Free some space, or `cirrus cluster add`";
@@ -695,6 +710,24 @@ mod tests {
                 && !found.contains("`cirrus cluster"),
             "{found}"
         );
+    }
+
+    #[test]
+    fn a_node_that_accepts_no_connections_is_named() {
+        let warning = |problem: &str| {
+            let details = NodeDetails {
+                accept_problem: problem.to_owned(),
+                ..Default::default()
+            };
+            accept_warning(&NodeStatus {
+                node_id: 2,
+                details: Some(details),
+                ..Default::default()
+            })
+        };
+        assert_eq!(warning(""), None);
+        let found = warning("Too many open files");
+        assert!(found.is_some_and(|text| text.starts_with("node 2 cannot accept connections")));
     }
 
     #[test]
