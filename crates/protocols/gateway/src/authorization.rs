@@ -83,9 +83,7 @@ impl Authorizer {
         Box::pin(async move {
             let rights = self.rights();
             let resource = Resource::Request(method);
-            let check_quietly = |action| {
-                rights.check_quietly(&rights.policy(), caller, |check| check(action, resource))
-            };
+            let check_quietly = |action| self.check_quietly(caller, action, method);
             let audit_as_read =
                 |action: Action| self.note(AuditLevel::Reads, caller, action.name(), resource);
 
@@ -124,6 +122,18 @@ impl Authorizer {
                 }
             }
         })
+    }
+
+    /// Checks a right according to this node. Only a denial is recorded in the audit log.
+    pub(crate) fn check_quietly(
+        &self,
+        caller: &Caller,
+        action: Action,
+        method: &str,
+    ) -> Result<(), Failure> {
+        let rights = self.rights();
+        let resource = Resource::Request(method);
+        rights.check_quietly(&rights.policy(), caller, |check| check(action, resource))
     }
 
     /// Whether the cluster must still be initialized or finalized to get its roles.

@@ -55,7 +55,9 @@ operations! {
     "Cluster/GetPlan": v1::GetPlanRequest => one v1::GetPlanResponse,
         Need::LocalRightToLook(Action::Cluster),
         |gateway, context, request| {
-            gateway.node.placement().get_plan(request, context.deadline).await
+            let plan = gateway.node.placement().get_plan(request, context.deadline).await?;
+            check_right_again(gateway, context)?;
+            Ok(plan)
         };
     "Cluster/PauseMoves": v1::PauseMovesRequest => one v1::PauseMovesResponse,
         Need::Right(Action::Cluster),
@@ -65,12 +67,16 @@ operations! {
     "Cluster/ListEvents": v1::ListEventsRequest => one v1::ListEventsResponse,
         Need::LocalRightToLook(Action::Cluster),
         |gateway, context, request| {
-            gateway.node.placement().list_events(request, context.deadline).await
+            let events = gateway.node.placement().list_events(request, context.deadline).await?;
+            check_right_again(gateway, context)?;
+            Ok(events)
         };
     "Cluster/GetSettings": v1::GetSettingsRequest => one v1::GetSettingsResponse,
         Need::LocalRightToLook(Action::Cluster),
         |gateway, context, request| {
-            gateway.node.placement().get_settings(request, context.deadline).await
+            let settings = gateway.node.placement().get_settings(request, context.deadline).await?;
+            check_right_again(gateway, context)?;
+            Ok(settings)
         };
     "Cluster/ChangeSettings": v1::ChangeSettingsRequest => one v1::ChangeSettingsResponse,
         Need::Right(Action::Cluster),
@@ -104,6 +110,12 @@ operations! {
     "Cluster/Recover": v1::RecoverRequest => one v1::RecoverResponse,
         Need::LocalRight(Action::Cluster),
         |gateway, context, request| recover(gateway, context, request).await;
+}
+
+/// A read catches up with the catalog if it can, and may thereby learn of a revocation.
+fn check_right_again(gateway: &Gateway, context: &RequestContext) -> Result<(), Failure> {
+    let authorizer = &gateway.authorizer;
+    authorizer.check_quietly(&context.caller, Action::Cluster, context.method)
 }
 
 /// Recovers the cluster or previews that, and lists the transactions that have lost a part.
