@@ -294,13 +294,12 @@ async fn the_status_names_hot_users_only_to_those_who_look_after_the_cluster() -
             assert!(!format!("{narrow:?}").contains(bob), "{narrow:?}");
             // This user is a whole key, which the operator may not read.
             let keyless = status(&operator).await?;
+            let hidden = &keyless.shards[2].hot_users;
             assert!(
-                keyless
-                    .shards
-                    .iter()
-                    .all(|shard| shard.hot_users.is_empty()),
-                "{keyless:?}"
+                hidden.iter().all(|hot| hot.user == "[redacted]"),
+                "{hidden:?}"
             );
+            ensure!(hidden.iter().any(|hot| hot.waits > 1), "{hidden:?}");
             ensure!(narrow.shards[2].locks > 0, "no lock");
             ensure!(
                 full.shards[2]

@@ -135,7 +135,7 @@ function Shards({ shards }: { shards: ShardStatus[] }) {
           (shard) =>
             shard.hotUsers.map(({ user }) => (
               <>
-                <a href={href("users", escapeBytes(user))}>{escapeBytes(user)}</a>{" "}
+                <HotUser name={escapeBytes(user)} />{" "}
               </>
             )),
           "data",
@@ -143,4 +143,9 @@ function Shards({ shards }: { shards: ShardStatus[] }) {
       ]}
     />
   );
+}
+
+/** The node replaces a name that the caller may not read, so there is no page to link to. */
+function HotUser({ name }: { name: string }) {
+  return name === "[redacted]" ? <span>{name}</span> : <a href={href("users", name)}>{name}</a>;
 }

@@ -1,6 +1,7 @@
 //! The cluster's state, its nodes and its settings.
 
 use cirrus_auth::Action;
+use cirrus_control_plane::redaction::REDACTED;
 use cirrus_proto::{Failure, v1};
 
 use crate::authorization::Need;
@@ -174,9 +175,12 @@ async fn status(
     // As for usage, only those who look after the cluster learn the names of other users.
     // A lock does not say whether its user is a hash tag or a whole key.
     for shard in &mut status.shards {
-        shard.hot_users.retain(|hot| {
-            is_operator() && gateway.authorizer.may_see_key(&context.caller, &hot.user)
-        });
+        shard.hot_users.retain(|_| is_operator());
+        for hot in &mut shard.hot_users {
+            if !gateway.authorizer.may_see_key(&context.caller, &hot.user) {
+                hot.user = REDACTED.into();
+            }
+        }
     }
 
     if scope == v1::StatusScope::Cluster {
