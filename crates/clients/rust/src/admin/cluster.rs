@@ -124,6 +124,10 @@ impl Admin<'_> {
 
     /// Kills something that [`Admin::top`] has listed. Returns false if it had already ended, or
     /// has begun to commit.
+    ///
+    /// # Errors
+    /// `KILL_UNCERTAIN` if the request may go on, or if the kill got no answer and its retry found
+    /// nothing to end.
     pub async fn kill_activity(self, id: impl Into<String>) -> Result<bool, ClientError> {
         let request = v1::KillActivityRequest { id: id.into() };
         Ok(self.raw.send(request).await?.killed)

@@ -135,6 +135,10 @@ impl Admin<'_> {
     }
 
     /// Kills a call from [`Admin::list_running_calls`]. Returns false if it had already ended.
+    ///
+    /// # Errors
+    /// `KILL_UNCERTAIN` if the request may go on, or if the kill got no answer and its retry found
+    /// nothing to end.
     pub async fn kill_call(self, call_id: impl Into<String>) -> Result<bool, ClientError> {
         let request = KillCallRequest {
             call_id: call_id.into(),
