@@ -341,7 +341,7 @@ async fn a_running_call_shows_its_key_only_to_those_who_may_read_it() -> TestRes
     };
     let look = async {
         let seen = eventually("both see a running call", async || {
-            for (client, key) in [(admin, ada.as_str()), (&developer, "")] {
+            for (client, key) in [(admin, ada.as_str()), (&developer, "[redacted]")] {
                 let running = client.admin().list_running_calls().await?;
                 let call = running.calls.first().context("no call runs")?;
                 assert_eq!(call.key, key);

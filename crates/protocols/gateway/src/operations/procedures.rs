@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use cirrus_auth::{Action, Resource};
+use cirrus_control_plane::redaction::REDACTED;
 use cirrus_kv::schedules;
 use cirrus_proto::internal::v1::{Command, command, query, query_result, reply};
 use cirrus_proto::{Failure, Reason, v1};
@@ -137,7 +138,7 @@ async fn running_calls(
     let mut response = gateway.node.calls().list_running_calls(deadline).await;
     for call in &mut response.calls {
         if !gateway.authorizer.may_see_key(&context.caller, &call.key) {
-            call.key.clear();
+            call.key = REDACTED.into();
         }
     }
     response
