@@ -274,7 +274,8 @@ impl Unit {
             match self.lock(keys.clone()).await? {
                 ControlFlow::Break(earlier_result) => return Ok(earlier_result),
                 ControlFlow::Continue(_lock) => {
-                    self.node.replies.close_uncommitted(self.user(), id)
+                    let owner = self.command.principal();
+                    self.node.replies.close_uncommitted(owner, self.user(), id);
                 }
             }
         }

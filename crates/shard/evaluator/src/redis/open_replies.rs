@@ -139,11 +139,17 @@ impl OpenReplies {
     }
 
     /// Closes the reply of this request's earlier write, which is now known not to have committed.
-    pub(super) fn close_uncommitted(&self, user: &[u8], request_id: &RequestId) {
+    pub(super) fn close_uncommitted(
+        &self,
+        owner: Principal<'_>,
+        user: &[u8],
+        request_id: &RequestId,
+    ) {
         let found = self.by_id.lock().iter().find_map(|(id, entry)| {
             let reply = &entry.reply;
             let is_of_request = reply.user == user && reply.request_id.as_ref() == Some(request_id);
-            (is_of_request && reply.has_written).then_some(*id)
+            let is_of_owner = reply.owner.as_principal() == owner;
+            (is_of_owner && is_of_request && reply.has_written).then_some(*id)
         });
         if let Some(id) = found {
             self.close(id);
@@ -255,6 +261,12 @@ mod tests {
             self.replies.settle(REPLY_ID, &finished, reserve).unwrap();
         }
 
+        fn retry(&self, name: &'static str, user: &[u8], sequence: u64) {
+            let id = request_id(sequence);
+            self.replies
+                .close_uncommitted(Principal::Client(&caller(name)), user, &id);
+        }
+
         fn serves(&self, name: &'static str) -> bool {
             self.replies.get(REPLY_ID, &caller(name)).is_some()
         }
@@ -342,11 +354,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_retry_that_finds_no_commit_frees_only_its_own_reply() {
         let holder = Holder::after(Err(leader_lost(Reason::OutcomeUnknown)));
-        holder.replies.close_uncommitted(USER, &request_id(2));
-        holder.replies.close_uncommitted(b"db1", &request_id(1));
+        holder.retry(OWNER, USER, 2);
+        holder.retry(OWNER, b"db1", 1);
+        holder.retry("bob", USER, 1);
         assert!(holder.serves(OWNER));
 
-        holder.replies.close_uncommitted(USER, &request_id(1));
+        holder.retry(OWNER, USER, 1);
         holder.assert_freed();
     }
 
