@@ -34,6 +34,9 @@ use crate::trace_context;
 /// Time limit for a node to report its replica's status.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The shard in a request that concerns a node as a whole. Its receiver ignores it.
+pub(crate) const ANY_SHARD: u32 = 0;
+
 /// Makes calls to other nodes. Connections are opened on first use.
 pub struct PeerClient {
     connector: Connector,

@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::fan_out::ask_all;
-use crate::peers::PeerClient;
+use crate::peers::{ANY_SHARD, PeerClient};
 use crate::view::ClusterView;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -187,7 +187,8 @@ impl RedisPeers {
         let recipient = self.cluster.recipient(node);
         let kind = execute_request::Kind::Redis(Box::new(request));
         let deadline = Instant::now() + TIMEOUT;
-        match self.peers.ask(&recipient, 0, kind, deadline).await? {
+        let asking = self.peers.ask(&recipient, ANY_SHARD, kind, deadline);
+        match asking.await? {
             Some(execute_response::Kind::Redis(response)) => Ok(*response),
             _ => Err(Failure::internal("the response is of another kind")),
         }

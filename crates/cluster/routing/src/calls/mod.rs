@@ -16,12 +16,9 @@ use cirrus_replication::{Node, Recipient};
 use tokio::time::Instant;
 
 use crate::fan_out::{self, Answers};
-use crate::peers::PeerClient;
+use crate::peers::{ANY_SHARD, PeerClient};
 use crate::router::Router;
 use crate::view::ClusterView;
-
-/// The shard in a request that concerns a node as a whole. Its receiver ignores it.
-pub(crate) const ANY_SHARD: u32 = 0;
 
 /// Serves the requests about procedure calls that concern all nodes.
 pub struct Calls {

@@ -2,11 +2,12 @@
 
 use cirrus_proto::internal::v1::{RedisReplyRequest, execute_request, execute_response};
 use cirrus_proto::v1::RedisResult;
-use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
+use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Recipient;
 use tokio::time::Instant;
 
 use super::{Router, unexpected};
+use crate::peers::ANY_SHARD;
 
 impl Router {
     /// Fetches a part of a large reply, or closes it.
@@ -31,10 +32,7 @@ impl Router {
             return Err(Failure::new(Reason::NotReady, message));
         };
         let kind = execute_request::Kind::RedisReply(Box::new(request));
-        let answer = self
-            .peers
-            .ask(&holder, CATALOG_SHARD, kind, deadline)
-            .await?;
+        let answer = self.peers.ask(&holder, ANY_SHARD, kind, deadline).await?;
         match answer {
             Some(execute_response::Kind::RedisReply(result)) => Ok(*result),
             other => Err(unexpected(other)),

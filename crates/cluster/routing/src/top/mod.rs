@@ -20,9 +20,9 @@ use futures::future::{BoxFuture, join_all};
 use tokio::time::Instant;
 
 use self::id::{ActivityId, LocalId};
-use crate::calls::{ANY_SHARD, request_to_node};
+use crate::calls::request_to_node;
 use crate::fan_out::ask_all;
-use crate::peers::PeerClient;
+use crate::peers::{ANY_SHARD, PeerClient};
 use crate::router::Router;
 use crate::view::ClusterView;
 
