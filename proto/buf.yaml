@@ -20,14 +20,3 @@ breaking:
   ignore:
     # buf.internal.yaml has the rules for these.
     - cirrus/internal
-  # The rest allows what the release notes announce for 0.3.0. Remove it once that is the last release.
-  except:
-    # 0.2.0 had none of these options.
-    - FILE_SAME_CSHARP_NAMESPACE
-    - FILE_SAME_GO_PACKAGE
-    - FILE_SAME_JAVA_MULTIPLE_FILES
-    - FILE_SAME_JAVA_OUTER_CLASSNAME
-    - FILE_SAME_JAVA_PACKAGE
-  ignore_only:
-    # `accept_cross_shard` is gone. Other rules still demand that a deleted field is reserved.
-    FIELD_NO_DELETE: [cirrus/v1/cluster.proto]

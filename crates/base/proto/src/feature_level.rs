@@ -7,5 +7,6 @@ pub const FIRST: u32 = 1;
 pub const LAYOUT: u32 = 2;
 /// The level of version 0.3. A request may use any shards, and there are timers and messages.
 pub const TRANSACTIONS: u32 = 3;
-/// The highest level that this program supports.
-pub const MAX: u32 = TRANSACTIONS;
+/// The highest level that this program supports, which is that of version 0.4. Whatever version
+/// 0.3 would misread waits for it.
+pub const MAX: u32 = 4;
