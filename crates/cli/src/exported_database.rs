@@ -152,8 +152,7 @@ async fn read_info(
         Err(error) => return Err(error),
     };
 
-    // A list opens no database, so it also works in quarantine. But older nodes cannot list a
-    // single user.
+    // A list opens no database, so it also works in quarantine.
     let SqlDatabase {
         dbfile,
         user,

@@ -170,11 +170,17 @@ pub async fn finish(mut command: Command, input: &str) -> Result<Run> {
 
 /// Runs one of the scripts that build or fetch a program once, and returns the path that it prints.
 pub async fn provided_by(script: &str) -> Result<PathBuf> {
+    provided_with(script, &[]).await
+}
+
+/// Like [`provided_by`], with arguments for the script.
+pub async fn provided_with(script: &str, arguments: &[&str]) -> Result<PathBuf> {
     let output = Command::new(
         Path::new(env!("CARGO_MANIFEST_DIR"))
             .join("../scripts/setup")
             .join(script),
     )
+    .args(arguments)
     .output()
     .await?;
     ensure!(

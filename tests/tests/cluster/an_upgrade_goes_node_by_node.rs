@@ -1,16 +1,15 @@
 //! The last release and this version work in one cluster, so that nodes can be upgraded and
 //! downgraded one at a time.
 
-mod secure_cluster;
+pub(super) mod secure_cluster;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use cirrus_client::Batch;
-use cirrus_proto::Reason;
-use cirrus_proto::feature_level::MAX as NEW_LEVEL;
+use cirrus_proto::feature_level::{MAX as NEW_LEVEL, MIN as OLD_LEVEL};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster, cirrus_binary};
 use cirrus_tests::command_line::{finish, provided_by};
 use cirrus_tests::node_client::call_request;
@@ -19,11 +18,6 @@ use cirrus_tests::steady_load::SteadyLoad;
 use cirrus_tests::wait::eventually;
 
 use crate::replication::a_stop_loses_nothing::pinned;
-use crate::sql::double_quotes_name_columns::{
-    SPHIVEDB_INI, WITH_STRINGS, check_maintenance, check_reads_and_writes, check_sphivedb_example,
-};
-
-const OLD_LEVEL: u32 = NEW_LEVEL - 1;
 
 /// Starts a cluster of the last release, and returns it with that binary.
 async fn old_cluster(config: &str) -> Result<(TestCluster, PathBuf)> {
@@ -57,88 +51,38 @@ async fn roll(
         cluster.set_program(node_id, binary, flags)?;
         cluster.restart(node_id).await?;
         load.goes_on().await?;
+        transfer_across_shards(cluster).await?;
     }
     Ok(())
 }
 
-/// Moves money between two shards, in a batch and in a call. Returns the reasons for which they
-/// were refused.
-async fn transfer_across_shards(cluster: &TestCluster) -> Result<[Option<Reason>; 2]> {
+/// Moves money between two shards, in a batch and in a call.
+async fn transfer_across_shards(cluster: &TestCluster) -> Result<()> {
     let client = cluster.client(true).await?;
     ensure!(cluster.shard_of("foo").await? != cluster.shard_of("bar").await?);
     client
         .admin()
         .upload_library(
             "money",
-            "function move(from, to) kv.incr(from, -1) return kv.incr(to, 1) end",
+            "function move(from) kv.incr(from, -1) return kv.incr('bar', 1) end",
         )
         .await?;
-    let batch = client
-        .batch(Batch::new().increment("foo", -1).increment("bar", 1))
-        .await
-        .map(drop);
-    let call = client
-        .raw()
-        .send(call_request("money.move", "foo", &["bar"]))
-        .await
-        .map(drop);
-    let reasons = [batch, call].map(|outcome| {
-        outcome
-            .err()
-            .map(|error| error.reason().unwrap_or(Reason::Internal))
-    });
-    let moved = reasons.iter().filter(|reason| reason.is_none()).count() as i64;
-    ensure!(
-        (
-            client.increment("foo", 0).await?,
-            client.increment("bar", 0).await?
-        ) == (-moved, moved),
-        "{reasons:?}"
-    );
-    Ok(reasons)
-}
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_cross_shards_only_once_the_upgrade_is_final() -> TestResult {
-    let mut cluster = TestCluster::prepare(ClusterOptions {
-        nodes: 1,
-        ..Default::default()
-    })?;
-    cluster.set_program(1, &cirrus_binary()?, &["--preserve-downgrade"])?;
-    cluster.start_all().await?;
-    assert_eq!(
-        transfer_across_shards(&cluster).await?,
-        [Some(Reason::CrossShard); 2]
-    );
-    let client = cluster.client(true).await?;
-    let set_timer = call_request("later.set", "foo", &[]);
+    let before = client.increment("bar", 0).await?;
     client
-        .admin()
-        .upload_library(
-            "later",
-            "function set() timer.set('t', now() + 1e9, 'later.set') return 1 end",
-        )
+        .batch(Batch::new().increment("foo", -1).increment("bar", 1))
         .await?;
-    assert_eq!(
-        client
-            .raw()
-            .send(set_timer.clone())
-            .await
-            .err()
-            .and_then(|error| error.reason()),
-        Some(Reason::ChangeRefused)
-    );
-    cluster
-        .command_line()
-        .succeeds(&["upgrade", "finalize"])
-        .await?;
-    wait_for_level(&cluster, NEW_LEVEL).await?;
-    assert_eq!(transfer_across_shards(&cluster).await?, [None; 2]);
-    client.raw().send(set_timer).await?;
+    let mut call = call_request("money.move", "foo", &[]);
+    call.more_keys = vec!["bar".into()];
+    client.raw().send(call).await?;
+
+    let moved = before + 2;
+    assert_eq!(client.increment("foo", 0).await?, -moved);
+    assert_eq!(client.increment("bar", 0).await?, moved);
     Ok(())
 }
 
-async fn wait_for_level(cluster: &TestCluster, level: u32) -> Result<()> {
+pub(super) async fn wait_for_level(cluster: &TestCluster, level: u32) -> Result<()> {
     eventually("all nodes are at the level", async || {
         for node in cluster.all_nodes()? {
             ensure!(node.status().await?.feature_level == level);
@@ -170,14 +114,9 @@ async fn up_and_down_and_up_again_without_a_failed_request() -> TestResult {
             .contains("The old version can still return")
     );
     wait_for_level(&cluster, OLD_LEVEL).await?;
-    assert_eq!(
-        transfer_across_shards(&cluster).await?,
-        [Some(Reason::CrossShard); 2]
-    );
     roll(&mut cluster, &load, &old, &[]).await?;
     roll(&mut cluster, &load, &new, &[]).await?;
     wait_for_level(&cluster, NEW_LEVEL).await?;
-    assert_eq!(transfer_across_shards(&cluster).await?, [None; 2]);
     roll(&mut cluster, &load, &new, &[]).await?;
     load.check(&cluster).await?;
     ends.store(true, Ordering::Relaxed);
@@ -251,7 +190,6 @@ async fn either_version_refills_the_other_until_the_upgrade_is_final() -> TestRe
         "cluster",
         "split",
         "1",
-        "--accept-cross-shard",
         "--dry-run",
         "--endpoints",
         &cirrus.endpoints,
@@ -281,88 +219,6 @@ async fn either_version_refills_the_other_until_the_upgrade_is_final() -> TestRe
     Ok(())
 }
 
-/// Has the last release store double-quoted strings: in the database `ada/tasks`, in the schema of
-/// the dbname `planned`, and in the library `old`. Also configures SPHiveDB's protocol.
-async fn store_double_quoted_strings(cluster: &TestCluster, old: &Path) -> Result<()> {
-    let write = |name: &str, text: &str| -> Result<String> {
-        let path = cluster.directory()?.join(name);
-        std::fs::write(&path, text)?;
-        Ok(path.to_str().context("a path that is text")?.to_owned())
-    };
-    let ini = write("sphivedbsvr.ini", SPHIVEDB_INI)?;
-    let seed = write("1-seed.sql", r#"INSERT INTO log VALUES ("seed")"#)?;
-    let library = write(
-        "old.lua",
-        r#"function f() return sql.query('tasks', 'SELECT "text" AS v')[1].v end"#,
-    )?;
-    let ddl = WITH_STRINGS.join(";");
-
-    let endpoints = cluster.command_line().endpoints;
-    for arguments in [
-        vec!["sql", "schema", "import", &ini],
-        vec![
-            "sql",
-            "schema",
-            "set",
-            "planned",
-            &ddl,
-            "--migration-on-new",
-            &seed,
-        ],
-        [&["sql", "exec", "ada/tasks"][..], &WITH_STRINGS[..]].concat(),
-        vec!["proc", "upload", &library],
-    ] {
-        let mut old_client = tokio::process::Command::new(old);
-        old_client
-            .args(&arguments)
-            .env("CIRRUS_ENDPOINTS", &endpoints);
-        let run = finish(old_client, "").await?;
-        ensure!(run.code == 0, "{arguments:?}: {run:?}");
-    }
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long: builds the previous release"]
-async fn double_quoted_strings_that_the_last_release_has_stored_keep_working() -> TestResult {
-    let (mut cluster, old) = old_cluster("").await?;
-    let new = cirrus_binary()?;
-    let cirrus = cluster.command_line();
-    store_double_quoted_strings(&cluster, &old).await?;
-
-    for node_id in cluster.node_ids() {
-        cluster.stop(node_id).await?;
-        cluster.set_program(node_id, &new, &[])?;
-        cluster.restart(node_id).await?;
-        eventually("the cluster has recovered", async || {
-            let run = cirrus.run(&["upgrade", "check"]).await?;
-            ensure!(run.code == 0, "{run:?}");
-            Ok(())
-        })
-        .await?;
-
-        check_sphivedb_example(&cluster).await?;
-        check_reads_and_writes(&cluster, "ada/tasks").await?;
-        // A new user's database is created from the stored DDL and migration.
-        check_reads_and_writes(&cluster, &format!("user-{node_id}/planned")).await?;
-        let result = cirrus
-            .succeeds(&["proc", "call", "old.f", "--key", "ada"])
-            .await?;
-        assert_eq!(result.trim(), "text");
-    }
-
-    wait_for_level(&cluster, NEW_LEVEL).await?;
-    check_maintenance(&cluster, "ada/tasks", "ada/copy").await?;
-    check_maintenance(&cluster, "user-1/planned", "user-1/copy").await?;
-
-    let misspelt = r#"SELECT "missing" FROM tasks"#;
-    let error = cirrus
-        .fails(&["sql", "exec", "ada/tasks", misspelt])
-        .await?;
-    assert!(error.contains("no such column"), "{error}");
-    Ok(())
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_cluster_with_tls_or_encryption_serves_although_it_preserves_the_way_back()
 -> TestResult {
@@ -380,69 +236,12 @@ async fn a_new_cluster_with_tls_or_encryption_serves_although_it_preserves_the_w
         }
         cluster.start_all().await?;
         cluster.client(true).await?.put("key", "value").await?;
+        wait_for_level(&cluster, OLD_LEVEL).await?;
         cluster
             .command_line()
             .succeeds(&["upgrade", "finalize"])
             .await?;
+        wait_for_level(&cluster, NEW_LEVEL).await?;
     }
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long: builds the previous release"]
-async fn a_cluster_that_gets_tls_too_early_can_still_be_finalized() -> TestResult {
-    let mut cluster = TestCluster::prepare(ClusterOptions {
-        nodes: 1,
-        shards: 1,
-        encrypted: false,
-        ..Default::default()
-    })?;
-    // Only the last release still creates a cluster at the first level, which has no roles.
-    cluster.set_program(
-        1,
-        &provided_by("build-previous").await?,
-        &["--preserve-downgrade"],
-    )?;
-    cluster.start_all().await?;
-    let mut cirrus = cluster.command_line();
-    let certificates = cluster.certificates("")?.display().to_string();
-    cirrus.succeeds(&["put", "key", "value"]).await?;
-    cirrus
-        .succeeds(&[
-            "cert",
-            "init",
-            &certificates,
-            "--cluster",
-            &cluster.status().await?.cluster_id,
-        ])
-        .await?;
-    cluster.stop(1).await?;
-    cluster.set_program(
-        1,
-        &cirrus_binary()?,
-        &[
-            "--preserve-downgrade",
-            "--tls-dir",
-            &format!("{certificates}node-1"),
-        ],
-    )?;
-    cluster.start_again(1)?;
-    eventually("the node names the remedy", async || {
-        ensure!(
-            cluster
-                .http_get(1, "/readyz")
-                .await?
-                .1
-                .contains("cirrus upgrade finalize")
-        );
-        Ok(())
-    })
-    .await?;
-    cirrus.environment.push((
-        "CIRRUS_CREDENTIALS".to_owned(),
-        format!("{certificates}admin"),
-    ));
-    cirrus.succeeds(&["upgrade", "finalize"]).await?;
-    assert_eq!(cirrus.succeeds(&["get", "key"]).await?, "value\n");
     Ok(())
 }

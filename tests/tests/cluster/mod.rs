@@ -3,12 +3,14 @@
 mod a_cluster_begins_with_one_shard;
 mod a_cluster_grows_shrinks_and_heals;
 mod a_cluster_is_created_once;
+mod a_joining_node_lets_commands_wait;
 pub(crate) mod a_node_starts_only_on_its_own_data;
 mod a_shard_requires_no_catalog_that_never_was;
 mod a_trace_follows_a_request;
 mod an_outage_leaves_events;
 mod an_unread_log_stops_nothing;
 mod an_upgrade_goes_node_by_node;
+mod data_outlives_two_upgrades;
 mod debugging_needs_no_quorum;
 mod every_remedy_works;
 mod forwarded_requests_share_a_stream;

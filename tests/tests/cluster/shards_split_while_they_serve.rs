@@ -13,7 +13,7 @@ use cirrus_proto::v1::{
     ScheduleProcedureRequest, SlotRange, SplitShardsRequest, SqlListRequest, WriteOperation,
     write_operation,
 };
-use cirrus_tests::cluster::{ClusterOptions, TestCluster, cirrus_binary};
+use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::node_client::call_request;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::placement::{check_even, check_split, scanned_keys, set};
@@ -519,64 +519,4 @@ fn schedule_of_two_halves() -> ScheduleProcedureRequest {
         every_ms: 100,
         ..Default::default()
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_split_breaks_a_schedule_before_the_upgrade_is_complete() -> TestResult {
-    let mut cluster = TestCluster::prepare(ClusterOptions {
-        nodes: 1,
-        shards: 2,
-        ..Default::default()
-    })?;
-    cluster.set_program(1, &cirrus_binary()?, &["--preserve-downgrade"])?;
-    cluster.start_all().await?;
-    let cirrus = cluster.command_line();
-    let client = cluster.client(true).await?;
-    let key_in = |quarter| {
-        (0..1000)
-            .map(|nth| format!("k{nth}"))
-            .find(|key| SlotRange::at_founding(quarter, 4).has_key(key.as_bytes()))
-            .context("a key")
-    };
-    client
-        .admin()
-        .upload_library("work", "function run() return 1 end")
-        .await?;
-    let key = key_in(1)?.into();
-    let more_keys = vec![key_in(2)?.into()];
-    let schedule = ScheduleProcedureRequest {
-        key,
-        more_keys,
-        ..schedule_of_two_halves()
-    };
-    for arguments in [&["pause"][..], &["split", "1", "--no-wait"], &["plan"]] {
-        cirrus.succeeds(&[&["cluster"], arguments].concat()).await?;
-    }
-    let refusal = client
-        .admin()
-        .schedule_procedure(schedule.clone())
-        .await
-        .err()
-        .context("accepted")?;
-    assert!(
-        refusal.to_string().contains("after the planned splits"),
-        "{refusal}"
-    );
-    cirrus.succeeds(&["cluster", "split", "--cancel"]).await?;
-    cirrus.succeeds(&["cluster", "resume"]).await?;
-
-    client.admin().schedule_procedure(schedule).await?;
-    let refusal = cirrus.fails(&["cluster", "split", "1"]).await?;
-    assert!(
-        refusal.contains("would separate the keys of the schedule nightly: complete the upgrade"),
-        "{refusal}"
-    );
-    cirrus.succeeds(&["upgrade", "finalize"]).await?;
-    assert!(
-        cirrus
-            .succeeds(&["cluster", "split", "1"])
-            .await?
-            .contains("has 3 data shards")
-    );
-    Ok(())
 }

@@ -1,7 +1,7 @@
 //! Callers, and the commands and queries that carry them.
 //!
 //! On the wire, a command or a query without a caller is the cluster's own, since nodes of version
-//! 0.2.0 send none. Only this module knows that. All other code names a [`Principal`] when it makes
+//! 0.3.0 send none. Only this module knows that. All other code names a [`Principal`] when it makes
 //! such a message, and asks the message for its principal. The build script marks both messages
 //! `#[non_exhaustive]`, so that other crates cannot write them as literals. Their `Default`, which
 //! prost needs for decoding, has no kind, which makes it invalid.

@@ -102,22 +102,6 @@ impl Failure {
         Failure::new(Reason::Internal, message.to_string())
     }
 
-    /// Creates the failure of a request that needs several shards before the cluster allows that.
-    pub fn cross_shard() -> Self {
-        let text = "the request uses keys of several shards, which needs feature level 3: finish \
-                    the upgrade to version 0.3";
-        Failure::new(Reason::CrossShard, text)
-    }
-
-    /// Creates the failure of a new node, which cannot tell yet whether a request may use several
-    /// shards.
-    pub fn unknown_feature_level() -> Self {
-        Failure::new(
-            Reason::NotReady,
-            "the node has not read the cluster's feature level yet",
-        )
-    }
-
     /// Adds a detail for programs.
     #[must_use]
     pub fn with(mut self, name: &str, value: impl fmt::Display) -> Self {

@@ -84,9 +84,6 @@ reasons! {
     QuotaExceeded = "QUOTA_EXCEEDED", ResourceExhausted, Retry;
     /// The write would take the user's data above its quota.
     StorageQuotaExceeded = "STORAGE_QUOTA_EXCEEDED", ResourceExhausted, FixRequest;
-    /// An atomic request needs several shards, and the cluster's feature level does not allow that
-    /// yet.
-    CrossShard = "CROSS_SHARD", InvalidArgument, FixRequest;
     /// A transaction needs too many shards, too much of their data, or too many runs.
     TransactionTooLarge = "TRANSACTION_TOO_LARGE", InvalidArgument, FixRequest;
     /// A transaction reads the time, and the clocks of its shards are too far apart.

@@ -1,7 +1,7 @@
 //! Converts between a stored schema and what clients see of it.
 
 use crate::internal::v1::StoredSchema;
-use crate::v1::{SqlMigration, SqlMigrationFormat, SqlSchema, SqlWithdrawnVersion};
+use crate::v1::{SqlMigrationFormat, SqlSchema, SqlWithdrawnVersion};
 
 impl StoredSchema {
     /// Returns the dbname's withdrawn versions, the oldest first.
@@ -109,23 +109,15 @@ impl SqlMigrationFormat {
     }
 }
 
-impl SqlMigration {
-    /// Whether this runs by other rules than a plain file. Version 0.2 would ignore them.
-    pub fn has_own_rules(&self) -> bool {
-        self.format() != SqlMigrationFormat::Unspecified
-            || self.in_transaction
-            || self.foreign_keys.is_some()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use prost::Message as _;
 
     use super::*;
     use crate::internal::v1::SqlUpgradePlan;
+    use crate::v1::SqlMigration;
 
-    /// Version 0.2 knows only the public message.
+    /// Version 0.2 has stored the public message.
     #[test]
     fn both_messages_have_the_same_numbers() {
         let stored = StoredSchema {

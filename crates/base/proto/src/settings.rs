@@ -83,7 +83,6 @@ pub const SPLIT_BUSY_PERCENT: Definition = Definition {
     meaning: "load above which a shard splits; 0: never",
 };
 /// How much of a processor must be idle on one of a busy shard's nodes for the shard to be split.
-/// It needs the feature level of transactions across shards.
 pub const SPLIT_IDLE_PERCENT: Definition = Definition {
     name: "split_idle_percent",
     range: 0..=100,
@@ -113,7 +112,6 @@ pub const ARCHIVE_INTERVAL_MS: Definition = Definition {
     meaning: "time between two writes of a shard's log to the archive",
 };
 /// Whether a transaction that reads the time is refused while its shards' clocks are far apart.
-/// It needs the feature level of transactions across shards.
 pub const WAIT_FOR_CLOCKS: Definition = Definition {
     name: "wait_for_clocks",
     range: 0..=1,
@@ -210,8 +208,8 @@ impl StoredLayout {
             .count()
     }
 
-    /// Returns the number of replicas that each data shard should have. It is 0 at the first
-    /// feature level, which has no layout.
+    /// Returns the number of replicas that each data shard should have. It is 0 until a new
+    /// cluster has a layout.
     pub fn replicas_wanted(&self) -> usize {
         self.staying_nodes()
             .min(self.setting(&REPLICATION_FACTOR) as usize)

@@ -41,7 +41,7 @@ impl StatusResponse {
         self.nodes.iter().find(|node| node.node_id == node_id)
     }
 
-    /// Returns the details of the answering node. Version 0.1 reports none, so they are then taken
+    /// Returns the details of the answering node. If the status has none, they are taken
     /// from other fields.
     pub fn own_details(&self) -> NodeDetails {
         if let Some(node) = self.node(self.answering_node_id)

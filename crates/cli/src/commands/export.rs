@@ -11,7 +11,7 @@ use bytes::Bytes;
 use cirrus_client::json::{pair_to_json, to_json};
 use cirrus_client::v1::{
     KeyValuePair, Library, ListTimersRequest, MissedTicks, ScanRequest, Schedule, SqlDatabaseInfo,
-    SqlListRequest, SqlRolloutState, SqlSchema, StatusResponse, ValueType,
+    SqlListRequest, SqlRolloutState, SqlSchema, ValueType,
 };
 use cirrus_client::{Client, Reason};
 use cirrus_proto::feature_level;
@@ -49,8 +49,14 @@ pub(super) async fn run(global: &Global, user: Option<OsString>) -> Outcome {
     let user = user.map(output::argument_bytes);
     let client = global.client().await?;
     let status = client.admin().status().await?;
-    if let Some(user) = &user {
-        check_user_filter(user, &status)?;
+    if user.as_ref().is_some_and(|user| user.is_empty()) {
+        return Err(CommandError::local("--user must not be empty"));
+    }
+    // Older nodes would ignore `--user`, and answer with the data of all users.
+    if status.feature_level < feature_level::MIN
+        && let Some(problem) = feature_level::incompatibility(status.feature_level)
+    {
+        return Err(CommandError::local(problem));
     }
 
     // On a terminal, a spinner would mix with the exported lines.
@@ -76,7 +82,7 @@ pub(super) async fn run(global: &Global, user: Option<OsString>) -> Outcome {
     })?;
     match &user {
         Some(user) => export.one_user(user, at_ms).await?,
-        None => export.everything(&status, at_ms).await?,
+        None => export.everything(at_ms).await?,
     }
     export.write(&Line::End {})?;
 
@@ -84,36 +90,13 @@ pub(super) async fn run(global: &Global, user: Option<OsString>) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Fails if the nodes might answer requests for `user` with the data of all users.
-fn check_user_filter(user: &[u8], status: &StatusResponse) -> Result<(), CommandError> {
-    if user.is_empty() {
-        return Err(CommandError::local("--user must not be empty"));
-    }
-    // Nodes of version 0.2 ignore the filter.
-    if status.feature_level < feature_level::TRANSACTIONS {
-        return Err(CommandError::local(format!(
-            "--user needs feature level {}, but the cluster reports level {}",
-            feature_level::TRANSACTIONS,
-            status.feature_level
-        )));
-    }
-    Ok(())
-}
-
 impl Export {
-    async fn everything(
-        &mut self,
-        status: &StatusResponse,
-        at_ms: u64,
-    ) -> Result<(), CommandError> {
+    async fn everything(&mut self, at_ms: u64) -> Result<(), CommandError> {
         self.schemas().await?;
         self.libraries().await?;
         self.keys(None).await?;
         self.databases(None).await?;
-        // An older cluster has no timers, and cannot list them.
-        if status.feature_level >= feature_level::TRANSACTIONS {
-            self.timers(None, at_ms).await?;
-        }
+        self.timers(None, at_ms).await?;
         // Schedules come last, so that they do not run on half of the data.
         self.schedules().await
     }

@@ -174,7 +174,7 @@ fn print_warnings(status: &StatusResponse) -> io::Result<()> {
             output::line(format!("{label} {}", output::on_one_line(warning)))?;
         }
     } else if !status.not_ready.is_empty() {
-        // A node of version 0.1 reports no warnings.
+        // Only operators get the warnings.
         output::line(format!(
             "\n{label} node {} is not ready: {}",
             status.answering_node_id, status.not_ready

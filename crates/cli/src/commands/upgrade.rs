@@ -96,7 +96,7 @@ fn downgrade_advice(nodes: &Nodes) -> &'static str {
 }
 
 async fn finalize(format: Format, client: &Client, nodes: &Nodes) -> Outcome {
-    // A node of the previous version would not understand the request.
+    // A node of the previous version would report its own highest level as final.
     if let Some(step) = nodes.missing_upgrade() {
         return Err(CommandError::local(format!(
             "the upgrade cannot be finalized yet. {step}"
@@ -109,18 +109,6 @@ async fn finalize(format: Format, client: &Client, nodes: &Nodes) -> Outcome {
         Format::Table => output::line(format!("The cluster is at feature level {level}."))?,
     }
     Ok(ExitCode::SUCCESS)
-}
-
-/// Returns why this program cannot run in a cluster with this feature level, if it cannot.
-pub(super) fn unsupported_level(level: u32) -> Option<String> {
-    let previous = feature_level::MAX - 1;
-    let newest = feature_level::MAX;
-    if level == previous || level == newest {
-        return None;
-    }
-    Some(format!(
-        "the cluster is at feature level {level}; this version needs {previous} or {newest}"
-    ))
 }
 
 /// Returns the problems of the other nodes that make it unsafe to stop this node now. Unlike
@@ -210,7 +198,7 @@ impl Nodes {
     /// Returns the reasons not to restart a node with this program now.
     fn problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
-        if let Some(problem) = unsupported_level(self.feature_level()) {
+        if let Some(problem) = feature_level::incompatibility(self.feature_level()) {
             problems.push(problem);
         }
         problems.extend(self.problems_of_nodes(None));

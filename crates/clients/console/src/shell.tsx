@@ -14,7 +14,7 @@ import { href, usePath } from "./route";
 import { SchemasPage } from "./schemas/page";
 import { db, hasReason, hasToken, signOut, useSession } from "./session";
 import { SignIn } from "./sign-in";
-import { isUpgrading, StatusContext } from "./status";
+import { isUpgrading } from "./status";
 import { toggleTheme } from "./theme";
 import { TopPage } from "./top/page";
 import { UserSearch } from "./users/search";
@@ -86,9 +86,7 @@ export function Shell() {
             <OtherNodes status={status.data} />
           </Notice>
         )}
-        <StatusContext.Provider value={status.data}>
-          <Section key={href(section, section === "access" ? "" : (rest[0] ?? ""))} section={section} path={rest} status={status} />
-        </StatusContext.Provider>
+        <Section key={href(section, section === "access" ? "" : (rest[0] ?? ""))} section={section} path={rest} status={status} />
       </main>
     </div>
   );

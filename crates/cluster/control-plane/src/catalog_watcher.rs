@@ -8,14 +8,14 @@ use std::time::Duration;
 use cirrus_catalog as catalog;
 use cirrus_evaluator::Evaluators;
 use cirrus_platform::tasks::{Cadence, Next, Task, Tasks};
+use cirrus_proto::feature_level::ClusterLevel;
 use cirrus_proto::internal::v1::{StoredBackups, StoredCluster, StoredLayout};
-use cirrus_proto::{CATALOG_SHARD, Failure, feature_level};
+use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_replication::{Replication, Shard};
 use cirrus_routing::{CatalogSnapshot, ClusterView, Router};
 use tokio::time::Instant;
 
 use crate::identity::IdentityFile;
-use crate::planning::SpreadSchedule;
 
 /// Keeps the [`ClusterView`] and the shard map as new as this node's replica of the catalog.
 pub struct CatalogWatcher {
@@ -86,8 +86,10 @@ impl CatalogWatcher {
         // Take the rights as the replica has them now, without waiting for any entry.
         self.evaluators.rights().refresh(0, Duration::ZERO)?;
 
-        let level = records.cluster.feature_level;
-        if level > self.replication.feature_level() {
+        let stored_level = ClusterLevel::from_number(records.cluster.feature_level);
+        if let ClusterLevel::Known(level) = stored_level
+            && !self.replication.feature_level().has_reached(level)
+        {
             // Mark the data directory first, so that no older program opens it after the node has
             // used the new level.
             self.identity.store_feature_level(level).await?;
@@ -97,7 +99,6 @@ impl CatalogWatcher {
                 "the cluster has reached a feature level"
             );
         }
-        let schedules = schedules_at_risk(&replica, level)?;
 
         // The map comes first, so that it is never older than the layout.
         self.router.notice_splits(&records.layout);
@@ -107,7 +108,6 @@ impl CatalogWatcher {
             read_at: records.read_at,
             nodes: Arc::new(records.nodes),
             history_id: records.cluster.history_id,
-            schedules,
         });
         Ok(())
     }
@@ -145,16 +145,6 @@ impl CatalogRecords {
 fn applied_index(replica: &Shard) -> u64 {
     let log_id = replica.state().applied().log_id;
     log_id.map_or(0, |log_id| log_id.index)
-}
-
-/// Returns the schedules that a split could break by separating their keys. There are none once the
-/// feature level allows transactions across shards.
-fn schedules_at_risk(replica: &Shard, level: u32) -> Result<Arc<[SpreadSchedule]>, Failure> {
-    if level >= feature_level::TRANSACTIONS {
-        return Ok(Arc::default());
-    }
-    let schedules = catalog::schedules(&replica.view())?.into_iter();
-    Ok(schedules.filter_map(SpreadSchedule::of).collect())
 }
 
 struct Watch {

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use cirrus_platform::{Disk as _, SystemDisk};
 use cirrus_proto::internal::v1::{LogId, NodeIdentity};
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_storage::{
     InspectedLog, LoggedReplica, NodeLog, ShardState, SharedResources, StorageConfig, StorageError,
 };
@@ -161,8 +161,10 @@ fn describe_identity(identity: &NodeIdentity) -> String {
     } else {
         format!("cluster {}", identity.cluster_id)
     };
-    // In the file, 0 stands for the first level.
-    let level = identity.feature_level.max(1);
+    let level = match identity.feature_level {
+        feature_level::UNKNOWN => "unknown".to_owned(),
+        level => level.to_string(),
+    };
     format!(
         "node {} of {cluster}; format {}, feature level {level}",
         identity.node_id, identity.format_version

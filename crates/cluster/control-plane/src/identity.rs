@@ -11,8 +11,7 @@ use tokio::sync::{Mutex, MutexGuard};
 
 /// The newest version of the data directory's format.
 pub const FORMAT_VERSION: u32 = 3;
-/// The version of a directory whose cluster is at the first feature level. Cirrus 0.1 refuses all
-/// others.
+/// The version that Cirrus 0.3 writes until it knows its cluster's feature level.
 const FIRST_FORMAT_VERSION: u32 = 2;
 const FILE_NAME: &str = "IDENTITY";
 
@@ -35,7 +34,7 @@ impl IdentityFile {
     /// an unused directory.
     ///
     /// # Errors
-    /// NODE_CONFLICT if the directory is incomplete or needs a newer program; INTERNAL if it is
+    /// NODE_CONFLICT if the directory is incomplete or needs another version; INTERNAL if it is
     /// unreadable.
     pub fn open(
         disk: Arc<dyn Disk>,
@@ -101,8 +100,15 @@ impl LockedIdentity<'_> {
         let disk = &*self.file.disk;
         let data_dir = &self.file.data_dir;
         let stored = load(disk, data_dir)?.unwrap_or_default();
+        // A founding states the level itself. A node only joins a cluster that has reached the
+        // lowest supported level.
+        let feature_level = match founding {
+            Some(_) => feature_level::UNKNOWN,
+            None => feature_level::MIN,
+        };
         let changed = NodeIdentity {
             cluster_id: cluster_id.to_owned(),
+            feature_level,
             shard_count,
             founding,
             ..stored
@@ -168,16 +174,31 @@ fn check_is_supported(identity: &NodeIdentity, path: &Path) -> Result<(), Failur
         )));
     }
 
-    if identity.feature_level > feature_level::MAX {
-        let level = identity.feature_level;
-        let supported = feature_level::MAX;
-        let text = format!(
-            "the cluster is at feature level {level}, this program supports {supported}: install \
-             a newer version"
-        );
-        return Err(Failure::new(Reason::NodeConflict, text));
+    match level_problem(identity) {
+        Some(problem) => {
+            let text = format!("{}: {problem}", path.display());
+            Err(Failure::new(Reason::NodeConflict, text))
+        }
+        None => Ok(()),
     }
-    Ok(())
+}
+
+/// Returns why the feature level keeps this program from using a directory, if it does.
+fn level_problem(identity: &NodeIdentity) -> Option<String> {
+    let founding = identity.founding.as_ref();
+    let founded_at = founding.map_or(feature_level::UNKNOWN, |founding| founding.feature_level);
+    let level = identity.feature_level.max(founded_at);
+
+    // Level 1 was never recorded, so it looks like a join that version 0.3 has only just begun.
+    if level == feature_level::UNKNOWN && !identity.cluster_id.is_empty() {
+        return Some(format!(
+            "no feature level is recorded, and this version needs at least {}. Start the node \
+             with its previous version until it is ready, and finalize the upgrade to 0.3. If the \
+             node has never been ready, you can instead remove its directory and use --join",
+            feature_level::MIN
+        ));
+    }
+    feature_level::incompatibility(level)
 }
 
 /// Whether the directory was prepared for a node that has never belonged to a cluster.
@@ -189,14 +210,8 @@ fn is_unused(disk: &dyn Disk, data_dir: &Path, identity: &NodeIdentity) -> bool 
 
 /// Writes the identity atomically and durably.
 fn store(disk: &dyn Disk, data_dir: &Path, identity: &NodeIdentity) -> Result<(), Failure> {
-    // Until the feature level rises, Cirrus 0.1 must still be able to open the directory.
-    let format_version = if identity.feature_level > feature_level::FIRST {
-        FORMAT_VERSION
-    } else {
-        FIRST_FORMAT_VERSION
-    };
     let identity = NodeIdentity {
-        format_version,
+        format_version: FORMAT_VERSION,
         ..identity.clone()
     };
     let written = replace_file(disk, &data_dir.join(FILE_NAME), &seal(&identity));
@@ -218,6 +233,7 @@ mod tests {
             node_id: 1,
             cluster_id: "c".to_owned(),
             shard_count: 8,
+            feature_level: feature_level::MIN,
             ..Default::default()
         };
         store(&SystemDisk, directory.path(), &identity).unwrap();
@@ -232,6 +248,37 @@ mod tests {
             load(&SystemDisk, directory.path()).unwrap_err().reason,
             Reason::NodeConflict
         );
+    }
+
+    #[test]
+    fn a_member_must_have_recorded_a_supported_level() {
+        use feature_level::{MAX, MIN, UNKNOWN};
+
+        assert_eq!(level_problem(&NodeIdentity::default()), None);
+        for (recorded, founded_at, remedy) in [
+            (MIN, None, None),
+            (MAX, Some(1), None),
+            (UNKNOWN, Some(MIN), None),
+            (UNKNOWN, None, Some("with its previous version")),
+            (UNKNOWN, Some(1), Some("cirrus upgrade finalize")),
+            (MIN - 1, None, Some("cirrus upgrade finalize")),
+            (MAX + 1, None, Some("install a newer version")),
+        ] {
+            let identity = NodeIdentity {
+                cluster_id: "c".to_owned(),
+                feature_level: recorded,
+                founding: founded_at.map(|feature_level| Founding {
+                    feature_level,
+                    ..Default::default()
+                }),
+                ..Default::default()
+            };
+            let problem = level_problem(&identity);
+            match remedy {
+                Some(remedy) => assert!(problem.unwrap().contains(remedy), "{identity:?}"),
+                None => assert_eq!(problem, None),
+            }
+        }
     }
 
     #[test]

@@ -14,7 +14,7 @@ use cirrus_proto::v1::{
     DefinitionKind, DeployRequest, LintLibraryRequest, ListReleasesResponse, Project, ReleaseCheck,
     ReleaseOutcome, ReleaseReport, RollbackRequest, Shadow, StopShadowRequest,
 };
-use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_proto::{Failure, Reason};
 use cirrus_quarantine::Suspect;
 use cirrus_replication::OwnedSnapshot;
 use cirrus_routing::{ClusterView, Router, unexpected};
@@ -169,7 +169,7 @@ impl Releases {
     /// Ends a shadow. The nodes notice that a moment later.
     ///
     /// # Errors
-    /// INVALID_FIELD, CHANGE_REFUSED before feature level 3, and those of [`Router::command`].
+    /// INVALID_FIELD, and those of [`Router::command`].
     pub async fn stop_shadow(
         &self,
         request: StopShadowRequest,
@@ -178,8 +178,6 @@ impl Releases {
         if request.shadow_id == 0 {
             return Err(Failure::invalid_field("shadow_id", "must be set"));
         }
-        self.cluster
-            .check_feature_level(feature_level::TRANSACTIONS)?;
         self.router
             .change_catalog(Kind::StopShadow(request), deadline)
             .await?;
@@ -196,7 +194,7 @@ impl Releases {
     /// Finds out what a request would change, and runs the checks that only need the catalog.
     ///
     /// # Errors
-    /// INVALID_FIELD, QUARANTINED, CHANGE_REFUSED before feature level 3, and those of
+    /// INVALID_FIELD, QUARANTINED, and those of
     /// [`Self::list`].
     pub async fn preview(
         &self,
@@ -206,8 +204,6 @@ impl Releases {
         let limits = self.cluster.limits();
         let command = Command::own(Kind::ChangeRelease(Box::new(request.command.clone())));
         cirrus_kv::validate(&command, &limits)?;
-        self.cluster
-            .check_feature_level(feature_level::TRANSACTIONS)?;
 
         let catalog = self.snapshot(deadline).await?;
         let request = request.clone();

@@ -16,7 +16,7 @@ use cirrus_proto::v1::{
     self, FollowLogsRequest, GetMetricsRequest, GetMetricsResponse, StatusRequest, StatusResponse,
     StatusScope,
 };
-use cirrus_proto::{FORWARDED_METADATA, Failure, Reason, feature_level, was_never_sent};
+use cirrus_proto::{FORWARDED_METADATA, Failure, Reason, was_never_sent};
 use cirrus_replication::{
     MESSAGE_BYTES_MAX, NodeChannel, NodeChannels, Recipient, Replication, Windows, channel,
 };
@@ -75,12 +75,11 @@ impl PeerClient {
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    /// Returns a client for whichever node has the address now. Its connection is not kept, since
-    /// the address may soon lead elsewhere.
-    fn client_at(&self, address: &str) -> Result<NodeClient<Channel>, Failure> {
+    /// Returns a connection to whichever node has the address now. It is not kept, since the
+    /// address may soon lead elsewhere.
+    fn channel_at(&self, address: &str) -> Result<Channel, Failure> {
         let unusable = |error| Failure::invalid_field("address", format!("{address:?}: {error}"));
-        let connection = channel(&self.connector, address).map_err(unusable)?;
-        Ok(NodeClient::new(connection))
+        channel(&self.connector, address).map_err(unusable)
     }
 
     /// Returns a node's status, with its details.
@@ -183,16 +182,13 @@ impl PeerClient {
         }
     }
 
-    /// Offers a request to the stream to a node. Version 0.2 has no such streams.
+    /// Offers a request to the stream to a node.
     async fn send_on_stream(
         &self,
         to: &Recipient,
         message: &ExecuteRequest,
         deadline: Instant,
     ) -> Outcome {
-        if self.replication.feature_level() < feature_level::TRANSACTIONS {
-            return Outcome::NotRun;
-        }
         let Some(stream) = self.streams.to(to) else {
             return Outcome::NotRun;
         };
@@ -314,7 +310,7 @@ impl PeerClient {
         let mut request = tonic::Request::new(request);
         request.set_timeout(timeout);
 
-        let mut client = self.client_at(address)?;
+        let mut client = NodeClient::new(self.channel_at(address)?);
         let Ok(response) = tokio::time::timeout(timeout, client.greet(request)).await else {
             let text = format!("{node} does not answer");
             return Err(Failure::new(Reason::NoLeader, text));
@@ -324,6 +320,17 @@ impl PeerClient {
             .map_err(|status| failure_of(&node, &status))
     }
 
+    /// Returns the feature level that the node at `address` reports for its cluster.
+    pub async fn feature_level_at(&self, address: &str, timeout: Duration) -> Result<u32, Failure> {
+        let mut client = ClusterClient::new(self.channel_at(address)?);
+        let node = format!("the node at {address}");
+        let outgoing = request(StatusRequest::default());
+        let deadline = Instant::now() + timeout;
+        let status =
+            call_with_deadline(&node, outgoing, deadline, |request| client.status(request)).await?;
+        Ok(status.feature_level)
+    }
+
     /// Asks the node at `address` to admit this node to its cluster.
     pub async fn join(
         &self,
@@ -331,7 +338,7 @@ impl PeerClient {
         request: JoinRequest,
         timeout: Duration,
     ) -> Result<JoinResponse, Failure> {
-        let mut client = self.client_at(address)?;
+        let mut client = NodeClient::new(self.channel_at(address)?);
         let node = format!("the node at {address}");
         let request = tonic::Request::new(request);
         let deadline = Instant::now() + timeout;
@@ -381,7 +388,7 @@ fn failure_at(node: &impl Display, failure: Failure) -> Failure {
 }
 
 /// Whether a failure names the field `kind`. Nodes always set the kind of a request or a command,
-/// so it only looks unset to a version that lacks this kind. Version 0.2 names the field, too.
+/// so it only looks unset to a version that lacks this kind.
 fn is_about_kind(failure: &Failure) -> bool {
     let field = failure.metadata.get("field");
     field.is_some_and(|field| field == "kind")

@@ -11,7 +11,7 @@ use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::{
     RedisPeerRequest, RedisPeerResponse, execute_request, execute_response,
 };
-use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{Node, Replication};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -120,10 +120,6 @@ impl RedisPeers {
         let own_node = others.remove(&self.cluster.node_id());
         if own_node.is_none() {
             return RedisAnswers::none("this node does not know its cluster yet");
-        }
-        // Version 0.2 does not know the request.
-        if !others.is_empty() && self.replication.feature_level() < feature_level::TRANSACTIONS {
-            return RedisAnswers::none("the cluster has not finished its start or its upgrade");
         }
 
         let answers = ask_all(others, |node| self.ask(node, request, absent)).await;

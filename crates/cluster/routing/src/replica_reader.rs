@@ -81,7 +81,7 @@ impl ReplicaReader {
         request: HistoryRequest,
         deadline: Instant,
     ) -> Result<HistoryAnswer, Failure> {
-        self.cluster.check_has_history()?;
+        self.cluster.check_knows_cluster()?;
         let Some(kind) = request.kind else {
             return Err(Failure::invalid_field("kind", "one must be set"));
         };

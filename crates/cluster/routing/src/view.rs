@@ -19,8 +19,6 @@ use cirrus_replication::{Node, Recipient, Replication};
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 
-use crate::spread_schedule::SpreadSchedule;
-
 /// The retry delay of requests that are refused during a restore. It is so long that clients report
 /// the failure instead of trying again.
 const RESTORING_RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -48,8 +46,6 @@ pub struct CatalogSnapshot {
     pub nodes: Arc<BTreeMap<u64, KnownNode>>,
     /// The id that the cluster's history had then.
     pub history_id: u64,
-    /// The schedules that splits must take into account.
-    pub schedules: Arc<[SpreadSchedule]>,
 }
 
 /// What this node knows about its cluster. It may lag behind the catalog's leader.
@@ -191,20 +187,6 @@ impl ClusterView {
         self.replication.clock().now().now_ms
     }
 
-    /// Refuses a request that needs a higher feature level than the cluster has.
-    pub fn check_feature_level(&self, needed: u32) -> Result<(), Failure> {
-        let level = self.replication.feature_level().max(feature_level::FIRST);
-        if level >= needed {
-            return Ok(());
-        }
-
-        let text = format!(
-            "this needs feature level {needed}, and the cluster is still at level {level}: \
-             see `cirrus upgrade status`"
-        );
-        Err(Failure::new(Reason::ChangeRefused, text))
-    }
-
     /// Returns the limits on requests.
     #[inline]
     pub fn limits(&self) -> Limits {
@@ -271,7 +253,7 @@ impl ClusterView {
         members
     }
 
-    /// Returns the newest layout that this node knows. It is empty at the first feature level.
+    /// Returns the newest layout that this node knows. It is empty in a new cluster.
     pub fn layout(&self) -> Arc<StoredLayout> {
         self.snapshot.read().layout.clone()
     }
@@ -454,21 +436,12 @@ impl ClusterView {
         ))
     }
 
-    /// Checks that all nodes know the requests and commands that concern the history.
-    pub fn check_has_history(&self) -> Result<(), Failure> {
+    /// Fails with NOT_READY on a node that is outdated, or so new that it has not even read the
+    /// feature level from the catalog.
+    pub fn check_knows_cluster(&self) -> Result<(), Failure> {
         self.check_speaks_for_cluster()?;
         self.require_info()?;
-        let Err(level_too_low) = self.check_feature_level(feature_level::LAYOUT) else {
-            return Ok(());
-        };
-
-        // A new node learns the level from its replica of the catalog, so it cannot tell yet.
-        let is_new_node = !self.members().contains_key(&self.node_id());
-        if is_new_node {
-            let text = "this node does not have the catalog yet";
-            return Err(Failure::new(Reason::NotReady, text));
-        }
-        Err(level_too_low)
+        self.replication.feature_level().require(feature_level::MIN)
     }
 
     /// Checks that other nodes may join the cluster.

@@ -21,7 +21,7 @@ const ENTRY_BYTES: usize = 64;
 
 /// Returns the bytes that an entry adds to the size of a stash, whether that is stored or in
 /// memory.
-pub fn cost(key: &[u8], value: &[u8]) -> usize {
+fn cost(key: &[u8], value: &[u8]) -> usize {
     key.len() + value.len() + ENTRY_BYTES
 }
 

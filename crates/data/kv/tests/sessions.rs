@@ -183,14 +183,14 @@ fn a_procedures_own_error_is_remembered_like_any_reply() {
     let reply = Reply {
         kind: Some(reply::Kind::Failure(failure)),
     };
-    let mut tx = memory.begin();
-    assert_eq!(sessions::admit(&mut tx, &command).unwrap(), Admission::New);
-    let savepoint = tx.savepoint();
-    tx.put(bytes("k"), bytes("half done"), 0, 0).unwrap();
-    tx.rollback_to(savepoint);
-    sessions::remember(&mut tx, &command, &reply).unwrap();
-    let (effects, head) = tx.finish();
-    memory.apply(effects, head);
+    shard::run_alone(&mut memory, &command, |tx| {
+        assert_eq!(sessions::admit(tx, &command)?, Admission::New);
+        let savepoint = tx.savepoint();
+        tx.put(bytes("k"), bytes("half done"), 0, 0)?;
+        tx.rollback_to(savepoint);
+        sessions::remember(tx, &command, &reply)
+    })
+    .unwrap();
     assert_eq!(memory.view.count(Table::Data), 0);
     let mut tx = memory.begin();
     assert_eq!(
@@ -201,13 +201,17 @@ fn a_procedures_own_error_is_remembered_like_any_reply() {
 
 #[test]
 fn a_reply_can_be_remembered_in_another_transaction_than_the_admitting_one() {
-    let memory = MemoryShard::default();
+    let mut memory = MemoryShard::default();
     let command = Command::own(incr("c", 1, 0));
     let mut tx = memory.begin();
     assert_eq!(sessions::admit(&mut tx, &command).unwrap(), Admission::New);
+    let reply = shard::run_alone(&mut memory, &command, |tx| {
+        let reply = evaluate(&command, tx)?;
+        sessions::remember(tx, &command, &reply)?;
+        Ok(reply)
+    })
+    .unwrap();
     let mut tx = memory.begin();
-    let reply = evaluate(&command, &mut tx).unwrap();
-    sessions::remember(&mut tx, &command, &reply).unwrap();
     assert_eq!(
         sessions::admit(&mut tx, &command).unwrap(),
         Admission::Repeat(Box::new(reply))
@@ -502,16 +506,8 @@ fn merged_sessions_remember_requests_whose_replies_are_missing_or_differ() {
     assert_eq!(merged.evaluated, 0);
 }
 
-/// How a leader stores sessions.
-#[derive(Clone, Copy, Debug)]
-enum Storing {
-    /// Below feature level 3.
-    ByCommand,
-    ByBatch(SmallReplies),
-}
-
-const INLINE: Storing = Storing::ByBatch(SmallReplies::Inline);
-const ENCRYPTED: Storing = Storing::ByBatch(SmallReplies::OwnRecords);
+const INLINE: SmallReplies = SmallReplies::Inline;
+const ENCRYPTED: SmallReplies = SmallReplies::OwnRecords;
 
 type Answer = Result<Reply, Reason>;
 
@@ -523,36 +519,32 @@ struct Batch {
 }
 
 /// Evaluates commands as one batch, like a shard's executor, and applies their effects.
-fn run_batch(memory: &mut MemoryShard, storing: Storing, commands: &[Command]) -> Batch {
-    let mut open = match storing {
-        Storing::ByCommand => None,
-        Storing::ByBatch(small_replies) => Some(OpenSessions::new(small_replies)),
-    };
+fn run_batch(memory: &mut MemoryShard, storing: SmallReplies, commands: &[Command]) -> Batch {
+    let mut open = OpenSessions::new(storing);
 
     let mut batch = Batch::default();
     for command in commands {
-        let outcome = run_in_batch(memory, open.as_mut(), command, &mut batch.proposal);
+        let outcome = run_in_batch(memory, &mut open, command, &mut batch.proposal);
         batch
             .answers
             .push(outcome.map_err(|failure| failure.reason));
     }
 
-    if let Some(open) = open {
-        let effects = open.close(memory.head.clock_ms);
-        memory.view.apply(&effects);
-        batch.proposal.effects.extend(effects);
-    }
+    let effects = open.close(memory.head.clock_ms);
+    memory.view.apply(&effects);
+    batch.proposal.effects.extend(effects);
+
     batch
 }
 
 fn run_in_batch(
     memory: &mut MemoryShard,
-    open: Option<&mut OpenSessions>,
+    open: &mut OpenSessions,
     command: &Command,
     proposal: &mut Proposal,
 ) -> Result<Reply, cirrus_proto::Failure> {
     let mut transaction = memory.begin();
-    transaction.set_open_sessions(open.as_deref());
+    transaction.set_open_sessions(open);
     if let Admission::Repeat(reply) = sessions::admit(&mut transaction, command)? {
         return Ok(*reply);
     }
@@ -564,7 +556,7 @@ fn run_in_batch(
     let mut record = record_of(command);
     record.effect_count = effects.len() as u32;
     if let Some(remembered) = remembered {
-        record.session_number = open.unwrap().add(command, remembered);
+        record.session_number = open.add(command, remembered);
     }
     proposal.commands.push(record);
     proposal.effects.extend(effects.clone());
@@ -608,8 +600,8 @@ fn sent_by(session: usize, sequence: u64, acknowledged_below: u64, delta: i64) -
     }
 }
 
-fn storing() -> impl Strategy<Value = Storing> {
-    prop_oneof![1 => Just(Storing::ByCommand), 1 => Just(ENCRYPTED), 8 => Just(INLINE)]
+fn storing() -> impl Strategy<Value = SmallReplies> {
+    prop_oneof![2 => Just(ENCRYPTED), 8 => Just(INLINE)]
 }
 
 /// Mostly requests, which are often repeated, reused, or acknowledged already, and some sweeps.
@@ -716,8 +708,7 @@ fn a_damaged_session_fails_its_requests_without_a_panic() {
 }
 
 proptest! {
-    /// The way may change with each batch, as it does if a new leader does not know the feature
-    /// level yet.
+    /// The reference has one command in each batch, and a record for each reply.
     #[test]
     fn sessions_give_the_same_answers_however_they_are_stored(
         batches in proptest::collection::vec(
@@ -740,12 +731,12 @@ proptest! {
             plain.advance_to(now_ms);
             batched.advance_to(now_ms);
 
-            let expected = run_batch(&mut plain, Storing::ByCommand, &commands).answers;
             let actual = run_batch(&mut batched, storing, &commands).answers;
             for (position, command) in commands.iter().enumerate() {
+                let expected = run_batch(&mut plain, ENCRYPTED, std::slice::from_ref(command));
                 // A sweep counts records, whose number differs.
                 if sessions::request_id(command).is_some() {
-                    prop_assert_eq!(&actual[position], &expected[position], "{:?}", command);
+                    prop_assert_eq!(&actual[position], &expected.answers[0], "{:?}", command);
                 }
             }
         }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use cirrus_kv::tables::{DatabaseId, database_keys};
 use cirrus_kv::transactions::forecasts::{CallKind, Forecasts};
 use cirrus_kv::transactions::{
-    Boundary, Clocks, FOLLOWED_GAP_MAX_MS, FetchedData, Footprint, Interruption, Isolation, Reach,
+    Clocks, FOLLOWED_GAP_MAX_MS, FetchedData, Footprint, Interruption, Isolation, Reach,
     RemoteData, WatchedData, commits, locks, participant,
 };
 use cirrus_kv::{MemoryShard, Scope, ShardHead, Transaction, effect};
@@ -85,12 +85,9 @@ impl Cluster {
         remote: &RemoteData,
         body: impl Fn(&mut Transaction<'_>) -> T,
     ) -> Result<(T, Vec<Effect>), Box<Interruption>> {
-        let boundary = Boundary {
-            slots: self.map.slots_of(shard_id).unwrap(),
-            is_open: true,
-        };
+        let shard_slots = self.map.slots_of(shard_id).unwrap();
         let shard = self.shards.get_mut(&shard_id).unwrap();
-        let isolation = Isolation::new(&shard.view, &shard.head, boundary, Scope::Shard)
+        let isolation = Isolation::new(&shard.view, &shard.head, shard_slots, Scope::Shard)
             .with_remote(remote, self.clocks);
         let raised = ShardHead {
             revision: shard.head.revision.max(remote.revision()),
@@ -384,9 +381,8 @@ proptest! {
         let home_key = Bytes::from(home_key);
         let scope = Scope::Keys(&home_key, &[]);
         let shard = MemoryShard::default();
-        let run_within = |slots| {
-            let boundary = Boundary { slots, is_open: true };
-            let isolation = Isolation::new(&shard.view, &shard.head, boundary, scope);
+        let run_within = |shard_slots| {
+            let isolation = Isolation::new(&shard.view, &shard.head, shard_slots, scope);
             take(&steps, &mut Transaction::isolated(&isolation, shard.head, &shard.limits));
             isolation
         };
@@ -633,17 +629,14 @@ fn call(
         more_keys: vec![user.clone()],
         ..CallRequest::default()
     };
-    let boundary = Boundary {
-        slots: cluster.map.slots_of(HOME).unwrap(),
-        is_open: true,
-    };
+    let shard_slots = cluster.map.slots_of(HOME).unwrap();
 
     let mut effort = Effort::default();
     let mut remote = RemoteData::new(ID);
     loop {
         let home = &cluster.shards[&HOME];
         let scope = Scope::Keys(&request.key, &request.more_keys);
-        let mut isolation = Isolation::new(&home.view, &home.head, boundary, scope);
+        let mut isolation = Isolation::new(&home.view, &home.head, shard_slots, scope);
         if effort.rounds > 0 {
             isolation = isolation.with_remote(&remote, Clocks::Shared);
         }

@@ -160,7 +160,6 @@ struct Stateless;
 
 impl ExtensionState for Stateless {
     fn note_write(&mut self, _: &[u8]) {}
-    fn settle(&mut self, _: bool) {}
     fn end_call(&mut self) {}
 }
 

@@ -5,12 +5,10 @@ use cirrus_lua::extension::ExtensionState;
 use crate::iteration::Cursor;
 use crate::pages::{Pages, Space};
 use crate::regex::Pattern;
-use crate::stash::Stash;
 
-/// The stash during an upgrade from version 0.2, and the data of the running call.
+/// The data of the running call.
 #[derive(Default)]
 pub(crate) struct State {
-    pub(crate) stash: Stash,
     /// The position from which `_iternext` continues.
     pub(crate) iterator: Cursor,
     /// The pattern that `_regex` compiled last.
@@ -25,18 +23,7 @@ impl ExtensionState for State {
         self.pages.note_write(Space::Keys, key);
     }
 
-    fn settle(&mut self, keeps: bool) {
-        if keeps {
-            self.stash.keep()
-        } else {
-            self.stash.undo()
-        }
-    }
-
     fn end_call(&mut self) {
-        // Only the stash outlives a call.
-        self.iterator = Cursor::Idle;
-        self.pattern = None;
-        self.pages = Pages::default();
+        *self = State::default();
     }
 }

@@ -11,11 +11,6 @@ pub trait Handlers: std::fmt::Debug {
     /// call may have it called with this key.
     fn check(&self, trigger: Trigger, procedure: &str, key: &[u8]) -> Result<(), Failure>;
 
-    /// Fails while a node may run a version that knows neither timers nor collections.
-    fn check_feature_level(&self) -> Result<(), Failure> {
-        Ok(())
-    }
-
     /// Returns the tokens of the operators' drops that are running, and must spare what the call
     /// stores.
     fn running_drops(&self) -> Result<Vec<u64>, Failure> {

@@ -222,8 +222,6 @@ impl Runtime {
             outcome = Err(with_position(failure, library, &self.stack));
         }
 
-        let takes_effect = outcome.is_ok() && !invocation.dry_run && !transaction.is_discarded();
-        self.state.settle(takes_effect);
         self.state.end_call();
 
         match &outcome {

@@ -100,8 +100,7 @@ pub use removal::Removal;
 pub use request::{Request, Staging};
 pub use schema::failure::blame_upgrade;
 pub use schema::{
-    LARGE_FROM_BYTES, NewVersion, Schema, SchemaVersions, fills_search_index, in_stored_order,
-    next_version,
+    LARGE_FROM_BYTES, NewVersion, Schema, SchemaVersions, in_stored_order, next_version,
 };
 pub use sphivedb_config::SphivedbConfig;
 pub use sqlite::quotes::DoubleQuotes;

@@ -9,7 +9,7 @@ use cirrus_proto::internal::v1::{Caller, CallerKind};
 use cirrus_proto::v1::AuditEvent;
 use cirrus_proto::{Failure, Reason};
 use cirrus_routing::ClusterView;
-use cirrus_security_admin::{Records, Security, SecurityState};
+use cirrus_security_admin::{Records, Security};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
@@ -50,7 +50,6 @@ pub(crate) struct Authorizer {
     cluster: Arc<ClusterView>,
     evaluators: Arc<Evaluators>,
     records: Arc<Records>,
-    state: Arc<SecurityState>,
 }
 
 impl Authorizer {
@@ -60,12 +59,10 @@ impl Authorizer {
         security: &Security,
     ) -> Authorizer {
         let records = security.records().clone();
-        let state = security.state().clone();
         Authorizer {
             cluster: cluster.clone(),
             evaluators: evaluators.clone(),
             records,
-            state,
         }
     }
 
@@ -99,7 +96,7 @@ impl Authorizer {
                     Ok(())
                 }
                 Need::RightOrFirstAdministrator(_)
-                    if self.has_no_roles_yet() && is_first_administrator(caller) =>
+                    if self.cluster.info().is_none() && is_first_administrator(caller) =>
                 {
                     Ok(())
                 }
@@ -134,11 +131,6 @@ impl Authorizer {
         let rights = self.rights();
         let resource = Resource::Request(method);
         rights.check_quietly(&rights.policy(), caller, |check| check(action, resource))
-    }
-
-    /// Whether the cluster must still be initialized or finalized to get its roles.
-    fn has_no_roles_yet(&self) -> bool {
-        self.cluster.info().is_none() || self.state.awaits_finalization()
     }
 
     /// Whether the caller has an optional right, with which a method's answer includes more. A

@@ -75,8 +75,9 @@ impl AccessControl {
                 check(Action::Access, Resource::Request(&description))
             })?;
             *access = changes::apply(&before, &change, self.cluster.now_ms())?;
-            self.cluster
-                .check_feature_level(Policy::new(access.clone())?.feature_level())
+            // Never store rules that the nodes could not put into force.
+            Policy::new(access.clone())?;
+            Ok(())
         };
         let ((), index) = self.records.change_record(deadline, apply).await?;
         self.nodes.put_into_force(index, deadline).await?;
@@ -101,7 +102,6 @@ impl AccessControl {
             let before = Policy::new(access.clone())?;
             changes::merge(access, restored);
             let after = Policy::new(access.clone())?;
-            self.cluster.check_feature_level(after.feature_level())?;
             // Nobody has credentials for a cluster that checks no rights, so a restored
             // administrator would lock everybody out.
             if !before.is_enforced() && after.is_enforced() {

@@ -425,7 +425,7 @@ impl Certificates {
         let deadline = Instant::now() + OWN_CHANGE_TIMEOUT;
         let can_use_secrets = self.cluster.has_read_catalog()
             && rights.keys().ring().is_ok()
-            && self.cluster.check_has_history().is_ok();
+            && self.cluster.check_knows_cluster().is_ok();
         if !can_use_secrets {
             return reloaded.map(drop);
         }

@@ -80,9 +80,9 @@ impl Records {
     /// catalog's index.
     ///
     /// # Errors
-    /// NO_LEADER, NOT_READY, DEADLINE_EXCEEDED; CHANGE_REFUSED at the first feature level.
+    /// NO_LEADER, NOT_READY, DEADLINE_EXCEEDED.
     pub async fn learn_rights(&self, deadline: Instant) -> Result<u64, Failure> {
-        self.cluster.check_has_history()?;
+        self.cluster.check_knows_cluster()?;
         let late = |_| {
             Failure::new(
                 Reason::NoLeader,

@@ -131,17 +131,6 @@ impl SecurityState {
             .join("; ")
     }
 
-    /// Whether the node needs roles or a key ring, which the cluster cannot have before its feature
-    /// level rises.
-    pub fn awaits_finalization(&self) -> bool {
-        (self.config.needs_tls || self.config.encryption.is_some())
-            && self.cluster.has_read_catalog()
-            && self
-                .cluster
-                .check_feature_level(cirrus_proto::feature_level::LAYOUT)
-                .is_err()
-    }
-
     /// Like [`Self::security_problem`], but also with what only an operator can put right.
     fn security_warning(&self) -> String {
         let both = [
@@ -157,12 +146,6 @@ impl SecurityState {
     /// Returns the reason why security keeps the node from serving clients; `None` if it is ready.
     pub(crate) fn security_not_ready(&self) -> Option<String> {
         let rights = self.evaluators.rights();
-        if self.awaits_finalization() {
-            return Some(
-                "TLS and encryption need a higher feature level: run `cirrus upgrade finalize`"
-                    .to_owned(),
-            );
-        }
         if let Err(failure) = rights.keys().ring() {
             let problem = self.problems.lock()[Credential::KeyRing as usize].clone();
             return Some(if problem.is_empty() {

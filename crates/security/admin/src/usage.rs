@@ -41,13 +41,13 @@ impl UsageReporter {
     /// largest and the busiest users.
     ///
     /// # Errors
-    /// CHANGE_REFUSED at the first feature level.
+    /// NOT_READY before the node has the catalog.
     pub async fn get_usage(
         &self,
         request: GetUsageRequest,
         deadline: Instant,
     ) -> Result<GetUsageResponse, Failure> {
-        self.cluster.check_has_history()?;
+        self.cluster.check_knows_cluster()?;
         let mut sums = BTreeMap::new();
         let mut response = GetUsageResponse::default();
         for (node_id, answer) in self

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use cirrus_proto::internal::v1::{Caller, CallerKind, StoredAccess, StoredAccount};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{Quota, Role};
-use cirrus_proto::{Failure, Reason, feature_level, time};
+use cirrus_proto::{Failure, Reason, time};
 use hashbrown::HashMap;
 
 use crate::rule::{FUNCTIONS_PREFIX, Variables};
@@ -156,17 +156,6 @@ impl Policy {
     /// right `access`.
     pub fn is_enforced(&self) -> bool {
         self.is_enforced
-    }
-
-    /// Returns the feature level from which all nodes can read these rules. An older node would
-    /// refuse every request.
-    pub fn feature_level(&self) -> u32 {
-        self.roles
-            .values()
-            .flatten()
-            .map(|rule| rule.feature_level)
-            .max()
-            .unwrap_or(feature_level::FIRST)
     }
 
     /// Returns the quota that applies to a user: its own, or else the default, whose user is empty.

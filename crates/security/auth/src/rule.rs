@@ -3,7 +3,6 @@
 
 use std::fmt;
 
-use cirrus_proto::feature_level;
 use cirrus_proto::name::{ProcedureName, is_name};
 use cirrus_proto::routing::routing_key;
 use percent_encoding::percent_decode_str;
@@ -252,8 +251,6 @@ pub struct Rule {
     pub(crate) text: String,
     pub(crate) denies: bool,
     actions: u16,
-    /// The feature level from which all nodes can read the rule.
-    pub(crate) feature_level: u32,
     prefix: Option<Vec<u8>>,
     user: Option<User>,
     dbname: Option<String>,
@@ -296,11 +293,6 @@ impl Rule {
             })?,
         };
         let names_implied = !is_all && actions & IMPLIED != 0;
-        let feature_level = if names_implied {
-            feature_level::TRANSACTIONS
-        } else {
-            feature_level::FIRST
-        };
         // An imported file brings SQL in its views and triggers.
         if actions & Action::Sql.bit() != 0 {
             actions |= Action::Ddl.bit();
@@ -312,7 +304,6 @@ impl Rule {
             text,
             denies,
             actions,
-            feature_level,
             prefix: None,
             user: None,
             dbname: None,

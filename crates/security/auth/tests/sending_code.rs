@@ -2,7 +2,6 @@
 #![allow(clippy::unwrap_used)]
 
 use cirrus_auth::{Action, Policy, Resource, Rule, changes, needs};
-use cirrus_proto::feature_level;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
     Caller, CallerKind, Command, SqlExecute, StoredAccess, StoredAccount,
@@ -215,18 +214,6 @@ fn rules_about_sql_that_would_do_nothing_are_refused() {
     ] {
         assert!(Rule::parse(rule).is_err(), "{rule}");
     }
-}
-
-#[test]
-fn only_rules_that_older_nodes_cannot_read_wait_for_the_upgrade() {
-    assert_eq!(
-        policy(&["deny all prefix=a", SCRIPTS]).feature_level(),
-        feature_level::FIRST
-    );
-    assert_eq!(
-        policy(&["deny ddl"]).feature_level(),
-        feature_level::TRANSACTIONS
-    );
 }
 
 #[test]

@@ -6,10 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_kv::{Transaction, View};
 use cirrus_proto::internal::v1::{self as pb, StoredBackups, Table, reply};
-use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
-use super::cluster::read_cluster;
 use super::events;
 use super::reads::{Committed, Reads, decode};
 
@@ -73,13 +72,6 @@ pub fn change_backups(
         return Err(Failure::invalid_field("backups", problem));
     }
 
-    let cluster = read_cluster(transaction)?.unwrap_or_default();
-    if cluster.feature_level < feature_level::LAYOUT {
-        return Err(Failure::new(
-            Reason::ChangeRefused,
-            format!("backups need feature level {}", feature_level::LAYOUT),
-        ));
-    }
     if backups.version != read(transaction)?.version {
         let failure = Failure::new(Reason::NotReady, "another change to the backups came first");
         return Err(failure.retry_after(Duration::from_millis(20)));
@@ -124,7 +116,6 @@ mod tests {
     use cirrus_kv::{MemoryView, ShardHead};
     use cirrus_proto::limits::Limits;
 
-    use super::super::cluster::CLUSTER_KEY;
     use super::*;
 
     #[test]
@@ -132,17 +123,6 @@ mod tests {
         let view = MemoryView::new();
         let limits = Limits::default();
         let mut transaction = Transaction::new(&view, ShardHead::default(), &limits);
-        let cluster = pb::StoredCluster {
-            feature_level: feature_level::LAYOUT,
-            ..Default::default()
-        };
-        transaction
-            .write(
-                Table::Catalog,
-                Bytes::from_static(CLUSTER_KEY),
-                cluster.encode_to_vec().into(),
-            )
-            .unwrap();
         let change = |version, urls| {
             let backups = StoredBackups {
                 version,

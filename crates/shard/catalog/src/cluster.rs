@@ -19,7 +19,7 @@ use super::reads::{Committed, Reads, decode};
 
 /// Retry delay for a node that wants to register before the cluster is created.
 const FOUNDING_PAUSE: Duration = Duration::from_millis(200);
-pub(super) const CLUSTER_KEY: &[u8] = b"cluster";
+const CLUSTER_KEY: &[u8] = b"cluster";
 const NODE_PREFIX: &[u8] = b"node/";
 
 pub(super) fn node_key(node_id: u64) -> Bytes {
@@ -51,38 +51,6 @@ pub(super) fn write_cluster(
         Bytes::from_static(CLUSTER_KEY),
         cluster.encode_to_vec().into(),
     )
-}
-
-/// Fails with CHANGE_REFUSED before the feature level of timers and messages. Version 0.2 would
-/// lose them, and let clients call handlers.
-pub(super) fn check_has_timers(reads: &dyn Reads) -> Result<(), Failure> {
-    let cluster = read_cluster(reads)?.unwrap_or_default();
-    check_level_has_timers(cluster.feature_level)
-}
-
-/// Fails with CHANGE_REFUSED if `level` is below the feature level of timers and messages.
-pub fn check_level_has_timers(level: u32) -> Result<(), Failure> {
-    check_level("collections, timers and messages", level)
-}
-
-/// Fails with CHANGE_REFUSED before the feature level of shared functions. Version 0.2 would drop
-/// their tag, and has no `caller()`.
-pub(super) fn check_has_shared_functions(reads: &dyn Reads) -> Result<(), Failure> {
-    let cluster = read_cluster(reads)?.unwrap_or_default();
-    check_level("shared functions", cluster.feature_level)
-}
-
-/// Refuses `features` of version 0.3 at an earlier level.
-fn check_level(features: &str, level: u32) -> Result<(), Failure> {
-    let needed = feature_level::TRANSACTIONS;
-    if level < needed {
-        let text = format!(
-            "{features} need feature level {needed}, and the cluster is still at level {level}: \
-             see `cirrus upgrade status`"
-        );
-        return Err(Failure::new(Reason::ChangeRefused, text));
-    }
-    Ok(())
 }
 
 /// Returns a random id, never 0, for the history of a new or recovered cluster.
@@ -147,7 +115,7 @@ pub fn create_cluster(
         shard_count: founding.shard_count,
         feature_level: founding
             .feature_level
-            .clamp(feature_level::FIRST, feature_level::MAX),
+            .clamp(feature_level::MIN, feature_level::MAX),
         closed: founding.closed,
         history_id: new_history_id(),
     };

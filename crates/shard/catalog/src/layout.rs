@@ -96,7 +96,7 @@ pub fn change_layout(
 
 /// Returns the cluster's feature level after a request for `requested`. It never falls.
 fn raised_feature_level(cluster: &pb::StoredCluster, requested: u32) -> Result<u32, Failure> {
-    let first = feature_level::LAYOUT;
+    let first = feature_level::MIN;
     let last = feature_level::MAX;
     let raised = requested.max(cluster.feature_level);
     if !(first..=last).contains(&raised) {

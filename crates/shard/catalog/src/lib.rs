@@ -41,7 +41,7 @@ pub use backups::backups;
 pub use backups::change_backups;
 pub use cirrus_proto::CATALOG_SHARD;
 pub use cluster::{KnownNode, cluster, nodes};
-pub use cluster::{check_level_has_timers, create_cluster, register_node};
+pub use cluster::{create_cluster, register_node};
 pub use events::events;
 pub use known_versions::{KnownSchemaVersions, VersionsByDbname};
 pub use layout::change_layout;

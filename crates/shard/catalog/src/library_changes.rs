@@ -102,8 +102,7 @@ fn warn_of_undeclared(
     })
 }
 
-/// Loads an uploaded source to find what it exports, declares and requires. Refuses handlers and
-/// shared functions if the cluster's feature level is too low for them.
+/// Loads an uploaded source to find what it exports, declares and requires.
 fn inspect_source(
     request: &v1::UploadLibraryRequest,
     transaction: &Transaction<'_>,
@@ -113,29 +112,13 @@ fn inspect_source(
         return Ok(Inspected::default());
     }
 
-    let inspected = inspect(
+    inspect(
         &request.name,
         &request.source,
         transaction.limits(),
         &cirrus_lua_tyrant::EXTENSION,
         &|name, named_version| resolve_requirement(request, name, named_version, transaction),
-    )?;
-
-    let has_handlers = inspected
-        .declarations
-        .iter()
-        .any(|declaration| declaration.trigger() != v1::Trigger::Unspecified);
-    if has_handlers {
-        super::cluster::check_has_timers(transaction)?;
-    }
-    if inspected
-        .declarations
-        .iter()
-        .any(|declaration| declaration.shared)
-    {
-        super::cluster::check_has_shared_functions(transaction)?;
-    }
-    Ok(inspected)
+    )
 }
 
 /// Returns a library that an uploaded source requires, after all that it requires in turn. The

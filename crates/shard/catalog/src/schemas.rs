@@ -15,10 +15,10 @@ use cirrus_kv::Transaction;
 use cirrus_proto::internal::v1::{StoredSchema, StoredSphivedbSettings, Table, reply};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{
-    SqlMigration, SqlPutSchemaRequest, SqlPutSchemaResponse, SqlPutSphivedbSettingsRequest,
-    SqlSchema, SqlWithdrawSchemaRequest, SqlWithdrawSchemaResponse,
+    SqlPutSchemaRequest, SqlPutSchemaResponse, SqlPutSphivedbSettingsRequest, SqlSchema,
+    SqlWithdrawSchemaRequest, SqlWithdrawSchemaResponse,
 };
-use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_proto::{Failure, Reason};
 use cirrus_sql::{DatabaseId, NewVersion, SchemaVersions};
 use prost::Message as _;
 
@@ -113,35 +113,6 @@ pub fn is_unchanged(current: &StoredSchema, request: &SqlPutSchemaRequest) -> bo
     let keeps_quotes = !request.double_quoted_strings || current.ddl_may_have_strings();
     let keeps_settings = keeps_foreign_keys && keeps_quotes;
     current.ddl == request.ddl && current.migrations == migrations && keeps_settings
-}
-
-/// Refuses a schema that nodes of version 0.2 would not apply in the same way. They ignore the
-/// plan: they add what the DDL has, and then run the migrations.
-fn check_old_nodes_agree(
-    request: &SqlPutSchemaRequest,
-    schema: &StoredSchema,
-) -> Result<(), Failure> {
-    let plan = schema.plan.clone().unwrap_or_default();
-    let has_unknown_step = match &plan.steps[..] {
-        [.., previous, latest] => {
-            let has_new_migrations = latest.last_migration > previous.last_migration;
-            let must_migrate_first = has_new_migrations && !latest.tables_first;
-            must_migrate_first || cirrus_sql::fills_search_index(latest)
-        }
-        _ => false,
-    };
-    let needs_plan = has_unknown_step || plan.objects.is_empty();
-    let has_new_options = schema.foreign_keys || request.rollout.is_some();
-    let has_own_rules = schema.migrations.iter().any(SqlMigration::has_own_rules);
-
-    if needs_plan || has_new_options || has_own_rules {
-        let text = format!(
-            "this schema needs feature level {}: see `cirrus upgrade status`",
-            feature_level::TRANSACTIONS
-        );
-        return Err(Failure::new(Reason::ChangeRefused, text));
-    }
-    Ok(())
 }
 
 /// Checks that one more dbname may have a schema.
@@ -300,7 +271,6 @@ pub fn put(
     request: &SqlPutSchemaRequest,
     transaction: &mut Transaction<'_>,
     limits: &SqlLimits,
-    level: u32,
 ) -> Result<reply::Kind, Failure> {
     // Only the dbname is of interest here. The id's other parts are valid placeholders.
     let dbname = &request.dbname;
@@ -313,9 +283,6 @@ pub fn put(
     let response = change.put(request, limits)?;
 
     if response.changed {
-        if level < feature_level::TRANSACTIONS {
-            check_old_nodes_agree(request, change.current())?;
-        }
         let before = change.stored.current();
         rollouts::begin(before, change.current(), request.rollout, transaction)?;
         change.write(transaction)?;

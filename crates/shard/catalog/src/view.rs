@@ -1,16 +1,14 @@
 //! Gives the shards' executors access to this node's replica of the catalog.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use cirrus_kv::transactions::Boundary;
 use cirrus_kv::{ShardHead, describe};
 use cirrus_proto::internal::v1::Command;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::{ProcedureDeclaration, Schedule, SlotRange};
-use cirrus_proto::{Failure, Principal, Reason, feature_level};
+use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_quarantine::Quarantine;
 use cirrus_replication::{Replication, Shard, StateView};
 use cirrus_sql::Schema;
@@ -48,8 +46,6 @@ pub struct CatalogHandle {
     schemas: SchemaCache,
     known_versions: KnownSchemaVersions,
     timer_controls: Mutex<Option<CachedTimerControls>>,
-    /// Whether the cluster is known to be at the highest feature level that this program supports.
-    has_newest_level: AtomicBool,
 }
 
 /// The pauses and jobs of timers, as they were last read.
@@ -114,7 +110,6 @@ impl CatalogHandle {
             schemas: SchemaCache::new(quarantine),
             known_versions: KnownSchemaVersions::default(),
             timer_controls: Mutex::new(None),
-            has_newest_level: AtomicBool::new(false),
         }
     }
 
@@ -170,41 +165,6 @@ impl CatalogHandle {
             Reason::NotReady,
             format!("the replica of shard {shard_id} is still empty"),
         ))
-    }
-
-    /// Returns the boundary of the data shard with this head: its slots, and whether the feature
-    /// level lets its requests use other shards.
-    ///
-    /// # Errors
-    /// NOT_READY on a new node, which assumes the first feature level until it has read the
-    /// catalog. A scan would see only one shard there, and a call would miss the stored stash.
-    pub fn boundary(&self, shard_id: u32, head: &ShardHead) -> Result<Boundary, Failure> {
-        let slots = self.slots_of(shard_id, head)?;
-        let level = self.feature_level();
-        if level < feature_level::LAYOUT {
-            return Err(Failure::unknown_feature_level());
-        }
-        Ok(Boundary {
-            slots,
-            is_open: level >= feature_level::TRANSACTIONS,
-        })
-    }
-
-    /// Returns the feature level that is in force on this node.
-    pub fn feature_level(&self) -> u32 {
-        // The level never falls, so the highest one need not be looked up again.
-        if self.has_newest_level.load(Relaxed) {
-            return feature_level::MAX;
-        }
-
-        let level = match self.replication() {
-            Some(replication) => replication.feature_level(),
-            None => feature_level::FIRST,
-        };
-        if level >= feature_level::MAX {
-            self.has_newest_level.store(true, Relaxed);
-        }
-        level
     }
 
     /// Waits until this node's catalog has reached the log index that the command names, if any.

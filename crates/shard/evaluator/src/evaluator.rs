@@ -29,7 +29,6 @@ use cirrus_catalog::{
     self as catalog, CATALOG_SHARD, CatalogHandle, library_changes, rollouts, schedules, schemas,
 };
 use cirrus_kv::sessions::{self, Admission};
-use cirrus_kv::transactions::Boundary;
 use cirrus_kv::transactions::forecasts::{self, CallKind, Forecasts};
 use cirrus_kv::{
     Cost, ShardHead, Transaction, deferred, describe, erasures, evaluate, has_sql, split,
@@ -40,9 +39,9 @@ use cirrus_proto::internal::v1::{self as pb, Command, RedisExecute, Reply, reply
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{
-    CallRequest, RedisExecuteResponse, SqlPutSchemaRequest, SqlWithdrawSchemaRequest,
+    CallRequest, RedisExecuteResponse, SlotRange, SqlPutSchemaRequest, SqlWithdrawSchemaRequest,
 };
-use cirrus_proto::{Failure, Principal, Reason, feature_level};
+use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_quarantine::{Leak, Quarantine, Suspect};
 use cirrus_redis_commands::RunMode;
 use cirrus_replication::{
@@ -553,8 +552,7 @@ impl ShardEvaluator {
         let definition = request.encode_to_vec();
         let suspect = Suspect::definition(&definition);
         self.quarantine.run(&suspect, || {
-            let level = self.catalog.feature_level();
-            schemas::put(request, transaction, self.sql.limits(), level)
+            schemas::put(request, transaction, self.sql.limits())
         })?
     }
 
@@ -632,12 +630,8 @@ impl Evaluator for ShardEvaluator {
         outcome
     }
 
-    fn may_batch_sessions(&self) -> bool {
-        self.catalog.feature_level() >= feature_level::TRANSACTIONS
-    }
-
-    fn boundary(&self, head: &ShardHead) -> Result<Boundary, Failure> {
-        self.catalog.boundary(self.shard_id, head)
+    fn shard_slots(&self, head: &ShardHead) -> Result<SlotRange, Failure> {
+        self.catalog.slots_of(self.shard_id, head)
     }
 
     fn sealed_for<'a>(

@@ -23,7 +23,7 @@ function add(user)
     sql.exec('notes', 'INSERT INTO notes DEFAULT VALUES')
     return kv.incr(user)
 end";
-const NOTES_IN_BACKUP: i64 = 1;
+pub(crate) const NOTES_IN_BACKUP: i64 = 1;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: builds the previous release"]
@@ -70,8 +70,12 @@ async fn no_request_fails_and_the_old_backup_restores() -> TestResult {
     Ok(())
 }
 
-/// Returns the output of the last release's command line.
-async fn run_old(cluster: &TestCluster, old: &Path, arguments: &[&str]) -> Result<String> {
+/// Returns the output of an earlier release's command line.
+pub(crate) async fn run_old(
+    cluster: &TestCluster,
+    old: &Path,
+    arguments: &[&str],
+) -> Result<String> {
     let cirrus = cluster.command_line();
     let mut command = tokio::process::Command::new(old);
     command
@@ -84,7 +88,7 @@ async fn run_old(cluster: &TestCluster, old: &Path, arguments: &[&str]) -> Resul
 }
 
 /// Returns a client for the account `ada`, who has one note, and may only use her own data.
-async fn set_up_application(cluster: &TestCluster, old: &Path) -> Result<Client> {
+pub(crate) async fn set_up_application(cluster: &TestCluster, old: &Path) -> Result<Client> {
     let library = cluster.directory()?.join("notes.lua").display().to_string();
     std::fs::write(&library, LIBRARY)?;
     for arguments in [
@@ -103,7 +107,7 @@ async fn set_up_application(cluster: &TestCluster, old: &Path) -> Result<Client>
 }
 
 /// Prepares an empty cluster of this version that can decrypt the backups of `source`.
-fn prepare_with_keys_of(source: &TestCluster) -> Result<TestCluster> {
+pub(crate) fn prepare_with_keys_of(source: &TestCluster) -> Result<TestCluster> {
     let target = TestCluster::prepare(ClusterOptions {
         nodes: 1,
         secure: true,
@@ -162,7 +166,7 @@ async fn add_note(client: &Client, user: &str) -> Result<()> {
     Ok(())
 }
 
-async fn check_data_and_rights(ada: &Client, notes: i64) -> Result<()> {
+pub(crate) async fn check_data_and_rights(ada: &Client, notes: i64) -> Result<()> {
     let name = ada.get("{ada}.name").await?.context("the name is gone")?;
     assert_eq!(name, "Ada Lovelace");
     assert_eq!(ada.increment("ada", 0).await?, notes);
@@ -178,7 +182,11 @@ async fn check_data_and_rights(ada: &Client, notes: i64) -> Result<()> {
     Ok(())
 }
 
-async fn restore_old_backup(target: &mut TestCluster, url: &str, flags: &[&str]) -> Result<()> {
+pub(crate) async fn restore_old_backup(
+    target: &mut TestCluster,
+    url: &str,
+    flags: &[&str],
+) -> Result<()> {
     target.start_all().await?;
     let arguments = [&["restore", url, "--backup", "1"], flags].concat();
     let run = target.command_line().run(&arguments).await?;
@@ -186,7 +194,7 @@ async fn restore_old_backup(target: &mut TestCluster, url: &str, flags: &[&str])
     Ok(())
 }
 
-async fn check_restored_application(cluster: &TestCluster, notes: i64) -> Result<()> {
+pub(crate) async fn check_restored_application(cluster: &TestCluster, notes: i64) -> Result<()> {
     // A restore brings accounts and roles back, but tokens are only valid in their own cluster.
     let token = cluster.command_line().token(&["--account", "ada"]).await?;
     let ada = cluster.client_with_token(&token).await?;

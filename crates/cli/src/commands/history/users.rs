@@ -117,12 +117,6 @@ pub(crate) async fn run(global: &Global, client: &Client, request: RestoreUsersR
             return Ok(ExitCode::SUCCESS);
         }
     }
-    // Older nodes ignore `with_partners`.
-    if report.with_partners && !report.has_received_partners {
-        return Err(CommandError::local(
-            "the node has not looked for partners: that needs version 0.3",
-        ));
-    }
 
     if global.output == Format::Table {
         output::line(report.summary())?;
@@ -140,13 +134,12 @@ struct Report {
     requested_count: usize,
     /// What the request's search has found, once that is known.
     found: Option<SearchResult>,
-    /// Known once the first user is about to change, unless the cluster still has old nodes.
+    /// Known once the first user is about to change.
     restore_id: Option<u64>,
     began_ms: u64,
     finished_count: usize,
     /// The finished users whose data has changed, or would change in a dry run.
     changed_users: BTreeSet<Bytes>,
-    has_received_partners: bool,
     /// Whether one of the finished users is too large for an undo.
     is_too_large_to_undo: bool,
     /// Why printing has failed. It is reported at the end, since a closed pipe must not stop the
@@ -172,7 +165,6 @@ impl Report {
             began_ms: now_ms(),
             finished_count: 0,
             changed_users: BTreeSet::new(),
-            has_received_partners: false,
             is_too_large_to_undo: false,
             print_error: None,
         }
@@ -201,7 +193,6 @@ impl Report {
             } else {
                 Treatment::Unchanged
             };
-            self.has_received_partners = true;
             if self.print_error.is_none() {
                 self.print_error = partners::print(self.format, &found, treatment).err();
             }

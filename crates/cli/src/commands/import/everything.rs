@@ -10,7 +10,7 @@ use cirrus_client::v1::{
     ScheduleProcedureRequest, SetLibraryLimitsRequest, SqlMigration, SqlPutSchemaRequest, Timer,
     UploadLibraryRequest,
 };
-use cirrus_client::{Client, ClientError, Failure, Reason};
+use cirrus_client::{Client, ClientError, Failure};
 
 use super::checks::Checks;
 use super::collections::{Collection, Collections};
@@ -524,13 +524,7 @@ async fn upload_version(
         Err(error) => return Err(error),
     }
 
-    // An older node ignores the number in the request, and takes the next one.
-    let uploaded = client.admin().upload_library_with(request).await?.library;
-    let has_old_number = uploaded.is_some_and(|library| library.version == version);
-    if !has_old_number {
-        let problem = "the cluster chose another number: upgrade all its nodes";
-        return Err(Failure::new(Reason::ChangeRefused, problem).into());
-    }
+    client.admin().upload_library_with(request).await?;
     Ok(Effect::Written)
 }
 

@@ -7,7 +7,7 @@ use cirrus_client::v1::{
     BatchRequest, PutRequest, WriteCondition, WriteOperation, write_condition, write_operation,
 };
 use cirrus_client::{Advice, Client, ClientError};
-use cirrus_proto::{Reason, ShardMap};
+use cirrus_proto::ShardMap;
 use futures::future::try_join_all;
 
 use super::absent_keys;
@@ -210,11 +210,7 @@ pub(super) fn is_refused(error: &ClientError) -> bool {
         return false;
     };
 
-    // CROSS_SHARD counts as having no effect even if an earlier attempt's outcome is unknown. It
-    // occurs below feature level 3, when a split has separated a batch's keys. If an earlier
-    // attempt had stored the batch, the cluster would have repeated that attempt's reply.
-    let had_no_effect = !error.outcome_unknown || reason == Reason::CrossShard;
-    had_no_effect && reason.advice() == Advice::FixRequest
+    !error.outcome_unknown && reason.advice() == Advice::FixRequest
 }
 
 /// Splits pairs into batches. The last batch comes first, so that `pop` returns them in order.

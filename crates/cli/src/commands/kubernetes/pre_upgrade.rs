@@ -12,6 +12,7 @@ use cirrus_client::v1::{
 use cirrus_client::{Client, ClientError};
 use cirrus_platform::ResourceLimits;
 use cirrus_proto::counted;
+use cirrus_proto::feature_level;
 use cirrus_proto::settings::REPLICATION_FACTOR;
 use cirrus_server::{Flags, ServerConfig};
 
@@ -19,7 +20,6 @@ use super::credentials;
 use super::pod::Pod;
 use crate::arguments::Global;
 use crate::commands::cluster::{plan, settings};
-use crate::commands::upgrade::unsupported_level;
 use crate::failure::CommandError;
 use crate::output;
 use crate::target::DEFAULT_ENDPOINT;
@@ -46,7 +46,7 @@ pub(super) async fn run(
     if status.nodes.is_empty() {
         return allow_unchecked(&status.not_ready);
     }
-    if let Some(problem) = unsupported_level(status.feature_level) {
+    if let Some(problem) = feature_level::incompatibility(status.feature_level) {
         return Err(CommandError::local(problem));
     }
 

@@ -5,7 +5,6 @@ import { listed } from "../format";
 import type { Query } from "../requests";
 import { href } from "../route";
 import { type Right, useSession } from "../session";
-import { predatesConsole, useStatus } from "../status";
 
 export type Tone = "good" | "warning" | "bad" | "info" | "neutral";
 
@@ -77,13 +76,7 @@ export function Requires({ right, children }: { right: Right; children: Componen
 }
 
 export function MissingNodes({ ids }: { ids: bigint[] }) {
-  const status = useStatus();
   if (ids.length === 0) return null;
 
-  const older = ids.filter((id) => predatesConsole(status, id));
-  const silent = ids.filter((id) => !older.includes(id));
-  const gaps = [];
-  if (silent.length > 0) gaps.push(`${listed("node", silent)}, which did not answer`);
-  if (older.length > 0) gaps.push(`${listed("node", older)}, which must be upgraded first`);
-  return <Notice tone={silent.length > 0 ? "warning" : "info"}>These figures lack {gaps.join(", and ")}.</Notice>;
+  return <Notice tone="warning">These figures lack {listed("node", ids)}, which did not answer.</Notice>;
 }

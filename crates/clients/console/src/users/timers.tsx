@@ -8,20 +8,11 @@ import { PAGE_ROWS, Table, usePages } from "../components/table";
 import { time, words } from "../format";
 import { useAction, useQuery } from "../requests";
 import { db } from "../session";
-import { LEVEL_OF_0_3, useStatus } from "../status";
 
 const nameOf = ({ id }: Timer) =>
   id!.receiver.length > 0 ? `message ${id!.sequence} to ${escapeBytes(id!.receiver)}` : `timer ${escapeBytes(id!.name)}`;
 
 export function Timers({ user }: { user: string }) {
-  const status = useStatus();
-  if (status && status.featureLevel < LEVEL_OF_0_3) {
-    return <Empty title="Timers become available after the upgrade">`cirrus upgrade status` shows the next step.</Empty>;
-  }
-  return <TimerList user={user} />;
-}
-
-function TimerList({ user }: { user: string }) {
   const [pageToken, pageButtons] = usePages<Uint8Array>(new Uint8Array());
   const request = { user: unescapeBytes(user), pageSize: PAGE_ROWS, pageToken };
   const page = useQuery((signal) => db.raw.send(Procedures.method.listTimers, request, { signal }), [pageToken], 2000);

@@ -15,8 +15,7 @@ impl Admin<'_> {
     /// A check that fails is no error: look at the report's outcome.
     ///
     /// # Errors
-    /// INVALID_FIELD; PERMISSION_DENIED; CHANGE_REFUSED if another change came first, or during an
-    /// upgrade from version 0.2.
+    /// INVALID_FIELD; PERMISSION_DENIED; CHANGE_REFUSED if another change came first.
     pub async fn deploy(&self, request: DeployRequest) -> Result<ReleaseReport, ClientError> {
         Ok(self.raw.send(request).await?.report.unwrap_or_default())
     }

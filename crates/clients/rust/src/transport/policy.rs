@@ -143,14 +143,11 @@ impl AttemptError {
         }
     }
 
-    /// Whether the shard map may be out of date. A cluster below feature level 3 answers
-    /// CROSS_SHARD if the caller has grouped its keys by a map from before a split.
+    /// Whether the shard map may be out of date.
     pub(crate) fn suggests_stale_map(&self) -> bool {
         match self {
             AttemptError::NotSent(_) | AttemptError::Lost(_) | AttemptError::TimedOut(_) => true,
-            AttemptError::Failed(failure) => {
-                failure.suggests_failover() || failure.reason == Reason::CrossShard
-            }
+            AttemptError::Failed(failure) => failure.suggests_failover(),
             AttemptError::Foreign(code, _) => *code == Code::Unavailable,
         }
     }

@@ -5,28 +5,25 @@ import { launch, Visitor } from "../browser.js";
 import { TestCluster } from "../nodes/cluster.js";
 import { answer } from "./answer.js";
 
-const OLD = { version: "0.2.0", featureLevelMax: 2 };
-const NEW = { version: "0.3.0", featureLevelMax: 3 };
+const OLD = { version: "0.3.0", featureLevelMax: 3 };
+const NEW = { version: "0.4.0", featureLevelMax: 4 };
 
-test("what an upgrade still holds back does not look like a failure", async (context) => {
+test("an unfinished upgrade does not look like a failure", async (context) => {
   const cluster = await TestCluster.start(1);
   const visitor = await Visitor.open(await launch(context), cluster.endpoints[0]!);
   const { page } = visitor;
   const nodes = [{ nodeId: 1n, details: NEW }, { nodeId: 2n }, { nodeId: 3n, details: OLD }];
-  const status = { answeringNodeId: 1n, version: NEW.version, featureLevel: 2, nodes };
-  const metrics = { unreachableNodeIds: [2n, 3n] };
+  const status = { answeringNodeId: 1n, version: NEW.version, featureLevel: 3, nodes };
+  const metrics = { unreachableNodeIds: [2n] };
   await page.route("**/cirrus.v1.Cluster/Status", (route) => route.fulfill(answer(StatusResponseSchema, status)));
   await page.route("**/cirrus.v1.Cluster/GetMetrics", (route) => route.fulfill(answer(GetMetricsResponseSchema, metrics)));
 
-  await visitor.sees("versions 0.2.0 and 0.3.0");
-  await visitor.sees("node 2, which did not answer, and node 3, which must be upgraded first");
+  await visitor.sees("versions 0.3.0 and 0.4.0");
+  await visitor.sees("node 2, which did not answer");
 
   status.nodes = nodes.map(({ nodeId }) => ({ nodeId, details: NEW }));
   await visitor.sees("cirrus upgrade finalize");
   await visitor.go("users/ada/timers");
-  await visitor.sees("Timers become available after the upgrade");
-
-  status.featureLevel = 3;
   await visitor.sees("Nothing is waiting");
   assert.deepEqual(visitor.problems, []);
   await cluster.stop();

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use cirrus_evaluator::Evaluators;
 use cirrus_platform::tasks::{Cadence, Next, Task};
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::{Failure, feature_level};
 use cirrus_routing::Router;
 use tokio::time::Instant;
 
@@ -33,11 +33,6 @@ impl Task for CanaryRollback {
     const CADENCE: Cadence = Cadence::every_ms(1000);
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        // A node of version 0.2 may lead the catalog, and would not know the command.
-        if self.evaluators.catalog().feature_level() < feature_level::TRANSACTIONS {
-            return Ok(Next::Period);
-        }
-
         // If this run fails, the function's next call finds the canary failing again.
         for canary in self.evaluators.take_failing_canaries() {
             tracing::warn!(

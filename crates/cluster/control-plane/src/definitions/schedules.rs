@@ -20,8 +20,8 @@ use cirrus_proto::v1::{
     ReadConsistency, Schedule, ScheduleProcedureRequest, ScheduleProcedureResponse, ScheduleStatus,
     SlotRange,
 };
-use cirrus_proto::{Failure, Reason, ShardMap, feature_level};
-use cirrus_routing::{shard_of_command, unexpected};
+use cirrus_proto::{Failure, Reason, ShardMap};
+use cirrus_routing::unexpected;
 use tokio::time::Instant;
 
 use super::Definitions;
@@ -37,21 +37,12 @@ impl Definitions {
     ///
     /// # Errors
     /// INVALID_FIELD, LIBRARY_NOT_FOUND, FUNCTION_NOT_FOUND, SCHEDULE_EXISTS, SCHEDULES_FULL,
-    /// CROSS_SHARD before feature level 3, and those of
-    /// [`Router::command`](cirrus_routing::Router::command).
+    /// and those of [`Router::command`](cirrus_routing::Router::command).
     pub async fn schedule_procedure(
         &self,
         request: ScheduleProcedureRequest,
         deadline: Instant,
     ) -> Result<ScheduleProcedureResponse, Failure> {
-        let has_transactions = self
-            .cluster
-            .check_feature_level(feature_level::TRANSACTIONS)
-            .is_ok();
-        if !has_transactions {
-            self.check_keys_stay_together(&request)?;
-        }
-
         let executed = self
             .router
             .change_catalog(Kind::ScheduleProcedure(request), deadline)
@@ -60,21 +51,6 @@ impl Definitions {
             Some(reply::Kind::ScheduleProcedure(response)) => Ok(*response),
             other => Err(unexpected(other)),
         }
-    }
-
-    /// Checks that a schedule's keys are in one shard, even after the splits that are planned.
-    fn check_keys_stay_together(&self, request: &ScheduleProcedureRequest) -> Result<(), Failure> {
-        let layout = self.cluster.layout();
-        let first_shard_count = self.cluster.require_info()?.first_shard_count;
-        let all_planned_splits = usize::MAX;
-        let map = layout.shard_map(first_shard_count, all_planned_splits)?;
-
-        let call = Command::own(Kind::Call(schedules::call(request)));
-        if let Err(failure) = shard_of_command(&call, &map) {
-            let message = format!("after the planned splits, {}", failure.message);
-            return Err(Failure { message, ..failure });
-        }
-        Ok(())
     }
 
     /// Deletes a schedule, and waits until it can no longer run.

@@ -13,10 +13,10 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{self as pb, StoredSchema, query, query_result, reply};
 use cirrus_proto::v1::{
     SqlDatabase, SqlDatabaseInfo, SqlGetSchemaRequest, SqlGetSchemaResponse, SqlListRequest,
-    SqlListSchemasRequest, SqlListSchemasResponse, SqlMigration, SqlPutSchemaRequest,
-    SqlPutSchemaResponse, SqlPutSphivedbSettingsRequest, SqlPutSphivedbSettingsResponse,
-    SqlRollout, SqlRolloutState, SqlSchemaStatusRequest, SqlSchemaStatusResponse, SqlVersionCount,
-    SqlWithdrawSchemaRequest, SqlWithdrawSchemaResponse,
+    SqlListSchemasRequest, SqlListSchemasResponse, SqlPutSchemaRequest, SqlPutSchemaResponse,
+    SqlPutSphivedbSettingsRequest, SqlPutSphivedbSettingsResponse, SqlRollout, SqlRolloutState,
+    SqlSchemaStatusRequest, SqlSchemaStatusResponse, SqlVersionCount, SqlWithdrawSchemaRequest,
+    SqlWithdrawSchemaResponse,
 };
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_routing::unexpected;
@@ -57,14 +57,6 @@ impl Definitions {
         request: SqlPutSchemaRequest,
         deadline: Instant,
     ) -> Result<SqlPutSchemaResponse, Failure> {
-        // A catalog's leader of version 0.2 would ignore these.
-        let has_new_options = request.foreign_keys == Some(true) || request.rollout.is_some();
-        let has_no_ddl = request.ddl.trim().is_empty();
-        let has_own_rules = request.migrations.iter().any(SqlMigration::has_own_rules);
-        if has_new_options || has_own_rules || has_no_ddl {
-            self.cluster
-                .check_feature_level(cirrus_proto::feature_level::TRANSACTIONS)?;
-        }
         match self
             .router
             .change_and_fence(Kind::SqlPutSchema(request), deadline)
@@ -86,8 +78,6 @@ impl Definitions {
         request: SqlWithdrawSchemaRequest,
         deadline: Instant,
     ) -> Result<SqlWithdrawSchemaResponse, Failure> {
-        self.cluster
-            .check_feature_level(cirrus_proto::feature_level::TRANSACTIONS)?;
         match self
             .router
             .change_and_fence(Kind::SqlWithdrawSchema(request), deadline)

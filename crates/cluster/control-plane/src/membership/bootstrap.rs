@@ -139,14 +139,33 @@ impl Membership {
             return self.found_with(&found).await;
         }
 
+        self.check_cluster_level(&found).await?;
         let joined = self.ask_to_join(found.members()).await?;
         self.enter_cluster(joined).await
+    }
+
+    /// Checks that some member reports a supported feature level. Members of an older version would
+    /// admit this node at any level, and a member that is still catching up may report an old one.
+    async fn check_cluster_level(&self, found: &Discovery) -> Result<(), Failure> {
+        let mut last_failure = waiting("waits for a node that has the catalog".to_owned());
+        for address in found.members() {
+            match self.peers.feature_level_at(address, GREET_TIMEOUT).await {
+                Ok(feature_level::UNKNOWN) => {}
+                Ok(level) => match feature_level::incompatibility(level) {
+                    Some(problem) => last_failure = Failure::new(Reason::NodeConflict, problem),
+                    None => return Ok(()),
+                },
+                Err(_) if last_failure.reason == Reason::NodeConflict => {}
+                Err(failure) => last_failure = failure,
+            }
+        }
+        Err(last_failure)
     }
 
     /// Returns the highest feature level at which this node creates a cluster.
     pub(super) fn founding_level(&self) -> u32 {
         if self.config.preserve_downgrade {
-            feature_level::MAX - 1
+            feature_level::MIN
         } else {
             feature_level::MAX
         }

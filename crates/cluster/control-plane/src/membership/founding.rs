@@ -13,7 +13,7 @@ use cirrus_catalog as catalog;
 use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, CreateCluster, Founding, GreetRequest};
-use cirrus_proto::{CATALOG_SHARD, Failure};
+use cirrus_proto::{CATALOG_SHARD, Failure, feature_level};
 use cirrus_replication::{Malformed, Node, Shard, WantedReplica};
 use futures::StreamExt as _;
 use tokio::time::Instant;
@@ -60,6 +60,18 @@ fn responsible_id(holders: &[Node], shard_id: u32) -> Option<u64> {
     Some(holders[position].node_id)
 }
 
+/// Refuses to create a cluster at a feature level that an older founder has held too low.
+fn check_founding_level(level: u32) -> Result<(), Failure> {
+    if level >= feature_level::MIN {
+        return Ok(());
+    }
+    Err(conflict(format!(
+        "the cluster would begin at feature level {level}, but this version needs at least {}: \
+         start all first nodes with the same version",
+        feature_level::MIN
+    )))
+}
+
 impl Membership {
     /// Returns the plan for a cluster of these nodes, which others may join later. The nodes must
     /// include this one and be sorted by id.
@@ -68,6 +80,7 @@ impl Membership {
         nodes: Vec<Node>,
         feature_level: u32,
     ) -> Result<Founding, Failure> {
+        check_founding_level(feature_level)?;
         let certified_id = self.config.certificate.cluster_id()?;
         Ok(Founding {
             cluster_id: certified_id.unwrap_or_else(|| format!("{:032x}", rand::random::<u128>())),
@@ -102,6 +115,8 @@ impl Membership {
                 founding.cluster_id, local.node_id
             )));
         }
+
+        check_founding_level(founding.feature_level)?;
 
         identity.store_cluster(
             &founding.cluster_id,

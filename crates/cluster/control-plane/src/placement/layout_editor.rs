@@ -181,9 +181,8 @@ impl LayoutEditor {
         let mut retries = RETRY.start_until(deadline);
         loop {
             let survey = self.surveyor.catch_up(deadline).await?;
-            self.cluster.check_feature_level(feature_level::LAYOUT)?;
             let before = self.cluster.layout();
-            let mut draft = Draft::new((*before).clone(), self.surveyor.observe(&survey));
+            let mut draft = Draft::new((*before).clone(), survey.observed());
             let change = change.clone();
 
             // A forecast for many shards takes too long for the runtime's thread, so it gets
@@ -233,7 +232,7 @@ impl LayoutEditor {
 
         let before = self.cluster.layout();
         let survey = self.surveyor.survey().await;
-        let mut draft = Draft::new((*before).clone(), self.surveyor.observe(&survey));
+        let mut draft = Draft::new((*before).clone(), survey.observed());
         change(&mut draft);
         if draft.layout == *before {
             return Ok(());

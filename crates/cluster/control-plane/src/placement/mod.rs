@@ -87,7 +87,11 @@ impl Placement {
         deadline: Instant,
     ) -> Result<FinalizeUpgradeResponse, Failure> {
         let survey = self.surveyor.catch_up(deadline).await?;
-        if self.replication.feature_level() < feature_level::MAX {
+        if !self
+            .replication
+            .feature_level()
+            .has_reached(feature_level::MAX)
+        {
             for node in survey.merged().nodes {
                 check_is_upgraded(&node)?;
             }

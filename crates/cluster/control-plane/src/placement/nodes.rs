@@ -161,7 +161,7 @@ impl Placement {
     /// Returns the running and the coming moves.
     ///
     /// # Errors
-    /// NOT_READY; CHANGE_REFUSED at the first feature level.
+    /// NOT_READY.
     pub async fn get_plan(
         &self,
         _: GetPlanRequest,

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use cirrus_catalog as catalog;
 use cirrus_platform::tasks::{Cadence, Next, Task};
-use cirrus_proto::{CATALOG_SHARD, Failure, feature_level};
+use cirrus_proto::feature_level::{self, ClusterLevel};
+use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_replication::Replication;
 use cirrus_routing::{ClusterView, Router};
 use tokio::time::Instant;
@@ -89,16 +90,16 @@ impl Planner {
         let before = self.cluster.layout();
         let survey = self.surveyor.survey().await;
 
-        let level = self.replication.feature_level();
+        let ClusterLevel::Known(level) = self.replication.feature_level() else {
+            // The cluster is still being created.
+            return Ok(false);
+        };
         if level < feature_level::MAX && all_accept_highest_level(&survey) {
             let deadline = Instant::now() + COMMAND_TIMEOUT;
             self.editor.raise_feature_level(deadline).await?;
         }
-        if level < feature_level::LAYOUT {
-            return Ok(false);
-        }
 
-        let mut observed = self.surveyor.observe(&survey);
+        let mut observed = survey.observed();
         self.measure_silence(&mut observed);
         let mut draft = Draft::new((*before).clone(), observed);
         self.measure_spare_time(&mut draft);

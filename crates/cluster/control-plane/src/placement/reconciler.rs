@@ -9,7 +9,7 @@ use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, RequireCatalog, SplitShard};
-use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{MemoryView, Node, Quiesced, Replication, Shard, ShardReport, StateView};
 use cirrus_routing::{CatalogSnapshot, ClusterView, Router};
 use tokio::time::Instant;
@@ -185,7 +185,7 @@ impl Reconciler {
             return Some(Step::Split(split));
         }
 
-        let goal = self.goal(shard.id(), &report, catalog, observations);
+        let goal = Self::goal(shard.id(), &report, catalog);
         let step = next_step(shard.id(), &report, &goal, observations)?;
 
         // A leader whose catalog lags would undo what an earlier leader has done. So unless the
@@ -226,23 +226,13 @@ impl Reconciler {
     }
 
     /// Returns the voters and the leader that a shard should have. A shard that is not in the
-    /// layout yet keeps its voters, or grows to the first nodes if the feature level allows no
-    /// layout.
-    fn goal(
-        &self,
-        shard_id: u32,
-        report: &ShardReport,
-        catalog: &CatalogSnapshot,
-        observations: &NodeObservations,
-    ) -> Goal {
+    /// layout yet keeps its voters.
+    fn goal(shard_id: u32, report: &ShardReport, catalog: &CatalogSnapshot) -> Goal {
         match catalog.layout.shards.get(&shard_id) {
             Some(wanted) => Goal {
                 voters: wanted.voters.iter().copied().collect(),
                 leader: Some(wanted.leader),
             },
-            None if self.replication.feature_level() < feature_level::LAYOUT => {
-                Goal::first_nodes(shard_id, report, observations)
-            }
             None => Goal::unchanged(report),
         }
     }

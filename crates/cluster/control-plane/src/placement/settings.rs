@@ -1,15 +1,13 @@
 //! Operators' requests to read and change the cluster's settings.
 
 use cirrus_proto::internal::v1::StoredLayout;
-use cirrus_proto::settings::{
-    REPLICATION_FACTOR, SPLIT_IDLE_PERCENT, SPLIT_SPARE_SECONDS, WAIT_FOR_CLOCKS,
-};
+use cirrus_proto::settings::REPLICATION_FACTOR;
 use cirrus_proto::v1::change_settings_request::Change;
 use cirrus_proto::v1::{
     ChangeSettingsRequest, ChangeSettingsResponse, ClusterSettings, GetSettingsRequest,
     GetSettingsResponse, Setting,
 };
-use cirrus_proto::{Failure, Reason, feature_level, settings};
+use cirrus_proto::{Failure, Reason, settings};
 use tokio::time::Instant;
 
 use super::Placement;
@@ -17,12 +15,6 @@ use super::layout_editor::EditMode;
 use crate::planning::Draft;
 
 pub(super) const VERSIONS_KEPT: usize = 20;
-/// The names of the settings that the last release lacks.
-const NEW_SETTINGS: &[&str] = &[
-    SPLIT_IDLE_PERCENT.name,
-    SPLIT_SPARE_SECONDS.name,
-    WAIT_FOR_CLOCKS.name,
-];
 
 impl Placement {
     /// Returns the kept versions of the settings.
@@ -43,7 +35,7 @@ impl Placement {
     /// Makes a new version of the settings, unless it would equal the current one.
     ///
     /// # Errors
-    /// INVALID_FIELD; CHANGE_REFUSED if the feature level is too low for the setting.
+    /// INVALID_FIELD.
     pub async fn change_settings(
         &self,
         request: ChangeSettingsRequest,
@@ -52,13 +44,6 @@ impl Placement {
         let change = request
             .change
             .ok_or_else(|| Failure::invalid_field("change", "one must be set"))?;
-
-        // A node of the last release could change no layout that has a setting which it lacks.
-        if matches!(&change, Change::Set(setting) if NEW_SETTINGS.contains(&setting.name.as_str()))
-        {
-            self.cluster
-                .check_feature_level(feature_level::TRANSACTIONS)?;
-        }
 
         let now_ms = self.cluster.now_ms();
         let settings = self

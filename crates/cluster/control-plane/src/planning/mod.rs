@@ -18,7 +18,6 @@ mod tests;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_proto::CATALOG_SHARD;
@@ -28,7 +27,6 @@ use cirrus_proto::v1::{Move, NodeState, SlotRange};
 
 pub(crate) use self::departures::Departure;
 pub(crate) use self::splits::SPLIT_REASON_BYTES_MAX;
-pub(crate) use cirrus_routing::SpreadSchedule;
 
 /// Maximum number of the catalog's voters.
 const CATALOG_VOTERS_MAX: usize = 5;
@@ -86,11 +84,6 @@ pub(crate) struct Observed {
     pub(crate) nodes: BTreeMap<u64, NodeFacts>,
     /// `None` for a shard whose leader did not report.
     pub(crate) shards: BTreeMap<u32, Option<ShardFacts>>,
-    /// Whether the feature level allows transactions across shards. Until then, a split can make
-    /// requests fail.
-    pub(crate) has_transactions: bool,
-    /// Empty once the cluster has transactions.
-    pub(crate) schedules: Arc<[SpreadSchedule]>,
     /// For how long there have been [spare nodes](Draft::spare_nodes). Only the planner knows that.
     pub(crate) spare_for: Duration,
 }

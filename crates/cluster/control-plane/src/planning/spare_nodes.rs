@@ -69,8 +69,7 @@ impl Draft {
     /// Returns how long a few spare nodes wait; `None` if no shard is split for spare nodes.
     fn spare_wait_seconds(&self) -> Option<u64> {
         let seconds = self.layout.setting(&SPLIT_SPARE_SECONDS);
-        // Without transactions, a split can make requests fail, and nothing urges this one.
-        if seconds == 0 || !self.observed.has_transactions {
+        if seconds == 0 {
             return None;
         }
         Some(seconds)

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use cirrus_proto::settings::SPLIT_IDLE_PERCENT;
-use cirrus_proto::v1::{SlotRange, Split, SplitShardsRequest};
+use cirrus_proto::v1::{Split, SplitShardsRequest};
 use cirrus_proto::{Failure, Reason, SHARDS_MAX, ShardMap, counted};
 
 use super::{Draft, ShardFacts};
@@ -12,8 +12,6 @@ use super::{Draft, ShardFacts};
 /// might need copies of both shards.
 const LAG_MAX: u64 = 1000;
 pub(crate) const SPLIT_REASON_BYTES_MAX: usize = 64;
-const UPGRADE_REMEDY: &str =
-    "complete the upgrade, which allows requests across shards (`cirrus upgrade status`)";
 /// In a request, leaves the choice of the shards to the planner.
 const ANY_SHARD: u32 = 0;
 
@@ -40,9 +38,6 @@ impl Draft {
                 ANY_SHARD => self.widest_shard(&map).unwrap_or(ANY_SHARD),
                 named => named,
             };
-            if let Some(harm) = self.harm_to_schedules(map.slots_of(chosen)) {
-                return refused(format!("shard {chosen}: {harm}"));
-            }
             let split = map.split(chosen)?;
             self.layout.planned_splits.push(Split {
                 reason: "an operator asked for it".to_owned(),
@@ -86,14 +81,6 @@ impl Draft {
             return refused(text);
         }
 
-        let splits_only_shard = planned == 1 && matches!(shard_id, ANY_SHARD | 1);
-        if splits_only_shard && !self.observed.has_transactions {
-            return refused(format!(
-                "the cluster has one shard, so batches, procedures and schedules may use any keys \
-                 together. At its feature level, they would fail with CROSS_SHARD after a split: \
-                 {UPGRADE_REMEDY}"
-            ));
-        }
         Ok(())
     }
 
@@ -217,7 +204,7 @@ impl Draft {
         self.layout.planned_splits[0].running = true;
     }
 
-    /// Describes the splits that cannot begin, and the schedules that earlier splits have broken.
+    /// Describes the splits that cannot begin.
     pub(crate) fn split_warnings(&self) -> Vec<String> {
         let mut warnings = Vec::from_iter(self.waiting_split());
         for (shard_id, facts) in self.overgrown() {
@@ -229,18 +216,6 @@ impl Draft {
             }
         }
 
-        // The catalog stores no layout without a valid map.
-        let Ok(map) = self.map_after_complete_splits() else {
-            return warnings;
-        };
-        for schedule in self.observed.schedules.iter() {
-            if !schedule.works_with(&map) {
-                warnings.push(format!(
-                    "a split has separated the keys of the schedule {}: {UPGRADE_REMEDY}",
-                    schedule.name
-                ));
-            }
-        }
         warnings
     }
 
@@ -265,21 +240,8 @@ impl Draft {
         reported.filter(|(_, facts)| !facts.split_reason.is_empty())
     }
 
-    /// Returns a message about a schedule whose keys would be separated if the shard with these
-    /// slots were split; `None` if there is no such schedule.
-    fn harm_to_schedules(&self, slots: Option<SlotRange>) -> Option<String> {
-        let slots = slots?;
-        let mut schedules = self.observed.schedules.iter();
-        let schedule = schedules.find(|schedule| schedule.breaks_if_split(slots))?;
-        Some(format!(
-            "a split would separate the keys of the schedule {}: {UPGRADE_REMEDY}",
-            schedule.name
-        ))
-    }
-
     fn automatic_split_obstacle(&self, shard_id: u32, facts: &ShardFacts) -> Option<String> {
-        self.harm_to_schedules(facts.slots)
-            .or_else(|| self.split_obstacle(shard_id))
+        self.split_obstacle(shard_id)
             .or_else(|| self.lack_of_processors(facts))
     }
 

@@ -10,7 +10,7 @@ use cirrus_proto::CATALOG_SHARD;
 use cirrus_proto::internal::v1::SplitShard;
 use cirrus_replication::{Connectivity, Node, ShardReport};
 
-use super::{default_leader, first_voters_max};
+use super::default_leader;
 
 /// Maximum number of log entries that a learner (a replica without a vote) may lack when it becomes
 /// a voter.
@@ -78,28 +78,6 @@ impl Goal {
         Goal {
             voters: &report.voters | &report.lost_voters,
             leader: None,
-        }
-    }
-
-    /// Returns the goal at the first feature level, at which a shard grows to the first nodes and
-    /// stays there.
-    pub(crate) fn first_nodes(
-        shard_id: u32,
-        report: &ShardReport,
-        observations: &NodeObservations,
-    ) -> Goal {
-        let mut voters = Goal::unchanged(report).voters;
-        // Nodes that already have a learner come first.
-        for node_id in report.learners.iter().chain(observations.members.keys()) {
-            if voters.len() < first_voters_max(shard_id) {
-                voters.insert(*node_id);
-            }
-        }
-
-        let fit_voters = &report.voters - &observations.unfit;
-        Goal {
-            voters,
-            leader: default_leader(shard_id, &fit_voters),
         }
     }
 }
@@ -566,30 +544,6 @@ mod tests {
             step(&[2, 1, 3], &[(1, 3), (2, 3)], &[]),
             Some(Step::HandOver(2)),
             "node 3 is at fault"
-        );
-    }
-
-    #[test]
-    fn at_the_first_level_data_stays_on_three_nodes_and_every_node_holds_the_catalog() {
-        let observations = without(&[]);
-        let step = |shard_id, report| {
-            next_step(
-                shard_id,
-                &report,
-                &Goal::first_nodes(shard_id, &report, &observations),
-                &observations,
-            )
-        };
-        assert_eq!(step(3, report(&[1], &[])), Some(Step::AddLearner(2)));
-        assert_eq!(step(3, report(&[1, 2, 3], &[])), None);
-        assert_eq!(step(4, report(&[1, 2, 3], &[])), Some(Step::HandOver(2)));
-        assert_eq!(
-            step(CATALOG_SHARD, report(&[1, 2, 3], &[4])),
-            Some(Step::AddLearner(5))
-        );
-        assert_eq!(
-            step(CATALOG_SHARD, report(&[1, 2, 3, 4], &[5])),
-            Some(Step::Promote(5))
         );
     }
 }

@@ -1,7 +1,5 @@
 #![allow(clippy::unwrap_used)]
 
-use cirrus_proto::v1::Schedule;
-
 use super::*;
 
 /// Returns a cluster with a node in each of the zones, whose shards are all on node 1.
@@ -16,8 +14,6 @@ fn cluster(zones: &[&str], shards: u32) -> Draft {
             .zip(zones.iter().map(|zone| NodeFacts::fresh(zone)))
             .collect(),
         shards: (0..=shards).map(|id| (id, Some(facts.clone()))).collect(),
-        has_transactions: true,
-        schedules: Arc::default(),
         spare_for: Duration::ZERO,
     };
     Draft::new(StoredLayout::default(), observed)
@@ -306,47 +302,14 @@ fn a_shard_that_is_being_split_off_is_no_obstacle() {
 }
 
 #[test]
-fn the_only_shard_is_split_once_requests_may_cross_shards() {
+fn the_only_shard_can_be_split() {
     let request = cirrus_proto::v1::SplitShardsRequest {
         shard_count: 2,
         ..Default::default()
     };
     let mut draft = settled(cluster(&[""], 1));
-    draft.observed.has_transactions = false;
-    assert!(
-        draft
-            .plan_splits(request)
-            .unwrap_err()
-            .message
-            .contains("complete the upgrade")
-    );
-    draft.observed.has_transactions = true;
     draft.plan_splits(request).unwrap();
     assert_eq!(draft.layout.planned_splits.len(), 1);
-}
-
-#[test]
-fn before_the_upgrade_a_shard_does_not_split_by_itself_if_that_would_break_a_schedule() {
-    let mut draft = settled(cluster(&[""], 1));
-    draft.observed.has_transactions = false;
-    let facts = draft.observed.shards.get_mut(&1).unwrap().as_mut().unwrap();
-    facts.slots = Some(SlotRange::ALL);
-    facts.split_reason = "it is large".to_owned();
-    for (other_key, is_broken) in [("bar", true), ("{foo}bar", false)] {
-        let schedule = Schedule {
-            name: "nightly".into(),
-            key: "foo".into(),
-            more_keys: vec![other_key.into()],
-            ..Default::default()
-        };
-        draft.observed.schedules = Arc::from_iter(SpreadSchedule::of(schedule));
-        draft.advance();
-        assert_eq!(draft.layout.running_split().is_none(), is_broken);
-        assert_eq!(
-            draft.split_warnings().concat().contains("schedule nightly"),
-            is_broken
-        );
-    }
 }
 
 #[test]
@@ -401,8 +364,6 @@ fn no_shard_is_split_for_nodes_that_cannot_take_it_or_only_replace_others() {
 
     let mut replacing = six.clone();
     replacing.depart(removal(1)).unwrap();
-    let mut upgrading = six.clone();
-    upgrading.observed.has_transactions = false;
     let mut paused = six.clone();
     paused.layout.paused = true;
     let mut forbidden = six.clone();
@@ -411,7 +372,7 @@ fn no_shard_is_split_for_nodes_that_cannot_take_it_or_only_replace_others() {
         ..Default::default()
     }];
 
-    for draft in [replacing, upgrading, paused, forbidden, silent(six, 6, 1)] {
+    for draft in [replacing, paused, forbidden, silent(six, 6, 1)] {
         assert_eq!(draft.plan().splits, []);
         assert_eq!(shard_count(&settled(draft)), 1);
     }

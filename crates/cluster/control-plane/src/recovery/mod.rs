@@ -299,7 +299,7 @@ impl Recovery {
         request: RecoverRequest,
         deadline: Instant,
     ) -> Result<RecoverResponse, Failure> {
-        self.cluster.check_has_history()?;
+        self.cluster.check_knows_cluster()?;
         let found = self.find_broken().await;
         let response = self.describe_recovery(&found).await;
         let has_work = !found.broken.is_empty() || response.was_interrupted;

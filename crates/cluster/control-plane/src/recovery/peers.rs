@@ -54,7 +54,7 @@ impl RecoveryPeers {
         request: RecoveryRequest,
         deadline: Instant,
     ) -> Result<RecoveryAnswer, Failure> {
-        self.cluster.check_has_history()?;
+        self.cluster.check_knows_cluster()?;
         let Some(kind) = request.kind else {
             return Err(Failure::invalid_field("kind", "one must be set"));
         };

@@ -12,10 +12,10 @@ use std::time::Duration;
 use cirrus_kv::{ShardHead, Transaction, split};
 use cirrus_platform::tasks::{Cadence, Next, Task, Tasks, throttle};
 use cirrus_platform::{IdleProcessors, threads};
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{StatePosition, StoredLayout};
 use cirrus_proto::settings::{SHARDS_PER_NODE, SPLIT_BUSY_PERCENT};
 use cirrus_proto::v1::SlotRange;
-use cirrus_proto::{Failure, feature_level};
 use cirrus_replication::{BusyTime, Replication, Shard};
 use cirrus_routing::{ClusterView, Router};
 use parking_lot::Mutex;
@@ -275,12 +275,6 @@ impl SplitReasons {
         }
 
         let slots = self.router.shard_map().ok()?.slots_of(shard_id)?;
-        // Requests to the only shard may use any keys together, which needs transactions after a
-        // split. This is checked here, since a planner of version 0.2 would not check it.
-        let has_transactions = self.replication.feature_level() >= feature_level::TRANSACTIONS;
-        if slots == SlotRange::ALL && !has_transactions {
-            return None;
-        }
 
         // The leftovers of the last split would count as the shard's data.
         let after_last_split = shard.own_slots().ok()?;

@@ -16,7 +16,7 @@ use cirrus_proto::v1::{
     SqlDatabaseInfo, SqlPutSchemaRequest, SqlTrySchemaRequest, SqlTrySchemaResponse,
     SqlUpgradeTrial,
 };
-use cirrus_proto::{Failure, Principal, feature_level};
+use cirrus_proto::{Failure, Principal};
 use cirrus_quarantine::Suspect;
 use cirrus_routing::{ClusterView, Databases, Router, unexpected};
 use prost::Message as _;
@@ -61,8 +61,6 @@ impl Rollouts {
         request: SqlChangeRolloutRequest,
         deadline: Instant,
     ) -> Result<SqlChangeRolloutResponse, Failure> {
-        self.cluster
-            .check_feature_level(feature_level::TRANSACTIONS)?;
         match self
             .router
             .change_and_fence(Kind::SqlChangeRollout(request), deadline)
@@ -85,8 +83,6 @@ impl Rollouts {
         request: SqlTrySchemaRequest,
         deadline: Instant,
     ) -> Result<SqlTrySchemaResponse, Failure> {
-        self.cluster
-            .check_feature_level(feature_level::TRANSACTIONS)?;
         let size = sample_size(request.sample)?;
         let last_start = deadline - deadline.saturating_duration_since(Instant::now()) / 4;
         let Some(change) = request.schema else {

@@ -109,7 +109,7 @@ impl StatusMetrics {
 
     fn record_layout(&self) {
         let layout = self.cluster.layout();
-        metrics::gauge!("cirrus_feature_level").set(self.replication.feature_level());
+        metrics::gauge!("cirrus_feature_level").set(self.replication.feature_level().number());
         metrics::gauge!("cirrus_moves_paused").set(u8::from(layout.paused));
         let moves = layout.shards.values().flat_map(|shard| &shard.moving);
         metrics::gauge!("cirrus_moves_running").set(moves.count() as f64);

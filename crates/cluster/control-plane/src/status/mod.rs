@@ -106,7 +106,7 @@ impl LocalStatus {
                 .map(|cluster| cluster.cluster_id.clone())
                 .unwrap_or_default(),
             answering_node_id: self.cluster.node_id(),
-            feature_level: self.replication.feature_level(),
+            feature_level: self.replication.feature_level().number(),
             warnings: Vec::new(),
             notes: Vec::new(),
             nodes,

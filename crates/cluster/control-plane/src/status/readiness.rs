@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use cirrus_proto::CATALOG_SHARD;
 use cirrus_proto::internal::v1::{ShardLayout, StoredLayout};
-use cirrus_proto::{CATALOG_SHARD, feature_level};
 use cirrus_replication::Shard;
 use cirrus_routing::ClusterInfo;
 
@@ -149,7 +149,7 @@ impl LocalStatus {
                 ));
             }
         }
-        if let Some(reason) = self.damaged_replica(shards) {
+        if let Some(reason) = Self::damaged_replica(shards) {
             return Some(reason);
         }
         if let Some(reason) = self.cannot_call(shards) {
@@ -180,11 +180,7 @@ impl LocalStatus {
 
     /// Names a damaged replica that is about to be rebuilt. Without an intact leader, the node
     /// stays ready, since no other node would serve the shard any better.
-    fn damaged_replica(&self, shards: &Replicas) -> Option<String> {
-        // Leaders of version 0.2 rebuild nothing, and their upgrade waits until all are ready.
-        if self.replication.feature_level() < feature_level::TRANSACTIONS {
-            return None;
-        }
+    fn damaged_replica(shards: &Replicas) -> Option<String> {
         let shard_id = shards.values().find(|shard| shard.awaits_rebuild())?.id();
         Some(format!(
             "shard {shard_id} has a damaged block, and waits to be rebuilt"

@@ -9,7 +9,7 @@ use cirrus_proto::internal::v1::{GreetRequest, StoredLayout};
 use cirrus_proto::v1::{
     GetMetricsRequest, GetMetricsResponse, NodeStatus, ShardStatus, StatusResponse, StatusScope,
 };
-use cirrus_proto::{CATALOG_SHARD, Failure, Reason, feature_level};
+use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
 use cirrus_replication::{Node, Recipient, Replication};
 use cirrus_routing::{ClusterView, PeerClient};
 use futures::future::join_all;
@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::LocalStatus;
 use super::warnings::{has_hung_disk, notes, warnings};
 use crate::catalog_watcher::CatalogWatcher;
-use crate::planning::{Draft, NodeFacts, Observed, ShardFacts, SpreadSchedule};
+use crate::planning::{Draft, NodeFacts, Observed, ShardFacts};
 
 /// How long to wait for a node. A client's deadline may be as short as two seconds, and its request
 /// must have time left to act on the answers.
@@ -84,7 +84,7 @@ impl Surveyor {
                 let survey = self.shared_survey().await;
                 let layout = self.cluster.layout();
                 let status = survey.merged();
-                let draft = Draft::new((*layout).clone(), self.observe(&survey));
+                let draft = Draft::new((*layout).clone(), survey.observed());
 
                 let mut warnings = warnings(&status, &layout);
                 warnings.extend(draft.split_warnings());
@@ -242,12 +242,6 @@ impl Surveyor {
             }
         });
         join_all(asked).await
-    }
-
-    /// Returns the facts for planning: those of a survey, and the schedules in this node's catalog.
-    pub(crate) fn observe(&self, survey: &Survey) -> Observed {
-        let schedules = self.cluster.snapshot().schedules;
-        survey.observed(schedules)
     }
 }
 
@@ -503,7 +497,7 @@ impl Survey {
     }
 
     /// Returns the facts for planning.
-    fn observed(&self, schedules: Arc<[SpreadSchedule]>) -> Observed {
+    pub(crate) fn observed(&self) -> Observed {
         let mut nodes = BTreeMap::new();
         for node in &self.local.nodes {
             nodes.insert(node.node_id, self.node_facts(node.node_id));
@@ -517,8 +511,6 @@ impl Survey {
         }
 
         Observed {
-            schedules,
-            has_transactions: self.local.feature_level >= feature_level::TRANSACTIONS,
             first_shard_count: self.first_shard_count,
             spare_for: Duration::ZERO,
             nodes,

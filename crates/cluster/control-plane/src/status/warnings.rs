@@ -138,7 +138,9 @@ fn unfinished_work_warnings(status: &StatusResponse, layout: &StoredLayout) -> V
     }
 
     let mut all_details = status.nodes.iter().flat_map(|node| &node.details);
-    if all_details.any(|details| details.feature_level_max > status.feature_level) {
+    if status.feature_level != feature_level::UNKNOWN
+        && all_details.any(|details| details.feature_level_max > status.feature_level)
+    {
         warnings.push("an upgrade is not complete: `cirrus upgrade status`".to_owned());
     }
     warnings
@@ -436,12 +438,6 @@ fn silence_warning(
              shard without a leader"
         ));
     }
-    if status.feature_level < feature_level::LAYOUT {
-        return Some(format!(
-            "node {id} does not answer: start it. If it is gone, start an empty node with \
-             --node-id {id} and --join"
-        ));
-    }
 
     let usable_nodes = status
         .nodes
@@ -699,7 +695,6 @@ mod tests {
         }];
         let status = StatusResponse {
             answering_node_id: 1,
-            feature_level: 2,
             nodes,
             shards,
             ..Default::default()
@@ -779,7 +774,6 @@ mod tests {
         }];
         let status = StatusResponse {
             answering_node_id: 1,
-            feature_level: 2,
             nodes,
             shards,
             ..Default::default()

@@ -24,7 +24,7 @@ use cirrus_proto::v1::{
     ListTimerPausesRequest, ListTimerPausesResponse, PauseTimersRequest, PauseTimersResponse,
     ResumeTimersRequest, ResumeTimersResponse, TimerAction,
 };
-use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_proto::{Failure, Reason};
 use cirrus_routing::unexpected;
 use tokio::time::Instant;
 
@@ -54,7 +54,7 @@ impl Timers {
     /// Stores a pause. Once this has returned, no handler that it covers takes effect.
     ///
     /// # Errors
-    /// INVALID_FIELD; CHANGE_REFUSED before feature level 3, or if there are too many pauses;
+    /// INVALID_FIELD; CHANGE_REFUSED if there are too many pauses;
     /// OUTCOME_UNKNOWN if the pause is stored, but some shard may not know it yet.
     pub async fn pause(
         &self,
@@ -79,7 +79,7 @@ impl Timers {
     /// Ends a pause. The shards notice that by themselves.
     ///
     /// # Errors
-    /// CHANGE_REFUSED before feature level 3, and those of a change of the catalog.
+    /// Those of a change of the catalog.
     pub async fn resume(
         &self,
         request: ResumeTimersRequest,
@@ -95,10 +95,8 @@ impl Timers {
     /// Returns all pauses, according to the catalog's leader.
     ///
     /// # Errors
-    /// CHANGE_REFUSED before feature level 3, and those of a query of the catalog.
+    /// Those of a query of the catalog.
     pub async fn list_pauses(&self, deadline: Instant) -> Result<ListTimerPausesResponse, Failure> {
-        self.cluster
-            .check_feature_level(feature_level::TRANSACTIONS)?;
         let query = query::Kind::TimerPauses(ListTimerPausesRequest {});
         match self.router.ask_catalog(query, deadline).await? {
             Some(query_result::Kind::TimerPauses(pauses)) => Ok(pauses),
@@ -109,7 +107,7 @@ impl Timers {
     /// Begins a job unless it exists, and works on it for a part of the time until the deadline.
     ///
     /// # Errors
-    /// INVALID_FIELD; CHANGE_REFUSED before feature level 3, if too many jobs are running, or if
+    /// INVALID_FIELD; CHANGE_REFUSED if too many jobs are running, or if
     /// the job has ended early without any change; OUTCOME_UNKNOWN if it may go on without this
     /// request.
     pub async fn change_matching(
@@ -141,10 +139,8 @@ impl Timers {
     /// Returns the jobs that have not ended, according to the catalog's leader.
     ///
     /// # Errors
-    /// CHANGE_REFUSED before feature level 3, and those of a query of the catalog.
+    /// Those of a query of the catalog.
     pub async fn list_jobs(&self, deadline: Instant) -> Result<ListTimerJobsResponse, Failure> {
-        self.cluster
-            .check_feature_level(feature_level::TRANSACTIONS)?;
         let query = query::Kind::TimerJobs(ListTimerJobsRequest {});
         match self.router.ask_catalog(query, deadline).await? {
             Some(query_result::Kind::TimerJobs(jobs)) => Ok(jobs),
@@ -155,8 +151,7 @@ impl Timers {
     /// Ends a job early. This asks no data shard, since the job may be waiting for one.
     ///
     /// # Errors
-    /// INVALID_FIELD if there is no such job; CHANGE_REFUSED before feature level 3; those of a
-    /// change of the catalog.
+    /// INVALID_FIELD if there is no such job; those of a change of the catalog.
     pub async fn cancel_job(
         &self,
         request: CancelTimerJobRequest,
@@ -174,14 +169,6 @@ impl Timers {
     /// # Errors
     /// CHANGE_REFUSED if a job for one of them is running, and those of a change of the catalog.
     pub async fn forget_users(&self, users: &[Bytes], deadline: Instant) -> Result<(), Failure> {
-        // An older cluster has neither pauses nor jobs.
-        let level = self
-            .cluster
-            .check_feature_level(feature_level::TRANSACTIONS);
-        if level.is_err() {
-            return Ok(());
-        }
-
         let erased = ErasedUsers {
             users: users.to_vec(),
         };
@@ -294,8 +281,6 @@ impl Timers {
 
     /// Commits a change of the catalog's pauses or jobs.
     async fn control(&self, change: Change, deadline: Instant) -> Result<Controlled, Failure> {
-        self.cluster
-            .check_feature_level(feature_level::TRANSACTIONS)?;
         let kind = command::Kind::ControlTimers(Box::new(ControlTimers {
             change: Some(change),
         }));

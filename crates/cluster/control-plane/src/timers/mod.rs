@@ -14,6 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cirrus_kv::tables::timer_keys::record_key;
 use cirrus_kv::timers::{self, NO_DROP};
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{
     ChangeUserTimers, Command, ImportUserTimers, Query, ShardTimers, StoredTimerSummary, command,
     query, query_result, reply,
@@ -22,7 +23,6 @@ use cirrus_proto::v1::{
     ChangeTimersRequest, ChangeTimersResponse, ImportTimersRequest, ImportTimersResponse,
     ListTimersRequest, ListTimersResponse, ReadConsistency, Timer,
 };
-use cirrus_proto::{Failure, feature_level};
 use cirrus_routing::{ClusterView, Router, unexpected};
 use futures::{StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
@@ -52,14 +52,12 @@ impl Timers {
     /// splits.
     ///
     /// # Errors
-    /// INVALID_FIELD, CHANGE_REFUSED before feature level 3, and those of [`Router::query`].
+    /// INVALID_FIELD, and those of [`Router::query`].
     pub async fn list(
         &self,
         request: ListTimersRequest,
         deadline: Instant,
     ) -> Result<ListTimersResponse, Failure> {
-        self.cluster
-            .check_feature_level(feature_level::TRANSACTIONS)?;
         let mut page = self.merged_page(&request, NO_DROP, deadline).await?;
 
         let controls = self.cluster.timer_controls()?;
@@ -128,14 +126,12 @@ impl Timers {
     /// may have changed.
     ///
     /// # Errors
-    /// INVALID_FIELD, CHANGE_REFUSED before feature level 3, and those of [`Router::command`].
+    /// INVALID_FIELD, and those of [`Router::command`].
     pub async fn change(
         &self,
         request: ChangeTimersRequest,
         deadline: Instant,
     ) -> Result<ChangeTimersResponse, Failure> {
-        self.cluster
-            .check_feature_level(feature_level::TRANSACTIONS)?;
         timers::check_change(&request)?;
 
         let changed = self.change_listed(request, NO_DROP, deadline).await?;
@@ -185,15 +181,13 @@ impl Timers {
     /// Stores exported timers and messages of one user, all or none.
     ///
     /// # Errors
-    /// INVALID_FIELD, TIMERS_FULL, CHANGE_REFUSED before feature level 3, and those of
+    /// INVALID_FIELD, TIMERS_FULL, and those of
     /// [`Router::command`].
     pub async fn import(
         &self,
         request: ImportTimersRequest,
         deadline: Instant,
     ) -> Result<ImportTimersResponse, Failure> {
-        self.cluster
-            .check_feature_level(feature_level::TRANSACTIONS)?;
         let first_id = request.timers.first().and_then(|timer| timer.id.as_ref());
         let user = first_id.map(|id| id.user.clone()).unwrap_or_default();
         timers::check_import(&user, &request)?;

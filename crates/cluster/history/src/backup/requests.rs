@@ -17,7 +17,7 @@ use cirrus_proto::v1::{
     GetBackupStatusResponse, ScheduleBackupsRequest, ScheduleBackupsResponse, StopBackupsRequest,
     StopBackupsResponse,
 };
-use cirrus_proto::{CATALOG_SHARD, Failure, Reason, feature_level};
+use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
 use cirrus_routing::{ClusterView, Router};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -225,7 +225,7 @@ impl Backups {
         let CreateBackupRequest { url, full, once } = request;
         let url = normal_url(&url)?;
         self.surveyor.catch_up(deadline).await?;
-        self.cluster.check_has_history()?;
+        self.cluster.check_knows_cluster()?;
         self.cluster.check_not_restoring(None)?;
         // Only the error matters here: a request should be refused before `claim` writes to the
         // URL.
@@ -280,7 +280,6 @@ impl Backups {
         let mut retries = RETRY.start_until(deadline);
         loop {
             let survey = self.surveyor.catch_up(deadline).await?;
-            self.cluster.check_feature_level(feature_level::LAYOUT)?;
 
             let mut backups = StoredBackups::clone(&self.cluster.backups());
             let mut events = Vec::new();

@@ -55,8 +55,7 @@ impl ChangeFeed {
     /// messages are small, and large changes wait.
     ///
     /// # Errors
-    /// INVALID_FIELD, HISTORY_PURGED, NO_LEADER, DEADLINE_EXCEEDED, ARCHIVE_UNAVAILABLE;
-    /// CHANGE_REFUSED at the first feature level.
+    /// INVALID_FIELD, HISTORY_PURGED, NO_LEADER, DEADLINE_EXCEEDED, ARCHIVE_UNAVAILABLE, NOT_READY.
     pub async fn follow(
         &self,
         request: FollowRequest,
@@ -71,7 +70,7 @@ impl ChangeFeed {
             archivers,
             ..
         } = &*self.sources;
-        cluster.check_has_history()?;
+        cluster.check_knows_cluster()?;
 
         let holder = match holder_of {
             Some(user) => keys.ring()?.and_then(|ring| ring.generation_of(user)),
@@ -83,7 +82,7 @@ impl ChangeFeed {
         let is_wanted = move |slots: SlotRange| slot.is_none_or(|slot| slots.covers(slot));
         if request.until_now {
             // The stream ends with the logs, which must have all acknowledged transactions by then.
-            await_releases(cluster, reader, is_wanted, u64::MAX).await?;
+            await_releases(reader, is_wanted, u64::MAX).await?;
         }
 
         let beginning = match request.start {

@@ -158,7 +158,7 @@ impl Past {
 
     /// Returns the cluster's archive.
     pub(crate) async fn archive(&self) -> Result<Archive, Failure> {
-        self.cluster.check_has_history()?;
+        self.cluster.check_knows_cluster()?;
         let backups = self.cluster.backups();
         let Some(target) = backups.archive() else {
             return Err(Failure::new(
@@ -206,7 +206,7 @@ impl Past {
         is_wanted: impl Fn(SlotRange) -> bool,
         until_ms: u64,
     ) -> Result<(), Failure> {
-        await_releases(&self.cluster, &self.reader, is_wanted, until_ms).await
+        await_releases(&self.reader, is_wanted, until_ms).await
     }
 
     /// Fills an excerpt from the last backup before its moments.

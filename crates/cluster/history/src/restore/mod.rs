@@ -163,7 +163,7 @@ impl ClusterRestore {
         progress: &RestoreProgress,
         cancelled: impl Future<Output = ()>,
     ) -> Result<Origin, Failure> {
-        self.cluster.check_has_history()?;
+        self.cluster.check_knows_cluster()?;
         // Check for the key ring first. Without it, the restore would close the cluster to clients,
         // and could then neither fill it nor open it again.
         let with_cause = |failure: Failure| Failure {
@@ -202,16 +202,10 @@ impl ClusterRestore {
     }
 
     /// Pauses the loaded timers and messages if the request asks for that, and returns their
-    /// number. Fails if there are any, and the cluster's feature level has none.
+    /// number.
     async fn prepare_timers(&self, request: &RestoreRequest, token: u64) -> Result<u64, Failure> {
         let loader = Loader::new(&self.router, token)?;
-        let timer_count =
-            timers::count_and_pause(&self.reader, &self.keys, loader, request.pause_timers).await?;
-        if timer_count > 0 {
-            self.cluster
-                .check_feature_level(cirrus_proto::feature_level::TRANSACTIONS)?;
-        }
-        Ok(timer_count)
+        timers::count_and_pause(&self.reader, &self.keys, loader, request.pause_timers).await
     }
 
     /// Empties and opens the cluster after a failure. Returns the failure, with a sentence on

@@ -10,8 +10,8 @@ use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::change_json::transaction_text;
 use cirrus_proto::internal::v1::{ReadState, Table};
 use cirrus_proto::v1::SlotRange;
-use cirrus_proto::{Failure, Reason, feature_level};
-use cirrus_routing::{ClusterView, REQUEST_TIMEOUT, ReplicaReader};
+use cirrus_proto::{Failure, Reason};
+use cirrus_routing::{REQUEST_TIMEOUT, ReplicaReader};
 use tokio::time::Instant;
 
 use super::ledger::{Ledger, LockId};
@@ -22,18 +22,10 @@ const RETRY: RetryPolicy =
 /// Waits for the release of the present locks on users in the wanted slots, if they were taken up
 /// to `until_ms`. Fails with DEADLINE_EXCEEDED if one of them stays.
 pub(crate) async fn await_releases(
-    cluster: &ClusterView,
     reader: &ReplicaReader,
     is_wanted: impl Fn(SlotRange) -> bool,
     until_ms: u64,
 ) -> Result<(), Failure> {
-    let has_transactions = cluster
-        .check_feature_level(feature_level::TRANSACTIONS)
-        .is_ok();
-    if !has_transactions {
-        return Ok(());
-    }
-
     let mut retries = RETRY.start_until(Instant::now() + REQUEST_TIMEOUT);
     let mut previously_held: Option<BTreeSet<LockId>> = None;
     loop {

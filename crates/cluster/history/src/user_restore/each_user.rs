@@ -208,19 +208,17 @@ impl Job<'_> {
         }
 
         let name = target(user);
-        let timers = if !self.has_timers {
-            None
-        } else if is_copy(user) {
-            Some(DesiredTimers::of_copy(name, data, &user.user))
+        let timers = if is_copy(user) {
+            DesiredTimers::of_copy(name, data, &user.user)
         } else {
             let repeated_keys = repeated_runs.get(name).cloned().unwrap_or_default();
             let mut own = DesiredTimers::own(name, data, repeated_keys);
             own.pause_among(&sources.paused_keys)?;
-            Some(own)
+            own
         };
         let may_replace = !is_copy(user) || self.may_replace;
 
-        let mut desired = DesiredState::new(name.clone(), data.clone(), timers, may_replace)?;
+        let mut desired = DesiredState::new(name.clone(), data.clone(), Some(timers), may_replace)?;
         if let Some(database) = &user.only_database {
             desired.restrict_to(database_id(database));
         }
@@ -243,10 +241,8 @@ impl Job<'_> {
             return service.describe_restore(desired, present).await;
         }
 
-        // The moment of a single database tells a search that its restore has been undone. Before
-        // restores have ids, a leader may be of version 0.2, and take it for the whole user's.
-        let has_id = self.restore_id != 0;
-        let records_moment = returns_to_own_past(user) || (user.only_database.is_some() && has_id);
+        // The moment of a single database tells a search that its restore has been undone.
+        let records_moment = returns_to_own_past(user) || user.only_database.is_some();
         let command = RestoreUser {
             user: desired.user.clone(),
             erasures,

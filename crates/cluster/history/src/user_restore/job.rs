@@ -34,9 +34,7 @@ pub(super) struct Job<'a> {
     pub(super) dry_run: bool,
     pub(super) may_replace: bool,
     pub(super) treatment: Treatment,
-    /// Whether the cluster's feature level allows timers.
-    pub(super) has_timers: bool,
-    /// 0 if the feature level allows none, and in a dry run.
+    /// 0 in a dry run.
     pub(super) restore_id: u64,
     /// Whether the restore's id can be found again in the history.
     pub(super) can_be_undone: bool,

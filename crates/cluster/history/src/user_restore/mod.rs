@@ -34,7 +34,7 @@ use cirrus_proto::v1::change_search::MadeBy;
 use cirrus_proto::v1::{
     ChangeSearch, Moment, RestoreUsersRequest, RestoreUsersResponse, UserToRestore,
 };
-use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_proto::{Failure, Reason};
 use cirrus_quarantine::Quarantine;
 use cirrus_routing::{ClusterView, Router};
 use cirrus_sql::DatabaseId;
@@ -150,7 +150,7 @@ impl UserRestore {
         request: RestoreUsersRequest,
         responses: &mpsc::Sender<RestoreUsersResponse>,
     ) -> Result<(), Failure> {
-        self.cluster.check_has_history()?;
+        self.cluster.check_knows_cluster()?;
         self.check_request(&request)?;
         let mut job = self.new_job(&request, responses).await?;
 
@@ -200,11 +200,6 @@ impl UserRestore {
         request: &RestoreUsersRequest,
         responses: &'a mpsc::Sender<RestoreUsersResponse>,
     ) -> Result<Job<'a>, Failure> {
-        // A leader of version 0.2 knows neither timers, nor fences, nor the ids of restores.
-        let level = self
-            .cluster
-            .check_feature_level(feature_level::TRANSACTIONS);
-        let has_id = level.is_ok() && !request.dry_run;
         let mut job = Job {
             service: self,
             responses,
@@ -215,14 +210,13 @@ impl UserRestore {
             } else {
                 Treatment::Named
             },
-            has_timers: level.is_ok(),
             restore_id: 0,
             can_be_undone: false,
             fences: None,
             damages: BTreeMap::new(),
         };
 
-        if has_id {
+        if !request.dry_run {
             let backup_number = self.newest_backup_number(request).await?;
             job.restore_id = new_restore_id(backup_number.unwrap_or(0), job.treatment);
             job.can_be_undone = backup_number.is_some();
@@ -258,15 +252,11 @@ impl UserRestore {
             None => self.check_users(&request.users)?,
         }
 
-        if !request.with_partners {
-            return Ok(());
-        }
-        if has_copies {
+        if request.with_partners && has_copies {
             let problem = "cannot be combined with as_user or only_database";
             return Err(Failure::invalid_field("with_partners", problem));
         }
-        self.cluster
-            .check_feature_level(feature_level::TRANSACTIONS)
+        Ok(())
     }
 
     fn check_users(&self, users: &[UserToRestore]) -> Result<(), Failure> {

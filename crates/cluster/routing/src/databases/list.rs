@@ -35,8 +35,7 @@ impl Databases {
         let page_token = std::mem::take(&mut request.page_token);
 
         let is_first_page = page_token.is_empty();
-        let first_shard_count = self.cluster.require_info()?.first_shard_count;
-        let mut remaining = ranges_of(page_token, first_shard_count)
+        let mut remaining = ranges_of(page_token)
             .ok_or_else(|| Failure::invalid_field("page_token", "is not one that a page gave"))?;
 
         // One user's databases are all in one slot, where the user's name serves as a prefix.
@@ -56,9 +55,11 @@ impl Databases {
         let databases = self
             .list_page(principal, &request, &user, &mut remaining, deadline)
             .await?;
+        // Without any range left, this is encoded as the empty token.
+        let position = SqlListPosition { ranges: remaining };
         Ok(SqlListResponse {
             databases,
-            next_page_token: self.page_token_of(remaining)?,
+            next_page_token: position.encode_to_vec().into(),
         })
     }
 
@@ -143,30 +144,10 @@ impl Databases {
             size => (size as usize).min(size_max),
         }
     }
-
-    /// Returns the token that continues with these ranges. It is empty if there are none.
-    fn page_token_of(&self, remaining: Vec<SqlListRange>) -> Result<Bytes, Failure> {
-        let Some(SqlListRange {
-            slots: Some(next_slots),
-            after,
-        }) = remaining.last().cloned()
-        else {
-            return Ok(Bytes::new());
-        };
-
-        // Nodes of version 0.1 only read `shard_id` and `after`.
-        let (shard_id, _) = self.router.shard_map()?.find(next_slots.first);
-        let position = SqlListPosition {
-            shard_id,
-            after,
-            ranges: remaining,
-        };
-        Ok(position.encode_to_vec().into())
-    }
 }
 
 /// Returns what is left to list, with the next range last; `None` if the token is invalid.
-fn ranges_of(token: Bytes, first_shard_count: u32) -> Option<Vec<SqlListRange>> {
+fn ranges_of(token: Bytes) -> Option<Vec<SqlListRange>> {
     if token.is_empty() {
         return Some(vec![whole_range(SlotRange::ALL)]);
     }
@@ -174,14 +155,8 @@ fn ranges_of(token: Bytes, first_shard_count: u32) -> Option<Vec<SqlListRange>> 
         return None;
     }
 
-    let position = SqlListPosition::decode(token).ok()?;
-    let ranges = if position.ranges.is_empty() {
-        ranges_of_old_token(position, first_shard_count)?
-    } else {
-        position.ranges
-    };
-
-    if ranges.len() > TOKEN_RANGES_MAX {
+    let ranges = SqlListPosition::decode(token).ok()?.ranges;
+    if ranges.is_empty() || ranges.len() > TOKEN_RANGES_MAX {
         return None;
     }
     for range in &ranges {
@@ -189,31 +164,6 @@ fn ranges_of(token: Bytes, first_shard_count: u32) -> Option<Vec<SqlListRange>> 
             return None;
         }
     }
-    Some(ranges)
-}
-
-/// Converts a token of version 0.1, which names a shard instead of ranges. What is left is the rest
-/// of that shard, and all later slots. Returns `None` if the cluster began without such a shard.
-fn ranges_of_old_token(
-    position: SqlListPosition,
-    first_shard_count: u32,
-) -> Option<Vec<SqlListRange>> {
-    if !(1..=first_shard_count).contains(&position.shard_id) {
-        return None;
-    }
-    let shard_slots = SlotRange::at_founding(position.shard_id, first_shard_count);
-
-    let mut ranges = Vec::new();
-    if position.shard_id < first_shard_count {
-        ranges.push(whole_range(SlotRange {
-            first: shard_slots.last + 1,
-            ..SlotRange::ALL
-        }));
-    }
-    ranges.push(SqlListRange {
-        slots: Some(shard_slots),
-        after: position.after,
-    });
     Some(ranges)
 }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cirrus_platform::retry::RetryPolicy;
-use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{LeaderView, Node, Recipient, Shard};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -217,27 +217,9 @@ impl Router {
         }
 
         match &view.leader {
-            Some(_) if view.is_here => None,
-            Some(node) => Some(self.cluster.recipient(node)),
-            None => self.guess_leader(shard_id),
+            Some(node) if !view.is_here => Some(self.cluster.recipient(node)),
+            _ => None,
         }
-    }
-
-    /// Returns a random other node, if this one has no other way to learn who leads the shard.
-    fn guess_leader(&self, shard_id: u32) -> Option<Recipient> {
-        let leaders_are_reported = self.replication.feature_level() >= feature_level::LAYOUT;
-        if leaders_are_reported || self.replication.shard(shard_id).is_some() {
-            return None;
-        }
-
-        // Nodes of version 0.1 do not report what they lead. Any of them either serves the request
-        // or names the leader.
-        let mut others = self.cluster.members();
-        others.remove(&self.cluster.node_id());
-
-        // An empty range would panic. Without other nodes, position 0 finds nothing.
-        let position = rand::random_range(0..others.len().max(1));
-        others.values().nth(position).map(Recipient::from)
     }
 
     /// From now on, refuses requests to shards without a leader at once, since the node is

@@ -28,7 +28,7 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::ReadConsistency;
-use cirrus_proto::{Failure, Principal, feature_level};
+use cirrus_proto::{Failure, Principal};
 use cirrus_replication::{OwnedSnapshot, Shard};
 use futures::future::{BoxFuture, try_join_all};
 use prost::Message as _;
@@ -151,9 +151,6 @@ impl Router {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Option<reply::Kind>, Failure>> {
         Box::pin(async move {
-            if self.replication.feature_level() < feature_level::TRANSACTIONS {
-                return Ok(None);
-            }
             let Ok(_permit) = self.lock_free.admit(command.principal()) else {
                 self.lock_free.given_up.increment(1);
                 return Ok(None);

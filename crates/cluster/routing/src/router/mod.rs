@@ -9,7 +9,7 @@
 //! | `load_shedding` | refuses the requests that would not be answered in time |
 //! | `lock_free` | answers reads that need several shards without locks, if it can |
 //! | `fetch_budget` | bounds the memory of those reads |
-//! | `shard_map`, `command_shard` | find the shard of a key or a command, and follow splits |
+//! | `shard_map` | finds the shard of a key or a command, and follows splits |
 //! | `catalog` | asks and changes the catalog, and makes all shards require a change |
 //!
 //! All rare or slow branches return boxed futures. Every request's future is as large as its
@@ -17,7 +17,6 @@
 //! (docs/decisions/0054).
 
 mod catalog;
-pub(crate) mod command_shard;
 mod fetch_budget;
 mod kills;
 mod large_replies;
@@ -41,7 +40,6 @@ use cirrus_proto::internal::v1::{
 use cirrus_proto::v1::{ReadConsistency, RedisRoute};
 use cirrus_proto::{
     CALLER_METADATA, CATALOG_SHARD, FORWARDED_METADATA, Failure, Principal, Reason, ShardMap,
-    feature_level,
 };
 use cirrus_replication::{
     DiskHealth, Executed, Node, PipelineId, Recipient, Replication, Shard, Submitted,
@@ -463,7 +461,7 @@ impl Router {
         };
 
         // The replica has deferred the query, since it cannot answer it alone.
-        let command = self.read_call_of(query, seed, missed)?;
+        let command = Self::read_call_of(query, seed, missed)?;
         let outcome = self
             .read_on_leader(shard_id, command, deadline, may_forward)
             .await;
@@ -502,20 +500,14 @@ impl Router {
         })
     }
 
-    /// Turns a deferred query into the command that runs it again. That is only possible for a
-    /// call, and only in a cluster that has transactions across shards.
+    /// Turns a deferred query into the command that runs it again.
     fn read_call_of(
-        &self,
         query: &Query,
         seed: Seed,
         missed: Vec<RemoteRead>,
     ) -> Result<Command, Failure> {
-        let level = self.replication.feature_level();
-        let request = match &query.kind {
-            Some(query::Kind::Call(request)) if level >= feature_level::TRANSACTIONS => request,
-            // A new node assumes the first level until it has read the catalog.
-            _ if level < feature_level::LAYOUT => return Err(Failure::unknown_feature_level()),
-            _ => return Err(Failure::cross_shard()),
+        let Some(query::Kind::Call(request)) = &query.kind else {
+            return Err(Failure::internal("only calls can be deferred"));
         };
 
         let read_call = ReadCall {

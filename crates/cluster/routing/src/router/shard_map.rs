@@ -9,15 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use cirrus_kv::{describe, sessions, slots_of_command};
+use cirrus_kv::slots_of_command;
 use cirrus_proto::internal::v1::{Command, StoredLayout};
 use cirrus_proto::v1::SlotRange;
-use cirrus_proto::{Failure, Reason, ShardMap, feature_level, routing};
+use cirrus_proto::{Failure, ShardMap, routing};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::Router;
-use super::command_shard::shard_of_command;
 
 /// How long a request waits for this node's catalog to learn of a split. After that, its client
 /// should ask another node.
@@ -69,63 +68,9 @@ impl Router {
     /// Returns a command's home: the shard of its first key, or else of its first database.
     ///
     /// # Errors
-    /// INVALID_FIELD if the command has neither; NOT_READY. Before feature level 3, CROSS_SHARD if
-    /// it names several shards, since a leader of version 0.2 would take all keys for its own.
+    /// INVALID_FIELD if the command has neither; NOT_READY.
     pub fn shard_of_command(&self, command: &Command) -> Result<u32, Failure> {
-        let map = self.map()?;
-        let scope = describe(command).scope();
-        let level = self.replication.feature_level();
-
-        // With transactions across shards, it does not matter where the other keys are.
-        if scope.may_have_several()
-            && level >= feature_level::TRANSACTIONS
-            && let Some(home_slots) = scope.slots().next()
-        {
-            let (home_id, _) = map.load().find(home_slots.first);
-            return Ok(home_id);
-        }
-
-        let common_shard = shard_of_command(command, &map.load());
-        let failure = match common_shard {
-            Ok(shard_id) => return Ok(shard_id),
-            // A new node assumes the first level until it has read the catalog.
-            Err(failure)
-                if failure.reason == Reason::CrossShard && level < feature_level::LAYOUT =>
-            {
-                Failure::unknown_feature_level()
-            }
-            Err(failure) => failure,
-        };
-
-        let Some(home_slots) = self.slots_of_earlier_reply(command)? else {
-            return Err(failure);
-        };
-        let (home_id, _) = map.load().find(home_slots.first);
-        Ok(home_id)
-    }
-
-    /// A command whose keys are in several shards may have run before a split or a restore
-    /// separated them. The shard of its first key then still has the reply. Returns that key's
-    /// slots, or `None` if there can be no such reply.
-    fn slots_of_earlier_reply(&self, command: &Command) -> Result<Option<SlotRange>, Failure> {
-        let is_restored = self.cluster.layout().origin().is_some();
-        let first_shard_count = self.cluster.require_info()?.first_shard_count;
-
-        let mut slots = slots_of_command(command);
-        let Some(home_slots) = slots.next() else {
-            return Ok(None);
-        };
-        // Replies are only stored under a request id.
-        if sessions::request_id(command).is_none() {
-            return Ok(None);
-        }
-
-        let founding_shard =
-            |slots: SlotRange| routing::shard_of_slot(slots.first as u16, first_shard_count);
-        let home_at_founding = founding_shard(home_slots);
-        let may_have_been_together =
-            is_restored || slots.all(|other| founding_shard(other) == home_at_founding);
-        Ok(may_have_been_together.then_some(home_slots))
+        home_shard(command, &self.map()?.load())
     }
 
     /// Adds the layout's splits to the map, until it has `shard_count` shards or no further split
@@ -274,4 +219,133 @@ impl Router {
 fn parent_of(shard_id: u32, layout: &StoredLayout, first_shard_count: u32) -> Option<u32> {
     let split_index = shard_id.checked_sub(first_shard_count + 1)?;
     layout.begun_splits().nth(split_index as usize)
+}
+
+#[inline]
+fn home_shard(command: &Command, map: &ShardMap) -> Result<u32, Failure> {
+    let Some(home_slots) = slots_of_command(command).next() else {
+        return Err(Failure::invalid_field("operations", "must name a key"));
+    };
+    let (shard_id, _) = map.find(home_slots.first);
+    Ok(shard_id)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use bytes::Bytes;
+    use cirrus_proto::Reason;
+    use cirrus_proto::internal::v1::SqlExecute;
+    use cirrus_proto::internal::v1::command::Kind;
+    use cirrus_proto::routing::shard_of_key;
+    use cirrus_proto::v1::{
+        BatchRequest, Compare, GetRequest, PutRequest, SqlDatabase, SqlExecuteRequest,
+        TransactOperation, TransactRequest, WriteOperation, transact_operation, write_operation,
+    };
+
+    use super::*;
+
+    fn shard(kind: Kind) -> Result<u32, Failure> {
+        home_shard(&Command::own(kind), &ShardMap::even(8))
+    }
+
+    fn batch(keys: &[&'static str]) -> Kind {
+        let operation = |key: &&'static str| {
+            let put = PutRequest {
+                key: Bytes::from_static(key.as_bytes()),
+                ..PutRequest::default()
+            };
+            WriteOperation {
+                operation: Some(write_operation::Operation::Put(put)),
+            }
+        };
+        Kind::Batch(BatchRequest {
+            operations: keys.iter().map(operation).collect(),
+            request_id: None,
+        })
+    }
+
+    #[test]
+    fn a_tagged_batch_goes_to_the_shard_of_its_tag() {
+        assert_eq!(
+            shard(batch(&["{u1}.a", "{u1}.b", "u1"])).unwrap(),
+            shard_of_key(b"u1", 8)
+        );
+    }
+
+    fn execute(user: &'static str) -> SqlExecuteRequest {
+        let database = SqlDatabase {
+            user: Bytes::from_static(user.as_bytes()),
+            dbname: "d".to_owned(),
+            ..SqlDatabase::default()
+        };
+        SqlExecuteRequest {
+            database: Some(database),
+            ..SqlExecuteRequest::default()
+        }
+    }
+
+    fn mixed(users: &[&'static str], keys: &[&'static str]) -> Kind {
+        let Kind::Batch(mut batch) = batch(keys) else {
+            unreachable!("a batch")
+        };
+        let sql = |user: &&'static str| WriteOperation {
+            operation: Some(write_operation::Operation::Sql(execute(user))),
+        };
+        batch.operations.extend(users.iter().map(sql));
+        Kind::Batch(batch)
+    }
+
+    #[test]
+    fn databases_lie_where_their_users_keys_lie() {
+        for kind in [
+            Kind::SqlExecute(SqlExecute {
+                request: Some(execute("u1")),
+                ..SqlExecute::default()
+            }),
+            mixed(&["u1"], &[]),
+            mixed(&["u1", "u1"], &["{u1}.a", "u1"]),
+        ] {
+            assert_eq!(shard(kind).unwrap(), shard_of_key(b"u1", 8));
+        }
+        // The brace in the user's name ends the hash tag early, so that it is only "a".
+        assert_eq!(
+            shard(mixed(&["a}b"], &["{a}"])).unwrap(),
+            shard_of_key(b"a", 8)
+        );
+        assert_eq!(
+            shard(mixed(&["bar"], &["foo"])).unwrap(),
+            shard_of_key(b"foo", 8)
+        );
+    }
+
+    #[test]
+    fn a_transaction_goes_to_the_shard_of_its_first_comparison() {
+        let get = GetRequest {
+            key: Bytes::from_static(b"bar"),
+            ..GetRequest::default()
+        };
+        let transact = |compared: &'static [u8]| {
+            Kind::Transact(TransactRequest {
+                compare: vec![Compare {
+                    key: Bytes::from_static(compared),
+                    ..Compare::default()
+                }],
+                failure: vec![TransactOperation {
+                    operation: Some(transact_operation::Operation::Get(get.clone())),
+                }],
+                ..TransactRequest::default()
+            })
+        };
+        assert_eq!(shard(transact(b"{bar}1")).unwrap(), shard_of_key(b"bar", 8));
+        assert_eq!(shard(transact(b"foo")).unwrap(), shard_of_key(b"foo", 8));
+    }
+
+    #[test]
+    fn a_request_without_keys_goes_nowhere() {
+        for empty in [batch(&[]), Kind::Transact(TransactRequest::default())] {
+            assert_eq!(shard(empty).unwrap_err().reason, Reason::InvalidField);
+        }
+    }
 }

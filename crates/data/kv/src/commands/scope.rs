@@ -95,16 +95,6 @@ impl<'r> Scope<'r> {
             None => &[],
         }
     }
-
-    /// Whether there may be more than one key or database.
-    #[inline]
-    pub fn may_have_several(self) -> bool {
-        match self {
-            Scope::Keys(_, more_keys) => !more_keys.is_empty(),
-            Scope::Writes(_) | Scope::Transact(_) => true,
-            Scope::Database(_) | Scope::Slots(_) | Scope::Shard => false,
-        }
-    }
 }
 
 fn write_key(operation: &WriteOperation) -> Option<&Bytes> {

@@ -26,21 +26,20 @@ use super::{CALLER_HASH_BYTES, credentials_of, layout};
 use crate::effect;
 
 /// Where a batch stores small replies.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SmallReplies {
     /// In their session's record.
     Inline,
     /// Each in a record of its own, as a cluster that encrypts must: that record is sealed with its
     /// user's key, so that it vanishes when the user is erased.
+    #[default]
     OwnRecords,
 }
 
 /// The sessions to which the commands of one batch have added requests. They are newer than what
 /// the state and the overlay have, so each transaction of the batch must
 /// [know them](crate::Transaction::set_open_sessions).
-///
-/// Version 0.2 cannot read what they write, so they need feature level 3.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct OpenSessions {
     small_replies: SmallReplies,
     /// In the order of their first requests.
@@ -84,7 +83,7 @@ pub(super) struct Addition {
 }
 
 impl Addition {
-    pub(super) fn add_to(self, session: &mut Session) {
+    fn add_to(self, session: &mut Session) {
         debug_assert!(
             self.sequence >= session.acknowledged_below && session.find(self.sequence).is_none(),
             "an admitted sequence is neither acknowledged nor kept"

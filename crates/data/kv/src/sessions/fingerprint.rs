@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256};
 
 use crate::describe;
 
-/// Returns the 64-bit hash of a command without its request id, which feature level 3 stores.
+/// Returns the 64-bit hash of a command without its request id.
 ///
 /// It need not withstand an attacker: only requests of one session are ever compared, so a caller
 /// who constructs a collision gets one of its own earlier replies, and nothing runs twice.
@@ -20,16 +20,12 @@ pub(super) fn short_to_bytes(fingerprint: u64) -> Bytes {
     Bytes::copy_from_slice(&fingerprint.to_be_bytes())
 }
 
-/// Returns the SHA-256 of a command without its request id, which is all that version 0.2 knows.
-pub(super) fn long(command: &Command) -> Bytes {
-    Bytes::copy_from_slice(&Sha256::digest(contents(command)))
-}
-
 /// Whether a stored fingerprint, of either length, is that of this command.
 pub(super) fn matches(stored: &[u8], command: &Command) -> bool {
     match <[u8; 8]>::try_from(stored) {
         Ok(stored) => u64::from_be_bytes(stored) == short(command),
-        Err(_) => long(command) == stored,
+        // Versions 0.2 and 0.3 may have stored a SHA-256.
+        Err(_) => Sha256::digest(contents(command))[..] == *stored,
     }
 }
 
@@ -41,7 +37,23 @@ fn contents(command: &Command) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use cirrus_proto::internal::v1::command::Kind;
+    use cirrus_proto::v1::IncrementRequest;
+
     use super::*;
+
+    #[test]
+    fn a_sha_256_from_an_earlier_version_identifies_its_request() {
+        let increment = |delta| {
+            Command::own(Kind::Increment(IncrementRequest {
+                delta,
+                ..IncrementRequest::default()
+            }))
+        };
+        let stored = Sha256::digest(contents(&increment(1)));
+        assert!(matches(&stored, &increment(1)));
+        assert!(!matches(&stored, &increment(2)));
+    }
 
     /// Fingerprints are stored, so a new version of the library must not change them.
     #[test]

@@ -11,7 +11,7 @@
 //! | `04` · hash of the user | the list |
 //! | `05` · minute · hash of the user | empty: the index by which idle lists are found |
 //!
-//! A list may name replies that are gone already. Version 0.1 ignores these keys.
+//! A list may name replies that are gone already.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -20,13 +20,12 @@
 //! 1. [`admit`] reads the session. Reply 10 is neither kept nor acknowledged, so the request is
 //!    new.
 //! 2. The command is evaluated.
-//! 3. [`remember`], in the same transaction, stores reply 10, removes reply 8, writes the session,
-//!    and moves its idle index entry if the minute changed.
+//! 3. [`remember`], in the same transaction, keeps reply 10.
+//! 4. At the batch's end, its [`OpenSessions`] remove reply 8, write the session, and move its idle
+//!    index entry if the minute changed.
 //!
-//! That is one read and three writes for each request, which is how version 0.2 must find them in
-//! the log. From feature level 3 on, a batch has [`OpenSessions`]: it reads and writes each session
-//! once for all its requests (`batch`), and small replies are a part of the session's record
-//! (`session`). Both ways give the same answers, and each reads what the other has stored.
+//! So a batch reads and writes each session once for all its requests (`batch`). Unless the cluster
+//! encrypts, small replies are a part of the session's record (`session`).
 //!
 //! The session is then {acknowledged_below 9, kept_sequences [9, 10]}, and [`admit`] decides like
 //! this:
@@ -162,8 +161,8 @@ pub fn admit(transaction: &mut Transaction<'_>, command: &Command) -> Result<Adm
 /// it. Does nothing for a command without an id. The record does not count towards the write-set
 /// limit, so that a command with an id can write as much as one without.
 ///
-/// If the transaction has [`OpenSessions`], the change to the session is not written, but must be
-/// [taken](Transaction::take_remembered) and added to them.
+/// The change to the session is not written, but must be [taken](Transaction::take_remembered) and
+/// added to the batch's [`OpenSessions`].
 pub fn remember(
     transaction: &mut Transaction<'_>,
     command: &Command,
@@ -202,10 +201,7 @@ pub fn remember(
         inline,
     };
 
-    match found {
-        Found::Loaded(session) if open.is_none() => write_session(transaction, *session, addition),
-        found => transaction.set_remembered(Remembered { found, addition }),
-    }
+    transaction.set_remembered(Remembered { found, addition });
     Ok(())
 }
 
@@ -217,11 +213,7 @@ fn write_reply(
     session: &Session,
     encoded: Bytes,
 ) -> Result<(), Failure> {
-    // Without open sessions, the next leader may be of version 0.2.
-    let fingerprint = match transaction.open_sessions() {
-        Some(_) => fingerprint::short_to_bytes(fingerprint::short(command)),
-        None => fingerprint::long(command),
-    };
+    let fingerprint = fingerprint::short_to_bytes(fingerprint::short(command));
     let reply_bytes = encoded.len();
     let stored = StoredReply {
         fingerprint,
@@ -237,16 +229,6 @@ fn write_reply(
         large_replies::add(transaction, user, key, reply_bytes, acknowledged)?;
     }
     Ok(())
-}
-
-/// Writes a session with one more request, as a part of that request's own effects.
-fn write_session(transaction: &mut Transaction<'_>, mut session: Session, addition: Addition) {
-    addition.add_to(&mut session);
-
-    let now_ms = transaction.now_ms();
-    session.store(now_ms, 1, &mut |key, value| {
-        transaction.write_unlimited(Table::Sessions, key, value);
-    });
 }
 
 /// Removes idle sessions as far as the budget allows. Returns whether some are left. If a session

@@ -286,7 +286,7 @@ impl Session {
     }
 }
 
-/// Returns `None` for no replies, so that such a session is stored as version 0.2 stores it.
+/// Returns `None` for no replies, so that such a session stores no empty message.
 fn encode_inline(replies: &[InlineReply]) -> Option<InlineReplies> {
     if replies.is_empty() {
         return None;

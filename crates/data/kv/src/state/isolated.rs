@@ -52,9 +52,6 @@ pub trait IsolatedView: View {
     /// Returns the limit that the transaction has exceeded, if any.
     fn refusal(&self) -> Option<&Failure>;
 
-    /// Whether the cluster's feature level is too low for transactions across shards.
-    fn is_confined_to_shard(&self) -> bool;
-
     /// Whether these slots belong to this shard.
     fn has_slots(&self, slots: SlotRange) -> bool;
 

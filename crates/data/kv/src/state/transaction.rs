@@ -269,13 +269,6 @@ impl<'v> Transaction<'v> {
         self.isolation?.remote_stored_bytes(table, key, owner)
     }
 
-    /// Whether the cluster's feature level is too low for transactions across shards, because an
-    /// upgrade is not complete. This does not depend on the number of shards.
-    pub fn is_confined_to_shard(&self) -> bool {
-        self.isolation
-            .is_some_and(IsolatedView::is_confined_to_shard)
-    }
-
     /// Returns the view through which an [isolated](Self::isolated) command sees the cluster.
     #[inline]
     pub(crate) fn isolation(&self) -> Option<&'v dyn IsolatedView> {
@@ -350,11 +343,11 @@ impl<'v> Transaction<'v> {
         self.scheduling
     }
 
-    /// Makes the command use the sessions of its batch, instead of writing its session itself. Call
+    /// Makes the command use the sessions of its batch. Call
     /// [`take_remembered`](Self::take_remembered) before [`finish`](Self::finish).
     #[inline]
-    pub fn set_open_sessions(&mut self, open_sessions: Option<&'v OpenSessions>) {
-        self.open_sessions = open_sessions;
+    pub fn set_open_sessions(&mut self, open_sessions: &'v OpenSessions) {
+        self.open_sessions = Some(open_sessions);
     }
 
     /// Returns what the command adds to its session. That must be [added](OpenSessions::add) to the

@@ -174,9 +174,9 @@ pub fn skip_if_remote(scope: Scope<'_>, transaction: &Transaction<'_>) {
 /// Returns the view of a run that can use other shards.
 #[inline]
 fn isolation_among_shards<'v>(transaction: &Transaction<'v>) -> Option<&'v dyn IsolatedView> {
-    transaction.isolation().filter(|isolation| {
-        !isolation.is_confined_to_shard() && !isolation.has_slots(SlotRange::ALL)
-    })
+    transaction
+        .isolation()
+        .filter(|isolation| !isolation.has_slots(SlotRange::ALL))
 }
 
 /// Describes missed entries by the call's keys. Returns `None` if that is not possible for all.

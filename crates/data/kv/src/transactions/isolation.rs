@@ -29,16 +29,6 @@ const BLOCKED_USERS_MAX: usize = 1024;
 /// In place of a user's name, for what concerns all users.
 const ALL_USERS: &[u8] = &[];
 
-/// Where a shard ends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Boundary {
-    /// The shard's slots.
-    pub slots: SlotRange,
-    /// Whether the cluster's feature level allows transactions across shards. If not, a scan sees
-    /// only this shard.
-    pub is_open: bool,
-}
-
 /// The locks that are in a command's way.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Blocked {
@@ -87,7 +77,7 @@ pub struct Isolation<'v> {
     /// Whether the shard still stores keys that a split has given to another one.
     has_leftovers: bool,
     now_ms: u64,
-    boundary: Boundary,
+    shard_slots: SlotRange,
     scope: Scope<'v>,
     /// The user of the request's first key. Most of its keys have this one, and need no further
     /// check.
@@ -153,7 +143,7 @@ impl<'v> Isolation<'v> {
     pub fn new(
         local: &'v dyn View,
         head: &ShardHead,
-        boundary: Boundary,
+        shard_slots: SlotRange,
         scope: Scope<'v>,
     ) -> Self {
         let home_user = match scope {
@@ -166,7 +156,7 @@ impl<'v> Isolation<'v> {
             lock_buckets: head.lock_buckets,
             has_leftovers: head.own_slots.is_some_and(|slots| slots.has_leftovers),
             now_ms: head.clock_ms,
-            boundary,
+            shard_slots,
             scope,
             home_user,
             remote: None,
@@ -216,7 +206,7 @@ impl<'v> Isolation<'v> {
         let Some(neighbour_slots) = self.neighbour_slots.get() else {
             return false;
         };
-        let Some(halves) = self.boundary.slots.halves() else {
+        let Some(halves) = self.shard_slots.halves() else {
             return false;
         };
 
@@ -381,7 +371,7 @@ impl<'v> Isolation<'v> {
     #[inline]
     fn is_remote_user(&self, user: &[u8]) -> bool {
         // A cluster's only shard need not find out anybody's slot.
-        let slots = self.boundary.slots;
+        let slots = self.shard_slots;
         user != self.home_user && slots != SlotRange::ALL && !slots.has_key(user)
     }
 
@@ -483,7 +473,7 @@ impl<'v> Isolation<'v> {
 
     /// Discards the run if any user is locked.
     fn check_all_users(&self) -> Result<(), ViewError> {
-        self.note_neighbour_slots(self.boundary.slots);
+        self.note_neighbour_slots(self.shard_slots);
         for bucket in 0..locks::RANGE_BUCKET {
             self.check_bucket(bucket, ALL_USERS, |_| true)?;
         }
@@ -542,7 +532,7 @@ impl<'v> Isolation<'v> {
         }
         // A run with a fixed time must lock its range in this shard like that in any other.
         if sees_whole_shard && only_user.is_none() && self.fixed_time_ms().is_some() {
-            let own_slots = self.boundary.slots;
+            let own_slots = self.shard_slots;
             parts.push(RemotePart::of_slots(own_slots.first, own_slots.last));
         }
 
@@ -561,16 +551,12 @@ impl<'v> Isolation<'v> {
             }
         }
 
-        // Without transactions across shards, a scan sees only this shard.
-        if !self.boundary.is_open {
-            return Ok(Vec::new());
-        }
         Ok(parts)
     }
 
     /// Returns the slots below this shard's and those above them, for all users.
     fn all_other_slots(&self) -> Vec<RemotePart<'static>> {
-        let own_slots = self.boundary.slots;
+        let own_slots = self.shard_slots;
         let mut parts = Vec::new();
         if own_slots.first > 0 {
             parts.push(RemotePart::of_slots(0, own_slots.first - 1));
@@ -645,7 +631,7 @@ impl<'v> Isolation<'v> {
     ) -> Result<(), ViewError> {
         self.local
             .scan(Table::Data, start, end, &mut |key, stored| {
-                let is_leftover = self.has_leftovers && !self.boundary.slots.has_key(key);
+                let is_leftover = self.has_leftovers && !self.shard_slots.has_key(key);
                 visit(key, if is_leftover { &[] } else { stored })
             })
     }
@@ -769,12 +755,8 @@ impl IsolatedView for Isolation<'_> {
         self.remote?.refusal.as_ref()
     }
 
-    fn is_confined_to_shard(&self) -> bool {
-        !self.boundary.is_open
-    }
-
     fn has_slots(&self, slots: SlotRange) -> bool {
-        self.boundary.slots.covers(slots)
+        self.shard_slots.covers(slots)
     }
 
     fn skip_run(&self) {

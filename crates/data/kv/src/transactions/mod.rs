@@ -36,7 +36,7 @@ mod settling;
 pub use self::clocks::{Clocks, FOLLOWED_GAP_MAX_MS};
 pub use self::contested::Contested;
 pub use self::footprint::{Footprint, lock_name_of_user};
-pub use self::isolation::{Blocked, Boundary, Interruption, Isolation};
+pub use self::isolation::{Blocked, Interruption, Isolation};
 pub use self::lock_free::{FetchedData, Stalls, WatchedData};
 pub use self::needs::{Needs, answer_bytes_max};
 pub use self::recent_writes::RecentWrites;

@@ -6,8 +6,8 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use cirrus_kv::sessions::{self, Admission};
-use cirrus_kv::{ExpiryCheck, MemoryShard, ShardHead, View, evaluate, validate};
+use cirrus_kv::sessions::{self, Admission, OpenSessions, SmallReplies};
+use cirrus_kv::{ExpiryCheck, MemoryShard, ShardHead, Transaction, View, evaluate, validate};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
     Command, Reply, StoredValue, SweepExpired, SweepOutcome, Table, reply,
@@ -18,6 +18,27 @@ use cirrus_proto::v1::{
 };
 use cirrus_proto::{Failure, Reason};
 use prost::Message;
+
+/// Lets `work` evaluate the only command of a batch, and applies the batch unless that fails.
+pub fn run_alone<T>(
+    memory: &mut MemoryShard,
+    command: &Command,
+    work: impl FnOnce(&mut Transaction<'_>) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    let mut open = OpenSessions::new(SmallReplies::OwnRecords);
+    let mut transaction = memory.begin();
+    transaction.set_open_sessions(&open);
+    let outcome = work(&mut transaction)?;
+
+    let remembered = transaction.take_remembered();
+    let (mut effects, head) = transaction.finish();
+    if let Some(remembered) = remembered {
+        open.add(command, remembered);
+    }
+    effects.extend(open.close(head.clock_ms));
+    memory.apply(effects, head);
+    Ok(outcome)
+}
 
 pub struct Shard {
     pub memory: MemoryShard,
@@ -48,7 +69,7 @@ impl Shard {
         self.memory.head = ShardHead::load(&self.memory.view)?;
         self.memory.advance_to(self.now_ms);
 
-        let reply = self.memory.try_run(|transaction| {
+        let reply = run_alone(&mut self.memory, &command, |transaction| {
             if let Admission::Repeat(reply) = sessions::admit(transaction, &command)? {
                 return Ok(*reply);
             }

@@ -215,38 +215,6 @@ fn the_stored_stash_is_bounded_and_can_always_be_emptied() {
 }
 
 #[test]
-fn the_stash_in_memory_is_bounded() {
-    let mut shard = Shard::with_limits(cirrus_proto::limits::Limits {
-        call_cpu_ms: 20_000,
-        ..Default::default()
-    });
-    shard.is_upgrading = true;
-    for body in [
-        "for i = 1, 100 do _stashput(i, ('x'):rep(1000000)) end return 1",
-        "for i = 1, 100 do _stashputcat('a', ('x'):rep(1000000)) end return 1",
-        "for i = 1, 100000 do _stashput(i, '') end return 1",
-        "for i = 1, 1000000 do _stashput(i, '') _stashout(i) end return 1",
-        "for i = 1, 100 do _stashput(i .. ('x'):rep(1000000), '') _stashvanish() end return 1",
-    ] {
-        let (reason, message) = failed(shard.run(body));
-        assert_eq!(reason, Reason::WriteSetTooLarge, "{body}: {message}");
-        assert!(message.contains("the stash would hold"), "{message}");
-        let left =
-            shard.run("local n = 0 _stashforeach(function() n = n + 1 return true end) return n");
-        assert_eq!(left.as_deref(), Ok("0"), "{body}");
-    }
-    // If the stash is full, a script can catch the error, and can still remove entries.
-    let full =
-        "local n = 0 while pcall(_stashput, n, ('x'):rep(1000000)) do n = n + 1 end return n";
-    assert_eq!(shard.run(full).as_deref(), Ok("16"));
-    assert_eq!(
-        shard.run("return tostring(_stashvanish())").as_deref(),
-        Ok("true")
-    );
-    assert_eq!(shard.run(full).as_deref(), Ok("16"));
-}
-
-#[test]
 fn nothing_leaks_through_globals_or_the_prelude() {
     let mut shard = Shard::new();
     for body in [

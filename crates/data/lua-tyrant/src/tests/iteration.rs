@@ -203,21 +203,11 @@ fn an_error_of_a_callback_fails_the_call() {
     );
 }
 
-/// Runs a test with the stored stash, and with the one in memory that is used during an upgrade.
-fn with_each_stash(create: fn() -> Shard, test: impl Fn(Shard)) {
-    for is_upgrading in [false, true] {
-        let mut shard = create();
-        shard.is_upgrading = is_upgrading;
-        test(shard);
-    }
-}
-
 #[test]
-fn the_stash_is_stored_unless_an_old_node_would_have_to_store_it() {
-    with_each_stash(Shard::new, |mut shard| {
-        shard.run("_stashput('a', 1) return 1").unwrap();
-        assert_eq!(shard.effects == 0, shard.is_upgrading);
-    });
+fn the_stash_is_stored() {
+    let mut shard = Shard::new();
+    shard.run("_stashput('a', 1) return 1").unwrap();
+    assert_ne!(shard.effects, 0);
 }
 
 #[test]
@@ -258,11 +248,10 @@ fn the_stash_is_shared_by_calls() {
             "0",
         ),
     ];
-    with_each_stash(Shard::new, |mut shard| {
-        for (body, expected) in steps {
-            assert_eq!(shard.run(body).as_deref(), Ok(expected), "{body}");
-        }
-    });
+    let mut shard = Shard::new();
+    for (body, expected) in steps {
+        assert_eq!(shard.run(body).as_deref(), Ok(expected), "{body}");
+    }
     misuses(&[
         ("_stashput('a')", "_stashput: expected 2 arguments, got 1"),
         (
@@ -284,10 +273,7 @@ fn the_stash_is_shared_by_calls() {
 
 #[test]
 fn a_failed_call_leaves_the_stash_as_it_was() {
-    with_each_stash(Shard::hurried, fail_after_writes);
-}
-
-fn fail_after_writes(mut shard: Shard) {
+    let mut shard = Shard::hurried();
     let list = "local s = '' _stashforeach(function(k, v) s = s .. k .. '=' .. v .. ' ' return \
                 true end) return s";
     shard
@@ -309,10 +295,7 @@ fn fail_after_writes(mut shard: Shard) {
 
 #[test]
 fn a_dry_run_leaves_the_stash_as_it_was() {
-    with_each_stash(Shard::new, write_in_dry_run);
-}
-
-fn write_in_dry_run(mut shard: Shard) {
+    let mut shard = Shard::new();
     assert_eq!(
         shard.run("_stashput('a', 1) return 'ok'").as_deref(),
         Ok("ok")

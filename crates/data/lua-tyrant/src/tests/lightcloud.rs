@@ -365,15 +365,15 @@ fn what_is_no_list_and_no_counter_is_told_apart_from_none() {
     cloud.refuses("counter_incr", &[], "NOT_A_NUMBER", "");
 }
 
-/// If a key cannot be reached, for example because it is in another shard, the call must fail, and
+/// If a key cannot be reached, for example for lack of a permission, the call must fail, and
 /// not treat the key as missing.
 #[test]
 fn a_key_that_cannot_be_reached_is_no_missing_key() {
     let mut cloud = Cloud::new();
     cloud.shard.key = Bytes::from_static(ELSEWHERE);
-    cloud.refuses("get", &[], "CROSS_SHARD", "");
-    cloud.refuses("delete", &[], "CROSS_SHARD", "");
-    cloud.refuses("incr", &[], "CROSS_SHARD", "");
+    cloud.refuses("get", &[], "PERMISSION_DENIED", "");
+    cloud.refuses("delete", &[], "PERMISSION_DENIED", "");
+    cloud.refuses("incr", &[], "PERMISSION_DENIED", "");
 }
 
 #[test]

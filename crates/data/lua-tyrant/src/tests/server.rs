@@ -70,7 +70,7 @@ fn calls_by_name() {
 }
 
 #[test]
-fn other_shards_keys_are_refused() {
+fn keys_outside_of_the_scope_are_refused() {
     let mut shard = Shard::new();
     for body in [
         "_misc('put', 'elsewhere', 1)",
@@ -78,7 +78,11 @@ fn other_shards_keys_are_refused() {
         "_adddouble('elsewhere', 1)",
         "_mapreduce(print, print, 'elsewhere')",
     ] {
-        assert_eq!(failed(shard.run(body)).0, Reason::CrossShard, "{body}");
+        assert_eq!(
+            failed(shard.run(body)).0,
+            Reason::PermissionDenied,
+            "{body}"
+        );
     }
 }
 

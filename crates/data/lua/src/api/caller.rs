@@ -50,8 +50,7 @@ fn describe(access: &mut Access<'_, '_>, lua: &Lua, _: &[Value]) -> Answer {
 fn claims(caller: &Caller, context: &Context, lua: &Lua) -> Result<Returned, Raised> {
     if caller.claims.is_empty() {
         return Err(Raised::Misuse(format!(
-            "the JWT's claims are not available: they are above the limit of {} bytes, or a node \
-             of version 0.2 has verified them",
+            "the JWT's claims are not available: they are above the limit of {} bytes",
             Caller::CLAIMS_BYTES_MAX
         )));
     }

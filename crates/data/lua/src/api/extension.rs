@@ -27,10 +27,6 @@ pub trait ExtensionState: Any + Send {
     /// Notes that the running call changes a key, by whichever function.
     fn note_write(&mut self, key: &[u8]);
 
-    /// Keeps the call's changes to this state, or undoes them because the call failed or was a dry
-    /// run.
-    fn settle(&mut self, keeps: bool);
-
     /// Drops whatever belongs to the call that has ended.
     fn end_call(&mut self);
 }

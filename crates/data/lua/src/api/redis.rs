@@ -58,15 +58,8 @@ fn run(access: &mut Access<'_, '_>, arguments: &[Value]) -> cirrus_redis_command
             access.state.note_write(key);
         }
         if let Some(caller) = access.timers {
-            // Nodes of an older version do not know collections.
-            caller.handlers.check_feature_level()?;
             context.home = key_of_user(routing_key(caller.key)).into();
         }
-    } else if spec.name == "time"
-        && let Some(caller) = access.timers
-    {
-        // TIME records its result in the head, in a field that older versions do not know.
-        caller.handlers.check_feature_level()?;
     }
     context.call(spec, &words)
 }

@@ -5,15 +5,14 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_kv::transactions::{Boundary, Isolation};
-use cirrus_kv::{MemoryShard, MemoryView, Scope, Transaction, Value, View, ViewError, Visit};
+use cirrus_kv::{MemoryShard, MemoryView, Value, View, ViewError, Visit};
 use cirrus_lua::{
     Arguments, CallResult, Invocation, LibrarySource, LogSink, Runtime, SqlDatabases, Trace,
     inspect,
 };
 use cirrus_proto::internal::v1::{OwnSlots, Table};
 use cirrus_proto::limits::Limits;
-use cirrus_proto::v1::{LuaValue, ProcedureDeclaration, SlotRange};
+use cirrus_proto::v1::{LuaValue, ProcedureDeclaration};
 use cirrus_proto::{Failure, Reason};
 
 use super::EXTENSION;
@@ -32,8 +31,6 @@ pub(crate) struct Shard {
     pub(crate) pairs_scanned: usize,
     /// Whether the next calls are dry runs, whose writes are dropped.
     pub(crate) dry_run: bool,
-    /// Whether the cluster is still at the feature level of version 0.2.
-    pub(crate) is_upgrading: bool,
     /// The key of the next calls.
     pub(crate) key: Bytes,
     /// Further keys for the next calls.
@@ -42,13 +39,13 @@ pub(crate) struct Shard {
     pub(crate) patience: Option<Duration>,
     /// The databases for the next calls.
     pub(crate) databases: Option<Box<dyn SqlDatabases>>,
-    /// The prefix of keys in another shard.
+    /// The prefix of keys outside of the calls' scope.
     pub(crate) keys_elsewhere: Vec<u8>,
     /// Records the steps of the next calls.
     pub(crate) trace: Option<Trace>,
 }
 
-/// Keys with this prefix are in another shard.
+/// Keys with this prefix are outside of the calls' scope.
 pub(crate) const ELSEWHERE: &[u8] = b"elsewhere";
 
 /// Limits with enough time for any correct call, even on a slow and busy machine.
@@ -78,7 +75,6 @@ impl Shard {
             ran_top_level: false,
             pairs_scanned: 0,
             dry_run: false,
-            is_upgrading: false,
             key: Bytes::from_static(b"k"),
             more_keys: Vec::new(),
             patience: None,
@@ -205,8 +201,8 @@ impl Shard {
         let elsewhere = &self.keys_elsewhere[..];
         let scope = |key: &[u8]| match key.starts_with(elsewhere) {
             true => Err(Failure::new(
-                Reason::CrossShard,
-                "the key lies in another shard",
+                Reason::PermissionDenied,
+                "the key is outside of the call's scope",
             )),
             false => Ok(()),
         };
@@ -214,16 +210,7 @@ impl Shard {
             view: &self.memory.view,
             pairs_scanned: Cell::new(0),
         };
-        let closed = Boundary {
-            slots: SlotRange::ALL,
-            is_open: false,
-        };
-        let confined = Isolation::new(&view, &self.memory.head, closed, Scope::Shard);
-        let mut transaction = if self.is_upgrading {
-            Transaction::isolated(&confined, self.memory.head, &self.memory.limits)
-        } else {
-            self.memory.begin_over(&view)
-        };
+        let mut transaction = self.memory.begin_over(&view);
         let invocation = Invocation {
             library,
             required,
@@ -252,7 +239,6 @@ impl Shard {
         self.effects = effects.len();
         self.cpu = outcome.cpu;
         self.ran_top_level = outcome.ran_top_level;
-        drop(confined);
         if !self.dry_run {
             self.memory.apply(effects, head);
         }

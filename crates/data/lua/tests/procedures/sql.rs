@@ -275,7 +275,7 @@ fn a_user_outside_of_the_scope_is_refused_before_any_request() {
         .run("sql.exec({dbname = 'd', user = 'eve'}, 'x') return 1")
         .unwrap();
     let (reason, _) = failed(shard.run("sql.exec({dbname = 'd', user = 'bob'}, 'x')"));
-    assert_eq!(reason, Reason::CrossShard);
+    assert_eq!(reason, Reason::PermissionDenied);
     assert_eq!(*asked.borrow(), ["exec 0:eve/d x"]);
 }
 

@@ -31,7 +31,6 @@ use cirrus_proto::v1::{SqlMigration, SqlPutSchemaRequest};
 
 pub(crate) use self::migration::DRIZZLE_BREAKPOINT;
 pub use self::planning::{in_stored_order, next_version};
-pub use self::search::fills_search_index;
 use self::upgrade::Upgrade;
 pub use self::versions::{NewVersion, SchemaVersions};
 use crate::DatabaseId;

@@ -42,12 +42,6 @@ pub(super) fn content_of(sql: &str) -> Option<String> {
     (!name.is_empty()).then(|| name.to_owned())
 }
 
-/// Whether a step creates or replaces a full-text table that it must then fill from its content.
-pub fn fills_search_index(step: &SqlUpgradeStep) -> bool {
-    let mut objects = step.objects.iter();
-    objects.any(|object| content_of(&object.sql).is_some())
-}
-
 /// Whether statements have a name anywhere, even if it stands for something else there.
 pub(super) fn mentions(sql: &str, name: &str) -> bool {
     tokens(sql).any(|token| token.names(name))

@@ -27,9 +27,9 @@ use std::time::Duration;
 
 use cirrus_history::ChangeFeed;
 use cirrus_limiter::Limiter;
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1::{LiveQuery, SubscribeRequest, SubscribeResponse};
-use cirrus_proto::{Failure, feature_level};
 use cirrus_routing::ClusterView;
 use futures::stream::{self, BoxStream, SelectAll, StreamExt as _};
 
@@ -191,15 +191,7 @@ impl LiveQueries {
             return Err(Failure::invalid_field("queries", problem));
         }
 
-        let cluster = &self.services.cluster;
-        cluster.check_speaks_for_cluster()?;
-        // A new node assumes the first level until it has read the catalog. Its refusal must not
-        // end a query for good.
-        cluster
-            .check_feature_level(feature_level::LAYOUT)
-            .map_err(|_| Failure::unknown_feature_level())?;
-        cluster.check_feature_level(feature_level::TRANSACTIONS)?;
-        Ok(())
+        self.services.cluster.check_knows_cluster()
     }
 
     /// Returns the client's stream: a message which says that it is open, and then the outcomes.

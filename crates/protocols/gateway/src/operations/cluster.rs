@@ -101,7 +101,7 @@ operations! {
             gateway.node.debugging().get_diagnostics(request, context.deadline).await
         };
     "Cluster/FinalizeUpgrade": v1::FinalizeUpgradeRequest => one v1::FinalizeUpgradeResponse,
-        Need::RightOrFirstAdministrator(Action::Cluster),
+        Need::Right(Action::Cluster),
         |gateway, context, request| {
             gateway.node.placement().finalize_upgrade(request, context.deadline).await
         };

@@ -2,7 +2,7 @@
 
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{ChangeItem, ItemOutcome, query, query_result, reply};
-use cirrus_proto::{feature_level, v1};
+use cirrus_proto::v1;
 
 use crate::authorization::Need;
 use crate::redaction;
@@ -52,7 +52,6 @@ operations! {
         );
     "memcached": ChangeItem => routed ItemOutcome, Need::Data,
         |gateway, context, request| {
-            gateway.node.cluster().check_feature_level(feature_level::TRANSACTIONS)?;
             answer_of!(
                 reply::Kind::Item,
                 gateway.shards.command(context, Kind::ChangeItem(Box::new(request))).await?

@@ -6,7 +6,7 @@ use cirrus_proto::internal::v1::{
     CountKeys, KeyCount, RedisExecute, RedisJob, RedisReplyRequest, command, query, query_result,
     reply,
 };
-use cirrus_proto::{Failure, feature_level, v1};
+use cirrus_proto::{Failure, v1};
 use cirrus_redis_commands::{Kind, Postponement, request, table};
 use cirrus_routing::Routed;
 
@@ -51,9 +51,6 @@ async fn count_keys(
     context: &RequestContext,
     request: CountKeys,
 ) -> Result<KeyCount, Failure> {
-    let cluster = gateway.node.cluster();
-    cluster.check_feature_level(feature_level::TRANSACTIONS)?;
-
     let wanted = request.slots.unwrap_or(v1::SlotRange::ALL);
     let shards = Vec::from_iter(gateway.shards.router().shard_map()?.shards());
     let mut total = KeyCount::default();
@@ -83,9 +80,6 @@ async fn execute(
     context: &RequestContext,
     request: RedisExecute,
 ) -> Result<Routed<v1::RedisExecuteResponse>, Failure> {
-    let cluster = gateway.node.cluster();
-    cluster.check_feature_level(feature_level::TRANSACTIONS)?;
-
     // Whoever names jobs repeats the postponed ones.
     if request.jobs.is_empty() {
         return Box::pin(execute_first_units(gateway, context, request)).await;

@@ -9,7 +9,7 @@ use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::{
     SqlExecute, SqlOneShotBatch, SqlOneShotResults, command, query, query_result, reply,
 };
-use cirrus_proto::{Failure, Principal, Reason, feature_level, v1};
+use cirrus_proto::{Failure, Principal, Reason, v1};
 use cirrus_routing::Routed;
 use cirrus_sql::json_rpc::{Answer, Call, check_offered};
 use futures::future::BoxFuture;
@@ -198,7 +198,6 @@ async fn run_on_connection(
     mut request: v1::SqlRunRequest,
 ) -> Result<Routed<v1::SqlRunResponse>, Failure> {
     let cluster = gateway.node.cluster();
-    cluster.check_feature_level(feature_level::TRANSACTIONS)?;
 
     // With an id, the statement takes effect at most once, however often it is sent.
     let mut own_id = None;
@@ -358,7 +357,6 @@ impl Operation for LibsqlBatch {
         context: &RequestContext,
     ) -> Result<Routed<Option<SqlOneShotResults>>, Failure> {
         let cluster = gateway.node.cluster();
-        cluster.check_feature_level(feature_level::TRANSACTIONS)?;
         if !self.is_eligible(gateway, context) {
             return Ok(Routed::anywhere(None));
         }

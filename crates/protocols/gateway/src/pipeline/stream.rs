@@ -377,7 +377,6 @@ where
     /// Takes a request out of its lane, and answers it. It has no `runner` if it was relayed.
     fn conclude(&mut self, runner: Option<Runner>, pending: Pending, response: Response) {
         let never_ran = [
-            Reason::CrossShard,
             Reason::MailboxFull,
             Reason::DeadlineExceeded,
             Reason::QuotaExceeded,

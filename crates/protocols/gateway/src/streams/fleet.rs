@@ -18,7 +18,7 @@ use cirrus_proto::internal::v1::{
 use cirrus_proto::v1::{
     SlotRange, SqlCell, SqlDatabase, SqlQueryAllRequest, SqlQueryAllResponse, SqlResult, sql_cell,
 };
-use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_proto::{Failure, Reason};
 use cirrus_routing::ClusterView;
 use cirrus_sql::{DatabaseId, Statement, Summary};
 use futures::stream::FuturesUnordered;
@@ -65,7 +65,6 @@ pub(crate) fn start(
     shards.rights().check(&context.caller, |check| {
         needs::of_sql_query(Resource::Databases(Some(&request.dbname)), check)
     })?;
-    cluster.check_feature_level(feature_level::TRANSACTIONS)?;
     check_consistency(request.consistency)?;
     // Any valid user will do to check the dbfile and the dbname.
     let dbfile = request.dbfile.unwrap_or_default();

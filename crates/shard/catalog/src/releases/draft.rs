@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use cirrus_kv::Transaction;
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::definition::Value;
 use cirrus_proto::internal::v1::{Definition, SchemaPosition, StoredAccess, StoredRelease};
 use cirrus_proto::limits::SqlLimits;
@@ -10,7 +11,6 @@ use cirrus_proto::releases::DEFAULT_PROJECT;
 use cirrus_proto::v1::{
     DefinitionKind as Kind, Project, ReleaseAction, ReleaseChange, SourceFile, SqlPutSchemaRequest,
 };
-use cirrus_proto::{Failure, feature_level};
 
 use super::definitions::{self, blame};
 use super::{Budget, owners, uploads};
@@ -202,13 +202,7 @@ impl<'a, 'v> Draft<'a, 'v> {
         limits: &SqlLimits,
     ) -> Result<(), Failure> {
         let before = schema_position(self.transaction, &request.dbname)?;
-        // There are no releases below this level.
-        schemas::put(
-            request,
-            self.transaction,
-            limits,
-            feature_level::TRANSACTIONS,
-        )?;
+        schemas::put(request, self.transaction, limits)?;
         let after = schema_position(self.transaction, &request.dbname)?;
 
         self.changes

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_auth::Policy;
-use cirrus_catalog::{CatalogHandle, Found};
+use cirrus_catalog::Found;
 use cirrus_kv::schedules::{Tick, call_at};
 use cirrus_kv::timers::Timer;
 use cirrus_lua::{Arguments, Invocation, Trace, fit_arguments};
@@ -110,7 +110,6 @@ impl Callee<'_> {
         &'a self,
         request: &'a CallRequest,
         rights: Option<&'a Rights>,
-        catalog: &CatalogHandle,
     ) -> Option<LibraryScope<'a>> {
         self.policy.as_deref().map(|policy| LibraryScope {
             rights,
@@ -118,7 +117,6 @@ impl Callee<'_> {
             library: self.procedure.library,
             declaration: self.declaration(),
             users: users_of(request),
-            feature_level: catalog.feature_level(),
         })
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_catalog::releases::{Candidate, ReleaseEpoch};
-use cirrus_catalog::{self as catalog, ANY_INDEX, CatalogHandle, Runnable};
+use cirrus_catalog::{ANY_INDEX, CatalogHandle, Runnable};
 use cirrus_lua::{CallScope as _, Handlers, check_trigger};
 use cirrus_proto::Failure;
 use cirrus_proto::name::ProcedureName;
@@ -52,10 +52,6 @@ impl fmt::Debug for CatalogHandlers<'_> {
 }
 
 impl Handlers for CatalogHandlers<'_> {
-    fn check_feature_level(&self) -> Result<(), Failure> {
-        catalog::check_level_has_timers(self.catalog.feature_level())
-    }
-
     fn running_drops(&self) -> Result<Vec<u64>, Failure> {
         // The running call has already waited for the catalog that its shard requires.
         let controls = self.catalog.timer_controls(ANY_INDEX, Duration::ZERO)?;
@@ -63,7 +59,6 @@ impl Handlers for CatalogHandlers<'_> {
     }
 
     fn check(&self, trigger: Trigger, procedure: &str, key: &[u8]) -> Result<(), Failure> {
-        self.check_feature_level()?;
         if let Some(scope) = self.scope {
             scope.check_handler(procedure, key)?;
         }

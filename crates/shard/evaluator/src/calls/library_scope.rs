@@ -4,10 +4,10 @@ use bytes::Bytes;
 use cirrus_auth::{Action, Decision, Policy, Resource};
 use cirrus_kv::transactions::{Footprint, Reach};
 use cirrus_lua::{CallScope, KeyScope};
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{CallRequest, ProcedureDeclaration, SqlDatabase};
-use cirrus_proto::{Failure, feature_level};
 
 use crate::rights::Rights;
 
@@ -20,8 +20,6 @@ pub(super) struct LibraryScope<'a> {
     pub(super) declaration: Option<&'a ProcedureDeclaration>,
     /// The users of the call's keys.
     pub(super) users: Vec<&'a [u8]>,
-    /// The cluster's feature level.
-    pub(super) feature_level: u32,
 }
 
 impl LibraryScope<'_> {
@@ -31,15 +29,6 @@ impl LibraryScope<'_> {
         let is_reached = matches!(self.reach(), Reach::Cluster);
         self.policy
             .decide_for_library((self.library, is_reached), &self.users, action, resource)
-    }
-
-    /// Whether the function declares only `@reach shard`, while nodes of version 0.2 may lead.
-    /// Those filter its scans and refuse none, and a result must not depend on who leads.
-    fn scans_like_previous_version(&self) -> bool {
-        let reaches_only_shard = self
-            .declaration
-            .is_some_and(|declaration| declaration.reaches_shard && !declaration.reaches_cluster);
-        reaches_only_shard && self.feature_level < feature_level::TRANSACTIONS
     }
 
     fn require(&self, action: Action, resource: &Resource<'_>) -> Result<(), Failure> {
@@ -132,7 +121,6 @@ impl KeyScope for LibraryScope<'_> {
         let needs_prefix_right = match self.reach() {
             // The range belongs to one user, who is out of the call's reach.
             Reach::Users(_) => only_user.is_some(),
-            Reach::Cluster if self.scans_like_previous_version() => false,
             // The library has only the default role.
             Reach::Cluster => !self.policy.has_granted(self.library),
         };
@@ -169,25 +157,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reach_shard_without_a_grant_keeps_its_filtered_scans_until_level_3() {
+    fn reach_shard_without_a_grant_cannot_scan_other_users() {
         let policy = Policy::default();
         let declaration = ProcedureDeclaration {
             reaches_shard: true,
             ..Default::default()
         };
-        let mut scope = LibraryScope {
+        let scope = LibraryScope {
             rights: None,
             policy: &policy,
             library: "reports",
             declaration: Some(&declaration),
             users: vec![b"ada".as_slice()],
-            feature_level: feature_level::LAYOUT,
         };
-        assert!(scope.check_scan(b"", None).is_ok());
         assert!(scope.shows(b"{ada}.notes"));
         assert!(!scope.shows(b"{bob}.notes"));
 
-        scope.feature_level = feature_level::TRANSACTIONS;
         assert!(scope.check_scan(b"", None).is_err());
     }
 }

@@ -467,7 +467,7 @@ impl CallRunner {
             return Err(self.move_to_own_thread(request));
         }
 
-        let library_scope = callee.library_scope(request, Some(&self.rights), &self.catalog);
+        let library_scope = callee.library_scope(request, Some(&self.rights));
         let mut scope: &dyn KeyScope = match &library_scope {
             Some(library_scope) => library_scope,
             None => &AnyKey,

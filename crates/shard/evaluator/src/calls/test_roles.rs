@@ -6,7 +6,7 @@ use cirrus_auth::{Policy, changes, needs};
 use cirrus_lua::{CallScope, TestRoles};
 use cirrus_proto::internal::v1::{Caller, StoredAccess};
 use cirrus_proto::v1::{CallRequest, LibraryRoles, ProcedureDeclaration, Role};
-use cirrus_proto::{Failure, Principal, feature_level};
+use cirrus_proto::{Failure, Principal};
 
 use super::library_scope::{LibraryScope, users_of};
 
@@ -81,7 +81,6 @@ impl TestRoles for FixedRoles {
             library,
             declaration,
             users: users_of(request),
-            feature_level: feature_level::MAX,
         }))
     }
 }

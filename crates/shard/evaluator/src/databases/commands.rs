@@ -198,7 +198,7 @@ impl SqlCommands {
     /// Returns how much of a request may move to a private copy if it is too large. A batch or a
     /// call also changes keys, and so must fit into one entry: only its upgrade may move.
     fn staging(&self, kind: RequestKind) -> Staging {
-        let is_allowed = self.gate.as_ref().is_some_and(Gate::allows_staging) || self.is_shadow();
+        let is_allowed = self.gate.is_some() || self.is_shadow();
         if !is_allowed {
             Staging::Nothing
         } else if kind == RequestKind::Execute {

@@ -107,7 +107,7 @@ impl ReadCalls {
     /// # Errors
     /// NOT_READ_ONLY if the version to run does not declare the function read-only;
     /// PROCEDURE_SUSPENDED, LIBRARY_BUSY, LIBRARY_BUDGET_EXCEEDED; DEADLINE_EXCEEDED. The answer
-    /// contains the call's own errors, and CROSS_SHARD if the call has met a lock or needs other
+    /// contains the call's own errors, and is deferred if the call has met a lock or needs other
     /// shards. It must then run as a transaction.
     pub(super) async fn run(
         &self,
@@ -266,7 +266,7 @@ impl ReadCall {
         if self.time == ReadTime::Now {
             head.advance_to(self.clock.now());
         }
-        let boundary = self.catalog.boundary(self.shard_id, &head)?;
+        let shard_slots = self.catalog.slots_of(self.shard_id, &head)?;
 
         // A stale read ignores locks, and need not agree with a later leader.
         let is_stale = request.consistency() == ReadConsistency::Stale;
@@ -275,7 +275,7 @@ impl ReadCall {
             head_for_locks.lock_buckets = 0;
         }
         let scope = Scope::Keys(&request.key, &request.more_keys);
-        let isolation = Isolation::new(view, &head_for_locks, boundary, scope);
+        let isolation = Isolation::new(view, &head_for_locks, shard_slots, scope);
         let mut transaction = Transaction::isolated(&isolation, head, &self.limits);
         transaction.set_seed(Some(self.seed));
         if !is_stale {

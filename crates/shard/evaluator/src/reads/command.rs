@@ -78,9 +78,9 @@ impl CommandRead<'_> {
             return Ok(ReadRun::NeedsExecutor);
         }
 
-        let boundary = self.context.catalog.boundary(self.shard_id, &head)?;
+        let shard_slots = self.context.catalog.slots_of(self.shard_id, &head)?;
         let scope = describe(self.command).scope();
-        let mut isolation = Isolation::new(self.view, &head, boundary, scope);
+        let mut isolation = Isolation::new(self.view, &head, shard_slots, scope);
         if let Some(remote) = self.remote {
             isolation = isolation.with_remote(remote, Clocks::Shared);
         }

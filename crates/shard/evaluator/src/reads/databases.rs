@@ -17,7 +17,7 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{ReadConsistency, SlotRange, SqlDatabase, SqlQueryResponse};
-use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_proto::{Failure, Reason};
 use cirrus_quarantine::{Code, Leak, Quarantine, Suspect};
 use cirrus_replication::{Shard, ShardClock, SnapshotView};
 use cirrus_sql::{Databases, ListFilter, Request, Staging};
@@ -97,7 +97,7 @@ impl SqlReads {
             return self.try_upgrade(shard, trial).await;
         }
 
-        let mut staging = staging_for_reads(&self.catalog, shard, query.consistency());
+        let mut staging = staging_for_reads(shard, query.consistency());
         loop {
             if let SqlAttempt::Done(result) = self.read(shard, query, staging, deadline).await? {
                 return Ok(result);
@@ -226,15 +226,8 @@ impl SqlReads {
 /// Decides whether a read of an outdated database may wait for its upgrade to be stored
 /// (`Staging::Upgrade`), so that not every query repeats the upgrade. Only reads on the leader do
 /// so, and no stale ones, since those must not need a quorum.
-pub(super) fn staging_for_reads(
-    catalog: &CatalogHandle,
-    shard: &Shard,
-    consistency: ReadConsistency,
-) -> Staging {
-    if consistency != ReadConsistency::Stale
-        && shard.leads()
-        && catalog.feature_level() >= feature_level::TRANSACTIONS
-    {
+pub(super) fn staging_for_reads(shard: &Shard, consistency: ReadConsistency) -> Staging {
+    if consistency != ReadConsistency::Stale && shard.leads() {
         Staging::Upgrade
     } else {
         Staging::Nothing

@@ -47,7 +47,7 @@ impl QueryStream<'_> {
         visit: &mut dyn FnMut(SqlQueryStreamResponse) -> ControlFlow<()>,
     ) -> Result<(), Failure> {
         let id = database_id(named_database(self.request.database.as_ref())?);
-        let staging = staging_for_reads(self.catalog, self.shard, self.request.consistency());
+        let staging = staging_for_reads(self.shard, self.request.consistency());
         if let SqlAttempt::Done(()) = self.attempt(&id, staging, visit)? {
             return Ok(());
         }

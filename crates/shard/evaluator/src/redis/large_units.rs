@@ -423,8 +423,8 @@ impl Unit {
         split::check_slots(&self.command, &head)?;
 
         let reads = ReadSet::new(&snapshot, head.clock_ms);
-        let boundary = context.catalog.boundary(self.shard.id(), &head)?;
-        let isolation = Isolation::new(&reads, &head, boundary, describe(&self.command).scope());
+        let shard_slots = context.catalog.slots_of(self.shard.id(), &head)?;
+        let isolation = Isolation::new(&reads, &head, shard_slots, describe(&self.command).scope());
         let mut transaction = Transaction::isolated(&isolation, head, &allowance.limits(&limits));
         transaction.set_read_only(!self.may_write());
         transaction.set_seed(Some(Seed::draw()));

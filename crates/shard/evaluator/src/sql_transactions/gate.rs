@@ -9,7 +9,7 @@ use cirrus_kv::transactions::lock_name_of_user;
 use cirrus_kv::{Transaction, deferred};
 use cirrus_proto::internal::v1::{Command, Lock, Table};
 use cirrus_proto::v1::SlotRange;
-use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{Deferral, WaitLimit};
 use cirrus_sql::{DatabaseId, database_of_entry, decode_entry, entry_key};
 
@@ -44,11 +44,6 @@ impl Gate {
             large_changes: large_changes.clone(),
             need: None,
         }
-    }
-
-    /// Whether the cluster allows large changes yet.
-    pub(crate) fn allows_staging(&self) -> bool {
-        self.large_changes.context.catalog.feature_level() >= feature_level::TRANSACTIONS
     }
 
     /// Returns how long a rollout waits for a lock.

@@ -66,7 +66,7 @@ struct Contact {
     /// Silence before this moment does not count, since the node itself was away.
     expected_from: Option<Instant>,
     probation: Cooldown,
-    /// The node's latest report. Earlier versions send none.
+    /// The node's latest report, once it has sent one.
     report: Option<Report>,
 }
 
@@ -399,7 +399,7 @@ impl Contacts {
             } else if cut_off.report.is_some() {
                 both_work(cut_off.heard_from(other_id))
             } else {
-                // Neither node sends reports (earlier versions do not), so their link cannot be
+                // Neither node has sent a report yet, so their link cannot be
                 // checked. Assume that it works only if no running node can connect to this one:
                 // then the other node cannot be worse connected than this one.
                 self.running_contacts(now)

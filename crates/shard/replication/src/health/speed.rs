@@ -62,18 +62,14 @@ impl From<NodeSpeed> for pb::Speed {
     }
 }
 
-/// The speed of each running node, including this one; `None` if its version reports none.
+/// The speed of each running node, including this one; `None` if it has reported none yet.
 pub(crate) type Speeds = BTreeMap<u64, Option<NodeSpeed>>;
 
 /// Returns the nodes that should lead no shard because they are slow.
 pub(crate) fn too_slow_to_lead(speeds: &Speeds) -> BTreeSet<u64> {
     let mut slow = BTreeSet::new();
     for (&node_id, speed) in speeds {
-        // A leader of version 0.2 would hand the shards straight back to a slow node.
-        let Some(speed) = speed else {
-            return BTreeSet::new();
-        };
-        if speed.is_slow() {
+        if speed.is_some_and(|speed| speed.is_slow()) {
             slow.insert(node_id);
         }
     }
@@ -239,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_minority_is_too_slow_to_lead_and_only_if_all_nodes_know_that() {
+    fn only_a_minority_is_too_slow_to_lead() {
         let well = Some(NodeSpeed::default());
         let slow_disk = Some(NodeSpeed {
             is_disk_slow: true,
@@ -259,6 +255,6 @@ mod tests {
         assert_eq!(too_slow(&[starved, well, well, well, slow_disk]), [1, 5]);
         assert!(too_slow(&[starved, slow_disk, well]).is_empty());
         assert!(too_slow(&[starved]).is_empty());
-        assert!(too_slow(&[starved, well, None]).is_empty());
+        assert_eq!(too_slow(&[starved, well, None]), [1]);
     }
 }

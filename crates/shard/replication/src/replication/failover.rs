@@ -11,7 +11,6 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use cirrus_proto::feature_level;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::Fatal;
 use openraft::raft::TransferLeaderRequest;
@@ -43,12 +42,9 @@ pub(crate) async fn replace_ended_leaders(groups: Weak<Groups>, peers: Arc<Peers
         let Some(groups) = groups.upgrade() else {
             return;
         };
-        // Leaders of version 0.1 read for the whole length of openraft's lease.
-        if peers.feature_level() >= feature_level::LAYOUT {
-            for shard in groups.all().into_values() {
-                // If the group fails, its supervisor reports that.
-                tokio::spawn(stand_for_election(shard, node_id));
-            }
+        for shard in groups.all().into_values() {
+            // If the group fails, its supervisor reports that.
+            tokio::spawn(stand_for_election(shard, node_id));
         }
     }
 }

@@ -4,7 +4,6 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use cirrus_proto::feature_level;
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::internal::v1::link_frame::Body;
 use tokio::time::Instant;
@@ -13,10 +12,9 @@ use crate::replication::groups::Groups;
 use crate::shard::sleep::Round;
 use crate::timing::Timing;
 use crate::transport::link::{PeerLink, Target};
-use crate::transport::links::Links;
 
 /// Sends the shared heartbeats, and puts groups to sleep or wakes them, until the groups are gone.
-pub(crate) async fn share_heartbeats(groups: Weak<Groups>, links: Arc<Links>, timing: Timing) {
+pub(crate) async fn share_heartbeats(groups: Weak<Groups>, timing: Timing) {
     metrics::describe_counter!(
         "cirrus_group_wakes_total",
         "Writes that first had to wake their group"
@@ -50,11 +48,6 @@ pub(crate) async fn share_heartbeats(groups: Weak<Groups>, links: Arc<Links>, ti
         let asleep_count = shards.values().filter(|shard| shard.is_asleep()).count();
         asleep_gauge.set(asleep_count as f64);
 
-        // Version 0.1 does not know shared heartbeats. Without confirmations, the groups stay
-        // awake.
-        if links.peers().feature_level() < feature_level::LAYOUT {
-            continue;
-        }
         for (link, leaderships) in round.into_values() {
             let groups = Arc::downgrade(&groups);
             tokio::spawn(send_heartbeat(groups, link, leaderships, now, bound));

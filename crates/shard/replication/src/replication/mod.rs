@@ -200,7 +200,7 @@ impl Replication {
         let round_max = Duration::from_millis(timing.election_max_ms);
         tokio::spawn(run_read_rounds(reads, groups(), links.clone(), round_max));
         tokio::spawn(replace_ended_leaders(groups(), peers.clone()));
-        tokio::spawn(share_heartbeats(groups(), links.clone(), timing.clone()));
+        tokio::spawn(share_heartbeats(groups(), timing.clone()));
         tokio::spawn(stop_outdated(groups(), peers.clone()));
         tokio::spawn(stop_groups_if_log_fails(groups()));
 

@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use cirrus_proto::feature_level::ClusterLevel;
 use cirrus_proto::internal::v1 as pb;
-use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_proto::{Failure, Reason};
 use tokio::time::Instant;
 
 use super::Replication;
@@ -70,7 +71,7 @@ impl Replication {
     }
 
     /// Returns the feature level at which this node works.
-    pub fn feature_level(&self) -> u32 {
+    pub fn feature_level(&self) -> ClusterLevel {
         self.context.links.peers().feature_level()
     }
 
@@ -91,15 +92,16 @@ impl Replication {
     }
 
     /// Whether the shard seems to have no leader on another node: none has reported leading it for
-    /// longer than an election takes. Always false while the cluster may have nodes of version 0.1,
-    /// which send no such reports.
+    /// longer than an election takes. Always false on a new node, which may have waited long for
+    /// its cluster, and has had no time to get such reports.
     pub fn is_long_unclaimed(&self, shard_id: u32) -> bool {
         let leaders = self.context.links.peers().leaders();
         // Without any claim, count from the start of this node.
         let unclaimed_since = leaders.last_claimed(shard_id).unwrap_or(self.opened);
         let pace = ElectionPace::of_cluster(&self.context.log, self.context.links.peers());
         let unclaimed_max = self.config.timing.silence_limits().leaderless_max(pace);
-        self.feature_level() >= feature_level::LAYOUT && unclaimed_since.elapsed() > unclaimed_max
+        let is_new_node = self.feature_level() == ClusterLevel::Unknown;
+        !is_new_node && unclaimed_since.elapsed() > unclaimed_max
     }
 
     /// Returns how long the last ping to a running node took.

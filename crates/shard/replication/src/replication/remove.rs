@@ -4,8 +4,8 @@
 //! data only once another replica has shown that the removal is committed. The log keeps the
 //! replica's id, so that a late message cannot begin it again without its vote.
 
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1 as pb;
-use cirrus_proto::{Failure, feature_level};
 
 use super::Replication;
 use crate::raft::log::until_durable;
@@ -30,8 +30,7 @@ impl Replication {
         other: &pb::DescribeReplicaResponse,
     ) -> Result<(), Failure> {
         let _one_at_a_time = self.files.lock_replica(shard_id).await;
-        // Version 0.1 cannot read a log with a removed replica.
-        if !self.stores_replica(shard_id) || self.feature_level() < feature_level::LAYOUT {
+        if !self.stores_replica(shard_id) {
             return Ok(());
         }
         if self.context.log.is_removed(shard_id) {

@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_kv::sessions::{OpenSessions, Remembered, SmallReplies};
-use cirrus_kv::transactions::{Blocked, Boundary, Footprint, Interruption, Isolation, locks};
+use cirrus_kv::transactions::{Blocked, Footprint, Interruption, Isolation, locks};
 use cirrus_kv::{Scheduling, ShardHead, Transaction, View, describe, record_of, split};
 use cirrus_platform::threads;
 use cirrus_proto::cipher::Sealer;
@@ -35,6 +35,7 @@ use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Reply, reply};
 use cirrus_proto::limits::{CurrentLimits, Limits};
+use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{Failure, Reason};
 use cirrus_storage::ShardState;
 use tokio::sync::oneshot;
@@ -75,9 +76,8 @@ pub(crate) struct Batch {
     pub(crate) new_shard_head: Option<pb::Effect>,
     /// The limits of all its commands.
     limits: Limits,
-    /// The sessions that the batch writes at its end. `None` below feature level 3, where each
-    /// command writes its own.
-    sessions: Option<OpenSessions>,
+    /// The sessions that the batch writes at its end.
+    sessions: OpenSessions,
     /// The size of the keys and values that the commands write.
     bytes: usize,
     /// The latest expiry time that a command has checked and found to have passed.
@@ -297,17 +297,13 @@ impl Batcher {
         batch
     }
 
-    /// Returns the sessions of a new batch, if the cluster's feature level lets it have any.
-    fn open_sessions(&self) -> Option<OpenSessions> {
-        if !self.evaluator.as_ref()?.may_batch_sessions() {
-            return None;
-        }
-
+    /// Returns the sessions of a new batch.
+    fn open_sessions(&self) -> OpenSessions {
         let small_replies = match self.state.cipher() {
             Some(_) => SmallReplies::OwnRecords,
             None => SmallReplies::Inline,
         };
-        Some(OpenSessions::new(small_replies))
+        OpenSessions::new(small_replies)
     }
 
     /// Acts on a command's outcome. Breaks if the batch must end.
@@ -482,7 +478,7 @@ impl Batcher {
             record.effect_count = logged.effects.len() as u32;
             record.generations = logged.generations;
             if let Some(remembered) = remembered {
-                record.session_number = batch.add_to_session(command, remembered);
+                record.session_number = batch.sessions.add(command, remembered);
             }
             batch.commands.push(record);
         }
@@ -523,8 +519,7 @@ fn command_record(command: &pb::Command, procedure: Option<(String, u64)>) -> pb
 }
 
 /// Evaluates one command in its own transaction, and returns its effects without applying them.
-/// Defers the command if it meets a locked user, and defers or fails it if it needs data of other
-/// shards.
+/// Defers the command if it meets a locked user, or needs data of other shards.
 fn run_command(
     evaluator: &mut dyn Evaluator,
     envelope: &mut Envelope,
@@ -542,15 +537,15 @@ fn run_command(
         check_users_are_free(lock, view, &head)?;
     }
 
-    let boundary = if needs_isolation(command, &head) {
-        Some(evaluator.boundary(&head)?)
+    let shard_slots = if needs_isolation(command, &head) {
+        Some(evaluator.shard_slots(&head)?)
     } else {
         None
     };
-    envelope.boundary = boundary;
+    envelope.shard_slots = shard_slots;
 
-    let mut isolation =
-        boundary.map(|boundary| Isolation::new(view, &head, boundary, describe(command).scope()));
+    let mut isolation = shard_slots
+        .map(|shard_slots| Isolation::new(view, &head, shard_slots, describe(command).scope()));
     if let Some(run) = &envelope.run {
         let clocks = scheduling.clock.clocks_of_run(&head, &run.remote);
         isolation = isolation.map(|isolation| isolation.with_remote(&run.remote, clocks));
@@ -562,7 +557,7 @@ fn run_command(
         None => Transaction::new(view, head, &batch.limits),
     };
     transaction.set_scheduling(scheduling);
-    transaction.set_open_sessions(batch.sessions.as_ref());
+    transaction.set_open_sessions(&batch.sessions);
     envelope.runs.begin(command, &mut transaction);
 
     let attempt = Attempt {
@@ -591,7 +586,7 @@ fn run_command(
         _ => false,
     };
     if !was_killed
-        && let Some(boundary) = boundary
+        && let Some(shard_slots) = shard_slots
         && let Some(isolation) = &isolation
         && let Some(interruption) = isolation.take_interruption()
     {
@@ -599,7 +594,7 @@ fn run_command(
             Some(before) => threads::cpu_time().saturating_sub(before),
             None => Duration::ZERO,
         };
-        return Err(stopped_by(interruption, boundary, cpu));
+        return Err(stopped_by(interruption, shard_slots, cpu));
     }
 
     // This comes before the outcome is checked, since a failure may rest on an expiry as well.
@@ -643,18 +638,17 @@ fn check_users_are_free(lock: &pb::Lock, view: &dyn View, head: &ShardHead) -> R
     Err(Deferral::UserLocks(blocked).into())
 }
 
-/// Decides how to continue with a command that was interrupted: it waits for locks, is passed to
-/// the coordinator to get other shards' data, or fails if it may not use other shards. `cpu` is the
-/// processor time of the discarded evaluation.
-fn stopped_by(interruption: Interruption, boundary: Boundary, cpu: Duration) -> Stopped {
+/// Decides how to continue with a command that was interrupted: it waits for locks, or is passed
+/// to the coordinator to get other shards' data. `cpu` is the processor time of the discarded
+/// evaluation.
+fn stopped_by(interruption: Interruption, shard_slots: SlotRange, cpu: Duration) -> Stopped {
     match interruption {
         Interruption::Blocked(blocked) => Deferral::UserLocks(blocked).into(),
-        Interruption::Incomplete(mut needs) if boundary.is_open => {
+        Interruption::Incomplete(mut needs) => {
             needs.cpu = cpu;
-            let home_slot = boundary.slots.first;
+            let home_slot = shard_slots.first;
             Deferral::OtherShards { needs, home_slot }.into()
         }
-        Interruption::Incomplete(_) => Failure::cross_shard().into(),
     }
 }
 
@@ -693,7 +687,7 @@ impl Batch {
     }
 
     fn has_room(&self) -> bool {
-        let session_bytes = self.sessions.as_ref().map_or(0, OpenSessions::bytes_max);
+        let session_bytes = self.sessions.bytes_max();
         self.replies.len() < BATCH_COMMANDS_MAX
             && self.bytes + session_bytes < BATCH_BYTES_TARGET
             && self.own_slots.is_none()
@@ -705,22 +699,10 @@ impl Batch {
         self.effects.extend(effects);
     }
 
-    /// Adds a command's request to its session, and returns that session's number.
-    #[inline]
-    fn add_to_session(&mut self, command: &pb::Command, remembered: Remembered) -> u32 {
-        self.sessions
-            .as_mut()
-            .expect("without open sessions, a command writes its session itself")
-            .add(command, remembered)
-    }
-
     /// Adds the effects that store the sessions of all commands. They need no sealing: in a cluster
     /// that encrypts, they contain no replies.
     fn store_sessions(&mut self, leading: &mut Leadership) {
-        let Some(sessions) = self.sessions.take() else {
-            return;
-        };
-
+        let sessions = std::mem::take(&mut self.sessions);
         let effects = sessions.close(leading.head.clock_ms);
         leading.overlay.push(leading.sequence + 1, &effects);
         self.add_effects(effects);

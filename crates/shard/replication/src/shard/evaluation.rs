@@ -270,7 +270,7 @@ pub(super) fn run_preparation(
         mut preparation,
         ..
     } = job;
-    let Some(RemoteView { data, boundary }) = remote else {
+    let Some(RemoteView { data, shard_slots }) = remote else {
         let outcome = preparation.run(&mut Transaction::new(view, head, limits));
         return match outcome {
             Ok(()) => Prepared::Done(preparation),
@@ -283,8 +283,13 @@ pub(super) fn run_preparation(
         lock_buckets: 0,
         ..head
     };
-    let isolation = Isolation::new(view, &without_locks, boundary, describe(&command).scope())
-        .with_remote(&data, clock.clocks_of_run(&head, &data));
+    let isolation = Isolation::new(
+        view,
+        &without_locks,
+        shard_slots,
+        describe(&command).scope(),
+    )
+    .with_remote(&data, clock.clocks_of_run(&head, &data));
     if let Err(failure) = preparation.run(&mut Transaction::isolated(&isolation, head, limits)) {
         return Prepared::Failed(failure);
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_kv::transactions::{Blocked, Boundary, Needs};
+use cirrus_kv::transactions::{Blocked, Needs};
 use cirrus_kv::{ShardHead, Transaction};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Command, Effect, Reply};
@@ -27,19 +27,9 @@ pub trait Evaluator: Send + 'static {
     /// therefore needs the shard's own thread.
     fn may_run_long(&self, command: &Command) -> bool;
 
-    /// Whether all nodes understand a proposal that stores each session once, behind its commands.
-    /// This is asked once for each batch.
-    fn may_batch_sessions(&self) -> bool {
-        false
-    }
-
-    /// Returns the shard's slots, and whether a command may use data outside them through a
-    /// transaction across shards.
-    fn boundary(&self, _head: &ShardHead) -> Result<Boundary, Failure> {
-        Ok(Boundary {
-            slots: SlotRange::ALL,
-            is_open: false,
-        })
+    /// Returns the shard's slots. Data outside them needs a transaction across shards.
+    fn shard_slots(&self, _head: &ShardHead) -> Result<SlotRange, Failure> {
+        Ok(SlotRange::ALL)
     }
 
     /// Returns the user with whose key one of a command's effects is sealed, if the cluster

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_diagnosis::{KillableWork, NAME_BYTES_MAX, Uncertainty, visible_user};
-use cirrus_kv::transactions::Boundary;
 use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Reply};
+use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{Failure, Reason, is_redis_batch};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -76,8 +76,8 @@ pub(crate) struct Envelope {
     pub(crate) yields: u8,
     /// The command's last preparation, once that has run.
     pub(crate) preparation: Option<Box<dyn Preparation>>,
-    /// Where the shard ended when the command was last evaluated, if it can use other shards.
-    pub(crate) boundary: Option<Boundary>,
+    /// The shard's slots when the command was last evaluated, if it can use other shards.
+    pub(crate) shard_slots: Option<SlotRange>,
     /// Set if this is a later run of a transaction across shards.
     pub(crate) run: Option<Arc<Run>>,
 }
@@ -109,7 +109,7 @@ impl Envelope {
             runs: Runs::default(),
             yields: 0,
             preparation: None,
-            boundary: None,
+            shard_slots: None,
             run: None,
         });
         let submitted = Submitted {

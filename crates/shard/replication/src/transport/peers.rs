@@ -213,7 +213,7 @@ impl Peers {
             leaders: Leaders::default(),
             damage: DamageReports::default(),
             ended_processes: broadcast::Sender::new(64),
-            feature_level: AtomicU32::new(feature_level::FIRST),
+            feature_level: AtomicU32::new(feature_level::UNKNOWN),
             is_stopping: AtomicBool::new(false),
             removed: Mutex::default(),
             foreigner: Mutex::default(),

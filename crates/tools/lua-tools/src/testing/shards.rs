@@ -195,13 +195,11 @@ impl<'a> Shards<'a> {
         drop(databases);
         let has_succeeded = matches!(&answer, Ok((Value::Nil, ..)));
         if !has_succeeded {
-            self.extension_state.settle(false);
             return answer;
         }
 
         let (effects, head) = transaction.finish();
         self.memory.apply(effects, head);
-        self.extension_state.settle(true);
         self.keep_lines("", &trace.into_steps());
         answer
     }

@@ -6,11 +6,11 @@ use cirrus_auth::Policy;
 use cirrus_catalog::Found;
 use cirrus_catalog::releases::Candidate;
 use cirrus_kv::timers::Timer;
-use cirrus_kv::transactions::{Boundary, Clocks, Isolation, RemoteData};
+use cirrus_kv::transactions::{Clocks, Isolation, RemoteData};
 use cirrus_kv::{Scope, ShardHead, Transaction};
 use cirrus_platform::chance::Seed;
 use cirrus_proto::limits::Limits;
-use cirrus_proto::v1::{CallRequest, ReadConsistency, TimerId, Trigger};
+use cirrus_proto::v1::{CallRequest, ReadConsistency, SlotRange, TimerId, Trigger};
 use cirrus_proto::{Failure, OwnedPrincipal};
 use cirrus_replication::OwnedSnapshot;
 use prost::Message as _;
@@ -118,9 +118,9 @@ impl Job {
     }
 
     /// Returns the view for one run. Of other shards, it only has what the live call has read.
-    pub(super) fn isolation(&self, head: &ShardHead, boundary: Boundary) -> Isolation<'_> {
+    pub(super) fn isolation(&self, head: &ShardHead, shard_slots: SlotRange) -> Isolation<'_> {
         let scope = Scope::Keys(&self.request.key, &self.request.more_keys);
-        let isolation = Isolation::new(&self.snapshot, head, boundary, scope);
+        let isolation = Isolation::new(&self.snapshot, head, shard_slots, scope);
         match &self.remote {
             Some(remote) => isolation.with_remote(remote, Clocks::Shared),
             None => isolation,

@@ -169,9 +169,9 @@ impl Runners {
         job: &Job,
     ) -> Result<ShadowFunctionReport, Skip> {
         let head = job.head()?;
-        let boundary = context.catalog.boundary(job.shard_id, &head)?;
-        let active_view = job.isolation(&head, boundary);
-        let candidate_view = job.isolation(&head, boundary);
+        let shard_slots = context.catalog.slots_of(job.shard_id, &head)?;
+        let active_view = job.isolation(&head, shard_slots);
+        let candidate_view = job.isolation(&head, shard_slots);
 
         let active = Version {
             context,
@@ -299,7 +299,7 @@ impl Version<'_> {
     ) -> Result<CallOutcome, Failure> {
         let catalog = &self.context.catalog;
         let found = &callee.found;
-        let library_scope = callee.library_scope(self.request, None, catalog);
+        let library_scope = callee.library_scope(self.request, None);
         let scope: &dyn KeyScope = match &library_scope {
             Some(library_scope) => library_scope,
             None => &AnyKey,

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_platform::threads;
-use cirrus_proto::feature_level;
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::internal::v1::link_frame::Body;
 use openraft::async_runtime::watch::WatchReceiver as _;
@@ -26,7 +25,6 @@ async fn without_timeouts() -> Cluster {
     cluster.transfer_to(1).await;
     for node in &cluster.0 {
         node.shard().group().runtime_config().elect(false);
-        node.replication.raise_feature_level(feature_level::LAYOUT);
         until("all links are up", || {
             node.replication.linked_nodes().len() == 2
         })
@@ -113,10 +111,6 @@ async fn a_restarted_follower_names_no_leader_that_it_has_not_heard_from() {
 async fn a_sleeping_follower_starts_no_election_and_waking_undoes_no_resignation() {
     let cluster = Cluster::start(3, Settings::default()).await;
     cluster.transfer_to(1).await;
-    cluster
-        .0
-        .iter()
-        .for_each(|node| node.replication.raise_feature_level(feature_level::LAYOUT));
     let resigned = cluster.0[1].shard();
     let other = cluster.0[2].shard();
     let may_elect = |shard: &Shard| shard.group().runtime_config().is_elect_enabled();

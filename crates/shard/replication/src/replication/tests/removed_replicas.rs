@@ -1,6 +1,5 @@
 //! Tests that a replica which has moved away leaves no files.
 
-use cirrus_proto::feature_level;
 use cirrus_proto::internal::v1 as pb;
 
 use super::{Settings, TestNode, put, soon, until};
@@ -8,7 +7,6 @@ use super::{Settings, TestNode, put, soon, until};
 /// Returns a node with one replica, and the proof that the shard does without this replica.
 async fn excluded() -> (TestNode, pb::DescribeReplicaResponse) {
     let node = TestNode::lead_alone(Settings::default()).await;
-    node.replication.raise_feature_level(feature_level::LAYOUT);
     let log_id = Some(pb::LogId {
         term: 9,
         index: 900,

@@ -4,8 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_kv::transactions::{Boundary, Needs, RemoteData};
+use cirrus_kv::transactions::{Needs, RemoteData};
 use cirrus_proto::internal::v1::{Command, Locked, Reply, reply};
+use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{Failure, Reason};
 use futures::future::BoxFuture;
 use tokio::sync::mpsc::error::SendError;
@@ -37,7 +38,7 @@ pub(crate) struct PreparationJob {
 /// What a transaction has read in other shards, and where these begin.
 pub(crate) struct RemoteView {
     pub(crate) data: Arc<RemoteData>,
-    pub(crate) boundary: Boundary,
+    pub(crate) shard_slots: SlotRange,
 }
 
 impl Scheduler {
@@ -98,10 +99,10 @@ impl Scheduler {
             self.slow_users.insert(user.clone(), place);
         }
 
-        let remote = match (&envelope.run, envelope.boundary) {
-            (Some(run), Some(boundary)) => Some(RemoteView {
+        let remote = match (&envelope.run, envelope.shard_slots) {
+            (Some(run), Some(shard_slots)) => Some(RemoteView {
                 data: run.remote.clone(),
-                boundary,
+                shard_slots,
             }),
             _ => None,
         };

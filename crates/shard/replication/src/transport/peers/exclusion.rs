@@ -4,7 +4,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use cirrus_proto::feature_level;
+use cirrus_proto::feature_level::{self, ClusterLevel};
 use cirrus_proto::internal::v1 as pb;
 use tokio::time::Instant;
 
@@ -53,8 +53,8 @@ impl Peers {
     }
 
     /// Returns the cluster's feature level, as far as this node knows.
-    pub(crate) fn feature_level(&self) -> u32 {
-        self.feature_level.load(Ordering::Relaxed)
+    pub(crate) fn feature_level(&self) -> ClusterLevel {
+        ClusterLevel::from_number(self.feature_level.load(Ordering::Relaxed))
     }
 
     pub(crate) fn raise_feature_level(&self, level: u32) {
@@ -97,9 +97,11 @@ impl Peers {
             return Err(format!("{node} {REMOVED}"));
         }
 
-        // A greeting that states no level has 0 here.
-        let supported = greeting.feature_level_max.max(feature_level::FIRST);
-        let level = self.feature_level();
+        let supported = greeting.feature_level_max;
+        let level = match self.feature_level() {
+            ClusterLevel::Unknown => feature_level::MIN,
+            ClusterLevel::Known(level) => level,
+        };
         if supported < level {
             return Err(format!(
                 "{node} supports feature level {supported}, but the cluster is at {level}: \

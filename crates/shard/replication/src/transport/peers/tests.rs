@@ -22,8 +22,21 @@ fn greeting(cluster_id: &str, node: Node, start_record: u64) -> pb::Greeting {
         node: Some(node.into()),
         start_record,
         start_id,
+        feature_level_max: feature_level::MIN,
         ..Default::default()
     }
+}
+
+#[test]
+fn a_node_below_the_lowest_level_is_refused_even_while_the_level_is_unknown() {
+    let peers = Peers::alone(node(1, 1, 1), 1, 7);
+    peers.set_cluster("c");
+    let too_old = pb::Greeting {
+        feature_level_max: feature_level::MIN - 1,
+        ..greeting("c", node(2, 2, 1), 1)
+    };
+    let refusal = peers.meet(&too_old).unwrap_err();
+    assert!(refusal.contains("install a newer version"), "{refusal}");
 }
 
 #[test]
