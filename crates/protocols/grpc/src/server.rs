@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use cirrus_gateway::drain::{Drain, Phase};
 use cirrus_listener::{CountedBody, RequestInfo};
+use cirrus_platform::Http2Backpressure;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
@@ -79,7 +80,7 @@ fn http2_settings(streams_per_connection: u32) -> Builder<TokioExecutor> {
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_header_list_size(HEADER_BYTES_MAX)
         // This limit counts over a connection's whole life, and those of other nodes live for
-        // months.
+        // months. `Http2Backpressure` bounds the resets that wait instead.
         .max_local_error_reset_streams(None)
         .auto_date_header(false);
     http
@@ -115,6 +116,7 @@ fn spawn_connection<C>(
     });
 
     let (stream, cork) = cork(connection);
+    let stream = Http2Backpressure::server(stream);
     let serving = http.serve_connection(TokioIo::new(stream), service);
     let watch = drain.watch();
     // A client that has connected after all were asked to move has nowhere else to go.

@@ -5,6 +5,7 @@ use super::*;
 // The types of HTTP/2's frames.
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
+const PRIORITY: u8 = 2;
 const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
 const GOAWAY: u8 = 7;
@@ -40,38 +41,88 @@ fn health_check(stream_id: u32) -> Vec<u8> {
     frames
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_thousand_cancelled_calls_leave_their_connection_open() {
-    const CANCEL: u32 = 8;
-    const LAST_STREAM_ID: u32 = 2001;
-    let node = start().await;
+/// Opens a connection of HTTP/2 whose socket has small buffers.
+async fn connect(address: SocketAddr) -> TcpStream {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.set_recv_buffer_size(128 << 10).unwrap();
+    socket.set_send_buffer_size(128 << 10).unwrap();
+    let mut stream = socket.connect(address).await.unwrap();
 
-    let mut sent = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
-    sent.extend(frame(SETTINGS, 0, 0, &[]));
-    for stream_id in (1..LAST_STREAM_ID).step_by(2) {
-        sent.extend(health_check(stream_id));
-        sent.extend(frame(RST_STREAM, 0, stream_id, &CANCEL.to_be_bytes()));
-    }
-    sent.extend(health_check(LAST_STREAM_ID));
-    let mut stream = TcpStream::connect(node.address).await.unwrap();
-    stream.write_all(&sent).await.unwrap();
+    let mut opening = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+    opening.extend(frame(SETTINGS, 0, 0, &[]));
+    stream.write_all(&opening).await.unwrap();
+    stream
+}
 
-    let answered = async {
-        loop {
-            let [high, middle, low, kind] = stream.read_u32().await.unwrap().to_be_bytes();
-            let _flags = stream.read_u8().await.unwrap();
-            let stream_id = stream.read_u32().await.unwrap();
-            let mut payload = vec![0; u32::from_be_bytes([0, high, middle, low]) as usize];
-            stream.read_exact(&mut payload).await.unwrap();
+/// Reads until a call is answered. Fails if the node ends the connection.
+async fn await_answer(stream: &mut TcpStream, awaited_id: u32) {
+    loop {
+        let [high, middle, low, kind] = stream.read_u32().await.unwrap().to_be_bytes();
+        let _flags = stream.read_u8().await.unwrap();
+        let stream_id = stream.read_u32().await.unwrap();
+        let mut payload = vec![0; u32::from_be_bytes([0, high, middle, low]) as usize];
+        stream.read_exact(&mut payload).await.unwrap();
 
-            assert_ne!(kind, GOAWAY, "{}", String::from_utf8_lossy(&payload));
-            if kind == DATA && stream_id == LAST_STREAM_ID {
-                return;
-            }
+        assert_ne!(kind, GOAWAY, "{}", String::from_utf8_lossy(&payload));
+        if kind == DATA && stream_id == awaited_id {
+            return;
         }
-    };
-    tokio::time::timeout(BOUND, answered).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn thousands_of_cancelled_calls_leave_their_connection_open() {
+    const CANCEL: u32 = 8;
+    let node = start().await;
+    let mut stream = connect(node.address).await;
+
+    let mut stream_ids = (1..).step_by(2);
+    for _ in 0..3 {
+        let mut sent = Vec::new();
+        for stream_id in stream_ids.by_ref().take(1000) {
+            sent.extend(health_check(stream_id));
+            sent.extend(frame(RST_STREAM, 0, stream_id, &CANCEL.to_be_bytes()));
+            // h2 counts a late frame as an error, of which it allows 1,024 by default.
+            sent.extend(frame(DATA, 0, stream_id, b"late"));
+        }
+        let last_id = stream_ids.next().unwrap();
+        sent.extend(health_check(last_id));
+        stream.write_all(&sent).await.unwrap();
+
+        let answered = await_answer(&mut stream, last_id);
+        tokio::time::timeout(BOUND, answered).await.unwrap();
+    }
     drop(stream);
+    node.stop().await;
+}
+
+/// Sends far more invalid frames than sockets can buffer, and reads none of the resets. Returns
+/// whether the node has taken them all.
+async fn takes_flood(address: SocketAddr) -> bool {
+    let mut stream = connect(address).await;
+    let mut stream_ids = (1_u32..).step_by(2);
+    for _ in 0..4000 {
+        let mut sent = Vec::new();
+        for stream_id in stream_ids.by_ref().take(1000) {
+            let depends_on_itself = [&stream_id.to_be_bytes()[..], &[1]].concat();
+            sent.extend(frame(PRIORITY, 0, stream_id, &depends_on_itself));
+        }
+
+        let sending = tokio::time::timeout(Duration::from_secs(1), stream.write_all(&sent));
+        if !matches!(sending.await, Ok(Ok(()))) {
+            return false;
+        }
+    }
+    true
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn resets_do_not_pile_up_for_a_client_that_reads_nothing() {
+    let node = start().await;
+    assert!(!takes_flood(node.address).await);
+    assert!(!takes_flood(node.http_address).await);
+
+    node.key_value().put(put("key", "value")).await.unwrap();
     node.stop().await;
 }
 

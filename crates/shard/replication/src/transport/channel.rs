@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_platform::{Connector, Stream};
+use cirrus_platform::{Connector, Http2Backpressure, Stream};
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -66,6 +66,7 @@ pub(crate) fn channel_with(
         // Late answers to cancelled calls must not close the connection. h2 counts them over the
         // connection's whole life: as errors if it has forgotten the call, and otherwise as small
         // frames that nobody has read. Only the first of these limits can be lifted here.
+        // `Http2Backpressure` takes its place.
         .http2_max_concurrent_reset_streams(0)
         .http2_max_local_error_reset_streams(None)
         .initial_stream_window_size(windows.stream_bytes)
@@ -102,7 +103,7 @@ async fn connect_in_time(
     }
 
     match tokio::time::timeout(CONNECT_TIMEOUT, connector.connect(address)).await {
-        Ok(connected) => Ok(Box::new(connected?) as Box<dyn Stream>),
+        Ok(connected) => Ok(Box::new(Http2Backpressure::client(connected?))),
         Err(_elapsed) => {
             *last_timeout.lock() = Some(Instant::now());
             Err(timed_out())

@@ -20,6 +20,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_platform::Http2Backpressure;
 use cirrus_proto::CLUSTER_METADATA;
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{Ping, PingPong, SendStream};
@@ -95,11 +96,12 @@ impl Connection {
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .initial_max_send_streams(INITIAL_STREAMS)
             // Late answers to cancelled calls count towards these two limits over the connection's
-            // whole life, and would close it. The windows still limit what a node can send.
+            // whole life, and would close it. The windows and `Http2Backpressure` still limit what
+            // a node can send.
             .max_local_error_reset_streams(None)
             .data_frame_budget(usize::MAX)
             .handshake::<_, Bytes>(Socket {
-                stream: socket,
+                stream: Http2Backpressure::client(socket),
                 arrivals: Arc::clone(&arrivals),
             })
             .await

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 
+use cirrus_platform::Http2Backpressure;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 pub(super) struct Socket {
-    pub(super) stream: cirrus_platform::Socket,
+    pub(super) stream: Http2Backpressure<cirrus_platform::Socket>,
     /// Number of times that data has arrived.
     pub(super) arrivals: Arc<AtomicU64>,
 }
