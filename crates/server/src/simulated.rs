@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use cirrus_node::{ClusterNode, NodeConfig};
+use cirrus_platform::requesters::{self, Requester};
 use cirrus_platform::{Machine, Stream};
 use cirrus_proto::LINK_FIRST_BYTE;
 use futures::{StreamExt as _, stream};
@@ -24,6 +25,14 @@ pub use crate::lifecycle::stop::AfterStop;
 use crate::lifecycle::stop::Stop;
 use crate::serve::node_config;
 use cirrus_listener::RequestInfo;
+
+/// A connection that the simulated network has accepted for a node.
+pub struct Incoming {
+    /// The node's end of the connection.
+    pub stream: Box<dyn Stream>,
+    /// Who has opened the connection.
+    pub requester: Requester,
+}
 
 /// A node in a simulation.
 pub struct SimulatedNode {
@@ -73,7 +82,7 @@ impl SimulatedNode {
     /// the same steps as a real node.
     pub async fn serve(
         self,
-        accepted: mpsc::UnboundedReceiver<Box<dyn Stream>>,
+        accepted: mpsc::UnboundedReceiver<Incoming>,
         shutdown: impl Future<Output = ()>,
     ) -> AfterStop {
         let (clients, connections) = mpsc::unbounded_channel();
@@ -95,16 +104,20 @@ async fn accept(
     node: Arc<ClusterNode>,
     memcached: Arc<cirrus_memcached::Service>,
     redis: cirrus_redis::Port,
-    mut accepted: mpsc::UnboundedReceiver<Box<dyn Stream>>,
+    mut accepted: mpsc::UnboundedReceiver<Incoming>,
     clients: mpsc::UnboundedSender<io::Result<Connection>>,
 ) {
-    while let Some(mut stream) = accepted.recv().await {
+    while let Some(Incoming {
+        mut stream,
+        requester,
+    }) = accepted.recv().await
+    {
         // The channel must end with the port, although this connection may outlive it.
         let clients = clients.downgrade();
         let node = Arc::clone(&node);
         let memcached = memcached.clone();
         let redis = redis.clone();
-        tokio::spawn(async move {
+        tokio::spawn(requesters::scope(vec![requester], async move {
             // If this fails, the other side has closed the connection.
             let Ok(first_byte) = stream.read_u8().await else {
                 return;
@@ -123,7 +136,7 @@ async fn accept(
                 b'*' => redis.serve(Box::new(connection), String::new(), &()).await,
                 _ => pass_on(connection, &clients),
             }
-        });
+        }));
     }
 }
 

@@ -15,10 +15,9 @@ use tokio::net::TcpStream;
 async fn exchange(address: std::net::SocketAddr, lines: &str) -> Result<String> {
     let mut stream = TcpStream::connect(address).await?;
     let mut replies = String::new();
-    stream
-        .write_all(lines.replace('|', "\r\n").as_bytes())
-        .await?;
-    stream.shutdown().await?;
+    // After a half-close, a slow machine's delay would discard the remaining lines.
+    let input = format!("{lines}quit|").replace('|', "\r\n");
+    stream.write_all(input.as_bytes()).await?;
     tokio::time::timeout(PATIENCE, stream.read_to_string(&mut replies)).await??;
     Ok(replies.replace("\r\n", "|"))
 }

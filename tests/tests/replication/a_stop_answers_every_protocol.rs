@@ -40,7 +40,7 @@ async fn count_successes(address: SocketAddr, path: String, body: Vec<u8>) -> i6
 }
 
 /// Returns the body of a gRPC-Web request that adds 1 to a key.
-fn web_increment(key: &str) -> Vec<u8> {
+pub(super) fn web_increment(key: &str) -> Vec<u8> {
     let request = cirrus_proto::v1::IncrementRequest {
         key: key.to_owned().into(),
         delta: 1,

@@ -12,6 +12,7 @@ mod a_stop_answers_every_protocol;
 pub(crate) mod a_stop_loses_nothing;
 mod a_survivor_says_that_it_is_alone;
 mod a_wiped_node_is_filled_again;
+mod clients_that_have_left_change_nothing;
 mod counting_is_exact_across_a_failover;
 mod every_shard_elects_a_leader;
 mod faults_keep_histories_linearizable;

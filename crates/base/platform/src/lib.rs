@@ -13,6 +13,7 @@ mod disk;
 mod faulty_disk;
 mod http2;
 mod idle_processors;
+pub mod requesters;
 mod resource_limits;
 pub mod retry;
 mod system_disk;

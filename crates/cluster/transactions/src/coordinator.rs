@@ -162,8 +162,8 @@ impl Coordinator {
         Ok(Some(ticket))
     }
 
-    /// Makes attempts until one has an answer, or the deadline passes. Leaves those that may still
-    /// hold locks in `unfinished`.
+    /// Makes attempts until one has an answer, the deadline passes, or the client gives up. Leaves
+    /// those that may still hold locks in `unfinished`.
     async fn try_until_deadline(
         &self,
         home: &Shard,
@@ -212,6 +212,12 @@ impl Coordinator {
             }
 
             pause_before_restart(&cause, &mut retries).await?;
+            if handover.is_abandoned() {
+                return Err(Failure::new(
+                    Reason::DeadlineExceeded,
+                    "the client has given up",
+                ));
+            }
         }
     }
 }

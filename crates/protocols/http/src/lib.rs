@@ -53,6 +53,7 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, Version};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use cirrus_gateway::drain::{Drain, Phase};
+use cirrus_platform::requesters;
 use cirrus_tls::Tls;
 use futures::{StreamExt as _, TryFutureExt as _};
 use http_body::{Frame, SizeHint};
@@ -60,6 +61,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto::Builder;
+use tokio::time::Instant;
 use tonic::Status;
 use tower_service::Service as _;
 
@@ -92,7 +94,10 @@ pub async fn serve(
     let mut accepted = pin!(connections.into_stream(PortLifetime::ThroughStop, None, tls));
     while let Some(Ok(opened)) = accepted.next().await {
         let router = if opened.is_public { &public } else { &main };
-        tokio::spawn(serve_connection(opened, router.clone(), drain.clone()));
+        let requester = opened.requester.clone();
+        let serving = serve_connection(opened, router.clone(), drain.clone());
+        // hyper drops a request whose connection ends, but not if more input follows the request.
+        tokio::spawn(requesters::scope(vec![requester], serving));
     }
 }
 
@@ -119,8 +124,12 @@ async fn serve_connection(opened: Opened, router: Router, drain: Drain) {
         }
 
         let drain = drain.clone();
+        let began = Instant::now();
         let response = router.clone().call(request);
-        response.map_ok(move |response| close_if_stopping(response, &drain))
+        response.map_ok(move |response| {
+            requesters::note_wait(began);
+            close_if_last(response, &drain)
+        })
     });
 
     let builder = Builder::new(TokioExecutor::new());
@@ -139,9 +148,10 @@ async fn serve_connection(opened: Opened, router: Router, drain: Drain) {
     }
 }
 
-/// Asks the client of a stopping node to send its next request on a new connection.
-fn close_if_stopping(mut response: Response, drain: &Drain) -> Response {
-    if drain.has_reached(Phase::Unready) {
+/// Asks the client of a stopping node to send its next request on a new connection. Also ends
+/// the connection of a client that has left, so that its pipelined requests do not run.
+fn close_if_last(mut response: Response, drain: &Drain) -> Response {
+    if drain.has_reached(Phase::Unready) || requesters::all_have_left() {
         let close = HeaderValue::from_static("close");
         response.headers_mut().insert(CONNECTION, close);
     }

@@ -1,5 +1,6 @@
 //! Accepts a limited number of connections.
 
+use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -9,11 +10,14 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use cirrus_gateway::drain::OpenPort;
+use cirrus_platform::requesters::Requester;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_platform::tcp;
 use cirrus_proto::LINK_FIRST_BYTE;
 use cirrus_tls::{Listener, Tls, WebCertificate};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use futures::FutureExt as _;
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -52,7 +56,8 @@ pub enum PortLifetime {
 /// An accepted connection. It occupies one of the listener's [`ConnectionTable`] until it is
 /// dropped.
 pub(crate) struct Connection {
-    stream: TcpStream,
+    /// Shared only with the rare probes of its [`Requester`].
+    stream: Arc<Mutex<TcpStream>>,
     number: u64,
     state: Arc<ConnectionState>,
     table: Arc<ConnectionTable>,
@@ -157,7 +162,7 @@ impl Connections {
             state.peer.get_or_init(|| address);
 
             let connection = Connection {
-                stream,
+                stream: Arc::new(Mutex::new(stream)),
                 number,
                 state,
                 table: Arc::clone(&self.table),
@@ -241,13 +246,33 @@ impl Connection {
         &self.state
     }
 
+    /// Returns the connection's client, which does not keep the socket open.
+    pub(crate) fn requester(&self) -> Requester {
+        let stream = Arc::downgrade(&self.stream);
+        Requester::new(move || match stream.upgrade() {
+            Some(stream) => has_ended(&stream.lock()),
+            None => true,
+        })
+    }
+
     /// Waits for the peer's first byte, without removing it from the stream.
     pub(crate) async fn first_byte(&mut self) -> io::Result<u8> {
         let mut first = [0];
-        match self.stream.peek(&mut first).await? {
+        let mut buffer = ReadBuf::new(&mut first);
+        match poll_fn(|context| self.stream.lock().poll_peek(context, &mut buffer)).await? {
             0 => Err(io::ErrorKind::UnexpectedEof.into()),
             _ => Ok(first[0]),
         }
+    }
+}
+
+/// Whether the peer has closed or reset a connection. The kernel reports that even while input is
+/// unread, so this also works below TLS, and behind a pipeline.
+fn has_ended(stream: &TcpStream) -> bool {
+    match stream.ready(Interest::READABLE).now_or_never() {
+        Some(Ok(readiness)) => readiness.is_read_closed(),
+        Some(Err(_runtime_has_ended)) => true,
+        None => false,
     }
 }
 
@@ -280,12 +305,12 @@ fn is_of_one_connection(error: &io::Error) -> bool {
 
 impl AsyncRead for Connection {
     fn poll_read(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        let result = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
+        let result = ready!(Pin::new(&mut *self.stream.lock()).poll_read(context, buffer));
         if self.counts_bytes {
             self.state.received(buffer.filled().len() - before);
         }
@@ -295,11 +320,11 @@ impl AsyncRead for Connection {
 
 impl AsyncWrite for Connection {
     fn poll_write(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let result = ready!(Pin::new(&mut self.stream).poll_write(context, bytes));
+        let result = ready!(Pin::new(&mut *self.stream.lock()).poll_write(context, bytes));
         if let Ok(written) = result
             && self.counts_bytes
         {
@@ -309,11 +334,11 @@ impl AsyncWrite for Connection {
     }
 
     fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         context: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let result = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, parts));
+        let result = ready!(Pin::new(&mut *self.stream.lock()).poll_write_vectored(context, parts));
         if let Ok(written) = result
             && self.counts_bytes
         {
@@ -330,12 +355,12 @@ impl AsyncWrite for Connection {
         self.table.protocol == Protocol::Http1
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.stream.lock()).poll_flush(context)
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.stream.lock()).poll_shutdown(context)
     }
 }
 
@@ -403,7 +428,8 @@ mod tests {
             let _client = TcpStream::connect(address).await.unwrap();
             let (connection, _) = connections.next().await;
 
-            let socket = socket2::SockRef::from(&connection.stream);
+            let stream = connection.stream.lock();
+            let socket = socket2::SockRef::from(&*stream);
             assert!(socket.keepalive().unwrap());
             assert!(socket.tcp_keepalive_time().unwrap() < tcp::SILENCE_MAX);
             assert_eq!(socket.tcp_user_timeout().unwrap(), Some(tcp::SILENCE_MAX));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use cirrus_gateway::Transport;
 use cirrus_gateway::drain::Drain;
 use cirrus_limiter::Tenant;
-use cirrus_platform::Stream;
+use cirrus_platform::{Stream, requesters};
 use cirrus_tls::{Certificate, Tls};
 use futures::StreamExt as _;
 use tokio::task::JoinSet;
@@ -27,7 +27,9 @@ pub async fn serve_each<F: Future<Output = ()> + Send + 'static>(
         // The set keeps finished tasks until they are joined.
         while open.try_join_next().is_some() {}
         let state = opened.state.clone();
-        open.spawn(serve(Box::new(opened), state));
+        let requester = opened.requester.clone();
+        let serving = serve(Box::new(opened), state);
+        open.spawn(requesters::scope(vec![requester], serving));
     }
 
     while open.join_next().await.is_some() {}

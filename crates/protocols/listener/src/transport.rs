@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use cirrus_platform::Stream;
+use cirrus_platform::requesters::Requester;
 use cirrus_tls::{Listener, Tls, WebCertificate};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tonic::transport::server::Connected;
@@ -30,6 +31,8 @@ pub struct Opened {
     stream: Transport,
     /// What the protocol records about the connection's progress.
     pub state: Arc<ConnectionState>,
+    /// The client for whom the connection's task works.
+    pub requester: Requester,
     /// Whether the connection has arrived at the public port.
     pub is_public: bool,
     /// The first byte after any handshake.
@@ -57,12 +60,14 @@ impl Opened {
     ) -> io::Result<Opened> {
         let first_byte = connection.first_byte().await?;
         let state = Arc::clone(connection.state());
+        let requester = connection.requester();
         let is_write_vectored = connection.is_write_vectored();
         let is_public = connection.is_public;
         let Some(handshake) = handshake.filter(|_| first_byte == HANDSHAKE) else {
             return Ok(Opened {
                 stream: Transport::Plain(connection),
                 state,
+                requester,
                 is_public,
                 first_byte,
                 is_write_vectored,
@@ -87,6 +92,7 @@ impl Opened {
                 handshake,
             },
             state,
+            requester,
             is_public,
             first_byte,
             is_write_vectored,

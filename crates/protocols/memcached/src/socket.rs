@@ -11,7 +11,7 @@ use bytes::Bytes;
 use cirrus_gateway::Session;
 use cirrus_gateway::drain::{DrainWatch, Phase, TrackedStream};
 use cirrus_limiter::Permit;
-use cirrus_platform::Stream;
+use cirrus_platform::{Stream, requesters};
 use cirrus_proto::{Failure, Reason};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 
@@ -155,7 +155,7 @@ impl<'s> Socket<'s> {
     /// long is skipped, and the inner error is its refusal.
     pub(crate) async fn line(&mut self) -> Result<Result<Vec<u8>, Failure>, End> {
         self.permits.clear();
-        if self.drain_watch.has_reached(Phase::Overdue) {
+        if self.drain_watch.has_reached(Phase::Overdue) || requesters::all_have_left() {
             return Err(End::Closed);
         }
 

@@ -78,7 +78,8 @@ pub trait Backend: Send + Sync {
     /// Runs work, and charges its time to the caller.
     fn measure(&self, work: &mut dyn FnMut());
     /// If the request may write, it takes effect at most once. After any failure but
-    /// OUTCOME_UNKNOWN, it has changed nothing.
+    /// OUTCOME_UNKNOWN, it has changed nothing. Its jobs must be those of the task's requesters, in
+    /// the same order. The units of a requester who leaves are reported as postponed.
     fn execute(
         &self,
         request: RedisExecute,

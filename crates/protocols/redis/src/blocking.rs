@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_gateway::drain::Phase;
 use cirrus_limiter::Reservation;
+use cirrus_platform::requesters;
 use cirrus_proto::Failure;
 use cirrus_proto::routing::{key_of_user, routing_key};
 use cirrus_proto::v1::{RedisResult, RedisWait};
@@ -95,6 +96,8 @@ async fn wait_for_reply(
 
     // The loop begins with an attempt, since a key may have changed before the waiter was added.
     loop {
+        // Each attempt here is a retry, and unread input may hide the connection's end.
+        requesters::note_delay();
         if let Some(result) = attempts.run().await? {
             if !keeps_waiting(command_name, &result) {
                 return Ok(result);

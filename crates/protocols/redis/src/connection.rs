@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_gateway::drain::Phase;
-use cirrus_platform::Stream;
+use cirrus_platform::{Stream, requesters};
 use cirrus_proto::v1::RedisResult;
 use cirrus_proto::{Failure, Reason};
 use cirrus_redis_commands::arguments::is;
@@ -218,7 +218,7 @@ impl<'c> Connection<'c> {
     /// Serves requests, beginning with one that the login has left unanswered. Returns after RESET.
     async fn run(&mut self, mut unanswered: Option<Request>) -> Result<(), Closed> {
         while !self.is_reset {
-            if self.socket.drain_watch.has_reached(Phase::Overdue) {
+            if self.socket.drain_watch.has_reached(Phase::Overdue) || requesters::all_have_left() {
                 self.run_pipeline().await?;
                 return Err(Closed);
             }

@@ -21,11 +21,13 @@
 //! - A job has at least one unit, and all its units have the lane's target.
 //! - A lane has at most one request on its way, and its jobs are sent in the order of their
 //!   arrival. Within a request, those of blocked clients come first.
+//! - A job whose client has left enters no request, and is skipped if its request is retried.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use cirrus_platform::requesters::{self, Requester};
 use cirrus_proto::internal::v1::{RedisExecute, RedisJob, RedisWaiter, redis_waiter};
 use cirrus_proto::v1::{RedisResult, RedisRoute, RedisScript, RedisUnit};
 use cirrus_proto::{Failure, Reason, is_redis_batch};
@@ -110,6 +112,7 @@ impl Progress {
 struct Job {
     units: Vec<PendingUnit>,
     description: RedisJob,
+    requester: Requester,
     done: oneshot::Sender<Outcome>,
 }
 
@@ -153,7 +156,7 @@ impl Lanes {
     }
 
     /// Runs units with one target, in order. Returns the results of the first ones, at least one.
-    /// Fails if an outcome is unknown.
+    /// Fails if an outcome is unknown, or the client has left.
     pub(crate) async fn run(self: &Arc<Self>, units: &[PendingUnit]) -> Result<Progress, Closed> {
         let progress = self.try_run(units, RedisJob::default()).await?;
         if progress.results.is_empty() {
@@ -276,7 +279,8 @@ impl Lanes {
             waiter: Some(waiter),
             ..RedisJob::default()
         };
-        drop(self.submit(&[unit.without_commands()], job));
+        // The node itself wants this, even if the client has left.
+        drop(self.submit_for(Requester::default(), &[unit.without_commands()], job));
     }
 
     pub(crate) async fn run_one(
@@ -287,9 +291,19 @@ impl Lanes {
         progress.results.pop().ok_or(Closed)
     }
 
-    /// Adds a job to its lane, which is opened if necessary.
+    /// Submits a job for the client of this task's connection.
     pub(crate) fn submit(
         self: &Arc<Self>,
+        units: &[PendingUnit],
+        job: RedisJob,
+    ) -> oneshot::Receiver<Outcome> {
+        self.submit_for(Requester::current(), units, job)
+    }
+
+    /// Adds a job to its lane, which is opened if necessary.
+    fn submit_for(
+        self: &Arc<Self>,
+        requester: Requester,
         units: &[PendingUnit],
         job: RedisJob,
     ) -> oneshot::Receiver<Outcome> {
@@ -316,6 +330,7 @@ impl Lanes {
                 unit_count: units.len() as u32,
                 ..job
             },
+            requester,
             done,
         });
         outcome
@@ -332,11 +347,24 @@ impl Lanes {
                 return;
             }
 
-            let units = jobs.iter().flat_map(|job| &job.units).collect();
-            let descriptions = jobs.iter().map(|job| job.description).collect();
-            let outcome = self.execute(units, descriptions, RedisRoute::Batched).await;
+            let clients = jobs.iter().map(|job| job.requester.clone()).collect();
+            let outcome = requesters::scope(clients, self.execute_jobs(&lane, &jobs)).await;
             jobs = finish_jobs(jobs, outcome);
         }
+    }
+
+    /// Sends one request of a lane. If the request is delayed, so are the jobs that wait behind it.
+    async fn execute_jobs(&self, lane: &Lane, jobs: &[Job]) -> Outcome {
+        let units = jobs.iter().flat_map(|job| &job.units).collect();
+        let descriptions = jobs.iter().map(|job| job.description).collect();
+        let outcome = self.execute(units, descriptions, RedisRoute::Batched).await;
+
+        if requesters::were_delayed() {
+            for job in &self.waiting.lock()[lane] {
+                job.requester.note_delay();
+            }
+        }
+        outcome
     }
 
     /// Adds waiting jobs to those for the next request. If there are none at all, closes the lane.
@@ -346,11 +374,16 @@ impl Lanes {
             .get_mut(lane)
             .expect("only a lane's own task removes its entry");
 
+        // Dropping a job ends its connection.
+        jobs.retain(|job| !job.requester.has_left());
         let left_over = jobs.len();
         let mut weight: usize = jobs.iter().map(Job::weight).sum();
         while weight < BYTES_TARGET
             && let Some(job) = queue.pop_front()
         {
+            if job.requester.has_left() {
+                continue;
+            }
             weight += job.weight();
             jobs.push(job);
         }

@@ -9,11 +9,13 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use cirrus_platform::requesters;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{RedisAudience, RedisExecute, RedisTopic};
 use cirrus_proto::v1::{RedisExecuteResponse, RedisResult, RedisScript};
 use cirrus_redis_commands::arguments::is;
 use cirrus_redis_commands::{Error, Kind, Reply, names};
+use tokio::time::Instant;
 
 use crate::channels::Family;
 use crate::command::Command;
@@ -175,6 +177,7 @@ pub(crate) async fn execute(
         .collect();
     let mut compiled = CompiledScripts::new(tenant);
 
+    let began = Instant::now();
     if work.iter().any(|unit| unit.needs_settings) {
         Box::pin(config::fetch(tenant)).await;
         request.stream_block_entries = tenant.config.lock().stream_block_entries();
@@ -183,6 +186,7 @@ pub(crate) async fn execute(
     if may_write {
         add_audience(tenant, units, &mut request).await;
     }
+    requesters::note_wait(began);
 
     let mut response = tenant.backend.execute(request, may_write).await?;
 

@@ -7,7 +7,7 @@ use cirrus_gateway::{
     AbsentNodes, Gateway, Messages, RedisAnswers, RedisResponder, Session, Sessions, Transport,
 };
 use cirrus_limiter::{Limiter, Tenant};
-use cirrus_platform::Stream;
+use cirrus_platform::{Stream, requesters};
 use cirrus_proto::internal::v1::{
     Caller, CountKeys, KeyCount, RedisExecute, RedisPeerRequest, RedisPeerResponse,
     RedisReplyRequest,
@@ -207,10 +207,16 @@ impl Backend for LoggedIn {
                 return session.read(request).await;
             }
 
-            let attempt = |id, is_first_attempt| RedisExecute {
-                request_id: Some(id),
-                is_first_attempt,
-                ..request.clone()
+            let attempt = |id, is_first_attempt| {
+                let mut attempt = RedisExecute {
+                    request_id: Some(id),
+                    is_first_attempt,
+                    ..request.clone()
+                };
+                for (index, job) in attempt.jobs.iter_mut().enumerate() {
+                    job.is_abandoned = requesters::has_left(index);
+                }
+                attempt
             };
             session.write(attempt).await
         })

@@ -129,7 +129,7 @@ impl Transaction {
         self.grow(session.backend(), command)?;
 
         let Ok(result) = session.tenant.lanes.run_one(&pending).await else {
-            return fail("the node is stopping");
+            return fail("the connection is closing");
         };
         let tokens = match Reply::decode(&shape.reply(result)) {
             Some((Reply::Array(tokens), _)) => tokens,

@@ -11,7 +11,9 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
+use cirrus_platform::requesters::Requester;
 use cirrus_platform::{Connector, Stream};
+use cirrus_server::Incoming;
 use futures::FutureExt as _;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -33,7 +35,7 @@ pub(crate) fn address(id: usize) -> String {
 }
 
 /// Accepted connections, on their way to a host.
-pub(crate) type Accepted = mpsc::UnboundedReceiver<Box<dyn Stream>>;
+pub(crate) type Accepted = mpsc::UnboundedReceiver<Incoming>;
 
 /// The network. Clones refer to the same network.
 #[derive(Clone)]
@@ -66,7 +68,7 @@ struct State {
 
 /// Whether and how a host answers.
 enum Presence {
-    Listens(mpsc::UnboundedSender<Box<dyn Stream>>),
+    Listens(mpsc::UnboundedSender<Incoming>),
     /// The machine runs, but not the process: connections are refused.
     Refuses,
     /// The machine is off: nobody answers.
@@ -77,7 +79,7 @@ enum Presence {
 enum Response {
     Accepted {
         host: usize,
-        listener: mpsc::UnboundedSender<Box<dyn Stream>>,
+        listener: mpsc::UnboundedSender<Incoming>,
     },
     Refused,
     Silence,
@@ -385,8 +387,12 @@ impl Network {
             timer: None,
             wiretap: None,
         };
+        let incoming = Incoming {
+            stream: Box::new(end(&there, &back)),
+            requester: self.writer_of(there.clone()),
+        };
         listener
-            .send(Box::new(end(&there, &back)))
+            .send(incoming)
             .map_err(|_| io::Error::from(io::ErrorKind::ConnectionRefused))?;
 
         let mut near = end(&back, &there);
@@ -395,6 +401,16 @@ impl Network {
         }
         tokio::time::sleep(self.delay()).await;
         Ok(Box::new(near))
+    }
+
+    /// As with TCP, the end of a stream is known once it has arrived, even behind unread bytes.
+    fn writer_of(&self, pipe: Arc<Mutex<Pipe>>) -> Requester {
+        let network = self.clone();
+        Requester::new(move || {
+            let pipe = pipe.lock();
+            let is_end_due = pipe.ends.is_some_and(|at| at <= time::now());
+            pipe.broken || (is_end_due && !network.is_cut(&pipe))
+        })
     }
 
     fn pipe(&self, from: usize, to: usize, opened: (usize, usize)) -> Arc<Mutex<Pipe>> {

@@ -93,6 +93,11 @@ fn a_node_that_stops_answers_every_write_and_lets_transactions_finish() {
 }
 
 #[test]
+fn nothing_is_retried_for_a_client_that_has_disconnected() {
+    holds("disconnects");
+}
+
+#[test]
 fn all_nodes_stop_together_without_delay() {
     holds("stop-all");
 }

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use cirrus_platform::requesters;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{LeaderView, Node, Recipient, Shard};
@@ -112,7 +113,7 @@ impl Router {
     }
 
     /// Pauses before a retry if the failed attempt had no effect and the shard may soon have a
-    /// leader. Otherwise returns the failure.
+    /// leader. Otherwise returns the failure, as it does if the request's client has left.
     pub(crate) fn pause_before_retry(
         &self,
         shard_id: u32,
@@ -134,11 +135,17 @@ impl Router {
             if !may_forward || !retries.can_retry() {
                 return Err(failure);
             }
-            self.check_wait_for_leader(shard_id, failure)?;
+            self.check_wait_for_leader(shard_id, failure.clone())?;
 
             tokio::select! {
                 () = retries.pause() => {}
                 Some(()) = self.leader_changed(shard_id) => {}
+            }
+
+            // If several clients share the request, its sender retries it for those who remain.
+            requesters::note_delay();
+            if requesters::any_has_left() {
+                return Err(failure);
             }
             Ok(())
         })

@@ -8,12 +8,13 @@ const ALL_UNITS: RedisJob = RedisJob {
     unit_count: u32::MAX,
     is_overdue: false,
     waiter: None,
+    is_abandoned: false,
 };
 
 /// Follows a request's jobs, unit by unit.
 pub(crate) struct Jobs<'r> {
     later: std::slice::Iter<'r, RedisJob>,
-    /// `None` once it is postponed.
+    /// `None` once it is postponed, or if it is abandoned.
     current: Option<&'r RedisJob>,
     units_left: u32,
 }
@@ -27,12 +28,12 @@ impl<'r> Jobs<'r> {
         }
     }
 
-    /// Returns the next unit's job; `None` if that is postponed.
+    /// Returns the next unit's job; `None` if that is postponed or abandoned.
     pub(crate) fn advance(&mut self) -> Option<&'r RedisJob> {
         while self.units_left == 0 {
             let job = self.later.next().unwrap_or(&ALL_UNITS);
             self.units_left = job.unit_count;
-            self.current = Some(job);
+            self.current = if job.is_abandoned { None } else { Some(job) };
         }
         self.units_left -= 1;
         self.current

@@ -110,7 +110,7 @@ async fn execute_first_units(
             request.jobs = vec![RedisJob {
                 unit_count: request.units.len() as u32,
                 is_overdue: true,
-                waiter: None,
+                ..RedisJob::default()
             }];
         }
     }

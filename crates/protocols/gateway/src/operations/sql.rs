@@ -5,6 +5,7 @@ use std::time::Duration;
 use cirrus_auth::{Action, Resource, needs};
 use cirrus_evaluator::databases::result_sets;
 use cirrus_evaluator::only_refuses_one_shot;
+use cirrus_platform::requesters;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::{
     SqlExecute, SqlOneShotBatch, SqlOneShotResults, command, query, query_result, reply,
@@ -240,16 +241,22 @@ fn send_until_known<'a>(
         let mut retries = RETRY.start_until(context.deadline);
         let mut unknown_outcome = None;
         loop {
-            match gateway.shards.command(&context, kind.clone()).await {
+            let failure = match gateway.shards.command(&context, kind.clone()).await {
                 Ok(routed) => return Ok(routed),
                 Err(failure) if failure.reason == Reason::OutcomeUnknown && retries.can_retry() => {
-                    unknown_outcome = Some(failure)
+                    failure
                 }
                 // This failure only proves that the last attempt had no effect. If an earlier
                 // outcome is unknown, that is reported instead.
                 Err(failure) => return Err(unknown_outcome.unwrap_or(failure)),
-            }
+            };
             retries.pause().await;
+
+            requesters::note_delay();
+            if requesters::all_have_left() {
+                return Err(failure);
+            }
+            unknown_outcome = Some(failure);
         }
     })
 }

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use cirrus_auth::{Action, Resource, needs};
 use cirrus_evaluator::Claim;
 use cirrus_limiter::{Limiter, Permit, Tenant};
+use cirrus_platform::requesters::{self, Requester};
 use cirrus_proto::internal::v1::{Query, ShardScan, ShardScanResult, query, query_result};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{ScanRequest, ScanResponse, SlotRange};
@@ -136,6 +137,8 @@ impl Scans {
         // The scan counts until its task has ended, and its client has taken the last page.
         let permit = Arc::new(permit);
         let sending = send_pages(merge, pages, ahead, context.tenant, metrics, permit.clone());
+        // The scan's delays are its client's, whose next step may be to delete the keys.
+        let sending = requesters::scope(vec![Requester::current()], sending);
         tokio::spawn(sending.instrument(span));
         Ok(Box::pin(messages_of(stream).inspect(move |_| {
             // This use moves the permit into the closure, which the stream owns.
@@ -238,7 +241,10 @@ async fn send_pages(
         if permit.is_none() {
             permit = Some(ahead.acquire(tenant).await);
         }
+        let began = Instant::now();
         let page = merge.next_page().await;
+        requesters::note_wait(began);
+
         let is_last = merge.is_finished() || !matches!(page, Ok(Some(_)));
         if is_last {
             // The stream ends together with its last message, so both can leave in one packet.

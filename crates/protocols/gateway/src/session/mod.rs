@@ -1,5 +1,5 @@
 //! For protocols that log in once and have no request ids. The node attaches its own, and retries
-//! through a change of leader.
+//! through a change of leader, for as long as the client stays connected.
 
 mod login;
 
@@ -10,6 +10,7 @@ use bytes::Bytes;
 use cirrus_auth::{Action, Resource};
 use cirrus_evaluator::{Claim, Shares};
 use cirrus_limiter::Tenant;
+use cirrus_platform::requesters;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1::{
@@ -262,6 +263,12 @@ impl Session {
         &self,
         make: impl Fn(RequestId, bool) -> O + Sync,
     ) -> Result<O::Response, Failure> {
+        if requesters::all_have_left() {
+            let message = "the client closed its connection while the command waited; keep the \
+                           connection open until the last reply";
+            return Err(Failure::new(Reason::DeadlineExceeded, message));
+        }
+
         let id = self.take_request_id();
         let outcome = retrying(self.drain(), self.retries_timeout(), |is_first| {
             self.serve(make(id.clone(), is_first))
@@ -290,15 +297,21 @@ impl Session {
     }
 
     async fn serve<O: Operation>(&self, operation: O) -> Result<O::Response, Failure> {
+        let began = Instant::now();
         // Boxed, so that an idle connection stays small.
-        let routed = Box::pin(self.shared.gateway.serve(self.head.clone(), operation)).await?;
-        Ok(routed.value)
+        let routed = Box::pin(self.shared.gateway.serve(self.head.clone(), operation)).await;
+
+        // An operation with the longest deadline is slow even in a healthy cluster.
+        if self.head.timeout.is_none() {
+            requesters::note_wait(began);
+        }
+        Ok(routed?.value)
     }
 }
 
-/// Repeats `attempt`, which is told whether it is the first, until it succeeds, fails for good, or
-/// runs out of time, as it does when the node stops. Once an attempt has had an unknown outcome, so
-/// has the whole.
+/// Repeats `attempt`, which is told whether it is the first, until it succeeds, fails for good,
+/// loses its clients, or runs out of time, as it does when the node stops. Once an attempt has had
+/// an unknown outcome, so has the whole.
 async fn retrying<T, F: Future<Output = Result<T, Failure>>>(
     drain: &Drain,
     timeout: Duration,
@@ -325,5 +338,10 @@ async fn retrying<T, F: Future<Output = Result<T, Failure>>>(
             return Err(unknown_outcome.unwrap_or(failure));
         }
         tokio::time::sleep(pause).await;
+
+        requesters::note_delay();
+        if requesters::all_have_left() {
+            return Err(unknown_outcome.unwrap_or(failure));
+        }
     }
 }

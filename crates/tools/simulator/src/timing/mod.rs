@@ -11,6 +11,7 @@ mod contention;
 pub(crate) mod cost;
 mod damage;
 mod deploys;
+mod disconnects;
 mod drain;
 mod growth;
 mod lagging_catalog;
@@ -78,6 +79,8 @@ pub(crate) enum Scenario {
     RollingRestart,
     /// The same, while clients of several protocols use only the node that stops.
     Drain,
+    /// Clients close their connections, in a healthy cluster and during outages.
+    Disconnects,
     /// A leader stops and returns, and its shard is split, while SQL transactions run.
     PlannedChanges,
     /// The only shard outgrows the limit on size.
@@ -193,7 +196,10 @@ impl Scenario {
         }
         if matches!(
             self,
-            Scenario::SameAnswers | Scenario::OtherSeeds | Scenario::LaggingCatalog
+            Scenario::SameAnswers
+                | Scenario::OtherSeeds
+                | Scenario::LaggingCatalog
+                | Scenario::Disconnects
         ) {
             settings.shards = 1;
         }
@@ -256,6 +262,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::GrowthInLoad => growth::in_load(cluster),
             Scenario::GrowthInNodes => growth::in_nodes(cluster),
             Scenario::Readiness => readiness::run(cluster),
+            Scenario::Disconnects => disconnects::run(cluster),
             Scenario::Drain => drain::run(cluster),
             Scenario::StopAll => stop_all(cluster),
             Scenario::StopLast => stop_last(cluster),

@@ -109,7 +109,7 @@ impl Handover {
     }
 
     /// Whether the client has left, or has its answer.
-    pub(crate) fn is_abandoned(&self) -> bool {
+    pub fn is_abandoned(&self) -> bool {
         let reply_to = self.reply_to.lock();
         reply_to.as_ref().is_none_or(oneshot::Sender::is_closed)
     }
