@@ -139,8 +139,17 @@ impl Membership {
             return self.found_with(&found).await;
         }
 
-        self.check_cluster_level(&found).await?;
+        // A cluster that is too old should not register this node. But with TLS, only registered
+        // nodes get a status, so the check may have to follow the registration.
+        let is_level_checked = match self.check_cluster_level(&found).await {
+            Ok(()) => true,
+            Err(failure) if failure.reason == Reason::NodeConflict => return Err(failure),
+            Err(_) => false,
+        };
         let joined = self.ask_to_join(found.members()).await?;
+        if !is_level_checked {
+            self.check_cluster_level(&found).await?;
+        }
         self.enter_cluster(joined).await
     }
 
