@@ -48,7 +48,7 @@ fn kept(shard: &Shard) -> (usize, Vec<u64>) {
         match key[0] {
             1 => sequences.extend(StoredSession::decode(stored).unwrap().kept_sequences),
             2 => {
-                assert_eq!(StoredReply::decode(stored).unwrap().fingerprint.len(), 32);
+                assert_eq!(StoredReply::decode(stored).unwrap().fingerprint.len(), 8);
                 replies += 1;
             }
             _ => {}
