@@ -19,8 +19,7 @@ pub use crate::tables::stash_keys::USER;
 /// Number of bytes that each entry adds to the size of a stash, in addition to its key and value.
 const ENTRY_BYTES: usize = 64;
 
-/// Returns the bytes that an entry adds to the size of a stash, whether that is stored or in
-/// memory.
+/// Returns the bytes that an entry adds to the size of a stash.
 fn cost(key: &[u8], value: &[u8]) -> usize {
     key.len() + value.len() + ENTRY_BYTES
 }
