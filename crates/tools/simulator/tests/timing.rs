@@ -178,6 +178,11 @@ fn a_whole_cluster_starts_on_slow_disks() {
 }
 
 #[test]
+fn a_new_node_survives_slow_fsyncs_while_it_waits_for_its_cluster() {
+    holds("slow-first-start");
+}
+
+#[test]
 fn a_silent_leader_is_replaced_over_slow_links() {
     holds("slow-links");
 }

@@ -184,11 +184,22 @@ impl Appender {
         appended_bytes
     }
 
-    /// Adds an operation to the record. A committed id is only noted, for the record's end.
+    /// Adds an operation to the record.
     fn encode_operation(&mut self, operation: &Operation) {
-        let shard_id = operation.shard_id;
+        match operation {
+            Operation::Shard { shard_id, change } => self.encode_change(*shard_id, change),
+            Operation::Owner { owner, .. } => {
+                // Every stored operation has a shard id. Recovery ignores that of an owner.
+                self.buffer.operation(0, StoredChange::Owner(owner.clone()));
+            }
+            Operation::Relocate | Operation::Probe => {}
+        }
+    }
+
+    /// Adds a shard's change to the record. A committed id is only noted, for the record's end.
+    fn encode_change(&mut self, shard_id: u32, change: &Change) {
         let buffer = &mut self.buffer;
-        match &operation.change {
+        match change {
             Change::Append { entries, .. } => {
                 buffer.entries(shard_id, EntriesKind::Append, entries)
             }
@@ -199,15 +210,11 @@ impl Appender {
                 self.committed.retain(|last| last.shard_id != shard_id);
                 buffer.operation(shard_id, StoredChange::ReplicaId(*replica_id));
             }
-            Change::Owner { owner, .. } => {
-                buffer.operation(shard_id, StoredChange::Owner(owner.clone()));
-            }
             Change::Committed { log_id } => self.note_committed(shard_id, *log_id),
             Change::Truncate { removed } => {
                 buffer.operation(shard_id, StoredChange::TruncateFrom(*removed.start()));
             }
             Change::Purge { log_id } => buffer.operation(shard_id, StoredChange::Purge(*log_id)),
-            Change::Relocate | Change::Probe => {}
         }
     }
 
@@ -324,7 +331,13 @@ impl Appender {
             account_run(core, &mut self.space, run, &mut positions)?;
         }
         for operation in operations {
-            account_operation(core, &mut self.space, operation, &mut positions)?;
+            match operation {
+                Operation::Shard { shard_id, change } => {
+                    account_change(core, &mut self.space, *shard_id, change, &mut positions)?;
+                }
+                Operation::Owner { owner, .. } => *core.owner.lock() = Some(owner.clone()),
+                Operation::Relocate | Operation::Probe => {}
+            }
         }
 
         debug_assert!(
@@ -413,29 +426,21 @@ fn account_run(
     Ok(())
 }
 
-/// Applies a written operation to what is known to be on disk, as recovery would.
-fn account_operation(
+/// Applies a shard's written change to what is known to be on disk, as recovery would.
+fn account_change(
     core: &Core,
     space: &mut Space,
-    operation: &Operation,
+    shard_id: u32,
+    change: &Change,
     record_positions: &mut RecordPositions<'_>,
 ) -> Result<(), StorageError> {
-    // These two belong to no shard.
-    if let Change::Owner { owner, .. } = &operation.change {
-        *core.owner.lock() = Some(owner.clone());
-        return Ok(());
-    }
-    if operation.is_relocation() {
-        return Ok(());
-    }
-
-    let shard = core.known_shard(operation.shard_id)?;
+    let shard = core.known_shard(shard_id)?;
     let mut on_disk = shard.on_disk.lock();
-    match &operation.change {
+    match change {
         Change::Append { entries, .. } => {
             let positions = record_positions.take(entries);
             let first = entries.first().map_or(0, |entry| entry.index);
-            space.written(operation.shard_id, first, &positions);
+            space.written(shard_id, first, &positions);
             for (index, position) in (first..).zip(positions) {
                 on_disk.append(index, position);
             }
@@ -449,7 +454,6 @@ fn account_operation(
             on_disk.truncate_from(*removed.start(), |old| space.freed(old));
         }
         Change::Purge { log_id } => on_disk.purge(*log_id, |old| space.freed(old)),
-        Change::Owner { .. } | Change::Relocate | Change::Probe => {}
     }
     Ok(())
 }

@@ -93,7 +93,7 @@ use crate::{InspectedLog, LoggedReplica, StorageError};
 use appender::Appender;
 use positions::OnDisk;
 use preparer::Preparer;
-use queue::{Change, Operation, Queue};
+use queue::{Operation, Queue};
 use record::SECTOR_BYTES;
 use segment::SegmentFiles;
 use shard::{REMOVED, Shard};
@@ -337,10 +337,7 @@ impl NodeLog {
             // Sending cannot fail, since the receiver below waits for the outcome.
             let _ = sender.send(outcome);
         });
-        self.core.queue.push(Operation {
-            shard_id: 0,
-            change: Change::Owner { owner, done },
-        })?;
+        self.core.queue.push(Operation::Owner { owner, done })?;
 
         // A simulation has one thread, so its writer could not run while this one waits.
         if let Some(writer) = &*self.writer.lock() {
@@ -364,10 +361,7 @@ impl NodeLog {
     pub fn compact(&self) -> Result<(), StorageError> {
         let was_sparse = self.core.is_sparse.swap(false, Ordering::Relaxed);
         if was_sparse {
-            self.core.queue.push(Operation {
-                shard_id: 0,
-                change: Change::Relocate,
-            })?;
+            self.core.queue.push(Operation::Relocate)?;
         }
         Ok(())
     }
@@ -437,10 +431,7 @@ impl NodeLog {
     /// # Errors
     /// The error that stopped the log, or `Closed`.
     pub fn probe(&self) -> Result<(), StorageError> {
-        self.core.queue.push(Operation {
-            shard_id: 0,
-            change: Change::Probe,
-        })?;
+        self.core.queue.push(Operation::Probe)?;
         Ok(())
     }
 

@@ -36,12 +36,19 @@ const AWAKE_MAX: Duration = Duration::from_micros(30);
 /// Memory that a queued operation needs in addition to its entries, in bytes.
 const OPERATION_BYTES: usize = 64;
 
-/// A change to one shard's log.
-pub(super) struct Operation {
-    pub(super) shard_id: u32,
-    pub(super) change: Change,
+/// Work for the writer.
+pub(super) enum Operation {
+    /// Changes one shard's log.
+    Shard { shard_id: u32, change: Change },
+    /// Records the owner of the whole node's log.
+    Owner { owner: LogOwner, done: Done },
+    /// Changes no entry, but lets the record move as many as it may.
+    Relocate,
+    /// Changes nothing, but has a record written, which measures the disk.
+    Probe,
 }
 
+/// A change to one shard's log.
 pub(super) enum Change {
     Append {
         entries: Vec<Arc<EncodedEntry>>,
@@ -55,11 +62,6 @@ pub(super) enum Change {
         replica_id: u64,
         done: Done,
     },
-    /// Records the owner of the whole node's log. The operation's shard id is ignored.
-    Owner {
-        owner: LogOwner,
-        done: Done,
-    },
     Committed {
         log_id: Option<LogId>,
     },
@@ -69,19 +71,16 @@ pub(super) enum Change {
     Purge {
         log_id: LogId,
     },
-    /// Changes no entry, but lets the record move as many as it may. The operation's shard id is
-    /// ignored.
-    Relocate,
-    /// Changes nothing, but has a record written, which measures the disk. The operation's shard id
-    /// is ignored.
-    Probe,
 }
 
 impl Operation {
     /// Whether the writer writes it at once. The others wait to share an fsync.
     fn is_urgent(&self) -> bool {
+        let Operation::Shard { change, .. } = self else {
+            return true;
+        };
         !matches!(
-            self.change,
+            change,
             Change::Committed { .. } | Change::Truncate { .. } | Change::Purge { .. }
         )
     }
@@ -89,39 +88,46 @@ impl Operation {
     /// Whether it only asks for entries to be relocated.
     #[inline]
     pub(super) fn is_relocation(&self) -> bool {
-        matches!(self.change, Change::Relocate)
+        matches!(self, Operation::Relocate)
+    }
+
+    /// Returns the entries that it appends.
+    #[inline]
+    fn entries(&self) -> &[Arc<EncodedEntry>] {
+        match self {
+            Operation::Shard {
+                change: Change::Append { entries, .. },
+                ..
+            } => entries,
+            _ => &[],
+        }
     }
 
     /// Returns the memory that it takes up in the queue.
     pub(super) fn bytes(&self) -> usize {
-        let Change::Append { entries, .. } = &self.change else {
-            return OPERATION_BYTES;
-        };
-        let entries_bytes: usize = entries.iter().map(|entry| entry.memory_bytes()).sum();
+        let entries = self.entries().iter();
+        let entries_bytes: usize = entries.map(|entry| entry.memory_bytes()).sum();
         OPERATION_BYTES + entries_bytes
     }
 
     /// Returns the total size of the encoded entries that it appends.
     #[inline]
     pub(super) fn appended_bytes(&self) -> u64 {
-        let Change::Append { entries, .. } = &self.change else {
-            return 0;
-        };
-        entries.iter().map(|entry| entry.bytes.len() as u64).sum()
+        let entries = self.entries().iter();
+        entries.map(|entry| entry.bytes.len() as u64).sum()
     }
 
     /// Calls the operation's callback, if it has one.
     pub(super) fn complete(self, outcome: Result<(), StorageError>) {
-        match self.change {
-            Change::Append { done, .. }
-            | Change::Vote { done, .. }
-            | Change::Replica { done, .. }
-            | Change::Owner { done, .. } => done(outcome),
-            Change::Committed { .. }
-            | Change::Truncate { .. }
-            | Change::Purge { .. }
-            | Change::Relocate
-            | Change::Probe => {}
+        match self {
+            Operation::Shard { change, .. } => match change {
+                Change::Append { done, .. }
+                | Change::Vote { done, .. }
+                | Change::Replica { done, .. } => done(outcome),
+                Change::Committed { .. } | Change::Truncate { .. } | Change::Purge { .. } => {}
+            },
+            Operation::Owner { done, .. } => done(outcome),
+            Operation::Relocate | Operation::Probe => {}
         }
     }
 }

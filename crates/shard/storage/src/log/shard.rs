@@ -146,7 +146,7 @@ impl ShardLog {
         // This thread holds the tail's lock while it queues the entries and adds them to the tail.
         // Readers therefore never see only one of these steps, and the queue has the same order as
         // the log.
-        let sequence = core.queue.push(Operation {
+        let sequence = core.queue.push(Operation::Shard {
             shard_id: self.shard_id,
             change,
         })?;
@@ -228,7 +228,7 @@ impl ShardLog {
     ) -> Result<(), StorageError> {
         let mut tail = self.shard.tail.lock();
         if let Some(change) = change(&mut tail)? {
-            self.node.core.queue.push(Operation {
+            self.node.core.queue.push(Operation::Shard {
                 shard_id: self.shard_id,
                 change,
             })?;

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
-use cirrus_proto::internal::v1::{Entry, LogId, Vote};
+use cirrus_proto::internal::v1::{Entry, LogId, LogOwner, Vote};
 
 use super::{EncodedEntry, LogConfig, NodeLog};
 
@@ -131,4 +131,18 @@ fn a_probe_is_an_fsync_of_a_record_that_changes_nothing() {
         assert_eq!(reopened.last_record(), first_record + 1);
         assert!(reopened.shard_ids().is_empty());
     }
+}
+
+#[test]
+fn operations_of_the_whole_node_need_no_shard() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = open(directory.path(), config());
+
+    node.probe().unwrap();
+    node.compact().unwrap();
+    // This waits for the earlier operations, and fails if one of them has stopped the log.
+    node.set_owner(LogOwner::default()).unwrap();
+
+    assert!(node.failure().is_none());
+    assert!(node.shard_ids().is_empty());
 }

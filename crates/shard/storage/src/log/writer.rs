@@ -67,6 +67,9 @@ impl Writer {
         if let Writer::Task(batches) = self
             && let Some(mut batches) = batches.try_lock()
         {
+            // No time can pass here, but the disk's speed must show, as it does to a thread.
+            let sync_time = batches.core.disk.simulated_sync_time();
+            batches.core.sync_times.lock().record(sync_time);
             batches.write_queued();
         }
     }

@@ -123,6 +123,8 @@ pub(crate) enum Scenario {
     SlowDisksAsleep,
     /// All nodes lose power, and start on disks whose fsyncs take a second.
     SlowDisksColdStart,
+    /// A new node starts on a slow disk, and must wait for its cluster.
+    SlowFirstStart,
     /// A round trip takes a quarter of a second, and a leader's machine loses power.
     SlowLinks,
     /// A leader stops whose fsyncs take a second, while those of the others are quick.
@@ -214,6 +216,10 @@ impl Scenario {
             settings.write_set_bytes = large_units::PART_BYTES;
             settings.call_reply_bytes = large_units::PART_BYTES;
         }
+        if matches!(self, Scenario::SlowFirstStart) {
+            settings.late_nodes = 1;
+            settings.nodes += settings.late_nodes;
+        }
         if matches!(self, Scenario::GrowthInNodes) {
             settings.late_nodes = growth::LATE_NODES.len();
             settings.nodes += settings.late_nodes;
@@ -280,6 +286,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::SlowDisksStop => slow_elections::stop(cluster),
             Scenario::SlowDisksAsleep => slow_elections::asleep(cluster),
             Scenario::SlowDisksColdStart => slow_elections::cold_start(cluster),
+            Scenario::SlowFirstStart => slow_elections::first_start(cluster),
             Scenario::SlowLinks => slow_elections::slow_links(cluster),
             Scenario::SlowLeaderStops => slow_elections::slow_leader_stops(cluster),
             Scenario::OneSlowDisk => slow_nodes::one_slow_node(cluster, Sickness::SlowDisk),

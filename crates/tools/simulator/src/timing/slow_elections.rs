@@ -106,6 +106,24 @@ pub(super) fn cold_start(cluster: &mut Cluster) -> Result<()> {
     cluster.check("all shards serve", time::now() - began, SERVES_WITHIN)
 }
 
+/// While the new node waits, it has no shard, and measures its slow disk again and again.
+pub(super) fn first_start(cluster: &mut Cluster) -> Result<()> {
+    const NEW_NODE: usize = 4;
+    for id in NODES {
+        end_process(cluster, id)?;
+    }
+
+    cluster.host(NEW_NODE).disk.delay_syncs(SYNC_DELAY);
+    cluster.switch_on(&[NEW_NODE])?;
+    cluster.run_for(Duration::from_secs(20))?;
+
+    cluster.host(NEW_NODE).disk.delay_syncs(Duration::ZERO);
+    cluster.switch_on(&NODES)?;
+    cluster.within(PATIENCE, "the new node is ready", |cluster| {
+        cluster.not_ready(NEW_NODE).is_none()
+    })
+}
+
 /// A round trip takes longer than the interval between heartbeats, and than the random part of an
 /// election timeout.
 pub(super) fn slow_links(cluster: &mut Cluster) -> Result<()> {
