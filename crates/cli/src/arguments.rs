@@ -115,6 +115,7 @@ impl Global {
     /// commands need none.
     pub(crate) fn target(&self) -> Result<&Target, ClientError> {
         let target = self.target.get_or_init(|| {
+            self.warn_of_misspelt_variables();
             let from_flags = Target {
                 endpoints: self.endpoints.clone(),
                 cluster_id: self.cluster.clone(),
@@ -127,6 +128,19 @@ impl Global {
             let message = format!("{problem}; set --endpoints or CIRRUS_ENDPOINTS");
             Failure::invalid_field("endpoints", message).into()
         })
+    }
+
+    /// With a misspelt CIRRUS_ENDPOINTS, a command would go to another cluster without a word.
+    fn warn_of_misspelt_variables(&self) {
+        // Programs expect only JSON on standard error.
+        if self.output == Format::Json {
+            return;
+        }
+        for variable in cirrus_server::ServerConfig::unknown_variables() {
+            if variable.is_about_clients() {
+                crate::output::explain(format!("warning: {variable}"));
+            }
+        }
     }
 
     pub(crate) fn credentials(&self) -> Result<Credentials, ClientError> {

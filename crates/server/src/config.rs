@@ -7,9 +7,8 @@
 //! | `join` | `CIRRUS_JOIN=a:7100,b:7100` | `join = ["a:7100", "b:7100"]` |
 //! | `replication.heartbeat_ms` | `CIRRUS_REPLICATION_HEARTBEAT_MS` | `[replication]` `heartbeat_ms = 100` |
 //!
-//! An unknown key in the file is an error that names the key. An unknown `CIRRUS_*` variable is
-//! ignored. It may come from a container platform (Kubernetes sets `CIRRUS_SERVICE_HOST`), or be
-//! meant for one of the client commands.
+//! An unknown key in the file is an error that names the key. An unknown `CIRRUS_*` variable only
+//! causes a warning, unless it could leave data unencrypted (docs/decisions/0134).
 //!
 //! Each section of the file is a struct, which declares the keys with their explanations and
 //! defaults. If another crate uses a section as it is, the struct is in that crate, as [`Limits`]
@@ -48,7 +47,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use self::environment::Environment;
 use self::resources::Resources;
 
-pub use self::environment::ENVIRONMENT_PREFIX;
+pub use self::environment::{ENVIRONMENT_PREFIX, UnknownVariable};
 pub use self::flags::Flags;
 pub use self::log::{LogFormat, LogSection};
 pub use self::memcached::MemcachedSection;
@@ -221,6 +220,13 @@ pub enum ConfigError {
         /// What is wrong with the value.
         problem: String,
     },
+    /// A new node would not encrypt, and an unknown variable looks like an attempt to make it.
+    #[error(
+        "configuration: {0}: the data would not be encrypted, and encryption cannot be enabled \
+         later. Correct the name before a cluster's first start, or unset the variable to run \
+         without encryption"
+    )]
+    MisnamedEncryptionVariable(UnknownVariable),
 }
 
 impl ServerConfig {
@@ -271,7 +277,8 @@ impl ServerConfig {
             })?;
             figment = figment.merge(Toml::file_exact(file));
         }
-        figment = figment.merge(Environment::of(environment));
+        let environment = Environment::of(environment);
+        figment = figment.merge(&environment);
         figment = figment.merge(Serialized::defaults(flags));
 
         // These flags belong to sections, so they are not serialized with the others.
@@ -283,7 +290,26 @@ impl ServerConfig {
                 figment = figment.merge(Serialized::default(key, path));
             }
         }
-        Self::extract(figment, limits)
+        let config = Self::extract(figment, limits)?;
+
+        for variable in environment.unknown {
+            if variable.is_about_encryption() && config.would_begin_unencrypted() {
+                return Err(ConfigError::MisnamedEncryptionVariable(variable));
+            }
+        }
+        Ok(config)
+    }
+
+    /// Whether this node has no data yet, and would store its first data without encryption.
+    fn would_begin_unencrypted(&self) -> bool {
+        // An unreadable directory gets its own error when the node opens it.
+        let is_new = matches!(crate::directory_owner(&self.data_dir), Ok(None));
+        is_new && self.encryption.sources(&self.data_dir).is_none()
+    }
+
+    /// Returns the `CIRRUS_*` variables of this process that have no effect.
+    pub fn unknown_variables() -> Vec<UnknownVariable> {
+        Environment::of(std::env::vars_os().filter_map(text_variable)).unknown
     }
 
     /// Puts the defaults below the other layers, finds the node's id, and validates the result.

@@ -54,6 +54,9 @@ pub async fn run(
     // The log has a metric, so the recorder comes first.
     let recorder = metrics::recorder().map_err(ServeError::Metrics)?;
     let reopening = logging::initialise(&config.log, traces.as_ref())?;
+    for variable in ServerConfig::unknown_variables() {
+        tracing::warn!("ignoring the {variable}");
+    }
 
     let mut descriptors = Descriptors::new(&config)?;
 

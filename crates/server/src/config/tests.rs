@@ -158,6 +158,72 @@ fn the_environment_reaches_into_sections_and_lists() {
     assert_eq!(config.http_hosts, ["db.example", "cirrus"]);
 }
 
+/// Returns the warnings for an environment with these variables.
+fn warnings(names: &[&str]) -> Vec<String> {
+    let variables = names
+        .iter()
+        .map(|name| ((*name).to_owned(), "secret".to_owned()));
+    let unknown = Environment::of(variables).unknown;
+    unknown.iter().map(ToString::to_string).collect()
+}
+
+#[test]
+fn an_unknown_variable_is_reported_with_the_nearest_name() {
+    for (name, nearest) in [
+        ("CIRRUS_KEY_DIR", "CIRRUS_ENCRYPTION_KEY_DIR"),
+        ("CIRRUS_HEARTBEAT_MS", "CIRRUS_REPLICATION_HEARTBEAT_MS"),
+        ("CIRRUS_DATADIR", "CIRRUS_DATA_DIR"),
+        ("CIRRUS_STOP_PAUSE", "CIRRUS_STOP_PAUSE_MS"),
+        ("CIRRUS_ENDPOINT", "CIRRUS_ENDPOINTS"),
+    ] {
+        let expected = format!("unknown environment variable {name} (did you mean {nearest}?)");
+        assert_eq!(warnings(&[name]), [expected]);
+    }
+    assert_eq!(
+        warnings(&["CIRRUS_PORT"]),
+        ["unknown environment variable CIRRUS_PORT (`cirrus config` lists the settings)"]
+    );
+}
+
+#[test]
+fn the_variables_of_kubernetes_and_of_clients_are_not_reported() {
+    let reported = warnings(&[
+        "CIRRUS_SERVICE_HOST",
+        "CIRRUS_SERVICE_PORT",
+        "CIRRUS_SERVICE_PORT_GRPC",
+        "CIRRUS_PORT",
+        "CIRRUS_PORT_7100_TCP_ADDR",
+        "CIRRUS_REDIS_SERVICE_HOST",
+        "CIRRUS_REDIS_PORT",
+        "CIRRUS_TOKEN",
+        "PATH",
+    ]);
+    assert!(reported.is_empty(), "{reported:?}");
+}
+
+#[test]
+fn a_misnamed_variable_never_leaves_data_unencrypted() {
+    let flags = Flags::default();
+    for name in [
+        "CIRRUS_KEY_DIR",
+        "CIRRUS_KEYS_DIR",
+        "CIRRUS_KEY_COMMAND",
+        "CIRRUS_ENCRYPT",
+        "CIRRUS_ENCRYPTION_KEY",
+        "CIRRUS_ENCRYPTION_ENABLED",
+    ] {
+        let environment = [(name, "/keys")];
+        let error = load("", &environment, &flags).unwrap_err();
+        assert!(
+            error.contains(name) && error.contains("not be encrypted"),
+            "{error}"
+        );
+
+        // A start script may pass its own variable on as the real setting.
+        load("[encryption]\nkey_dir = '/keys'", &environment, &flags).unwrap();
+    }
+}
+
 #[test]
 fn a_mistake_is_told_with_its_key() {
     /// A file, an environment, and strings that the message must contain.

@@ -23,6 +23,8 @@ use cirrus_client::Credentials;
 use cirrus_platform::ResourceLimits;
 use cirrus_proto::counted;
 use cirrus_proto::settings::too_many_shards;
+use cirrus_server::ServerConfig;
+use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -53,6 +55,11 @@ pub(crate) async fn run(mut arguments: DevArgs, format: Format) -> Outcome {
         }
         Some(DevCommand::Token(token)) => return identity::print_token(token, format),
         None => {}
+    }
+
+    // The nodes log these, too, but only to their files.
+    for variable in ServerConfig::unknown_variables() {
+        output::explain(format!("warning: {variable}"));
     }
 
     let is_new = !arguments.data_dir.exists();
