@@ -712,6 +712,16 @@ async fn folder_of_a_tool(cirrus: &CommandLine, folder: &Path) -> TestResult {
 async fn sphivedbs_configuration(cirrus: &CommandLine, folder: &Path) -> TestResult {
     let ini = folder.join("sphivedbsvr.ini");
     let path = ini.to_str().context("a path in UTF-8")?;
+
+    // The example in SPHiveDB's announcement names no range of dbfiles.
+    let only_ddl = "[ddl.announced]\ncreate table if not exists addrbook ( id int );\n";
+    std::fs::write(&ini, only_ddl)?;
+    let imported = cirrus.succeeds(&["sql", "schema", "import", path]).await?;
+    assert_eq!(
+        imported,
+        "announced version 1 is stored\ndbfiles 0 to 999\n"
+    );
+
     let text = "[Server]\n\
                 MaxConnections = 1024\n\n\
                 [Database]\n\
@@ -754,6 +764,10 @@ async fn sphivedbs_configuration(cirrus: &CommandLine, folder: &Path) -> TestRes
         found["results"][0]["columns"][1],
         json!({ "name": "addr", "declared_type": "varchar(64)" })
     );
+    std::fs::write(&ini, only_ddl)?;
+    let imported = cirrus.succeeds(&["sql", "schema", "import", path]).await?;
+    assert!(imported.ends_with("dbfiles 3 to 9\n"), "{imported}");
+
     std::fs::write(&ini, text.replace("DBFileEnd = 9", "DBFileEnd = many"))?;
     let error = cirrus.fails(&["sql", "schema", "import", path]).await?;
     assert!(

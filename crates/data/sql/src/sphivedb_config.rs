@@ -26,15 +26,22 @@ use crate::schema::{Schema, next_version};
 /// and sockets of SPHiveDB's server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SphivedbConfig {
-    /// The dbfiles that requests may name.
-    pub dbfiles: RangeInclusive<u32>,
+    /// The dbfiles that requests may name. `None` if the file has only DDL, like the example in
+    /// SPHiveDB's announcement.
+    pub dbfiles: Option<RangeInclusive<u32>>,
     /// The DDL of each dbname. The dbnames are in lower case, since SPHiveDB ignores their case.
     pub ddl: BTreeMap<String, String>,
 }
 
 impl SphivedbConfig {
+    /// The range in the file that SPHiveDB ships.
+    pub const DEFAULT_DBFILES: RangeInclusive<u32> = 0..=999;
+
     /// Reads a file. Fails with `INVALID_FIELD`; its `field` names the section or setting.
     pub fn parse(text: &str) -> Result<SphivedbConfig, Failure> {
+        // A byte order mark would hide the first section's header.
+        let text = text.trim_start_matches('\u{feff}');
+
         let mut parser = Parser::default();
         for line in text.lines() {
             if let Some(name) = section_name(line) {
@@ -119,8 +126,12 @@ impl Parser {
         Ok(())
     }
 
-    /// Checks that the file was complete.
-    fn finish(self) -> Result<SphivedbConfig, Failure> {
+    /// Returns the range of dbfiles, which must have both of its ends or neither.
+    fn dbfiles(&self) -> Result<Option<RangeInclusive<u32>>, Failure> {
+        if self.first_dbfile.is_none() && self.last_dbfile.is_none() {
+            return Ok(None);
+        }
+
         let Some(first) = self.first_dbfile else {
             return Err(Failure::invalid_field("Database.DBFileBegin", "is missing"));
         };
@@ -131,6 +142,16 @@ impl Parser {
             let problem = format!("{last} is below the first, {first}");
             return Err(Failure::invalid_field("Database.DBFileEnd", problem));
         }
+        Ok(Some(first..=last))
+    }
+
+    /// Checks that the file was complete.
+    fn finish(self) -> Result<SphivedbConfig, Failure> {
+        let dbfiles = self.dbfiles()?;
+        if dbfiles.is_none() && self.ddl.is_empty() {
+            let problem = "the file has no section [ddl.DBNAME], and no range of dbfiles";
+            return Err(Failure::invalid_field("ddl", problem));
+        }
 
         for (dbname, ddl) in &self.ddl {
             if ddl.trim().is_empty() {
@@ -138,17 +159,19 @@ impl Parser {
             }
         }
         Ok(SphivedbConfig {
-            dbfiles: first..=last,
+            dbfiles,
             ddl: self.ddl,
         })
     }
 }
 
-/// Returns the name in a section's header. The header must be alone on its line, since a line of
+/// Returns the name in a section's header. Only a comment may follow the header, since a line of
 /// SQL may also begin with a bracket.
 fn section_name(line: &str) -> Option<&str> {
-    let name = line.strip_prefix('[')?.trim_end().strip_suffix(']')?;
-    (!name.contains([']', ','])).then_some(name)
+    let (name, rest) = line.strip_prefix('[')?.split_once(']')?;
+    let rest = rest.trim();
+    let is_alone = rest.is_empty() || is_comment(rest);
+    (is_alone && !name.contains(',')).then_some(name)
 }
 
 /// Whether a line is a comment. A line with only a semicolon is not, since it ends an SQL
@@ -199,7 +222,7 @@ create table addrbook ( id INTEGER PRIMARY KEY AUTOINCREMENT, gid int, addr varc
     #[test]
     fn the_file_that_sphivedb_ships_is_read() {
         let config = SphivedbConfig::parse(SHIPPED).unwrap();
-        assert_eq!(config.dbfiles, 0..=999);
+        assert_eq!(config.dbfiles, Some(0..=999));
         let schemas = config.schemas(&SqlLimits::DEFAULT).unwrap();
         assert_eq!(schemas.keys().collect::<Vec<_>>(), ["addrbook"]);
         assert_eq!(
@@ -222,16 +245,32 @@ create table addrbook ( id INTEGER PRIMARY KEY AUTOINCREMENT, gid int, addr varc
                     ;\r\n\
                     create index i on n(body)";
         let config = SphivedbConfig::parse(text).unwrap();
-        assert_eq!(config.dbfiles, 3..=7);
+        assert_eq!(config.dbfiles, Some(3..=7));
         let schemas = config.schemas(&SqlLimits::DEFAULT).unwrap();
         assert_eq!(schemas["notes"].tables().collect::<Vec<_>>(), ["n"]);
+    }
+
+    #[test]
+    fn no_section_is_hidden_by_a_byte_order_mark_or_a_comment() {
+        let text = "\u{feff}[Database]\nDBFileBegin = 1\nDBFileEnd = 5\n\
+                    [ddl.a] ; addresses\ncreate table t(x)";
+        let config = SphivedbConfig::parse(text).unwrap();
+        assert_eq!(config.dbfiles, Some(1..=5));
+        assert_eq!(config.ddl["a"], "create table t(x)\n");
     }
 
     #[test]
     fn what_is_missing_or_wrong_is_named() {
         let with = |ddl: &str| format!("[Database]\nDBFileBegin = 0\nDBFileEnd = 9\n{ddl}");
         for (text, message) in [
-            (String::new(), "Database.DBFileBegin: is missing"),
+            (
+                String::new(),
+                "ddl: the file has no section [ddl.DBNAME], and no range of dbfiles",
+            ),
+            (
+                "[Database]\nDBFileEnd = 9".to_owned(),
+                "Database.DBFileBegin: is missing",
+            ),
             (
                 "[Database]\nDBFileBegin = 0".to_owned(),
                 "Database.DBFileEnd: is missing",

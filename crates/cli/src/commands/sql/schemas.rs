@@ -2,14 +2,15 @@
 
 use std::ffi::OsStr;
 use std::io;
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::process::ExitCode;
 
-use cirrus_client::ClientError;
 use cirrus_client::v1::{
     SqlDatabaseInfo, SqlMigrateDatabasesRequest, SqlMigration, SqlPutSchemaRequest,
     SqlPutSchemaResponse, SqlSchema, SqlSchemaStatusResponse, SqlTrySchemaRequest,
 };
+use cirrus_client::{Client, ClientError};
 use cirrus_proto::counted;
 use cirrus_sql::{FolderRole, SphivedbConfig};
 use serde_json::{Value, json};
@@ -242,6 +243,10 @@ async fn list(global: &Global) -> Outcome {
 async fn import(global: &Global, path: &Path) -> Outcome {
     let config = SphivedbConfig::parse(&text(path)?)?;
     let client = global.client().await?;
+    let dbfiles = match &config.dbfiles {
+        Some(dbfiles) => dbfiles.clone(),
+        None => current_or_default_dbfiles(&client).await?,
+    };
 
     let mut imported = Vec::new();
     for request in config.schema_requests() {
@@ -253,8 +258,8 @@ async fn import(global: &Global, path: &Path) -> Outcome {
 
     // Store these settings last, since they make POST /sphivedb serve databases. By then, every
     // dbname should have its schema.
-    let first_dbfile = *config.dbfiles.start();
-    let last_dbfile = *config.dbfiles.end();
+    let first_dbfile = *dbfiles.start();
+    let last_dbfile = *dbfiles.end();
     client
         .admin()
         .put_sphivedb_settings(first_dbfile, last_dbfile)
@@ -280,6 +285,16 @@ async fn import(global: &Global, path: &Path) -> Outcome {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the range for a file that names none. Such a file must not lock out the clients of an
+/// earlier import.
+async fn current_or_default_dbfiles(client: &Client) -> Result<RangeInclusive<u32>, ClientError> {
+    let listing = client.admin().list_schemas_with_dbfiles().await?;
+    Ok(match listing.sphivedb_dbfiles {
+        Some(range) => range.first..=range.last,
+        None => SphivedbConfig::DEFAULT_DBFILES,
+    })
 }
 
 /// Adds the schemas that an import has changed before it failed to its error.

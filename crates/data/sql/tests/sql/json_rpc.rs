@@ -25,7 +25,9 @@ fn post(shard: &mut Shard, body: &str) -> String {
     let outcomes: Vec<Result<Answer, Failure>> = calls
         .iter()
         .map(|call| {
-            check_offered(call, &config.dbfiles, |dbname| schemas.contains_key(dbname))?;
+            check_offered(call, config.dbfiles.as_ref().unwrap(), |dbname| {
+                schemas.contains_key(dbname)
+            })?;
             match call {
                 Call::Execute {
                     database,
