@@ -2,7 +2,7 @@
 //!
 //! `stock.lua` or `stock.luau` is the library `stock`; `stock@4.lua` is its version 4, for
 //! libraries that require exactly this version. `stock_test.lua`, `stock_tests.lua`, `test.lua` and
-//! `tests.lua` are test files.
+//! `tests.lua` are test files. Editors' files, such as `cirrus.d.luau`, are ignored.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -115,7 +115,7 @@ impl LibraryDirectory {
 
             let extension = path.extension().unwrap_or_default();
             let is_source = EXTENSIONS.iter().any(|known| extension == *known);
-            if is_source && path.is_file() {
+            if is_source && !is_hidden(path) && !is_type_definitions(path) && path.is_file() {
                 let stem = path.file_stem().unwrap_or_default();
                 sources.push(SourceFile {
                     stem: stem.to_string_lossy().into_owned(),
@@ -138,6 +138,18 @@ impl LibraryDirectory {
         );
         Failure::new(Reason::LibraryNotFound, problem).with("library", stem)
     }
+}
+
+/// Whether a file's name begins with a dot. Editors and macOS leave such files beside sources.
+pub(crate) fn is_hidden(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default();
+    name.to_string_lossy().starts_with('.')
+}
+
+/// Whether a file has type definitions for editors, like `cirrus.d.luau`.
+fn is_type_definitions(path: &Path) -> bool {
+    let stem = path.file_stem().unwrap_or_default();
+    stem.to_string_lossy().ends_with(".d")
 }
 
 /// Whether the file with this name (without its extension) contains tests.
@@ -195,6 +207,9 @@ mod tests {
             "a@4.lua",
             "notes.txt",
             "latest.lua",
+            "cirrus.d.luau",
+            ".nvim.lua",
+            "._a_test.lua",
         ]);
         assert_eq!(directory.libraries().unwrap(), ["a", "b", "latest"]);
         let tests = directory.test_files().unwrap();

@@ -15,6 +15,7 @@ use cirrus_proto::limits::SqlLimits;
 use cirrus_sql::{FolderFiles, FolderRole, MigrationFolder, Schema};
 
 use crate::failure::CommandError;
+use crate::library_directory::is_hidden;
 use crate::output::{self, at};
 
 /// Reads the schemas in a directory of libraries, sorted by file name. There may be none.
@@ -155,7 +156,8 @@ fn is_sql_file(path: &Path) -> bool {
     path.is_file() && path.extension().is_some_and(|extension| extension == "sql")
 }
 
-/// Returns the entries of a directory that `is_wanted` accepts, sorted by name.
+/// Returns the entries of a directory that `is_wanted` accepts, sorted by name. Hidden entries
+/// are left out.
 fn entries(
     directory: &Path,
     is_wanted: impl Fn(&Path) -> bool,
@@ -167,7 +169,7 @@ fn entries(
         paths.push(entry.map_err(failed)?.path());
     }
 
-    paths.retain(|path| is_wanted(path));
+    paths.retain(|path| is_wanted(path) && !is_hidden(path));
     paths.sort();
     Ok(paths)
 }
