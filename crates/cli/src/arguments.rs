@@ -219,14 +219,10 @@ pub(crate) enum Command {
     /// Say whether the node on this machine is ready, and if not, why; exit 1 if it is not. This
     /// needs no credentials.
     Health {
-        /// The node's HTTP address.
-        #[arg(
-            long,
-            env = "CIRRUS_HTTP_LISTEN",
-            value_name = "HOST:PORT",
-            default_value = "127.0.0.1:7180"
-        )]
-        address: String,
+        /// The node's HTTP address. [default: every node of a running `cirrus dev`, or
+        /// 127.0.0.1:7180]
+        #[arg(long, env = "CIRRUS_HTTP_LISTEN", value_name = "HOST:PORT")]
+        address: Option<String>,
         /// Only check that it needs no restart.
         #[arg(long)]
         live: bool,

@@ -1,10 +1,10 @@
-//! How other commands find a running `cirrus dev`, and ask it to start a node
+//! How other commands find a running `cirrus dev`, and ask it to start or stop a node
 //! (docs/decisions/0064).
 //!
 //! Each `dev` listens on a socket in a directory that only its user can enter. A socket does not
 //! outlive its process, so what a command learns there is never stale. The protocol is lines of
-//! JSON: `dev` sends a [`DevCluster`]; the command may send a node's id; `dev` then sends a
-//! [`Started`].
+//! JSON: `dev` sends a [`DevCluster`]; the command may send a [`NodeRequest`]; `dev` then sends a
+//! [`NodeReply`].
 
 use std::fs::{self, DirBuilder};
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Write as _};
@@ -28,14 +28,35 @@ pub(crate) struct DevCluster {
     pub(crate) cluster_id: String,
     /// The gRPC addresses of nodes 1, 2, and so on.
     pub(crate) endpoints: Vec<String>,
+    /// The HTTP addresses of the same nodes. Version 0.3 does not send them.
+    #[serde(default)]
+    pub(crate) http_addresses: Vec<String>,
     /// The administrator's credentials, if the cluster is secure.
     pub(crate) credentials: Option<PathBuf>,
     /// Absolute, and without links.
     pub(crate) data_dir: PathBuf,
 }
 
-/// The process id and the log of a node that was started, or why it was not.
-pub(crate) type Started = Result<(u32, PathBuf), String>;
+/// What to do with the node that has this id.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) enum NodeRequest {
+    Stop(u64),
+    Kill(u64),
+    /// Sent as the bare id, which is the only request that version 0.3 knows.
+    #[serde(untagged)]
+    Start(u64),
+}
+
+impl NodeRequest {
+    pub(crate) fn node_id(self) -> u64 {
+        match self {
+            Self::Stop(node_id) | Self::Kill(node_id) | Self::Start(node_id) => node_id,
+        }
+    }
+}
+
+/// The node's process id and log, or why the request has failed.
+pub(crate) type NodeReply = Result<(u32, PathBuf), String>;
 
 /// A command's connection to a running `cirrus dev`.
 pub(crate) struct DevConnection {
@@ -84,10 +105,17 @@ impl DevConnection {
         })
     }
 
-    /// Asks for a node to be started.
-    pub(crate) fn start_node(mut self, node_id: u64) -> io::Result<Started> {
-        writeln!(self.stream.get_mut(), "{node_id}")?;
-        receive(&mut self.stream)
+    /// Asks for a node to be started or stopped. The reply does not wait for the node.
+    pub(crate) fn request(mut self, request: NodeRequest) -> io::Result<NodeReply> {
+        let line = serde_json::to_string(&request)?;
+        writeln!(self.stream.get_mut(), "{line}")?;
+        receive(&mut self.stream).map_err(|error| match error.kind() {
+            ErrorKind::UnexpectedEof => io::Error::other(
+                "`cirrus dev` has not answered: it is stopping, or it is an older version, which \
+                 you must restart with this one",
+            ),
+            _ => error,
+        })
     }
 }
 

@@ -110,6 +110,7 @@ mod tests {
         DevCluster {
             cluster_id: id.to_owned(),
             endpoints,
+            http_addresses: Vec::new(),
             credentials,
             data_dir: id.into(),
         }

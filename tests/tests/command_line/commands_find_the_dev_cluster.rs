@@ -69,6 +69,18 @@ async fn without_an_export_and_without_guessing() -> TestResult {
     let put = run(home, "put greeting hello").await?;
     assert_eq!(put.code, 0, "{put:?}");
 
+    let mut misspelt = cirrus(home, "get greeting")?;
+    misspelt.env("CIRRUS_ENDPOINT", "elsewhere:7100");
+    let warning = finish(misspelt, "").await?.errors;
+    assert!(warning.contains("mean CIRRUS_ENDPOINTS?"), "{warning}");
+
+    eventually("`cirrus health` finds the node", async || {
+        let health = run(home, "health").await?;
+        ensure!(health.code == 0, "{health:?}");
+        Ok(())
+    })
+    .await?;
+
     assert!(
         run(home, "dev start-node 2")
             .await?
@@ -79,6 +91,7 @@ async fn without_an_export_and_without_guessing() -> TestResult {
         Pid::from_raw(first["nodes"][0]["pid"].as_i64().context("no pid")? as i32),
         Signal::SIGKILL,
     )?;
+    assert_eq!(run(home, "health").await?.code, 1);
     let started = run(home, "dev start-node 1").await?;
     assert!(
         started.output.starts_with("node 1 runs again"),

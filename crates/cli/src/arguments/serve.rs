@@ -128,6 +128,17 @@ pub(crate) enum DevCommand {
         #[arg(long, value_name = "DIR")]
         data_dir: Option<PathBuf>,
     },
+    /// Make the running `cirrus dev` stop a node, and wait until it has ended.
+    StopNode {
+        /// The node's id.
+        node: u64,
+        /// Send SIGKILL instead of SIGTERM, to see what a crash does.
+        #[arg(long)]
+        kill: bool,
+        /// The cluster's directory, if several run.
+        #[arg(long, value_name = "DIR")]
+        data_dir: Option<PathBuf>,
+    },
     /// Print a JWT for an end user, as an identity provider would. Only this local cluster accepts
     /// it.
     Token(DevTokenArgs),

@@ -4,23 +4,92 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use futures::future::join_all;
 use serde_json::json;
 
 use crate::arguments::{Format, Global};
-use crate::failure::Outcome;
+use crate::dev_socket::DevConnection;
+use crate::failure::{CommandError, Outcome};
 use crate::output;
+use crate::target::DEFAULT_ENDPOINT;
+
+/// The address on which a node listens for HTTP by default.
+const DEFAULT_ADDRESS: &str = "127.0.0.1:7180";
 
 struct Health {
     is_healthy: bool,
     reason: String,
 }
 
-pub(super) async fn run(global: &Global, address: &str, live: bool) -> Outcome {
+pub(super) async fn run(global: &Global, address: Option<String>, live: bool) -> Outcome {
+    let addresses = match address {
+        Some(address) => vec![address],
+        None => local_addresses(global)?,
+    };
     let probe = if live { "livez" } else { "readyz" };
-    let url = format!("http://{}/{probe}", reachable(address));
     let timeout = Duration::from_millis(global.timeout_ms);
 
-    let Health { is_healthy, reason } = match ask(&url, timeout).await {
+    let checks = addresses
+        .iter()
+        .map(|address| check(address, probe, timeout));
+    let nodes = join_all(checks).await;
+    let is_healthy = nodes.iter().all(|node| node.is_healthy);
+    let reason = describe(&addresses, &nodes);
+
+    match global.output {
+        Format::Json => output::json(&json!({ "healthy": is_healthy, "reason": reason }))?,
+        Format::Table => output::line(output::on_one_line(&reason))?,
+    }
+    Ok(if is_healthy {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
+}
+
+/// Returns the HTTP addresses of the nodes of `cirrus dev` to which other commands would go, or
+/// else the default address.
+fn local_addresses(global: &Global) -> Result<Vec<String>, CommandError> {
+    let target = global.target()?;
+
+    let mut addresses = Vec::new();
+    for dev in DevConnection::all().map_err(CommandError::local)? {
+        let cluster = dev.cluster;
+        for (endpoint, address) in cluster.endpoints.iter().zip(cluster.http_addresses) {
+            if target.endpoints.contains(endpoint) {
+                addresses.push(address);
+            }
+        }
+    }
+
+    if addresses.is_empty() {
+        if target.endpoints != [DEFAULT_ENDPOINT] && global.output == Format::Table {
+            output::explain(format!(
+                "checking the node at {DEFAULT_ADDRESS}, not the endpoints; name another node \
+                 with --address"
+            ));
+        }
+        addresses.push(DEFAULT_ADDRESS.to_owned());
+    }
+    Ok(addresses)
+}
+
+/// Joins the nodes' reasons. If there are several nodes, each reason begins with an address.
+fn describe(addresses: &[String], nodes: &[Health]) -> String {
+    if let [node] = nodes {
+        return node.reason.trim().to_owned();
+    }
+
+    let mut reasons = Vec::new();
+    for (address, node) in addresses.iter().zip(nodes) {
+        reasons.push(format!("{address}: {}", node.reason.trim()));
+    }
+    reasons.join("; ")
+}
+
+async fn check(address: &str, probe: &str, timeout: Duration) -> Health {
+    let url = format!("http://{}/{probe}", reachable(address));
+    match ask(&url, timeout).await {
         Ok(health) => health,
         // Docker's health checks allow only the exit codes 0 and 1. So a node that does not answer
         // is reported as unhealthy (1), not as an error (2).
@@ -28,17 +97,7 @@ pub(super) async fn run(global: &Global, address: &str, live: bool) -> Outcome {
             is_healthy: false,
             reason: format!("no answer: {:#}", anyhow::anyhow!(error)),
         },
-    };
-
-    match global.output {
-        Format::Json => output::json(&json!({ "healthy": is_healthy, "reason": reason.trim() }))?,
-        Format::Table => output::line(output::on_one_line(reason.trim()))?,
     }
-    Ok(if is_healthy {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
 }
 
 async fn ask(url: &str, timeout: Duration) -> reqwest::Result<Health> {

@@ -41,7 +41,7 @@ pub(crate) fn run(cli: Cli) -> Outcome {
         Command::Upgrade(command) => on_one_thread(upgrade::run(&global, command)),
         Command::Status { watch, check } => on_one_thread(status::run(&global, watch, check)),
         Command::Top(arguments) => on_one_thread(top::run(&global, arguments)),
-        Command::Health { address, live } => on_one_thread(health::run(&global, &address, live)),
+        Command::Health { address, live } => on_one_thread(health::run(&global, address, live)),
         Command::Kubernetes(command) => on_one_thread(kubernetes::run(&global, command)),
         Command::Backup(command) => on_one_thread(backup::run(&global, command)),
         Command::Restore(arguments) => on_one_thread(backup::restore::run(&global, arguments)),

@@ -14,7 +14,7 @@ use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::{Map, Value, json};
 use tokio::process::Command;
 
-use super::start_node::find_dev;
+use super::node_commands::find_dev;
 use crate::arguments::{DevTokenArgs, Format};
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, at};

@@ -7,11 +7,11 @@
 
 mod identity;
 mod layout;
+mod node_commands;
 mod processes;
 mod readiness;
 mod reload;
 mod requests;
-mod start_node;
 
 use std::io::Write as _;
 use std::net::TcpListener;
@@ -33,10 +33,10 @@ use self::layout::NodePlan;
 use self::processes::{Exit, Processes};
 use self::readiness::ReadyCluster;
 use self::reload::Reloader;
-use self::requests::StartRequest;
+use self::requests::PendingRequest;
 use super::signals::StopSignals;
 use crate::arguments::{DevArgs, DevCommand, Format};
-use crate::dev_socket::{self, DevCluster, SocketFile, Started};
+use crate::dev_socket::{self, DevCluster, NodeReply, NodeRequest, SocketFile};
 use crate::failure::{CommandError, Outcome};
 use crate::output;
 
@@ -51,7 +51,19 @@ pub(crate) async fn run(mut arguments: DevArgs, format: Format) -> Outcome {
     match &arguments.command {
         Some(DevCommand::StartNode { node, data_dir }) => {
             let ready_timeout = Duration::from_millis(arguments.ready_timeout_ms);
-            return start_node::run(*node, data_dir.as_deref(), ready_timeout, format).await;
+            return node_commands::start(*node, data_dir.as_deref(), ready_timeout, format).await;
+        }
+        Some(DevCommand::StopNode {
+            node,
+            kill,
+            data_dir,
+        }) => {
+            let request = if *kill {
+                NodeRequest::Kill(*node)
+            } else {
+                NodeRequest::Stop(*node)
+            };
+            return node_commands::stop(request, data_dir.as_deref(), format).await;
         }
         Some(DevCommand::Token(token)) => return identity::print_token(token, format),
         None => {}
@@ -73,7 +85,7 @@ pub(crate) async fn run(mut arguments: DevArgs, format: Format) -> Outcome {
     }
 
     let mut signals = StopSignals::listen()?;
-    let mut processes = Processes::default();
+    let mut processes = Processes::new()?;
     let mut pids = Vec::new();
     for plan in &plans {
         let pid = processes.start(plan).map_err(CommandError::local)?;
@@ -103,10 +115,16 @@ pub(crate) async fn run(mut arguments: DevArgs, format: Format) -> Outcome {
         }
     };
 
-    let (starts, start_requests) = mpsc::channel(1);
+    let (request_sender, node_requests) = mpsc::channel(1);
     let mut socket = None;
     if !arguments.unlisted {
-        match publish(&arguments, &plans, ready.cluster_id, &credentials, starts) {
+        match publish(
+            &arguments,
+            &plans,
+            ready.cluster_id,
+            &credentials,
+            request_sender,
+        ) {
             Ok(file) => socket = Some(file),
             Err(problem) => report(&format!(
                 "warning: other commands cannot find this cluster: {problem}"
@@ -124,7 +142,7 @@ pub(crate) async fn run(mut arguments: DevArgs, format: Format) -> Outcome {
     announcement.print(format)?;
 
     tokio::spawn(reloader.watch());
-    supervise(&plans, processes, signals, socket, start_requests).await
+    supervise(&plans, processes, signals, socket, node_requests).await
 }
 
 /// Plans the nodes, checks that their ports are free, and warns if they get too many shards.
@@ -167,13 +185,13 @@ fn early_exit_error(exit: &Exit) -> CommandError {
     ))
 }
 
-/// Reports nodes that end, and starts them again on request. After a signal, stops the cluster.
+/// Reports nodes that end, and serves requests for nodes. After a signal, stops the cluster.
 async fn supervise(
     plans: &[NodePlan],
     mut processes: Processes,
     mut signals: StopSignals,
     socket: Option<SocketFile>,
-    mut start_requests: mpsc::Receiver<StartRequest>,
+    mut node_requests: mpsc::Receiver<PendingRequest>,
 ) -> Outcome {
     // Requests to start a node arrive only through the socket.
     let can_restart_nodes = socket.is_some();
@@ -191,10 +209,10 @@ async fn supervise(
                 }
                 report(&text);
             }
-            Some(request) = start_requests.recv() => {
-                let started = restart(plans, &mut processes, request.node_id).await;
+            Some(pending) = node_requests.recv() => {
+                let reply = execute(plans, &mut processes, pending.request).await;
                 // If the command that asked has gone, nobody needs the answer.
-                let _ = request.reply.send(started);
+                let _ = pending.reply.send(reply);
             }
         }
     }
@@ -211,7 +229,7 @@ fn publish(
     plans: &[NodePlan],
     cluster_id: String,
     credentials: &Credentials,
-    starts: mpsc::Sender<StartRequest>,
+    request_sender: mpsc::Sender<PendingRequest>,
 ) -> Result<SocketFile, String> {
     let data_dir = arguments
         .data_dir
@@ -220,6 +238,7 @@ fn publish(
     let cluster = DevCluster {
         cluster_id,
         endpoints: plans.iter().map(|plan| plan.address.clone()).collect(),
+        http_addresses: plans.iter().map(|plan| plan.http_address.clone()).collect(),
         credentials: credentials.directory.clone(),
         data_dir,
     };
@@ -227,18 +246,34 @@ fn publish(
     serde_json::to_string(&cluster).map_err(|error| output::at(&cluster.data_dir, error))?;
 
     let (listener, socket) = dev_socket::listen()?;
-    tokio::spawn(requests::serve(listener, cluster, starts));
+    tokio::spawn(requests::serve(listener, cluster, request_sender));
     Ok(socket)
 }
 
-/// Starts a node that has ended.
-async fn restart(plans: &[NodePlan], processes: &mut Processes, node_id: u64) -> Started {
+/// Starts a node, or sends it the signal to stop.
+async fn execute(plans: &[NodePlan], processes: &mut Processes, request: NodeRequest) -> NodeReply {
+    let node_id = request.node_id();
     let Some(plan) = plans.iter().find(|plan| plan.node_id == node_id) else {
         return Err(format!(
             "there is no node {node_id}: `cirrus dev` runs nodes 1 to {}",
             plans.len()
         ));
     };
+
+    let pid = match request {
+        NodeRequest::Start(_) => restart(plan, processes).await?,
+        NodeRequest::Stop(_) => processes.signal_node(node_id, Signal::SIGTERM)?,
+        NodeRequest::Kill(_) => processes.signal_node(node_id, Signal::SIGKILL)?,
+    };
+
+    // The command that asked may have another working directory.
+    let log = std::path::absolute(&plan.log).map_err(|error| output::at(&plan.log, error))?;
+    Ok((pid, log))
+}
+
+/// Starts a node that has ended, and returns the id of its process.
+async fn restart(plan: &NodePlan, processes: &mut Processes) -> Result<u32, String> {
+    let node_id = plan.node_id;
 
     // The node may have been killed just now, so wait a little for its end. If it goes on running,
     // starting it fails below.
@@ -251,10 +286,7 @@ async fn restart(plans: &[NodePlan], processes: &mut Processes, node_id: u64) ->
 
     let pid = processes.start(plan)?;
     report(&format!("node {node_id} was started again (pid {pid})"));
-
-    // The command that asked may have another working directory.
-    let log = std::path::absolute(&plan.log).map_err(|error| output::at(&plan.log, error))?;
-    Ok((pid, log))
+    Ok(pid)
 }
 
 /// The data directory usually lies in a project's repository, and has private keys.

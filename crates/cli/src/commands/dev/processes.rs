@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::io;
 use std::os::unix::process::ExitStatusExt as _;
+use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use super::layout::NodePlan;
 
 /// How long a stopping node may take to hand over the leadership of its shards and flush its data.
 /// After that, it is killed.
-const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The process of a node.
 struct Process {
@@ -31,7 +32,7 @@ struct Process {
 
 impl Process {
     /// Starts a node, and appends its output to its log.
-    fn start(plan: &NodePlan) -> io::Result<Process> {
+    fn start(program: &Path, plan: &NodePlan) -> io::Result<Process> {
         if let Some(directory) = plan.log.parent() {
             std::fs::create_dir_all(directory)?;
         }
@@ -40,7 +41,7 @@ impl Process {
             .append(true)
             .open(&plan.log)?;
 
-        let mut command = Command::new(std::env::current_exe()?);
+        let mut command = Command::new(program);
         set_environment(&mut command, plan);
         let mut child = command
             .args(plan.command_line())
@@ -118,14 +119,24 @@ impl Exit {
 }
 
 /// All running nodes.
-#[derive(Default)]
 pub(crate) struct Processes {
+    /// The path of this program at its start. If a new version replaces the file, a node that
+    /// restarts runs the new version.
+    program: PathBuf,
     /// The process id of each node's id.
     pids: BTreeMap<u64, u32>,
     exits: JoinSet<Exit>,
 }
 
 impl Processes {
+    pub(crate) fn new() -> io::Result<Processes> {
+        Ok(Processes {
+            program: std::env::current_exe()?,
+            pids: BTreeMap::new(),
+            exits: JoinSet::new(),
+        })
+    }
+
     /// Starts a node, and returns the id of its process.
     pub(crate) fn start(&mut self, plan: &NodePlan) -> Result<u32, String> {
         if let Some(pid) = self.pids.get(&plan.node_id) {
@@ -137,7 +148,7 @@ impl Processes {
             pid,
             mut child,
             lifeline,
-        } = Process::start(plan)
+        } = Process::start(&self.program, plan)
             .map_err(|error| format!("node {} did not start: {error}", plan.node_id))?;
         self.pids.insert(plan.node_id, pid);
 
@@ -147,6 +158,16 @@ impl Processes {
             drop(lifeline);
             Exit { plan, pid, status }
         });
+        Ok(pid)
+    }
+
+    /// Sends a signal to a node, and returns the id of its process.
+    pub(crate) fn signal_node(&self, node_id: u64, signal: Signal) -> Result<u32, String> {
+        let Some(&pid) = self.pids.get(&node_id) else {
+            return Err(format!("node {node_id} is not running"));
+        };
+        kill(Pid::from_raw(pid as i32), signal)
+            .map_err(|error| format!("cannot send {signal} to node {node_id}: {error}"))?;
         Ok(pid)
     }
 

@@ -10,56 +10,56 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use crate::dev_socket::{DevCluster, LINE_TIMEOUT, Started};
+use crate::dev_socket::{DevCluster, LINE_TIMEOUT, NodeReply, NodeRequest};
 
 const ACCEPT_RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(100));
-/// Maximum length of a request, which is a line with a node's id.
-const REQUEST_BYTES_MAX: u64 = 32;
+/// Maximum length of a request's line.
+const REQUEST_BYTES_MAX: u64 = 64;
 
-/// A request to start a node.
-pub(super) struct StartRequest {
-    pub(super) node_id: u64,
-    pub(super) reply: oneshot::Sender<Started>,
+/// A request whose sender waits for the reply.
+pub(super) struct PendingRequest {
+    pub(super) request: NodeRequest,
+    pub(super) reply: oneshot::Sender<NodeReply>,
 }
 
 /// Describes the cluster to all who connect, and passes their requests on.
 pub(super) async fn serve(
     listener: UnixListener,
     cluster: DevCluster,
-    starts: mpsc::Sender<StartRequest>,
+    requests: mpsc::Sender<PendingRequest>,
 ) {
     let mut retries = ACCEPT_RETRY.start();
     loop {
         match listener.accept().await {
             // If a connection fails, the command on its other side reports that.
             Ok((stream, _)) => {
-                tokio::spawn(answer(stream, cluster.clone(), starts.clone()));
+                tokio::spawn(answer(stream, cluster.clone(), requests.clone()));
             }
             Err(_) => retries.pause().await,
         }
     }
 }
 
-/// Describes the cluster to a command. If that then sends a node's id, has the node started, and
-/// sends the outcome.
+/// Describes the cluster to a command. If that then sends a request, passes the request on, and
+/// sends the reply.
 async fn answer(
     mut stream: UnixStream,
     cluster: DevCluster,
-    starts: mpsc::Sender<StartRequest>,
+    requests: mpsc::Sender<PendingRequest>,
 ) -> io::Result<()> {
     send(&mut stream, &cluster).await?;
 
     // Most commands only want the description, and close the connection.
     let line = receive_line(&mut stream).await?;
-    let Ok(node_id) = line.trim().parse() else {
+    let Ok(request) = serde_json::from_str(&line) else {
         return Ok(());
     };
 
     let (reply, receiver) = oneshot::channel();
-    let request = StartRequest { node_id, reply };
-    starts.send(request).await.map_err(io::Error::other)?;
-    let started = receiver.await.map_err(io::Error::other)?;
-    send(&mut stream, &started).await
+    let pending = PendingRequest { request, reply };
+    requests.send(pending).await.map_err(io::Error::other)?;
+    let reply = receiver.await.map_err(io::Error::other)?;
+    send(&mut stream, &reply).await
 }
 
 async fn receive_line(stream: &mut UnixStream) -> io::Result<String> {

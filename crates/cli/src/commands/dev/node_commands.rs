@@ -1,4 +1,4 @@
-//! `cirrus dev start-node`: asks a running `cirrus dev` to start one of its nodes again.
+//! `cirrus dev start-node` and `stop-node`, which send their requests to a running `cirrus dev`.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -11,16 +11,17 @@ use nix::unistd::Pid;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
+use super::processes::STOP_TIMEOUT;
 use super::{credentials_for, log_end};
 use crate::arguments::Format;
-use crate::dev_socket::{DevCluster, DevConnection};
+use crate::dev_socket::{DevCluster, DevConnection, NodeRequest};
 use crate::failure::{CommandError, Outcome};
 use crate::output;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Has a node started, and waits up to `ready_timeout` until it answers.
-pub(super) async fn run(
+pub(super) async fn start(
     node_id: u64,
     data_dir: Option<&Path>,
     ready_timeout: Duration,
@@ -29,17 +30,17 @@ pub(super) async fn run(
     let dev = find_dev(data_dir).map_err(CommandError::local)?;
     let cluster = dev.cluster.clone();
     // The outer error is a failure of the socket. The inner one says why the node did not start.
-    let started = dev.start_node(node_id)?;
+    let started = dev.request(NodeRequest::Start(node_id))?;
     let (pid, log) = started.map_err(CommandError::local)?;
 
     let deadline = Instant::now() + ready_timeout;
     while let Err(problem) = check_ready(&cluster, node_id).await {
         if has_ended(pid) {
-            return Err(start_error(node_id, "has ended again", &log));
+            return Err(node_error(node_id, "has ended again", &log));
         }
         if Instant::now() > deadline {
             let state = format!("is not ready: {problem}");
-            return Err(start_error(node_id, &state, &log));
+            return Err(node_error(node_id, &state, &log));
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -51,12 +52,34 @@ pub(super) async fn run(
     Ok(ExitCode::SUCCESS)
 }
 
+/// Has a node stopped or killed, and waits until its process has ended.
+pub(super) async fn stop(request: NodeRequest, data_dir: Option<&Path>, format: Format) -> Outcome {
+    let node_id = request.node_id();
+    let dev = find_dev(data_dir).map_err(CommandError::local)?;
+    let (pid, log) = dev.request(request)?.map_err(CommandError::local)?;
+
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    while !has_ended(pid) {
+        if Instant::now() > deadline {
+            let state = format!("is still running after {} s", STOP_TIMEOUT.as_secs());
+            return Err(node_error(node_id, &state, &log));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+
+    match format {
+        Format::Table => output::line(format!("node {node_id} has ended"))?,
+        Format::Json => output::json(&json!({ "node_id": node_id, "pid": pid }))?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
 fn has_ended(pid: u32) -> bool {
     // Without a signal, this only checks that the process exists.
     kill(Pid::from_raw(pid as i32), None).is_err()
 }
 
-fn start_error(node_id: u64, state: &str, log: &Path) -> CommandError {
+fn node_error(node_id: u64, state: &str, log: &Path) -> CommandError {
     let last_lines = log_end(log);
     CommandError::local(format!(
         "node {node_id} {state}; its log ends with\n{last_lines}"
