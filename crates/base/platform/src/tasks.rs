@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use cirrus_proto::{Advice, Failure};
 use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -120,6 +121,11 @@ impl Tasks {
     /// Runs work that has no rounds, such as the consumer of a queue. A panic ends only this work,
     /// and is logged with its name.
     pub fn spawn(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_boxed(name, Box::pin(work));
+    }
+
+    /// With a box, tokio's code for a task is compiled once, and not for each type of `work`.
+    fn spawn_boxed(&self, name: &'static str, work: BoxFuture<'static, ()>) {
         let guarded = AssertUnwindSafe(work).catch_unwind().map(move |ended| {
             if ended.is_err() {
                 tracing::error!("{name} has panicked, and is not done any more: restart the node");

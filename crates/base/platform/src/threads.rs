@@ -4,11 +4,15 @@
 //! that each run with the same seed is the same. There, blocking work is an ordinary task, which
 //! begins after a delay.
 
+use std::any::Any;
 use std::cell::Cell;
 use std::io;
+use std::marker::PhantomData;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-use tokio::task::JoinHandle;
+use tokio::task::{JoinError, JoinHandle};
 
 use crate::cpu_clock;
 
@@ -53,13 +57,42 @@ pub fn simulated_command_time() -> Option<Duration> {
 /// Runs `work` on a thread for blocking work. It runs to its end, even if the result is dropped.
 pub fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
-) -> JoinHandle<T> {
-    spawn_boxed(Box::new(work))
+) -> BlockingTask<T> {
+    BlockingTask {
+        task: spawn_boxed(Box::new(move || Box::new(work()))),
+        result: PhantomData,
+    }
+}
+
+type AnyResult = Box<dyn Any + Send>;
+
+/// Work that [`spawn_blocking`] has started. Like tokio's `JoinHandle`, it is a future of the
+/// work's result, which fails if the work has panicked.
+pub struct BlockingTask<T> {
+    task: JoinHandle<AnyResult>,
+    result: PhantomData<fn() -> T>,
+}
+
+impl<T> BlockingTask<T> {
+    /// Whether the work has ended.
+    pub fn is_finished(&self) -> bool {
+        self.task.is_finished()
+    }
+}
+
+impl<T: 'static> Future for BlockingTask<T> {
+    type Output = Result<T, JoinError>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let result = ready!(Pin::new(&mut self.task).poll(context))?;
+        let result = result.downcast().expect("invariant: the work returns a T");
+        Poll::Ready(Ok(*result))
+    }
 }
 
 /// Does the work of [`spawn_blocking`]. Tokio's code for a task is compiled again for each type of
-/// `work`. With a box, all work with the same result has one type.
-fn spawn_boxed<T: Send + 'static>(work: Box<dyn FnOnce() -> T + Send>) -> JoinHandle<T> {
+/// work and of result. With both in boxes, that code is compiled once (docs/decisions/0054).
+fn spawn_boxed(work: Box<dyn FnOnce() -> AnyResult + Send>) -> JoinHandle<AnyResult> {
     if let Some(next_delay) = DELAY.get() {
         let delay = next_delay();
         return tokio::spawn(async move {

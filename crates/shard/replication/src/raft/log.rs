@@ -13,7 +13,6 @@ use futures::{Stream, StreamExt as _};
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use tokio::sync::oneshot;
-use tokio::task::JoinHandle;
 
 use crate::raft::applied_index::AppliedIndex;
 use crate::raft::completions::Completions;
@@ -396,7 +395,9 @@ pub(crate) async fn until_durable(
 }
 
 /// Waits for storage work that runs on a blocking thread. A panic there becomes an error, too.
-pub(super) async fn join_blocking<T>(work: JoinHandle<Result<T, StorageError>>) -> io::Result<T> {
+pub(super) async fn join_blocking<T: 'static>(
+    work: threads::BlockingTask<Result<T, StorageError>>,
+) -> io::Result<T> {
     let result = work.await.map_err(io::Error::other)?;
     result.map_err(into_io)
 }

@@ -42,7 +42,6 @@ use openraft::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine, Snapshot};
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 use prost::{DecodeError, Message as _};
-use tokio::task::JoinHandle;
 
 use crate::errors::Malformed;
 use crate::raft::applied_index::AppliedIndex;
@@ -86,7 +85,7 @@ pub(crate) struct StateMachine {
     position: pb::LogCursor,
     positions: Arc<Positions>,
     /// The last write of buffered effects to RocksDB, if it may still be running.
-    write_back: Option<JoinHandle<Result<(), StorageError>>>,
+    write_back: Option<threads::BlockingTask<Result<(), StorageError>>>,
     skipped: metrics::Counter,
     applied_proposals: metrics::Counter,
 }
@@ -297,7 +296,7 @@ impl StateMachine {
         Ok(())
     }
 
-    fn spawn_write_back(&self) -> JoinHandle<Result<(), StorageError>> {
+    fn spawn_write_back(&self) -> threads::BlockingTask<Result<(), StorageError>> {
         let state = self.state.clone();
         threads::spawn_blocking(move || state.write_back())
     }
