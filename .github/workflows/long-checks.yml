@@ -23,6 +23,7 @@ jobs:
           restore-keys: ${{ runner.arch }}-
       # For Kubernetes, Helm and the other programs of scripts/ci/check-containers.
       - uses: mamba-org/setup-micromamba@v2
+      - run: scripts/lint
       - run: scripts/test --all
       - run: scripts/ci/check-dependencies
         if: ${{ !cancelled() }}

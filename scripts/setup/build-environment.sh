@@ -25,7 +25,8 @@ check_system() {
 container_advice() {
     cat <<'ADVICE'
 To work in a container, run this in the repository, and then repeat your command there:
-  docker run --rm -it --shm-size 5g -v "$PWD":/cirrus -v cirrus-cache:/root/.cache -w /cirrus rust:1.95-trixie
+  docker run --rm -it --network host --shm-size 5g -v "$PWD":/cirrus -v cirrus-cache:/root/.cache -w /cirrus rust:1.95-trixie
+The nodes listen on 127.0.0.1. To reach them from outside the container, enable host networking in Docker Desktop's settings.
 ADVICE
 }
 
@@ -40,95 +41,24 @@ as_root() {
     fi
 }
 
-has_cpp_compiler() {
-    command -v c++ >/dev/null
-}
+# shellcheck source=scripts/setup/prerequisites.sh
+source "$(dirname "${BASH_SOURCE[0]}")/prerequisites.sh"
 
-# Whether libclang is installed with its own headers. The build needs it to generate RocksDB's Rust bindings.
-has_libclang() {
-    [[ -n ${LIBCLANG_PATH:-} ]] || {
-        compgen -G '/usr/lib/llvm-*/lib/libclang*.so*' >/dev/null &&
-            compgen -G '/usr/lib/llvm-*/lib/clang/*/include/stddef.h' >/dev/null
-    }
-}
-
-has_python_venv() {
-    python3 -c 'import ensurepip, venv' 2>/dev/null
-}
-
-# Installs the Debian packages that the arguments name, if there are any.
-install_packages() {
-    (($#)) || return 0
-    command -v apt-get >/dev/null ||
-        fail "this system has no apt-get; install what Debian calls $* and try again. $(container_advice)"
-    echo "Installing $*" >&2
-    as_root apt-get update -qq >&2
-    as_root env DEBIAN_FRONTEND=noninteractive \
-        apt-get install -y -qq --no-install-recommends ca-certificates "$@" >&2
-}
-
-# Installs the programs and libraries that a build needs. The argument "package" adds those for making packages, and "test" adds those for
-# the tests. "python" only installs those for the Python package, which does not contain RocksDB. "cost" adds Valgrind, and
-# "containers" what scripts/ci/check-containers needs. "node" only installs Node.js, and "typescript" also the browser for its tests.
-install_missing() {
-    local packages=()
-    if [[ ${1:-} == node || ${1:-} == typescript ]]; then
-        command -v node >/dev/null || packages+=(nodejs)
-        command -v npm >/dev/null || packages+=(npm)
-        [[ $1 == node ]] || command -v chromium >/dev/null || packages+=(chromium)
-    else
-        has_cpp_compiler || packages+=(g++)
-        [[ ${1:-} == python ]] || has_libclang || packages+=(libclang-dev)
-    fi
-    if [[ ${1:-} == containers ]]; then
-        PATH=$PATH:/usr/sbin command -v ip >/dev/null || packages+=(iproute2)
-        command -v openssl >/dev/null || packages+=(openssl)
-    fi
-    if [[ ${1:-} == test || ${1:-} == package || ${1:-} == containers ]]; then
-        command -v python3 >/dev/null || packages+=(python3)
-        command -v dpkg-shlibdeps >/dev/null || packages+=(dpkg-dev)
-    fi
-    if [[ ${1:-} == test || ${1:-} == python ]]; then
-        has_python_venv || packages+=(python3 python3-venv)
-    fi
-    if [[ ${1:-} == test || ${1:-} == containers ]]; then
-        command -v curl >/dev/null || packages+=(curl)
-    fi
-    if [[ ${1:-} == test ]]; then
-        command -v shellcheck >/dev/null || packages+=(shellcheck)
-    fi
-    if [[ ${1:-} == cost ]]; then
-        command -v valgrind >/dev/null || packages+=(valgrind)
-    fi
-    install_packages "${packages[@]}"
-    [[ ${1:-} != node && ${1:-} != typescript ]] || return 0
-
-    # If the toolchain was installed for this user only, it may not be in a script's PATH.
-    command -v cargo >/dev/null || PATH=$PATH:${CARGO_HOME:-$HOME/.cargo}/bin
-    if ! command -v cargo >/dev/null; then
-        command -v curl >/dev/null || { as_root apt-get update -qq && as_root apt-get install -y -qq curl ca-certificates; } >&2
-        echo "Installing Rust for this user, with rustup" >&2
-        curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs |
-            sh -s -- -y --no-modify-path --profile minimal --default-toolchain none >&2 ||
-            fail "Rust could not be installed; see https://rustup.rs"
-        PATH=$PATH:${CARGO_HOME:-$HOME/.cargo}/bin
-    fi
-    # With rustup, this command installs the pinned toolchain if it is missing.
-    cargo --version >&2
-    if [[ ${1:-} == test ]] && ! { cargo fmt --version && cargo clippy --version; } >/dev/null 2>&1; then
-        command -v rustup >/dev/null || fail "this Rust toolchain lacks rustfmt or clippy"
-        rustup component add rustfmt clippy >&2
-    fi
-    if [[ ${1:-} == test ]] && ! cargo nextest --version >/dev/null 2>&1; then
-        echo "Installing cargo-nextest, which takes minutes" >&2
-        with_progress cargo install --quiet --locked cargo-nextest --version 0.9.143 >&2
-    fi
+# Whether $1 is among the other arguments.
+is_among() {
+    local wanted=$1 word
+    for word in "${@:2}"; do
+        [[ $word != "$wanted" ]] || return 0
+    done
+    return 1
 }
 
 # Installs the packages in the current folder's lock file, unless they are there.
 install_node_modules() {
     # npm writes the second file last, so it is also missing after an installation that was interrupted.
-    [[ ! package-lock.json -nt node_modules/.package-lock.json ]] || npm ci --ignore-scripts --prefer-offline --loglevel=error
+    [[ package-lock.json -nt node_modules/.package-lock.json ]] || return 0
+    # By default, Debian's npm 9.2 copies a local dependency instead of linking it, and then refuses our lock files.
+    npm ci --ignore-scripts --prefer-offline --install-links=false --no-audit --loglevel=error
 }
 
 # Makes cargo link a RocksDB for development: a ready library if there is one, and otherwise our own (docs/decisions/0085).
@@ -178,7 +108,6 @@ require_any_rocksdb() {
 build_program() {
     local name=$1
     shift
-    [[ $name != cirrus ]] || scripts/setup/build-console || return
     if [[ -n ${rocksdb_job:-} ]]; then
         with_progress cargo build "$@" --lib || return
         await_rocksdb
@@ -190,7 +119,35 @@ build_program() {
 # and all that use it again for each choice. So every build with this profile selects the whole workspace (docs/decisions/0054).
 build_dev() {
     use_any_rocksdb
+    [[ $1 != cirrus ]] || build_console_if_possible
     build_program "$1" --workspace
+}
+
+# A node works without its console, so a development build neither installs Node.js, nor fails for lack of it.
+build_console_if_possible() {
+    local problem
+    problem=$(problem_with node18)
+    if [[ -n $problem ]]; then
+        echo "The web console is not built; all else works without it. For the console, $problem" >&2
+    elif ! scripts/setup/build-console; then
+        echo "The web console is not built, because of the error above; all else works without it." >&2
+    fi
+}
+
+# Prints a range of minutes for work that takes $1 minutes of processor time on a slow machine. A fast one needs a third of that. Our
+# crates wait for each other, so more than six processors gain little.
+estimated_minutes() {
+    local processors slow
+    processors=$(nproc)
+    ((processors <= 6)) || processors=6
+    slow=$(($1 / processors + 1))
+    echo "$((slow / 3 + 1)) to $slow minutes"
+}
+
+# Says how long the first build of the binary takes, if that is still to come.
+announce_first_build() {
+    [[ ! -e $CARGO_TARGET_DIR/debug/cirrus ]] || return 0
+    echo "The first build takes about $(estimated_minutes 50) with this machine's processors. Later runs reuse it." >&2
 }
 
 # Builds the binary for deployment and benchmarks, and sets `release_binary` to its path. Do not call this in a command substitution: a
@@ -199,6 +156,7 @@ build_release() {
     echo "Optimising everything as one program, which takes minutes" >&2
     # This overrides a ROCKSDB_LIB_DIR from the developer's shell, which may name a library for development.
     use_own_rocksdb
+    scripts/setup/build-console || return
     build_program cirrus --release -p cirrus-cli
     # shellcheck disable=SC2034  # Read by the scripts that source this.
     release_binary=$CARGO_TARGET_DIR/release/cirrus

@@ -61,4 +61,4 @@ pub mod wait;
 use cirrus_sqlite as _;
 pub use databases::{random_database, sql, sql_logic};
 pub use load::{bank, checker, history, pinned_clients, post, steady_load, workload, writers};
-pub use programs::{command_line, haproxy, node_js, pages, python};
+pub use programs::{command_line, haproxy, node_js, pages, python, third_party};

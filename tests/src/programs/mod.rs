@@ -6,3 +6,4 @@ pub mod haproxy;
 pub mod node_js;
 pub mod pages;
 pub mod python;
+pub mod third_party;

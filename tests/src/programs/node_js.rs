@@ -10,6 +10,8 @@ use crate::wait::PATIENCE;
 
 /// Installs the packages that the `package-lock.json` in `folder` lists, unless they are there.
 pub async fn install_modules(folder: &Path) -> Result<()> {
+    crate::third_party::check_declared("node20")?;
+
     let modified = |name: &str| {
         let metadata = folder.join(name).metadata();
         metadata.and_then(|file| file.modified()).ok()

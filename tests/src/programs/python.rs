@@ -13,9 +13,10 @@ use tokio::process::Command;
 use crate::wait::PATIENCE;
 
 /// The packages that a Python client needs if it does not use the package `cirrus`.
-const GRPC_PACKAGES: [&str; 3] = [
+const GRPC_PACKAGES: [&str; 4] = [
     "grpcio==1.71.0",
     "grpcio-reflection==1.71.0",
+    "grpcio-tools==1.71.0",
     "protobuf==5.29.4",
 ];
 
@@ -185,6 +186,8 @@ async fn has_recent_pip() -> bool {
 /// Creates a virtual environment, and returns its Python interpreter. An existing environment with
 /// the same `stamp` is reused.
 async fn environment(name: &str, install: &[&str], stamp: &str) -> Result<PathBuf> {
+    crate::third_party::check_declared("python")?;
+
     let environment = profile_directory()?.join(name);
     let python = environment.join("bin/python");
     let installed = environment.join("installed");

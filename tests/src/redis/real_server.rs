@@ -20,6 +20,8 @@ pub struct RealRedis {
 impl RealRedis {
     /// Starts one, and connects to it.
     pub async fn start() -> Result<(RealRedis, RedisClient)> {
+        crate::third_party::check_declared("redis")?;
+
         let ([address], _reserved) = crate::ports::reserve_ports()?;
         let mut command = Command::new(crate::command_line::provided_by("fetch-redis").await?);
         command.args([

@@ -116,13 +116,6 @@ async fn random_databases_answer_as_in_plain_sqlite() -> TestResult {
     let client = cluster.client(true).await?;
     let folder = tempfile::tempdir()?;
     let file = |name: &str| folder.path().join(name);
-    let has_shell = std::process::Command::new("sqlite3")
-        .arg("-version")
-        .output()
-        .is_ok();
-    if !has_shell {
-        eprintln!("skipped: loading the dumps with sqlite3, which is not installed");
-    }
     let mut originals = Vec::new();
     for number in 0..size(6, 200) {
         let RandomDatabase {
@@ -165,14 +158,14 @@ async fn random_databases_answer_as_in_plain_sqlite() -> TestResult {
             "dumped and loaded by SQLite",
             answers(&loaded, &original.questions),
         )?;
-        if has_shell {
-            let path = file(&format!("{number}.loaded"));
-            let mut shell = tokio::process::Command::new("sqlite3");
-            shell.arg("-bail").arg(&path);
-            let run = finish(shell, &dump.output).await?;
-            assert_eq!((run.code, &*run.errors), (0, ""), "{}", dump.output);
-            original.compare_file("dumped and loaded by sqlite3", &path)?;
-        }
+
+        let path = file(&format!("{number}.loaded"));
+        let mut shell = tokio::process::Command::new("sqlite3");
+        shell.arg("-bail").arg(&path);
+        let run = finish(shell, &dump.output).await?;
+        assert_eq!((run.code, &*run.errors), (0, ""), "{}", dump.output);
+        original.compare_file("dumped and loaded by sqlite3", &path)?;
+
         let run = cirrus
             .run_with_input(&["sql", "shell", &format!("loaded/{name}")], &dump.output)
             .await?;

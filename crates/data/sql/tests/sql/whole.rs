@@ -311,14 +311,6 @@ fn an_export_is_a_file_that_sqlite_opens() {
 
 #[test]
 fn the_shell_reads_an_export() {
-    let Ok(version) = std::process::Command::new("sqlite3")
-        .arg("-version")
-        .output()
-    else {
-        eprintln!("skipped: there is no sqlite3 here");
-        return;
-    };
-    assert!(version.status.success());
     let mut shard = Shard::new();
     let script = "CREATE TABLE addrbook(id INTEGER PRIMARY KEY, addr); INSERT INTO addrbook(addr) \
                   VALUES ('a@x'), ('b@x')";
