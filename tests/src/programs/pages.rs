@@ -1,17 +1,23 @@
 //! Runs the commands on a page of the documentation, as its reader would.
 //!
 //! A page shows commands in `console` blocks, with the output after each, or in `sh` blocks without
-//! output. If the first line of a Lua block names a file, the reader writes that file.
+//! output. If the first line of a Lua block names a file, the reader writes that file. The same
+//! holds for any block whose caption is a link to a file.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use tokio::process::Command;
+use nix::sys::signal::{Signal, killpg};
+use nix::sys::wait::waitpid;
+use nix::unistd::Pid;
+use tempfile::NamedTempFile;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
+use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
 use crate::backups::files_below;
 use crate::cluster::cirrus_binary;
+use crate::wait::PATIENCE;
 
 /// What a reader does with a code block.
 #[derive(Debug, PartialEq, Eq)]
@@ -49,19 +55,29 @@ pub fn manual_pages(docs: &Path) -> Result<Vec<String>> {
 /// Returns the steps of a page, in order.
 pub fn steps(page: &str) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
-    for block in page.split("\n```").skip(1).step_by(2) {
+    let parts: Vec<&str> = page.split("\n```").collect();
+    for [prose, block] in parts.as_chunks().0 {
         let (kind, text) = block.split_once('\n').context("a block without an end")?;
         match kind {
             "console" => steps.extend(session(text)?),
             "sh" => steps.extend(script(text)),
-            "lua" => steps.extend(named_file(text).map(|file| Step::Write {
-                file,
-                text: format!("{text}\n"),
-            })),
-            _ => {}
+            _ => {
+                let file = captioned_file(prose).or_else(|| named_file(text));
+                let text = format!("{text}\n");
+                steps.extend(file.map(|file| Step::Write { file, text }));
+            }
         }
     }
     Ok(steps)
+}
+
+/// Returns the file that the last line before a block names, if that line is only a link and a
+/// colon.
+fn captioned_file(prose: &str) -> Option<PathBuf> {
+    let caption = prose.trim_end().lines().last()?;
+    let link = caption.strip_prefix("[`")?.strip_suffix("):")?;
+    let (name, _target) = link.split_once("`](")?;
+    Some(PathBuf::from(name))
 }
 
 /// Returns the file that a block's first line names: `-- shop/stock.lua`, or
@@ -102,11 +118,17 @@ fn session(text: &str) -> Result<Vec<Step>> {
 
 fn script(text: &str) -> impl Iterator<Item = Step> {
     let joined = text.replace("\\\n", " ");
-    let commands: Vec<String> = joined
-        .lines()
-        .filter(|line| !line.is_empty())
-        .map(str::to_owned)
-        .collect();
+    let mut commands: Vec<String> = Vec::new();
+    for line in joined.lines().filter(|line| !line.is_empty()) {
+        let continues_loop = line.starts_with(' ') || line == "done";
+        match commands.last_mut() {
+            Some(command) if continues_loop => {
+                command.push('\n');
+                command.push_str(line);
+            }
+            _ => commands.push(line.to_owned()),
+        }
+    }
     commands.into_iter().map(|command| Step::Run {
         command,
         prints: None,
@@ -153,57 +175,92 @@ pub fn comparable(text: &str) -> Vec<Vec<String>> {
     lines.collect()
 }
 
-/// The directory and the cluster in which a reader runs commands.
+/// A reader's shell. Its directory, variables and background jobs last from command to command.
 pub struct Reader {
-    /// The directory in which the commands run.
-    pub directory: PathBuf,
-    /// The addresses of the cluster's nodes, separated by commas.
-    pub endpoints: String,
-    /// Further environment variables.
-    pub environment: Vec<(String, String)>,
+    shell: Child,
+    commands: ChildStdin,
+    /// A line for each command that has ended: its exit status and the working directory.
+    reports: Lines<BufReader<ChildStdout>>,
+    directory: PathBuf,
+}
+
+/// How a command has ended.
+pub struct CommandResult {
+    /// Whether its exit status was 0.
+    pub succeeded: bool,
+    /// Its output, including errors.
+    pub printed: String,
+}
+
+impl Drop for Reader {
+    /// Ends the shell and its jobs. Waits for the shell, whose `trap` may need the test's files.
+    fn drop(&mut self) {
+        let Some(pid) = self.shell.id() else { return };
+        let pid = Pid::from_raw(pid as i32);
+        if let Err(error) = killpg(pid, Signal::SIGTERM).and_then(|()| waitpid(pid, None)) {
+            eprintln!("the reader's shell cannot be ended: {error}");
+        }
+    }
 }
 
 impl Reader {
-    /// Runs a command line in a shell. Returns whether it succeeded, and its output, including
-    /// errors.
-    pub async fn run(&self, command: &str) -> Result<(bool, String)> {
-        let binaries = cirrus_binary()?
-            .parent()
-            .context("the binary's directory")?
-            .to_owned();
-        let path = std::env::join_paths(std::iter::once(binaries).chain(std::env::split_paths(
-            &std::env::var_os("PATH").unwrap_or_default(),
-        )))?;
-        let mut shell = Command::new("sh");
-        shell
-            .args(["-c", &format!("exec 2>&1\n{command}")])
-            .current_dir(&self.directory)
-            .env("PATH", path);
-        shell
-            .env("CIRRUS_ENDPOINTS", &self.endpoints)
+    /// Opens a shell in `directory`, with `cirrus` in its `PATH`, and with these further variables.
+    pub fn open(directory: &Path, environment: Vec<(String, String)>) -> Result<Reader> {
+        let binary = cirrus_binary()?;
+        let binaries = binary.parent().context("the binary's directory")?;
+        let path = format!("{}:{}", binaries.display(), std::env::var("PATH")?);
+
+        let mut shell = Command::new("bash")
+            .current_dir(directory)
+            .env("PATH", path)
             .env("USER", "ada")
-            .env_remove("CIRRUS_AUTHOR");
-        shell.envs(self.environment.clone());
-        shell
-            .stdin(Stdio::null())
+            .env_remove("CI")
+            .env_remove("CIRRUS_AUTHOR")
+            .env_remove("CIRRUS_ENDPOINTS")
+            .envs(environment)
+            .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .kill_on_drop(true);
-        let ended = shell.spawn()?.wait_with_output();
-        let output = tokio::time::timeout(Duration::from_secs(60), ended)
-            .await
-            .context("it takes over a minute")??;
-        Ok((output.status.success(), String::from_utf8(output.stdout)?))
+            .process_group(0)
+            .spawn()?;
+        Ok(Reader {
+            commands: shell.stdin.take().context("a pipe")?,
+            reports: BufReader::new(shell.stdout.take().context("a pipe")?).lines(),
+            shell,
+            directory: directory.to_owned(),
+        })
+    }
+
+    /// Types a command, and waits until it has ended.
+    pub async fn run(&mut self, command: &str) -> Result<CommandResult> {
+        // With a file for each command, a background job cannot disturb the output of later ones.
+        let output = NamedTempFile::new()?;
+        let path = output.path().display();
+        let typed = format!("{{ {command}\n}} >'{path}' 2>&1 </dev/null; echo \"$? $PWD\"\n");
+        self.commands.write_all(typed.as_bytes()).await?;
+
+        let report = tokio::time::timeout(2 * PATIENCE, self.reports.next_line()).await;
+        let printed = std::fs::read_to_string(output.path())?;
+        let report = report.with_context(|| format!("it does not end:\n{printed}"))??;
+        let report = report.with_context(|| format!("it has ended the shell:\n{printed}"))?;
+
+        let (status, directory) = report.split_once(' ').context("the shell's report")?;
+        self.directory = directory.into();
+        Ok(CommandResult {
+            succeeded: status == "0",
+            printed,
+        })
     }
 
     /// Performs a step, and fails if a command does not print what the page shows. If a command
     /// begins with one of the strings in `varies`, checks only that it succeeds, since its output
     /// depends on the cluster or the date.
-    pub async fn perform(&self, step: &Step, varies: &[&str]) -> Result<()> {
+    pub async fn perform(&mut self, step: &Step, varies: &[&str]) -> Result<()> {
         let (command, prints) = match step {
             Step::Write { file, text } => return write(&self.directory.join(file), text),
             Step::Run { command, prints } => (command, prints),
         };
-        let (succeeded, printed) = self.run(command).await.with_context(|| command.clone())?;
+        let CommandResult { succeeded, printed } =
+            self.run(command).await.with_context(|| command.clone())?;
         match prints {
             Some(prints) if !varies.iter().any(|varying| command.starts_with(varying)) => ensure!(
                 comparable(&printed) == comparable(prints),

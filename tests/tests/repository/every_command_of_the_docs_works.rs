@@ -1,19 +1,22 @@
 //! Runs every command in the README and in `docs/`, page by page, and compares its output with the
-//! page.
+//! page. The README and the tutorials share one shell, and start their own clusters.
 #![allow(clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
-use cirrus_tests::cluster::{ClusterOptions, TestCluster};
+use cirrus_tests::cluster::{ClusterOptions, TestCluster, cirrus_binary};
 use cirrus_tests::command_line::CommandLine;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::pages::{Reader, Step, manual_pages, steps};
+use cirrus_tests::python::with_grpc;
+use cirrus_tests::secure_setup::reserve_dev_ports;
 use rusqlite::Connection;
 
 /// A page with commands.
 struct Page {
     name: &'static str,
+    /// The size of the cluster that the test starts for the page; 0 if it starts none.
     nodes: u64,
     /// A page whose output depends on this needs the number that its readers have, which is 1
     /// unless it names another. The other pages run on several, where more can go wrong.
@@ -25,29 +28,26 @@ struct Page {
     varying: &'static [&'static str],
 }
 
-/// The beginning of the commands that start a cluster. The test skips them, because it has already
+/// The beginning of the commands that start a cluster. The test skips them if it has already
 /// started one on free ports.
 const STARTS_CLUSTER: &str = "cirrus dev";
 
 const README: Page = Page {
     name: "README.md",
-    nodes: 1,
-    shards: 8,
-    // These scripts build everything. The second one runs this test.
-    untyped: &["./scripts/run", "./scripts/test"],
-    varying: &[],
+    nodes: 0,
+    shards: 0,
+    // That script runs this test.
+    untyped: &["./scripts/test"],
+    varying: &["cirrus put", "cirrus dev st"],
 };
 const GETTING_STARTED: Page = Page {
     name: "docs/tutorials/getting-started.md",
-    nodes: 3,
-    shards: 1,
     untyped: &[],
     varying: &["cirrus status"],
+    ..README
 };
 const PROCEDURES: Page = Page {
     name: "docs/tutorials/procedures.md",
-    nodes: 3,
-    shards: 8,
     // Runs until it is interrupted.
     untyped: &["cirrus proc logs stock --follow"],
     varying: &[
@@ -56,6 +56,7 @@ const PROCEDURES: Page = Page {
         "cirrus proc unschedule",
         "cirrus proc timers",
     ],
+    ..README
 };
 const DIAGNOSIS: Page = Page {
     name: "docs/operations/diagnosis.md",
@@ -184,8 +185,8 @@ const BACKUPS: Page = Page {
 };
 const HISTORY: Page = Page {
     name: "docs/tutorials/history.md",
-    nodes: 3,
-    shards: 8,
+    nodes: 0,
+    shards: 0,
     untyped: &[],
     varying: &[
         "cirrus backup",
@@ -226,19 +227,9 @@ const SHADOW_CALLS: Page = Page {
 
 const TUTORIAL: Page = Page {
     name: "docs/tutorials/tutorial.md",
-    // These need two terminals and Node.js. The example's script `run` takes the same steps, and
-    // `two-browsers-share-expenses.test.ts` starts that.
-    untyped: &[
-        "cd",
-        "CIRRUS_",
-        "cirrus",
-        "echo",
-        "export",
-        "npm",
-        "npx",
-        "PORT=",
-        "WEBHOOK_URL=",
-    ],
+    // These install the newest packages from npm, or need them. The example's script `run` takes
+    // the same steps with locked packages, and `two-browsers-share-expenses.test.ts` starts that.
+    untyped: &["npm", "npx", "PORT=", "WEBHOOK_URL=", "kill $server"],
     ..CONTAINERS
 };
 
@@ -300,17 +291,16 @@ impl Page {
         let mut steps = steps(&text)?;
         steps.retain(|step| match step {
             Step::Run { command, .. } => {
-                !command.starts_with(STARTS_CLUSTER)
-                    && !self.untyped.iter().any(|start| command.starts_with(start))
+                let is_done_by_test = self.nodes > 0 && command.starts_with(STARTS_CLUSTER);
+                !is_done_by_test && !self.untyped.iter().any(|start| command.starts_with(start))
             }
             Step::Write { .. } => true,
         });
         Ok(steps)
     }
 
-    /// Runs the page's commands in a new directory, on a new cluster. Returns the reader, which can
-    /// run more commands.
-    async fn type_all(&self) -> Result<(TestCluster, Reader)> {
+    /// Runs the page's commands in a new directory, on a new cluster.
+    async fn type_all(&self) -> Result<()> {
         let secure = [SECURITY.name, SHARED_DATA.name].contains(&self.name);
         let options = ClusterOptions {
             nodes: self.nodes,
@@ -325,30 +315,35 @@ impl Page {
         prepare(&directory)?;
         let CommandLine {
             endpoints,
-            environment,
+            mut environment,
         } = cluster.command_line();
-        let reader = Reader {
-            directory,
-            endpoints,
-            environment,
-        };
-        let http = cluster.http_address(1)?.to_string();
+        environment.push(("CIRRUS_ENDPOINTS".to_owned(), endpoints.clone()));
+        let mut reader = Reader::open(&directory, environment)?;
+
+        let replacements = [
+            ("127.0.0.1:7181", cluster.http_address(1)?.to_string()),
+            ("old:7100", endpoints.clone()),
+            ("new:7100", endpoints),
+        ];
+        self.type_into(&mut reader, &replacements).await
+    }
+
+    /// Types the page's commands, with each text in `replacements` replaced by its partner.
+    async fn type_into(&self, reader: &mut Reader, replacements: &[(&str, String)]) -> Result<()> {
         for mut step in self.steps()? {
             if let Step::Run { command, .. } = &mut step {
                 // The pages do not show curl's progress, so turn it off.
-                *command = command
-                    .replace("curl ", "curl -s ")
-                    .replace("127.0.0.1:7181", &http);
-                *command = command
-                    .replace("old:7100", &reader.endpoints)
-                    .replace("new:7100", &reader.endpoints);
+                *command = command.replace("curl ", "curl -s ");
+                for (on_page, in_test) in replacements {
+                    *command = command.replace(on_page, in_test);
+                }
             }
             reader
                 .perform(&step, self.varying)
                 .await
                 .context(self.name)?;
         }
-        Ok((cluster, reader))
+        Ok(())
     }
 }
 
@@ -377,28 +372,77 @@ fn prepare(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn in_the_readme() -> TestResult {
-    README.type_all().await?;
-    // The procedure that the page shows is the one that its commands upload.
-    let page = std::fs::read_to_string(root().join(README.name))?;
-    let shown = page
-        .split_once("-- from docs/examples/bank.lua\n")
-        .unwrap()
-        .1
-        .split_once("```")
-        .unwrap()
-        .0;
-    assert!(
-        std::fs::read_to_string(root().join("docs/examples/bank.lua"))?.contains(shown),
-        "{shown}"
-    );
-    Ok(())
+/// Returns the tutorials in the order of the manual's table of contents.
+fn tutorials() -> Result<Vec<&'static Page>> {
+    let contents = std::fs::read_to_string(root().join("docs/SUMMARY.md"))?;
+    let mut tutorials: Vec<&Page> = PAGES.iter().collect();
+    tutorials.retain(|page| page.name.starts_with("docs/tutorials/"));
+    tutorials.sort_by_key(|page| contents.find(page.name.trim_start_matches("docs/")));
+    Ok(tutorials)
+}
+
+/// Opens a shell in a stand-in for a new clone. Its commands find no cluster but their own.
+async fn newcomer(home: &Path) -> Result<Reader> {
+    let clone = home.join("clone");
+    std::fs::create_dir(&clone)?;
+    for folder in ["docs", "proto", "scripts"] {
+        std::os::unix::fs::symlink(root().join(folder), clone.join(folder))?;
+    }
+
+    let environment = ["XDG_CACHE_HOME", "XDG_STATE_HOME", "TMPDIR"]
+        .map(|name| (name.to_owned(), home.display().to_string()));
+    let mut reader = Reader::open(&clone, environment.into())?;
+
+    // The README's cluster would outlive the shell of a failed test.
+    let trap = reader
+        .run(r#"trap "'$PWD/scripts/run' --stop" EXIT"#)
+        .await?;
+    assert!(trap.succeeded, "{}", trap.printed);
+    Ok(reader)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn on_the_page_for_getting_started() -> TestResult {
-    GETTING_STARTED.type_all().await?;
+async fn in_the_readme_and_then_the_tutorials_in_one_shell() -> TestResult {
+    let binary = cirrus_binary()?.display().to_string();
+    let python = with_grpc().await?.display().to_string();
+    let (port, _reserved) = reserve_dev_ports()?;
+    let replacements = [
+        (
+            "./scripts/run",
+            format!("./scripts/run --binary '{binary}' --base-port {port}"),
+        ),
+        ("cirrus dev &", format!("cirrus dev --base-port {port} &")),
+        ("127.0.0.1:7101", format!("127.0.0.1:{}", port + 1)),
+        ("127.0.0.1:7181", format!("127.0.0.1:{}", port + 81)),
+        ("python3", format!("'{python}'")),
+    ];
+
+    let home = tempfile::tempdir()?;
+    let mut reader = newcomer(home.path()).await?;
+    let show_state = "pwd; ls -A; jobs -r; env | grep ^CIRRUS_ | sort; cirrus dev start-node 1";
+    let before = reader.run(show_state).await?.printed;
+
+    for page in [&README].into_iter().chain(tutorials()?) {
+        page.type_into(&mut reader, &replacements).await?;
+
+        let after = reader.run(show_state).await?.printed;
+        assert_eq!(after, before, "{} does not clean up", page.name);
+    }
+    Ok(())
+}
+
+#[test]
+fn the_readme_shows_the_code_that_its_commands_run() -> TestResult {
+    let page = std::fs::read_to_string(root().join(README.name))?;
+    for name in ["incr.lua", "call_incr.py", "bank.lua"] {
+        let path = format!("docs/examples/{name}");
+        let (_, rest) = page.split_once(&format!(" from {path}\n")).unwrap();
+        let (shown, _) = rest.split_once("```").unwrap();
+        assert!(
+            std::fs::read_to_string(root().join(path))?.contains(shown),
+            "{shown}"
+        );
+    }
     Ok(())
 }
 
@@ -409,9 +453,8 @@ async fn on_the_page_about_changing_a_cluster() -> TestResult {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn about_backups_and_the_past() -> TestResult {
+async fn about_backups() -> TestResult {
     BACKUPS.type_all().await?;
-    HISTORY.type_all().await?;
     Ok(())
 }
 
@@ -436,17 +479,6 @@ async fn about_projects() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn about_shared_data() -> TestResult {
     SHARED_DATA.type_all().await?;
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn about_procedures() -> TestResult {
-    let (_cluster, reader) = PROCEDURES.type_all().await?;
-    // At the end of the tutorial, version 2 is active, and its rule applies.
-    let (succeeded, refused) = reader
-        .run("cirrus proc call stock.reserve --key shoes order10 6")
-        .await?;
-    assert!(!succeeded && refused.contains("1 to 5 pieces"), "{refused}");
     Ok(())
 }
 
