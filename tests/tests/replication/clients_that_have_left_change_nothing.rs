@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use cirrus_proto::v1::SqlPutSchemaRequest;
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::wait::eventually;
@@ -106,9 +107,16 @@ async fn in_any_protocol() -> TestResult {
     })
     .await?;
     let client = cluster.client(true).await?;
+    let schema = SqlPutSchemaRequest {
+        dbname: "db".to_owned(),
+        ddl: "CREATE TABLE counter (n);".to_owned(),
+        ..Default::default()
+    };
+    client.admin().put_schema(schema).await?;
+    client.admin().put_sphivedb_settings(0, 0).await?;
     let database = client.database("ada", "db");
     database
-        .execute("CREATE TABLE counter AS SELECT 0 AS n", ())
+        .execute("INSERT INTO counter VALUES (0)", ())
         .await?;
     client.put("n", "0").await?;
 
