@@ -1,9 +1,8 @@
 import type { StatusResponse } from "cirrus-db/v1/cluster";
-import { predatesConsole } from "../status";
 
-/** Links to this page on the other nodes that have a console. */
+/** Links to this page on the other nodes. */
 export function OtherNodes({ status }: { status: StatusResponse }) {
-  const others = status.nodes.filter((node) => node.nodeId !== status.answeringNodeId && !predatesConsole(status, node.nodeId));
+  const others = status.nodes.filter((node) => node.nodeId !== status.answeringNodeId);
   const links = others.map((node, index) => (
     <>
       {index > 0 && ", "}
