@@ -16,7 +16,7 @@ use cirrus_proto::v1::{
     self, FollowLogsRequest, GetMetricsRequest, GetMetricsResponse, StatusRequest, StatusResponse,
     StatusScope,
 };
-use cirrus_proto::{FORWARDED_METADATA, Failure, Reason, was_never_sent};
+use cirrus_proto::{FORWARDED_METADATA, Failure, NODE_METADATA, Reason, was_never_sent};
 use cirrus_replication::{
     MESSAGE_BYTES_MAX, NodeChannel, NodeChannels, Recipient, Replication, Windows, channel,
 };
@@ -320,11 +320,21 @@ impl PeerClient {
             .map_err(|status| failure_of(&node, &status))
     }
 
-    /// Returns the feature level that the node at `address` reports for its cluster.
-    pub async fn feature_level_at(&self, address: &str, timeout: Duration) -> Result<u32, Failure> {
+    /// Returns the feature level that the node at `address` reports for its cluster. `own_id` is
+    /// the id of this node, which need not be a member yet.
+    pub async fn feature_level_at(
+        &self,
+        address: &str,
+        own_id: u64,
+        timeout: Duration,
+    ) -> Result<u32, Failure> {
         let mut client = ClusterClient::new(self.channel_at(address)?);
         let node = format!("the node at {address}");
-        let outgoing = request(StatusRequest::default());
+
+        // A cluster with accounts but without TLS would take this node for an anonymous client.
+        let mut outgoing = request(StatusRequest::default());
+        outgoing.metadata_mut().insert(NODE_METADATA, own_id.into());
+
         let deadline = Instant::now() + timeout;
         let status =
             call_with_deadline(&node, outgoing, deadline, |request| client.status(request)).await?;

@@ -156,9 +156,14 @@ impl Membership {
     /// Checks that some member reports a supported feature level. Members of an older version would
     /// admit this node at any level, and a member that is still catching up may report an old one.
     async fn check_cluster_level(&self, found: &Discovery) -> Result<(), Failure> {
+        let own_id = self.cluster.node_id();
         let mut last_failure = waiting("waits for a node that has the catalog".to_owned());
         for address in found.members() {
-            match self.peers.feature_level_at(address, GREET_TIMEOUT).await {
+            match self
+                .peers
+                .feature_level_at(address, own_id, GREET_TIMEOUT)
+                .await
+            {
                 Ok(feature_level::UNKNOWN) => {}
                 Ok(level) => match feature_level::incompatibility(level) {
                     Some(problem) => last_failure = Failure::new(Reason::NodeConflict, problem),
