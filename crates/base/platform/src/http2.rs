@@ -10,6 +10,8 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -21,16 +23,20 @@ const CLIENT_FRAMES_MAX: usize = 64 * SERVER_FRAMES_MAX;
 
 /// The length of "PRI * HTTP/2.0…", which a client sends before its first frame.
 const PREFACE_BYTES: usize = 24;
-/// A frame's header begins with the length of its payload.
-const LENGTH_BYTES: usize = 3;
 const HEADER_BYTES: usize = 9;
+/// A frame's header begins with the length of its payload, in three bytes, and then its type.
+const LENGTH_AND_TYPE_BYTES: usize = 4;
+const RST_STREAM: u8 = 3;
 
 /// The stream right below h2. It takes a limited number of frames while h2 has unsent output.
 pub struct Http2Backpressure<S> {
     stream: S,
     frames_max: usize,
-    /// Counts since h2's queue was last empty.
-    counter: FrameCounter,
+    /// How many frames have arrived since h2's queue was last empty.
+    frames: usize,
+    input: FrameCounter,
+    output: FrameCounter,
+    resets: ResetCounter,
     /// Whether the last read was pending, and no write has been since.
     is_queue_emptied: bool,
 }
@@ -38,29 +44,54 @@ pub struct Http2Backpressure<S> {
 impl<S> Http2Backpressure<S> {
     /// Wraps a connection that a server has accepted.
     pub fn server(stream: S) -> Self {
-        Self::new(stream, SERVER_FRAMES_MAX, PREFACE_BYTES)
+        let mut server = Self::new(stream, SERVER_FRAMES_MAX);
+        server.input.bytes_to_skip = PREFACE_BYTES;
+        server
     }
 
     /// Wraps a connection that a client has opened.
     pub fn client(stream: S) -> Self {
-        Self::new(stream, CLIENT_FRAMES_MAX, 0)
+        let mut client = Self::new(stream, CLIENT_FRAMES_MAX);
+        client.output.bytes_to_skip = PREFACE_BYTES;
+        client
     }
 
-    fn new(stream: S, frames_max: usize, preface_bytes: usize) -> Self {
-        let counter = FrameCounter {
-            bytes_to_skip: preface_bytes,
-            ..FrameCounter::default()
-        };
+    fn new(stream: S, frames_max: usize) -> Self {
         Http2Backpressure {
             stream,
             frames_max,
-            counter,
+            frames: 0,
+            input: FrameCounter::default(),
+            output: FrameCounter::default(),
+            resets: ResetCounter::default(),
             is_queue_emptied: false,
         }
     }
 
+    /// Returns a counter that can still be read once h2 owns the stream.
+    pub fn resets(&self) -> ResetCounter {
+        self.resets.clone()
+    }
+
     fn is_paused(&self) -> bool {
-        self.counter.frames >= self.frames_max
+        self.frames >= self.frames_max
+    }
+}
+
+/// Counts a connection's RST_STREAM frames, in both directions.
+#[derive(Clone, Default)]
+pub struct ResetCounter(Arc<AtomicUsize>);
+
+impl ResetCounter {
+    /// Returns the number of resets since the connection was opened.
+    pub fn total(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    fn add(&self, resets: usize) {
+        if resets > 0 {
+            self.0.fetch_add(resets, Ordering::Relaxed);
+        }
     }
 }
 
@@ -71,7 +102,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Http2Backpressure<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if self.is_queue_emptied {
-            self.counter.frames = 0;
+            self.frames = 0;
         }
 
         let filled_before = buffer.filled().len();
@@ -84,7 +115,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for Http2Backpressure<S> {
         self.is_queue_emptied = read.is_pending();
         ready!(read)?;
 
-        self.counter.count(&buffer.filled()[filled_before..]);
+        let received = self.input.count(&buffer.filled()[filled_before..]);
+        self.frames += received.frames;
+        self.resets.add(received.resets);
         Poll::Ready(Ok(()))
     }
 }
@@ -99,7 +132,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Http2Backpressure<S> {
         if written.is_pending() {
             self.is_queue_emptied = false;
         }
-        written
+        let written_bytes = ready!(written)?;
+
+        let sent = self.output.count(&bytes[..written_bytes]);
+        self.resets.add(sent.resets);
+        Poll::Ready(Ok(written_bytes))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -117,34 +154,47 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Http2Backpressure<S> {
     }
 }
 
-/// Counts the frames in input that arrives in arbitrary pieces.
+/// Counts the frames in one direction of a connection, whose bytes pass in arbitrary pieces.
 #[derive(Default)]
 struct FrameCounter {
-    frames: usize,
     /// The distance to the next frame.
     bytes_to_skip: usize,
-    /// The next frame's length, as far as it has arrived.
-    length: usize,
-    length_bytes_seen: usize,
+    /// The beginning of the next frame, of which `bytes_seen` bytes have passed.
+    length_and_type: [u8; LENGTH_AND_TYPE_BYTES],
+    bytes_seen: usize,
+}
+
+#[derive(Default)]
+struct FrameCount {
+    frames: usize,
+    resets: usize,
 }
 
 impl FrameCounter {
-    fn count(&mut self, mut input: &[u8]) {
-        while let Some(&length_byte) = input.get(self.bytes_to_skip) {
-            input = &input[self.bytes_to_skip + 1..];
+    /// Counts the frames whose type is in this piece.
+    fn count(&mut self, mut piece: &[u8]) -> FrameCount {
+        let mut count = FrameCount::default();
+        while let Some(&byte) = piece.get(self.bytes_to_skip) {
+            piece = &piece[self.bytes_to_skip + 1..];
             self.bytes_to_skip = 0;
-            self.length = (self.length << 8) | usize::from(length_byte);
-            self.length_bytes_seen += 1;
+            self.length_and_type[self.bytes_seen] = byte;
+            self.bytes_seen += 1;
+            if self.bytes_seen < LENGTH_AND_TYPE_BYTES {
+                continue;
+            }
 
-            if self.length_bytes_seen == LENGTH_BYTES {
-                *self = FrameCounter {
-                    frames: self.frames + 1,
-                    bytes_to_skip: HEADER_BYTES - LENGTH_BYTES + self.length,
-                    ..FrameCounter::default()
-                };
+            let [high, middle, low, frame_type] = self.length_and_type;
+            let payload_bytes = u32::from_be_bytes([0, high, middle, low]) as usize;
+            self.bytes_to_skip = HEADER_BYTES - LENGTH_AND_TYPE_BYTES + payload_bytes;
+            self.bytes_seen = 0;
+
+            count.frames += 1;
+            if frame_type == RST_STREAM {
+                count.resets += 1;
             }
         }
-        self.bytes_to_skip -= input.len();
+        self.bytes_to_skip -= piece.len();
+        count
     }
 }
 
@@ -226,13 +276,22 @@ mod tests {
 
     #[test]
     fn frames_are_counted_wherever_the_input_is_cut() {
-        let frames = [0, 1, 300, 70_000, 0].map(|bytes| frame(DATA, 1, &vec![0xff; bytes]));
+        let mut input = Vec::new();
+        for payload_bytes in [0, 1, 300, 70_000, 0] {
+            input.extend(frame(RST_STREAM, 1, &[0; 4]));
+            input.extend(frame(DATA, 1, &vec![RST_STREAM; payload_bytes]));
+        }
+
         for piece_bytes in [1, 2, 7, 9, 100_000] {
             let mut counter = FrameCounter::default();
-            for piece in frames.concat().chunks(piece_bytes) {
-                counter.count(piece);
+            let mut total = FrameCount::default();
+            for piece in input.chunks(piece_bytes) {
+                let count = counter.count(piece);
+                total.frames += count.frames;
+                total.resets += count.resets;
             }
-            assert_eq!(counter.frames, frames.len());
+            assert_eq!(total.frames, 10);
+            assert_eq!(total.resets, 5);
             assert_eq!(counter.bytes_to_skip, 0);
         }
     }

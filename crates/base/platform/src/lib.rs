@@ -27,7 +27,7 @@ pub use clock::SystemClock;
 pub use connections::{Connector, DialFn, Socket, Stream};
 pub use disk::{Disk, DiskFile, DiskUsage, Entry, Kind, OpenMode};
 pub use faulty_disk::FaultyDisk;
-pub use http2::Http2Backpressure;
+pub use http2::{Http2Backpressure, ResetCounter};
 pub use idle_processors::IdleProcessors;
 pub use resource_limits::{ResourceLimits, processors, resident_bytes};
 pub use system_disk::SystemDisk;

@@ -41,6 +41,13 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(40);
 const CANCELLED_UNSEEN_FACTOR: usize = 4;
 const CANCELLED_UNSEEN_MIN: usize = 1024;
 
+/// h2 0.4 keeps about 600 bytes of a stream that is reset while it waits for the connection's
+/// flow-control window, until the connection ends. So after this many resets, the client is asked
+/// to send new calls on a new connection. Its open calls go on.
+const RESETS_BEFORE_GOAWAY: usize = 10_000;
+/// A client that ignores this request is disconnected.
+const RESETS_MAX: usize = 2 * RESETS_BEFORE_GOAWAY;
+
 /// Maximum size of a request's headers, in bytes.
 const HEADER_BYTES_MAX: u32 = 16 * 1024;
 
@@ -117,6 +124,7 @@ fn spawn_connection<C>(
 
     let (stream, cork) = cork(connection);
     let stream = Http2Backpressure::server(stream);
+    let resets = stream.resets();
     let serving = http.serve_connection(TokioIo::new(stream), service);
     let watch = drain.watch();
     // A client that has connected after all were asked to move has nowhere else to go.
@@ -131,9 +139,15 @@ fn spawn_connection<C>(
         let mut is_going_away = false;
         let outcome = poll_fn(|context| {
             let mut served = serving.as_mut().poll(context);
+            if resets.total() > RESETS_MAX {
+                let problem = format!("more than {RESETS_MAX} streams were reset");
+                return Poll::Ready(Err(io::Error::other(problem)));
+            }
+
+            let has_many_resets = resets.total() > RESETS_BEFORE_GOAWAY;
             if served.is_pending()
                 && !is_going_away
-                && watch.poll_reached(context, goes_away_at).is_ready()
+                && (has_many_resets || watch.poll_reached(context, goes_away_at).is_ready())
             {
                 // GOAWAY tells the client which of its requests will still be answered.
                 is_going_away = true;

@@ -210,8 +210,8 @@ fn refuse_http2(headers: &HeaderMap) -> Response {
         return Status::unimplemented(problem).into_http::<Body>();
     }
 
-    let problem = "this port supports HTTP/1.1 only\n";
-    (StatusCode::HTTP_VERSION_NOT_SUPPORTED, problem).into_response()
+    // h2 leaks a stream that is reset while its body waits for flow control, so there is no body.
+    StatusCode::HTTP_VERSION_NOT_SUPPORTED.into_response()
 }
 
 /// Marks an answer whose body is compiled into the binary, and so does not count towards the limit

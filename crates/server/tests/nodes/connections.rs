@@ -10,6 +10,9 @@ const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
 const GOAWAY: u8 = 7;
 
+/// The error code with which a client resets a call.
+const CANCEL: u32 = 8;
+
 fn frame(kind: u8, flags: u8, stream_id: u32, payload: &[u8]) -> Vec<u8> {
     let length = (payload.len() as u32).to_be_bytes();
     let stream_id = stream_id.to_be_bytes();
@@ -54,17 +57,31 @@ async fn connect(address: SocketAddr) -> TcpStream {
     stream
 }
 
+struct Frame {
+    kind: u8,
+    stream_id: u32,
+    payload: Vec<u8>,
+}
+
+async fn read_frame(stream: &mut TcpStream) -> std::io::Result<Frame> {
+    let [high, middle, low, kind] = stream.read_u32().await?.to_be_bytes();
+    let _flags = stream.read_u8().await?;
+    let stream_id = stream.read_u32().await?;
+    let mut payload = vec![0; u32::from_be_bytes([0, high, middle, low]) as usize];
+    stream.read_exact(&mut payload).await?;
+    Ok(Frame {
+        kind,
+        stream_id,
+        payload,
+    })
+}
+
 /// Reads until a call is answered. Fails if the node ends the connection.
 async fn await_answer(stream: &mut TcpStream, awaited_id: u32) {
     loop {
-        let [high, middle, low, kind] = stream.read_u32().await.unwrap().to_be_bytes();
-        let _flags = stream.read_u8().await.unwrap();
-        let stream_id = stream.read_u32().await.unwrap();
-        let mut payload = vec![0; u32::from_be_bytes([0, high, middle, low]) as usize];
-        stream.read_exact(&mut payload).await.unwrap();
-
-        assert_ne!(kind, GOAWAY, "{}", String::from_utf8_lossy(&payload));
-        if kind == DATA && stream_id == awaited_id {
+        let frame = read_frame(stream).await.unwrap();
+        assert_ne!(frame.kind, GOAWAY, "{}", frame.payload.escape_ascii());
+        if frame.kind == DATA && frame.stream_id == awaited_id {
             return;
         }
     }
@@ -72,7 +89,6 @@ async fn await_answer(stream: &mut TcpStream, awaited_id: u32) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn thousands_of_cancelled_calls_leave_their_connection_open() {
-    const CANCEL: u32 = 8;
     let node = start().await;
     let mut stream = connect(node.address).await;
 
@@ -96,6 +112,62 @@ async fn thousands_of_cancelled_calls_leave_their_connection_open() {
     node.stop().await;
 }
 
+/// Ends each of 500 calls with the frame that `ending` returns for it. Then makes one more call,
+/// and returns whether a GOAWAY came before the answer.
+async fn end_calls(
+    stream: &mut TcpStream,
+    stream_ids: &mut impl Iterator<Item = u32>,
+    ending: fn(u32) -> Vec<u8>,
+) -> std::io::Result<bool> {
+    let mut sent = Vec::new();
+    for stream_id in stream_ids.by_ref().take(500) {
+        sent.extend(health_check(stream_id));
+        sent.extend(ending(stream_id));
+    }
+    let last_id = stream_ids.next().unwrap();
+    sent.extend(health_check(last_id));
+    stream.write_all(&sent).await?;
+
+    let mut saw_goaway = false;
+    loop {
+        let frame = read_frame(stream).await?;
+        saw_goaway |= frame.kind == GOAWAY;
+        if frame.kind == HEADERS && frame.stream_id == last_id {
+            return Ok(saw_goaway);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_resets_without_end_is_asked_to_move_and_then_disconnected() {
+    let cancel = |id: u32| frame(RST_STREAM, 0, id, &CANCEL.to_be_bytes());
+    let node = start().await;
+
+    for ending in [cancel, invalid_frame] {
+        let mut stream = connect(node.address).await;
+        let mut stream_ids = (1..).step_by(2);
+        let mut rounds_since_goaway = 0;
+        for round in 0.. {
+            assert!(round < 100, "the connection stays open");
+            let ending_calls = end_calls(&mut stream, &mut stream_ids, ending);
+            let Ok(saw_goaway) = tokio::time::timeout(BOUND, ending_calls).await.unwrap() else {
+                break;
+            };
+            if saw_goaway || rounds_since_goaway > 0 {
+                rounds_since_goaway += 1;
+            }
+        }
+        assert!(rounds_since_goaway >= 5, "{rounds_since_goaway}");
+    }
+    node.stop().await;
+}
+
+/// Returns a frame that makes the node reset a stream: the stream names itself as its dependency.
+fn invalid_frame(stream_id: u32) -> Vec<u8> {
+    let dependency_and_weight = [&stream_id.to_be_bytes()[..], &[1]].concat();
+    frame(PRIORITY, 0, stream_id, &dependency_and_weight)
+}
+
 /// Sends far more invalid frames than sockets can buffer, and reads none of the resets. Returns
 /// whether the node has taken them all.
 async fn takes_flood(address: SocketAddr) -> bool {
@@ -104,8 +176,7 @@ async fn takes_flood(address: SocketAddr) -> bool {
     for _ in 0..4000 {
         let mut sent = Vec::new();
         for stream_id in stream_ids.by_ref().take(1000) {
-            let depends_on_itself = [&stream_id.to_be_bytes()[..], &[1]].concat();
-            sent.extend(frame(PRIORITY, 0, stream_id, &depends_on_itself));
+            sent.extend(invalid_frame(stream_id));
         }
 
         let sending = tokio::time::timeout(Duration::from_secs(1), stream.write_all(&sent));
