@@ -72,7 +72,7 @@ pub(crate) struct Global {
         value_delimiter = ',',
         value_name = "HOST:PORT,…"
     )]
-    endpoints: Vec<String>,
+    pub(crate) endpoints: Vec<String>,
     /// The id of the expected cluster, as shown by `cirrus status`. Nodes of any other cluster
     /// refuse the request.
     #[arg(long, global = true, env = "CIRRUS_CLUSTER", value_name = "ID")]

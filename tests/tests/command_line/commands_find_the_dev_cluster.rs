@@ -74,6 +74,10 @@ async fn without_an_export_and_without_guessing() -> TestResult {
     let warning = finish(misspelt, "").await?.errors;
     assert!(warning.contains("mean CIRRUS_ENDPOINTS?"), "{warning}");
 
+    let unchecked = run(home, "health --endpoints elsewhere:7100").await?;
+    assert_eq!(unchecked.code, 2, "{unchecked:?}");
+    assert!(unchecked.errors.contains("--address"), "{unchecked:?}");
+
     eventually("`cirrus health` finds the node", async || {
         let health = run(home, "health").await?;
         ensure!(health.code == 0, "{health:?}");

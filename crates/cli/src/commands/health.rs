@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use cirrus_client::Failure;
 use futures::future::join_all;
 use serde_json::json;
 
@@ -63,15 +64,35 @@ fn local_addresses(global: &Global) -> Result<Vec<String>, CommandError> {
     }
 
     if addresses.is_empty() {
-        if target.endpoints != [DEFAULT_ENDPOINT] && global.output == Format::Table {
-            output::explain(format!(
-                "checking the node at {DEFAULT_ADDRESS}, not the endpoints; name another node \
-                 with --address"
-            ));
+        if target.endpoints != [DEFAULT_ENDPOINT] {
+            report_unchecked_endpoints(global)?;
         }
         addresses.push(DEFAULT_ADDRESS.to_owned());
     }
     Ok(addresses)
+}
+
+/// Endpoints are gRPC addresses, which do not tell where the probes are. The flag is refused, since
+/// the result would be mistaken for the health of these endpoints. The variable only gets a note,
+/// since a node's container sets it for other commands.
+fn report_unchecked_endpoints(global: &Global) -> Result<(), CommandError> {
+    let endpoints = global.endpoints.join(",");
+    let variable = std::env::var("CIRRUS_ENDPOINTS").unwrap_or_default();
+    if !endpoints.is_empty() && endpoints != variable {
+        let problem = format!(
+            "`cirrus health` cannot check --endpoints {endpoints}; name a node's HTTP address \
+             with --address, or use `cirrus status --check`"
+        );
+        return Err(Failure::invalid_field("endpoints", problem).into());
+    }
+
+    if global.output == Format::Table {
+        output::explain(format!(
+            "checking the node at {DEFAULT_ADDRESS}, not the endpoints; name another node with \
+             --address"
+        ));
+    }
+    Ok(())
 }
 
 /// Joins the nodes' reasons. If there are several nodes, each reason begins with an address.
