@@ -187,11 +187,11 @@ with_progress() {
     return "$status"
 }
 
-# Prints the commit of the last release, which CHANGELOG.md names.
-last_release_commit() {
+# Prints the commit that CHANGELOG.md names for version $1, or for the last release if $1 is empty.
+release_commit() {
     local commit
-    commit=$(sed -n 's/^## .*(commit \([0-9a-f]*\))$/\1/p' CHANGELOG.md | head -n 1)
-    [[ -n $commit ]] || fail "CHANGELOG.md names no release commit"
+    commit=$(sed -n "s/^## \[${1:-.*}\] .*(commit \([0-9a-f]*\))\$/\1/p" CHANGELOG.md | head -n 1)
+    [[ -n $commit ]] || fail "CHANGELOG.md names no commit for ${1:-any release}"
     echo "$commit"
 }
 
