@@ -17,6 +17,8 @@ use cirrus_proto::v1::{
     WriteOperation, transact_operation, transact_result, write_operation, write_result,
 };
 use cirrus_proto::{Failure, Reason};
+use proptest::collection::vec;
+use proptest::prelude::*;
 use shard::{Shard, bytes, condition, delete, increment, pairs, put};
 
 fn run_put(shard: &mut Shard, request: PutRequest) -> PutResponse {
@@ -784,30 +786,60 @@ fn a_transaction_runs_one_list_atomically() {
         failure.message
     );
     assert_eq!(shard.text("lock").as_deref(), Some("me"));
+}
 
-    let unmet = PutRequest {
-        condition: condition(Condition::IfAbsent(true)),
-        ..put("lock", "you")
-    };
-    let response = run_transact(
-        &mut shard,
-        vec![],
-        vec![Put(unmet), Put(put("more", "x"))],
-        vec![],
-    )
-    .unwrap();
-    let applied = response
-        .results
-        .iter()
-        .map(|result| match result.result.as_ref().unwrap() {
-            transact_result::Result::Put(response) => response.applied,
-            other => panic!("{other:?}"),
-        });
-    assert_eq!(
-        applied.collect::<Vec<_>>(),
-        [false, true],
-        "a condition inside concerns its own operation only"
-    );
+/// Generates a write to one of three keys, as an operation of a batch and of a transaction.
+fn any_write() -> impl Strategy<Value = (write_operation::Operation, transact_operation::Operation)>
+{
+    let expected_version = proptest::option::weighted(0.3, 0..4_u64);
+    ("[abc]", any::<bool>(), expected_version).prop_map(|(key, is_put, version)| {
+        let condition = version.map(Condition::IfVersion).and_then(condition);
+        if is_put {
+            let request = PutRequest {
+                condition,
+                ..put(&key, "value")
+            };
+            (
+                write_operation::Operation::Put(request.clone()),
+                transact_operation::Operation::Put(request),
+            )
+        } else {
+            let request = DeleteRequest {
+                condition,
+                ..delete(&key)
+            };
+            (
+                write_operation::Operation::Delete(request.clone()),
+                transact_operation::Operation::Delete(request),
+            )
+        }
+    })
+}
+
+proptest! {
+    #[test]
+    fn a_transaction_applies_all_writes_or_none_as_a_batch_does(
+        requests in vec(vec(any_write(), 1..5), 1..5),
+    ) {
+        let data = |shard: &Shard| pairs(&shard.memory.view, Table::Data);
+        let mut by_batch = Shard::new();
+        let mut by_transact = Shard::new();
+
+        for writes in requests {
+            let before = data(&by_transact);
+            let (operations, success) = writes.into_iter().unzip();
+            let expected = run_batch(&mut by_batch, operations).err();
+            let failure = run_transact(&mut by_transact, vec![], success, vec![]).err();
+
+            prop_assert_eq!(data(&by_transact), data(&by_batch));
+            prop_assert_eq!(failure.is_some(), expected.is_some());
+            if let Some(failure) = failure {
+                prop_assert_eq!(failure.reason, Reason::ConditionFailed);
+                prop_assert_eq!(failure.metadata, expected.unwrap().metadata);
+                prop_assert_eq!(data(&by_transact), before);
+            }
+        }
+    }
 }
 
 #[test]

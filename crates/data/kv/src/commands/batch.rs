@@ -194,18 +194,12 @@ fn run_operation(
 
     match operation {
         Some(Operation::Put(put)) => {
-            let response = single_key::put(put, transaction)?;
-            if !response.applied {
-                return Err(Failure::condition_failed(response.version));
-            }
+            let response = single_key::put_or_fail(put, transaction)?;
             Ok(write_result::Result::Put(response))
         }
         Some(Operation::Delete(delete)) => {
-            let deletion = single_key::delete(delete, transaction)?;
-            if !deletion.condition_holds {
-                return Err(Failure::condition_failed(deletion.response.version));
-            }
-            Ok(write_result::Result::Delete(deletion.response))
+            let response = single_key::delete_or_fail(delete, transaction)?;
+            Ok(write_result::Result::Delete(response))
         }
         Some(Operation::Increment(increment)) => {
             let response = single_key::increment(increment, transaction)?;

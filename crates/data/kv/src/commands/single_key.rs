@@ -224,6 +224,31 @@ pub(crate) fn delete(
     })
 }
 
+/// Runs a put that is one of several operations. Fails with `CONDITION_FAILED` if the put's
+/// condition does not hold, so that the other operations do not take effect without it.
+pub(super) fn put_or_fail(
+    request: &PutRequest,
+    transaction: &mut Transaction<'_>,
+) -> Result<PutResponse, Failure> {
+    let response = put(request, transaction)?;
+    if !response.applied {
+        return Err(Failure::condition_failed(response.version));
+    }
+    Ok(response)
+}
+
+/// Like [`put_or_fail`], for a delete.
+pub(super) fn delete_or_fail(
+    request: &DeleteRequest,
+    transaction: &mut Transaction<'_>,
+) -> Result<DeleteResponse, Failure> {
+    let deletion = delete(request, transaction)?;
+    if !deletion.condition_holds {
+        return Err(Failure::condition_failed(deletion.response.version));
+    }
+    Ok(deletion.response)
+}
+
 /// Adds to a number that is stored as decimal text. A missing or expired key counts as 0, and only
 /// then does the request's time to live apply.
 pub(crate) fn increment(

@@ -1,9 +1,8 @@
 //! Describes and evaluates transactions: comparisons, and then one of two lists of operations, like
 //! etcd's Txn.
 //!
-//! A put or delete may have a condition of its own. If the condition does not hold, the operation's
-//! result says so, but the other operations still take effect. Conditions for the whole transaction
-//! belong in `compare`.
+//! A put or delete may have a condition of its own. If that condition does not hold, the whole
+//! transaction fails, like a batch.
 
 use std::cmp::Ordering;
 
@@ -256,10 +255,13 @@ fn run_operation(
             check_read_bytes(*read_bytes, transaction.limits())?;
             Ok(OperationResult::Get(response))
         }
-        Some(Operation::Put(put)) => Ok(OperationResult::Put(single_key::put(put, transaction)?)),
+        Some(Operation::Put(put)) => {
+            let response = single_key::put_or_fail(put, transaction)?;
+            Ok(OperationResult::Put(response))
+        }
         Some(Operation::Delete(delete)) => {
-            let deletion = single_key::delete(delete, transaction)?;
-            Ok(OperationResult::Delete(deletion.response))
+            let response = single_key::delete_or_fail(delete, transaction)?;
+            Ok(OperationResult::Delete(response))
         }
         Some(Operation::Increment(increment)) => {
             let response = single_key::increment(increment, transaction)?;
