@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Result, ensure};
-use cirrus_client::Batch;
+use cirrus_client::{Batch, Compare, Reason, Transaction, TransactionOutcome};
 use cirrus_proto::feature_level::{MAX as NEW_LEVEL, MIN as OLD_LEVEL};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster, cirrus_binary};
 use cirrus_tests::command_line::{finish, provided_by};
@@ -235,13 +235,24 @@ async fn a_new_cluster_with_tls_or_encryption_serves_although_it_preserves_the_w
             cluster.set_program(node_id, &cirrus_binary()?, &["--preserve-downgrade"])?;
         }
         cluster.start_all().await?;
-        cluster.client(true).await?.put("key", "value").await?;
+        let client = cluster.client(true).await?;
+        client.put("key", "value").await?;
         wait_for_level(&cluster, OLD_LEVEL).await?;
+
+        let numeric = Transaction::new().when(Compare::number_equals("counter", 0));
+        let refusal = client.transact(numeric.clone()).await.err();
+        assert_eq!(
+            refusal.and_then(|error| error.reason()),
+            Some(Reason::ChangeRefused)
+        );
+
         cluster
             .command_line()
             .succeeds(&["upgrade", "finalize"])
             .await?;
         wait_for_level(&cluster, NEW_LEVEL).await?;
+        let outcome = client.transact(numeric).await?;
+        assert!(matches!(outcome, TransactionOutcome::Succeeded(_)));
     }
     Ok(())
 }

@@ -10,6 +10,8 @@ pub const MIN: u32 = 3;
 /// The highest level that this program supports, which is that of version 0.4. Whatever version
 /// 0.3 would misread waits for it.
 pub const MAX: u32 = 4;
+/// The level of the API for keys and calls that decision 136 describes.
+pub const KEYS_AND_CALLS: u32 = 4;
 /// Stands for [`ClusterLevel::Unknown`] in messages, files and metrics.
 pub const UNKNOWN: u32 = 0;
 

@@ -90,8 +90,13 @@ fn results_of(
     Ok(results)
 }
 
-/// A comparison of a [`Transaction`]. Values are compared byte by byte. For a key without a value,
-/// only `value_differs` holds among them.
+/// A comparison of a [`Transaction`].
+///
+/// The `value_*` functions compare byte by byte, so "9" is greater than "50". For a key without a
+/// value, only `value_differs` holds among them.
+///
+/// The `number_*` functions compare counters. A key without a value counts as 0. A value that is
+/// not a signed 64-bit number makes the transaction fail with `NOT_A_NUMBER`.
 #[derive(Clone, Debug)]
 pub struct Compare(v1::Compare);
 
@@ -129,6 +134,36 @@ impl Compare {
     /// The key's value sorts after this one.
     pub fn value_greater(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
         Compare::new(key, Operator::Greater, Target::Value(owned(value)))
+    }
+
+    /// The key's counter equals this number.
+    pub fn number_equals(key: impl AsRef<[u8]>, number: i64) -> Self {
+        Compare::new(key, Operator::Equal, Target::Number(number))
+    }
+
+    /// The key's counter differs from this number.
+    pub fn number_differs(key: impl AsRef<[u8]>, number: i64) -> Self {
+        Compare::new(key, Operator::NotEqual, Target::Number(number))
+    }
+
+    /// The key's counter is less than this number.
+    pub fn number_less(key: impl AsRef<[u8]>, number: i64) -> Self {
+        Compare::new(key, Operator::Less, Target::Number(number))
+    }
+
+    /// The key's counter is at most this number.
+    pub fn number_at_most(key: impl AsRef<[u8]>, number: i64) -> Self {
+        Compare::new(key, Operator::LessOrEqual, Target::Number(number))
+    }
+
+    /// The key's counter is greater than this number.
+    pub fn number_greater(key: impl AsRef<[u8]>, number: i64) -> Self {
+        Compare::new(key, Operator::Greater, Target::Number(number))
+    }
+
+    /// The key's counter is at least this number.
+    pub fn number_at_least(key: impl AsRef<[u8]>, number: i64) -> Self {
+        Compare::new(key, Operator::GreaterOrEqual, Target::Number(number))
     }
 
     fn new(key: impl AsRef<[u8]>, operator: Operator, target: Target) -> Self {

@@ -193,6 +193,12 @@ impl ClusterView {
         self.limits.get()
     }
 
+    /// Returns what this node knows about the cluster's feature level.
+    #[inline]
+    pub fn feature_level(&self) -> feature_level::ClusterLevel {
+        self.replication.feature_level()
+    }
+
     /// Returns the limits on databases.
     #[inline]
     pub fn sql_limits(&self) -> &SqlLimits {
@@ -441,7 +447,7 @@ impl ClusterView {
     pub fn check_knows_cluster(&self) -> Result<(), Failure> {
         self.check_speaks_for_cluster()?;
         self.require_info()?;
-        self.replication.feature_level().require(feature_level::MIN)
+        self.feature_level().require(feature_level::MIN)
     }
 
     /// Checks that other nodes may join the cluster.

@@ -744,6 +744,44 @@ fn a_comparison_reads_versions_and_bytes_as_etcd_does() {
     }
 }
 
+proptest! {
+    #[test]
+    fn a_counter_is_compared_as_the_number_that_an_increment_finds(
+        stored in proptest::option::of(prop_oneof![-12..12_i64, any::<i64>()]),
+        number in prop_oneof![-12..12_i64, any::<i64>()],
+    ) {
+        let mut shard = Shard::new();
+        if let Some(stored) = stored {
+            shard.increment(increment("counter", stored));
+        }
+        let counter = stored.unwrap_or(0);
+
+        for (operator, expected) in [
+            (Operator::Equal, counter == number),
+            (Operator::NotEqual, counter != number),
+            (Operator::Less, counter < number),
+            (Operator::LessOrEqual, counter <= number),
+            (Operator::Greater, counter > number),
+            (Operator::GreaterOrEqual, counter >= number),
+        ] {
+            let comparison = compare("counter", operator, Target::Number(number));
+            let response = run_transact(&mut shard, vec![comparison], vec![], vec![]).unwrap();
+            prop_assert_eq!(response.succeeded, expected, "{:?}", operator);
+        }
+    }
+}
+
+#[test]
+fn a_value_that_is_no_counter_is_not_compared_as_a_number() {
+    let mut shard = Shard::new();
+    run_put(&mut shard, put("price", "9.5"));
+
+    let comparison = compare("price", Operator::Less, Target::Number(50));
+    let failure = run_transact(&mut shard, vec![comparison], vec![], vec![]).unwrap_err();
+    assert_eq!(failure.reason, Reason::NotANumber);
+    assert!(failure.message.starts_with("compare[0]: "), "{failure}");
+}
+
 #[test]
 fn a_transaction_runs_one_list_atomically() {
     use transact_operation::Operation::{Delete, Get, Increment, Put};

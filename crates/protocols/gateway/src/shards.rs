@@ -8,6 +8,7 @@ use cirrus_auth::needs;
 use cirrus_evaluator::{Evaluators, Rights};
 use cirrus_kv::check_key;
 use cirrus_limiter::Limiter;
+use cirrus_proto::feature_level::ClusterLevel;
 use cirrus_proto::internal::v1::{
     Caller, Command, CommandFailure, Query, QueryResult, Reply, command, query, query_result, reply,
 };
@@ -76,6 +77,10 @@ impl Shards {
         self.cluster.limits()
     }
 
+    pub(crate) fn feature_level(&self) -> ClusterLevel {
+        self.cluster.feature_level()
+    }
+
     /// Returns the number of nodes in the cluster's layout, and 1 if there is no layout yet.
     pub(crate) fn node_count(&self) -> usize {
         self.cluster.layout().nodes.len().max(1)
@@ -104,6 +109,9 @@ impl Shards {
     /// Validates a command, and decides whether the caller may send it. Returns its shard.
     pub(crate) fn check_command(&self, caller: &Caller, command: &Command) -> Result<u32, Failure> {
         cirrus_kv::validate(command, &self.limits())?;
+        if let Some(needed) = cirrus_kv::describe(command).feature_level() {
+            self.feature_level().require(needed)?;
+        }
         self.rights()
             .check(caller, |check| needs::of_command(command, check))?;
         self.router.shard_of_command(command)

@@ -74,6 +74,25 @@ test("a batch takes effect as a whole", async () => {
   assert.equal(await db.getText("{batch}.a"), "3");
 });
 
+test("counters are compared as numbers", async () => {
+  await db.put("nine", "9");
+  for (const [compare, expected] of [
+    [Compare.numberEquals, [9]],
+    [Compare.numberDiffers, [8, 50]],
+    [Compare.numberLess, [50]],
+    [Compare.numberAtMost, [9, 50]],
+    [Compare.numberGreater, [8]],
+    [Compare.numberAtLeast, [8, 9]],
+  ] as const) {
+    const holding: number[] = [];
+    for (const number of [8, 9, 50]) {
+      const outcome = await db.transact({ when: [compare("nine", number)] });
+      if (outcome.succeeded) holding.push(number);
+    }
+    assert.deepEqual(holding, expected);
+  }
+});
+
 test("a transaction runs one of its branches", async () => {
   const version = await db.put("order", "open");
   const transaction = {

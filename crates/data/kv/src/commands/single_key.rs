@@ -274,6 +274,12 @@ pub(crate) fn increment(
     })
 }
 
+/// Reads a counter's number. Fails with `WRONG_TYPE` or `NOT_A_NUMBER`.
+pub(super) fn parse_counter(value: &Value) -> Result<i64, Failure> {
+    value.value_type().check_is_string()?;
+    parse_integer(&value.value).ok_or_else(not_a_number)
+}
+
 /// A value that is a number, with the metadata that an increment keeps.
 struct Counter {
     number: i64,
@@ -284,10 +290,8 @@ struct Counter {
 impl Counter {
     /// Fails with `WRONG_TYPE` or `NOT_A_NUMBER`.
     fn parse(value: &Value) -> Result<Counter, Failure> {
-        value.value_type().check_is_string()?;
-        let number = parse_integer(&value.value).ok_or_else(not_a_number)?;
         Ok(Counter {
-            number,
+            number: parse_counter(value)?,
             expires_at_ms: value.expires_at_ms,
             flags: value.flags,
         })

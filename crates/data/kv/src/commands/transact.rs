@@ -4,8 +4,6 @@
 //! A put or delete may have a condition of its own. If that condition does not hold, the whole
 //! transaction fails, like a batch.
 
-use std::cmp::Ordering;
-
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::reply;
 use cirrus_proto::limits::Limits;
@@ -15,7 +13,7 @@ use cirrus_proto::v1::transact_result::Result as OperationResult;
 use cirrus_proto::v1::{
     Cause, Compare, RequestId, TransactOperation, TransactRequest, TransactResponse, TransactResult,
 };
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, feature_level};
 
 use super::batch::{at_operation, bytes_at_least, check_count, check_nested};
 use super::description::{Cost, Description, MayRead, Properties, Require, Right, Shards, Space};
@@ -91,6 +89,20 @@ impl Description for TransactRequest {
         check_operations("failure", &self.failure, limits)
     }
 
+    fn feature_level(&self) -> Option<u32> {
+        let is_new = |compare: &Compare| {
+            matches!(compare.target, Some(Target::Number(_)))
+                || matches!(
+                    compare.operator(),
+                    Operator::LessOrEqual | Operator::GreaterOrEqual
+                )
+        };
+        self.compare
+            .iter()
+            .any(is_new)
+            .then_some(feature_level::KEYS_AND_CALLS)
+    }
+
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
         for compare in &self.compare {
             require(Right::ReadKey(&compare.key))?;
@@ -163,14 +175,14 @@ fn check_compare(compare: &Compare, limits: &Limits) -> Result<(), Failure> {
     }
 
     match &compare.target {
-        Some(Target::Version(_)) => Ok(()),
+        Some(Target::Version(_) | Target::Number(_)) => Ok(()),
         Some(Target::Value(value)) => check_value(value, limits),
         None => Err(missing_target()),
     }
 }
 
 fn missing_target() -> Failure {
-    Failure::invalid_field("target", "neither version nor value is set")
+    Failure::invalid_field("target", "set version, value or number")
 }
 
 /// Runs a transaction. If an operation fails, the later ones do not run, and the caller must roll
@@ -228,14 +240,23 @@ fn compare_holds(compare: &Compare, transaction: &Transaction<'_>) -> Result<boo
             found.value_type().check_is_string()?;
             found.value.cmp(value)
         }
+        Some(Target::Number(number)) => {
+            let found_number = match &found {
+                Some(found) => single_key::parse_counter(found)?,
+                None => 0,
+            };
+            found_number.cmp(number)
+        }
         None => return Err(missing_target()),
     };
 
     match compare.operator() {
-        Operator::Equal => Ok(ordering == Ordering::Equal),
-        Operator::NotEqual => Ok(ordering != Ordering::Equal),
-        Operator::Less => Ok(ordering == Ordering::Less),
-        Operator::Greater => Ok(ordering == Ordering::Greater),
+        Operator::Equal => Ok(ordering.is_eq()),
+        Operator::NotEqual => Ok(ordering.is_ne()),
+        Operator::Less => Ok(ordering.is_lt()),
+        Operator::LessOrEqual => Ok(ordering.is_le()),
+        Operator::Greater => Ok(ordering.is_gt()),
+        Operator::GreaterOrEqual => Ok(ordering.is_ge()),
         Operator::Unspecified => Err(Failure::invalid_field("operator", "none is set")),
     }
 }
