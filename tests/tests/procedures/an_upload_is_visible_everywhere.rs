@@ -152,7 +152,6 @@ async fn a_call_that_fails_leaves_no_effect() -> TestResult {
     let node = cluster.node(2)?;
     let source = r#"
         function fails(key) kv.put(key, "written"); error("on purpose") end
-        function nothing(key) kv.put(key, "written"); return nil end
         function elsewhere(key, other) kv.put(key, "written"); kv.put(other, "written"); error("on purpose") end
         function works(key) kv.put(key, "written"); return kv.get(key) end
     "#;
@@ -160,33 +159,11 @@ async fn a_call_that_fails_leaves_no_effect() -> TestResult {
     let status = cluster.status().await?;
     let here = &keys_of_shard(&status, 1, "k", 1)[0];
     let there = &keys_of_shard(&status, 2, "k", 1)[0];
-    let cases = [
-        (
-            "effects.fails",
-            &[][..],
-            Code::Aborted,
-            Reason::ProcedureFailed,
-        ),
-        (
-            "effects.nothing",
-            &[][..],
-            Code::Aborted,
-            Reason::ProcedureReturnedNothing,
-        ),
-    ];
-    for (procedure, arguments, code, expected) in cases {
-        let failed = node.call(procedure, here, arguments).await.unwrap_err();
-        assert_eq!(
-            (failed.code(), reason(&failed)),
-            (code, Some(expected)),
-            "{procedure}: {failed:?}"
-        );
-        assert_eq!(
-            node.value(here).await?,
-            None,
-            "{procedure} left its write behind"
-        );
-    }
+    let failed = node.call("effects.fails", here, &[]).await.unwrap_err();
+    assert_eq!(failed.code(), Code::Aborted, "{failed:?}");
+    assert_eq!(reason(&failed), Some(Reason::ProcedureFailed));
+    assert_eq!(node.value(here).await?, None);
+
     let across = node
         .call("effects.elsewhere", here, &[there])
         .await

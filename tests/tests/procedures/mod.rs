@@ -1,6 +1,7 @@
 //! Libraries in Lua: uploads, calls, limits, schedules, timers and messages.
 
 mod a_call_that_crashes_is_quarantined;
+mod a_call_without_an_error_commits;
 mod a_deployment_is_all_or_nothing;
 mod a_dry_run_writes_nothing;
 mod a_failed_call_can_be_found;

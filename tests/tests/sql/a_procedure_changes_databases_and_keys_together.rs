@@ -196,7 +196,9 @@ async fn or_leaves_both_as_they_were() -> TestResult {
             ("time", Reason::CallTimeout),
             ("elsewhere", Reason::ProcedureFailed),
         ] {
-            let failed = node.call("bank.fail", &user, &[how]).await.unwrap_err();
+            let mut request = call_request("bank.fail", &user, &[how]);
+            request.tyrant_result = how == "nothing";
+            let failed = node.procedures.clone().call(request).await.unwrap_err();
             assert_eq!(reason(&failed), Some(expected), "{how}: {failed:?}");
             assert_eq!(accounts(node, &user).await?, before, "{how}");
         }

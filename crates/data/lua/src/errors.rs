@@ -168,12 +168,12 @@ pub fn call_memory(library: &str, function: &str, limit_bytes: usize) -> Failure
         .with("limit", limit_bytes)
 }
 
-/// Returns the failure for a call that returned nil or false although the caller requested the
-/// result as text. `returned` describes the result.
+/// Returns the failure for a call that returned nil or false under Tokyo Tyrant's convention.
+/// `returned` describes the result.
 pub(crate) fn returned_nothing(returned: &str) -> Failure {
     let message = format!(
-        "the procedure returned {returned}, which counts as a failure where the result is asked \
-         for as text; nothing was written"
+        "the procedure returned {returned}, which counts as a failure by Tokyo Tyrant's \
+         convention; nothing was written"
     );
     Failure::new(Reason::ProcedureReturnedNothing, message).with("returned", returned)
 }

@@ -58,6 +58,7 @@ mod pipeline;
 mod recent_metrics;
 mod redaction;
 mod request_ids;
+mod result_format;
 mod scan;
 mod session;
 mod shards;

@@ -111,6 +111,7 @@ fn request(arguments: CallArguments) -> Result<CallRequest, CommandError> {
         key: first_key,
         more_keys: keys.collect(),
         typed_result: !arguments.text_result,
+        tyrant_result: arguments.text_result,
         consistency: consistency.into(),
         dry_run: arguments.dry_run,
         trace: arguments.trace,

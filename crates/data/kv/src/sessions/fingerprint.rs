@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::Command;
+use cirrus_proto::internal::v1::command::Kind;
 use rapidhash::v3::rapidhash_v3;
 use sha2::{Digest, Sha256};
 
@@ -20,8 +21,24 @@ pub(super) fn short_to_bytes(fingerprint: u64) -> Bytes {
     Bytes::copy_from_slice(&fingerprint.to_be_bytes())
 }
 
-/// Whether a stored fingerprint, of either length, is that of this command.
+/// Whether a stored fingerprint is that of this command.
 pub(super) fn matches(stored: &[u8], command: &Command) -> bool {
+    if matches_exactly(stored, command) {
+        return true;
+    }
+
+    // From feature level 4 on, the gateway sets `typed_result` for a call in the default format. So
+    // two attempts differ in that field if the upgrade was finalized between them. This can go
+    // together with level 3.
+    let Some(Kind::Call(request)) = &command.kind else {
+        return false;
+    };
+    let mut other_attempt = request.clone();
+    other_attempt.typed_result = !request.typed_result;
+    matches_exactly(stored, &Command::own(Kind::Call(other_attempt)))
+}
+
+fn matches_exactly(stored: &[u8], command: &Command) -> bool {
     match <[u8; 8]>::try_from(stored) {
         Ok(stored) => u64::from_be_bytes(stored) == short(command),
         // Versions 0.2 and 0.3 may have stored a SHA-256.
@@ -37,7 +54,6 @@ fn contents(command: &Command) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use cirrus_proto::internal::v1::command::Kind;
     use cirrus_proto::v1::IncrementRequest;
 
     use super::*;

@@ -10,6 +10,7 @@ use cirrus_proto::{Failure, Principal};
 use cirrus_quarantine::{Code, Suspect};
 use prost::Message as _;
 
+use crate::result_format::ResultFormat;
 use crate::shards::Shards;
 
 /// What a runner reads. Subscribers with equal definitions share a runner.
@@ -17,6 +18,8 @@ pub(super) struct Definition {
     /// Never runs as it is: [`Definition::routed`] puts it in a caller's name. It only has a
     /// caller of its own if it is private.
     query: Query,
+    /// The results of SQL are always typed.
+    pub(super) format: ResultFormat,
 }
 
 impl Definition {
@@ -25,9 +28,15 @@ impl Definition {
         shards: &Shards,
         limits: &SqlLimits,
     ) -> Result<Definition, Failure> {
+        let format = match &live.query {
+            Some(live_query::Query::Call(request)) => {
+                ResultFormat::of(request, shards.feature_level())?
+            }
+            _ => ResultFormat::Typed,
+        };
         let kind = match &live.query {
             Some(live_query::Query::Sql(request)) => validate_sql(request, shards, limits)?,
-            Some(live_query::Query::Call(request)) => validate_call(request, shards)?,
+            Some(live_query::Query::Call(request)) => validate_call(request, format, shards)?,
             None => return Err(Failure::invalid_field("query", "must be sql or call")),
         };
         let mut query = Query::own(kind, ReadConsistency::Linearizable);
@@ -35,13 +44,16 @@ impl Definition {
 
         // Decoded anew, since slices of the request would keep all its other queries in memory.
         let query = Query::decode(&query.encode_to_vec()[..]).map_err(Failure::internal)?;
-        Ok(Definition { query })
+        Ok(Definition { query, format })
     }
 
     /// Returns the same query for one caller alone. Only equal credentials share its runner.
     pub(super) fn private_to(&self, caller: &Caller) -> Definition {
         let query = self.query.clone().with_principal(Principal::Client(caller));
-        Definition { query }
+        Definition {
+            query,
+            format: self.format,
+        }
     }
 
     /// Returns the caller of all its subscribers, if the query is private. Only then may its result
@@ -55,7 +67,9 @@ impl Definition {
 
     /// Returns bytes that are equal for equal definitions.
     pub(super) fn key(&self) -> Vec<u8> {
-        self.query.encode_to_vec()
+        let mut key = self.query.encode_to_vec();
+        key.push(self.format as u8);
+        key
     }
 
     /// Returns the user who pays for the runs.
@@ -136,7 +150,11 @@ fn validate_sql(
 }
 
 /// Validates a live call, and returns the query for its shard.
-fn validate_call(request: &CallRequest, shards: &Shards) -> Result<query::Kind, Failure> {
+fn validate_call(
+    request: &CallRequest,
+    format: ResultFormat,
+    shards: &Shards,
+) -> Result<query::Kind, Failure> {
     let has_consistency = request.consistency != ReadConsistency::Unspecified as i32;
     let forbidden_fields = [
         ("consistency", has_consistency),
@@ -154,11 +172,11 @@ fn validate_call(request: &CallRequest, shards: &Shards) -> Result<query::Kind, 
     let command = Command::own(command::Kind::Call(request.clone()));
     cirrus_kv::validate(&command, &shards.limits())?;
 
+    let mut for_shard = request.clone();
+    format.rewrite_request(&mut for_shard);
     // A procedure that fails has read something, too, and may succeed once that changes.
-    Ok(query::Kind::Call(CallRequest {
-        failure_in_response: true,
-        ..request.clone()
-    }))
+    for_shard.failure_in_response = true;
+    Ok(query::Kind::Call(for_shard))
 }
 
 fn forbidden_field(field: &'static str) -> Failure {

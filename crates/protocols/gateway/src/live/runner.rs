@@ -403,7 +403,7 @@ impl Runner {
             Ok(query_result::Kind::SqlQuery(response)) => Outcome::Sql(response),
             Ok(query_result::Kind::CallWithReads(answer)) => {
                 let CallWithReads {
-                    response: Some(response),
+                    response: Some(mut response),
                     reads,
                 } = *answer
                 else {
@@ -415,6 +415,10 @@ impl Runner {
                 if !is_settled {
                     next = Next::Unsettled;
                 }
+                self.shared
+                    .definition
+                    .format
+                    .rewrite_response(&mut response);
                 outcome_of(response)
             }
             Ok(_) => return Err(Interrupted::Final(mismatched_reply())),

@@ -14,6 +14,7 @@ use crate::authorization::Need;
 use crate::context::RequestContext;
 use crate::gateway::Gateway;
 use crate::library_tests;
+use crate::result_format::ResultFormat;
 use crate::shards::Shards;
 use crate::streams::logs;
 
@@ -183,6 +184,9 @@ async fn run_call(
     context: &RequestContext,
     mut request: v1::CallRequest,
 ) -> Result<Routed<v1::CallResponse>, Failure> {
+    let format = ResultFormat::of(&request, shards.feature_level())?;
+    format.rewrite_request(&mut request);
+
     let consistency = request.consistency;
     let has_consistency = consistency != v1::ReadConsistency::Unspecified as i32;
     if !request.dry_run && (has_consistency || shards.evaluators().is_read_only(&request)) {
@@ -208,14 +212,19 @@ async fn run_call(
             // This node's catalog is outdated: in the current version, the procedure is not
             // declared read-only.
             Err(failure) if failure.reason == Reason::NotReadOnly && !has_consistency => {}
-            read => return answer_of!(boxed query_result::Kind::Call, read?),
+            read => {
+                let mut routed = answer_of!(boxed query_result::Kind::Call, read?)?;
+                format.rewrite_response(&mut routed.value);
+                return Ok(routed);
+            }
         }
     }
 
-    answer_of!(
-        boxed reply::Kind::Call,
-        shards
-            .command(context, command::Kind::Call(request))
-            .await?
-    )
+    let executed = shards
+        .command(context, command::Kind::Call(request))
+        .await?;
+    let mut routed = answer_of!(boxed reply::Kind::Call, executed)?;
+    format.check_response(&routed.value)?;
+    format.rewrite_response(&mut routed.value);
+    Ok(routed)
 }
