@@ -28,6 +28,7 @@ use crate::invocation::{CallOutcome, CallResult, Invocation};
 use crate::library::{LibrarySource, compile};
 use crate::parameters::check;
 use crate::platform::Platform;
+use crate::result_type::convert_declared_lists;
 use crate::stack::{Frame, take_stack};
 use crate::values::from_lua;
 use crate::vm::machine::{Parameters, VirtualMachine};
@@ -522,7 +523,11 @@ fn run_script(
 
     let bytes_max = limits.call_reply_bytes;
     let result = if invocation.typed_result {
-        CallResult::Value(from_lua(machine.context(), &value, bytes_max)?)
+        let mut typed = from_lua(machine.context(), &value, bytes_max)?;
+        if let Some(declaration) = invocation.declaration {
+            convert_declared_lists(&mut typed, &declaration.returns);
+        }
+        CallResult::Value(typed)
     } else {
         CallResult::Bytes(machine.result_bytes(value, bytes_max)?)
     };

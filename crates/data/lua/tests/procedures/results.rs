@@ -1,6 +1,8 @@
 //! Tests the results of calls.
 
+use cirrus_lua::Arguments;
 use cirrus_proto::Reason;
+use cirrus_proto::json::to_json;
 use cirrus_proto::limits::Limits;
 
 use crate::shard::{Shard, failed};
@@ -161,4 +163,29 @@ fn the_limits_are_the_nodes() {
             .unwrap(),
         "2"
     );
+}
+
+#[test]
+fn an_empty_table_is_a_list_wherever_a_list_is_declared() {
+    let mut shard = Shard::new();
+    for (declared, returned, expected) in [
+        ("list", "{}", "[]"),
+        ("{text: string}[] the posts", "{}", "[]"),
+        ("string[]?", "{}", "[]"),
+        ("string[]?", "nil", "null"),
+        ("string[][]", "{{}, {'a'}}", r#"[[],["a"]]"#),
+        ("map[]", "{{}}", "[{}]"),
+        (
+            "{a: list, b: map}",
+            "{a = {}, b = {}, c = {}}",
+            r#"{"a":[],"b":{},"c":{}}"#,
+        ),
+        ("list", "{a = {}}", r#"{"a":{}}"#),
+        ("the list of posts", "{}", "{}"),
+    ] {
+        let source =
+            format!("---@procedure f\n---@return {declared}\nfunction f() return {returned} end");
+        let result = shard.call_typed(&source, "f", Arguments::Values(&[]));
+        assert_eq!(to_json(&result.unwrap()).to_string(), expected, "{source}");
+    }
 }
