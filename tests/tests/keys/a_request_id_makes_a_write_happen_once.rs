@@ -196,3 +196,30 @@ async fn the_same_request_sent_many_times_at_once_happens_once() -> TestResult {
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_that_a_quota_has_refused_stays_refused_once_there_is_room() -> TestResult {
+    let cluster = TestCluster::of_any_size().await?;
+    let node = cluster.node(1)?;
+    cluster
+        .command_line()
+        .succeeds(&["quota", "set", "ada", "--bytes", "100KB"])
+        .await?;
+    node.put("{ada}.old", vec![0; 60_000]).await?;
+
+    let put = |sequence| PutRequest {
+        key: "{ada}.new".into(),
+        value: vec![0; 60_000].into(),
+        request_id: id("e", sequence),
+        ..PutRequest::default()
+    };
+    let refusal = node.put_request(put(1)).await.unwrap_err();
+    assert_eq!(reason(&refusal), Some(Reason::StorageQuotaExceeded));
+
+    node.delete("{ada}.old").await?;
+    let repeated = node.put_request(put(1)).await.unwrap_err();
+    assert_eq!(repeated.message(), refusal.message());
+    assert_eq!(node.value("{ada}.new").await?, None);
+    assert!(node.put_request(put(2)).await?.applied);
+    Ok(())
+}

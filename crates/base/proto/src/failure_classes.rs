@@ -56,6 +56,36 @@ impl Failure {
     }
 }
 
+impl Reason {
+    /// Whether stored data can make the evaluation of a request fail for this reason, so that the
+    /// same request may succeed after somebody else's write.
+    pub fn depends_on_data(self) -> bool {
+        matches!(
+            self,
+            Reason::ConditionFailed
+                | Reason::NotANumber
+                | Reason::IntegerOverflow
+                | Reason::WrongType
+                | Reason::ProcedureFailed
+                | Reason::ProcedureReturnedNothing
+                | Reason::SqlConstraint
+                | Reason::SqlInvalid
+                | Reason::DatabaseNotFound
+                | Reason::DatabaseTooLarge
+                | Reason::StorageQuotaExceeded
+                | Reason::TimersFull
+                | Reason::KeyEmpty
+                | Reason::KeyTooLarge
+                | Reason::ValueTooLarge
+                | Reason::WriteSetTooLarge
+                | Reason::TooManyOperations
+                | Reason::ResultTooLarge
+                | Reason::SqlTooLarge
+                | Reason::SqlReplyTooLarge
+        )
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -83,6 +113,14 @@ mod tests {
     fn a_request_that_has_missed_the_leader_is_safe_to_retry() {
         for failure in all_failures().filter(Failure::has_missed_leader) {
             assert!(failure.is_safe_to_retry(), "{failure}");
+        }
+    }
+
+    /// Such a refusal is stored under its request id, so a retry could never succeed.
+    #[test]
+    fn no_client_is_advised_to_retry_a_refusal_that_depends_on_data() {
+        for failure in all_failures().filter(|failure| failure.reason.depends_on_data()) {
+            assert_eq!(failure.advice(), Advice::FixRequest, "{failure}");
         }
     }
 

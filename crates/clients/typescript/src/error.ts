@@ -50,7 +50,7 @@ export class CirrusError extends Error {
   readonly metadata: Readonly<Record<string, string>>;
   /** The pause that the node asks for before a retry, or 0. */
   readonly retryAfterMs: number;
-  /** Whether the request is a write that may have taken effect. If so, read before you send it again. */
+  /** Whether the request is a write that may have taken effect, or may still do so. Only the same request id repeats it safely. */
   readonly outcomeUnknown: boolean;
 
   constructor(code: Code, message: string, details: ErrorDetails = {}) {

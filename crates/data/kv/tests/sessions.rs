@@ -153,7 +153,7 @@ fn a_session_keeps_a_bounded_number_of_replies() {
 }
 
 #[test]
-fn a_failed_command_is_not_remembered() {
+fn an_id_stays_unused_until_a_reply_is_remembered() {
     let mut shard = Shard::new();
     shard.run(Kind::Put(put("n", "text"))).unwrap();
     assert_eq!(shard.reason(incr("c", 1, 0)), Reason::NotANumber);

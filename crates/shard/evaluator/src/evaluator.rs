@@ -31,7 +31,7 @@ use cirrus_catalog::{
 use cirrus_kv::sessions::{self, Admission};
 use cirrus_kv::transactions::forecasts::{self, CallKind, Forecasts};
 use cirrus_kv::{
-    Cost, ShardHead, Transaction, deferred, describe, erasures, evaluate, has_sql, split,
+    Cost, Savepoint, ShardHead, Transaction, deferred, describe, erasures, evaluate, has_sql, split,
 };
 use cirrus_lua::CallControl;
 use cirrus_proto::internal::v1::command::Kind;
@@ -175,15 +175,6 @@ impl ShardEvaluator {
         let before = transaction.savepoint();
         let evaluated = match self.run_supervised(command, transaction, thread) {
             Ok(evaluated) => evaluated,
-            // If the request has an id, a procedure's answer is stored under it, even if the answer
-            // is an error.
-            Err(Stopped::Failed(failure))
-                if is_procedures_answer(failure.reason)
-                    && sessions::request_id(command).is_some() =>
-            {
-                transaction.rollback_to(before);
-                without_procedure(failure_reply(failure))
-            }
             // A database could not be upgraded to its schema. Store only a record of this failure.
             // The request's id stays unused, so that the client can repeat the request after the
             // schema is fixed.
@@ -191,6 +182,9 @@ impl ShardEvaluator {
                 transaction.rollback_to(before);
                 self.sql.record_upgrade_failure(transaction, &failure)?;
                 return Ok(without_procedure(failure_reply(failure)));
+            }
+            Err(Stopped::Failed(failure)) => {
+                return end_with_failure(command, failure, transaction, before);
             }
             Err(stopped) => return Err(stopped),
         };
@@ -673,11 +667,11 @@ fn without_procedure(reply: Reply) -> Evaluated {
 /// Whether a command's reply is to be stored under its request id, if it has one.
 #[inline]
 fn uses_request_id(command: &Command, reply: &Reply, transaction: &Transaction<'_>) -> bool {
-    // A failure in the response counts like one that is returned as an error: only a procedure's
-    // own answer is stored.
+    // A failure in the response counts like one that is returned as an error: see
+    // `end_with_failure`.
     if let Some(reply::Kind::Call(response)) = &reply.kind
         && let Some(failure) = &response.failure
-        && !Reason::parse(&failure.reason).is_some_and(is_procedures_answer)
+        && !Reason::parse(&failure.reason).is_some_and(Reason::depends_on_data)
     {
         return false;
     }
@@ -714,10 +708,37 @@ fn has_no_results(reply: &Reply) -> bool {
     matches!(&reply.kind, Some(reply::Kind::Redis(response)) if response.results.is_empty())
 }
 
-/// Whether a failure is a procedure's own answer: it has raised an error, or returned nothing.
-fn is_procedures_answer(reason: Reason) -> bool {
-    matches!(
-        reason,
-        Reason::ProcedureFailed | Reason::ProcedureReturnedNothing
-    )
+/// Ends a command that has failed. If the failure depends on the data, it replaces the command's
+/// writes since `start`, and becomes the reply to the request id. Otherwise a delayed copy could
+/// take effect after the client was told of the refusal (docs/decisions/0138).
+#[cold]
+fn end_with_failure(
+    command: &Command,
+    failure: Failure,
+    transaction: &mut Transaction<'_>,
+    start: Savepoint,
+) -> Outcome {
+    // In version 0.3, only the senders of these commands understand a failure as a reply.
+    let accepts_failure_reply = matches!(
+        command.kind,
+        Some(
+            Kind::Put(_)
+                | Kind::Delete(_)
+                | Kind::Increment(_)
+                | Kind::ChangeItem(_)
+                | Kind::Batch(_)
+                | Kind::Transact(_)
+                | Kind::Call(_)
+                | Kind::SqlExecute(_)
+        )
+    );
+    let has_id = sessions::request_id(command).is_some();
+    if !accepts_failure_reply || !has_id || !failure.reason.depends_on_data() {
+        return Err(failure.into());
+    }
+
+    transaction.rollback_to(start);
+    let reply = failure_reply(failure);
+    sessions::remember(transaction, command, &reply)?;
+    Ok(without_procedure(reply))
 }

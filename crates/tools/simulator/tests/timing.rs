@@ -98,6 +98,11 @@ fn nothing_is_retried_for_a_client_that_has_disconnected() {
 }
 
 #[test]
+fn a_refused_request_id_never_takes_effect() {
+    holds("refusals");
+}
+
+#[test]
 fn all_nodes_stop_together_without_delay() {
     holds("stop-all");
 }

@@ -2,7 +2,7 @@
 //!
 //! Anybody can make up client ids, so a limit for each session bounds nothing. The shard therefore
 //! lists each user's large replies, and drops the oldest ones to make room. Their sessions still
-//! know that the requests took effect, so a retry fails with `REQUEST_ID_EXPIRED` and never runs
+//! know that the requests have run, so a retry fails with `REQUEST_ID_EXPIRED` and never runs
 //! again. Refusing new requests instead would shut out a user whose clients are too short-lived to
 //! acknowledge anything.
 //!

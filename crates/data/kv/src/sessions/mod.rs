@@ -62,8 +62,8 @@
 //! removed. They do not check a stored session's contents, since damaged data must not cause a
 //! panic.
 //!
-//! A failed command is not remembered, since it changed nothing and may be evaluated again. An
-//! error that a procedure itself returned is remembered, as a `Reply` with a `CommandFailure`.
+//! A refusal that depends on the data is remembered, too, as a `Reply` with a `CommandFailure`
+//! (docs/decisions/0138). After any other failure, the command may be evaluated again.
 //!
 //! **A repeated reply may depend on a proposal that is still in flight**: send it only after
 //! everything that the transaction read is committed.
@@ -509,7 +509,7 @@ fn load_reply(
     let key = layout::reply_key(name, id.sequence);
     let Some(stored) = transaction.read(Table::Sessions, &key)? else {
         let message = format!(
-            "sequence {} took effect, but its reply was dropped: by an erasure or a restore, or \
+            "sequence {} was answered, but its reply was dropped: by an erasure or a restore, or \
              because it was large",
             id.sequence
         );
@@ -518,7 +518,7 @@ fn load_reply(
     StoredReply::decode(stored).map_err(damaged_reply)
 }
 
-/// Returns the reply to a request that has taken effect before, if this is the same request.
+/// Returns the reply to a request that was answered before, if this is the same request.
 fn repeat(stored: StoredReply, id: &RequestId, command: &Command) -> Result<Reply, Failure> {
     if !fingerprint::matches(&stored.fingerprint, command) {
         let message = format!(

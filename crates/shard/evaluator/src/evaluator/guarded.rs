@@ -13,7 +13,7 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_replication::{Attempt, Deferral, Outcome, Stopped, ThreadKind, WaitLimit};
 
-use super::ShardEvaluator;
+use super::{ShardEvaluator, end_with_failure};
 use crate::quotas::Claim;
 
 impl ShardEvaluator {
@@ -58,8 +58,12 @@ impl ShardEvaluator {
                 self.stored
                     .count_committed(self.shard_id, &policy, transaction, before)?;
             } else {
-                self.stored
-                    .count(self.shard_id, &policy, transaction, before)?;
+                let counted = self
+                    .stored
+                    .count(self.shard_id, &policy, transaction, before);
+                if let Err(failure) = counted {
+                    return end_with_failure(command, failure, transaction, before);
+                }
             }
         }
         self.shares

@@ -21,6 +21,7 @@ mod networks;
 mod overload;
 mod planned_changes;
 mod readiness;
+mod refusals;
 mod same_answers;
 mod slow_elections;
 mod slow_nodes;
@@ -81,6 +82,8 @@ pub(crate) enum Scenario {
     Drain,
     /// Clients close their connections, in a healthy cluster and during outages.
     Disconnects,
+    /// Refused requests arrive again after the data has changed, a failover, and a split.
+    Refusals,
     /// A leader stops and returns, and its shard is split, while SQL transactions run.
     PlannedChanges,
     /// The only shard outgrows the limit on size.
@@ -269,6 +272,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::GrowthInNodes => growth::in_nodes(cluster),
             Scenario::Readiness => readiness::run(cluster),
             Scenario::Disconnects => disconnects::run(cluster),
+            Scenario::Refusals => refusals::run(cluster),
             Scenario::Drain => drain::run(cluster),
             Scenario::StopAll => stop_all(cluster),
             Scenario::StopLast => stop_last(cluster),

@@ -191,7 +191,7 @@ fn stop(cluster: &mut Cluster, id: usize) -> Result<()> {
     )
 }
 
-fn split(cluster: &mut Cluster, client: &Client) -> Result<()> {
+pub(super) fn split(cluster: &mut Cluster, client: &Client) -> Result<()> {
     // The cluster begins with one shard for each node.
     let request = SplitShardsRequest {
         shard_id: SHARD,
