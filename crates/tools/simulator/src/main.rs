@@ -152,7 +152,26 @@ fn main() -> anyhow::Result<ExitCode> {
     if !arguments.child {
         return campaign::repeat(&std::env::args().skip(1).collect::<Vec<_>>());
     }
-    simulate(seed, arguments)
+    if arguments.cost.is_some() {
+        // With a second thread, the allocator would take locks, and add to the counts.
+        return simulate(seed, arguments);
+    }
+    simulate_on_new_stack(seed, arguments)
+}
+
+/// hashbrown seeds its maps with addresses on the stack. The main thread's stack begins after the
+/// environment and the arguments, so their lengths would change the order of maps, and thus the
+/// run. Another thread's stack always has the same address.
+fn simulate_on_new_stack(seed: u64, arguments: Arguments) -> anyhow::Result<ExitCode> {
+    /// The usual size of a main thread's stack.
+    const STACK_BYTES: usize = 8 << 20;
+
+    let thread = std::thread::Builder::new()
+        .stack_size(STACK_BYTES)
+        .spawn(move || simulate(seed, arguments))?;
+    thread
+        .join()
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// Makes one run in this process, and prints its result.
