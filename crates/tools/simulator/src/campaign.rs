@@ -429,6 +429,9 @@ fn show_progress(report: &Report, seeds: u64) {
 fn shrink(seed: u64, kind: RunKind) -> Option<Vec<usize>> {
     // A run that ends without a result cannot be shrunk, since the number of its faults is unknown.
     let first = run_one(seed, kind, None).ok()?;
+    // Nor can a run that passes by itself, and has only differed from its repetition.
+    first.violation.as_ref()?;
+
     let fails = |faults: &[usize]| {
         run_one(seed, kind, Some(faults)).is_ok_and(|result| result.violation.is_some())
     };
