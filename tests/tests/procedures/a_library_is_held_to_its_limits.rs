@@ -305,7 +305,8 @@ async fn be_modest(client: Client, stop: Arc<AtomicBool>) -> Result<usize> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn beyond_its_share_of_cpu_time_calls_are_refused_and_others_go_on() -> TestResult {
-    const PERCENT: u32 = 10;
+    /// The library must be able to exceed this share even if the node gets little CPU time.
+    const PERCENT: u32 = 2;
     /// The library may exceed its budget by this much CPU time for each of the node's shards. The
     /// CPU time of a call is known only after the call, and each shard may be running one.
     const CALL_LIMIT: Duration = Duration::from_millis(100);
