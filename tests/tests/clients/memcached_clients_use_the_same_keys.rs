@@ -14,12 +14,19 @@ use tokio::net::TcpStream;
 /// Sends lines, and returns all that the node answers. `|` stands for a line end.
 async fn exchange(address: std::net::SocketAddr, lines: &str) -> Result<String> {
     let mut stream = TcpStream::connect(address).await?;
-    let mut replies = String::new();
     // After a half-close, a slow machine's delay would discard the remaining lines.
     let input = format!("{lines}quit|").replace('|', "\r\n");
     stream.write_all(input.as_bytes()).await?;
-    tokio::time::timeout(PATIENCE, stream.read_to_string(&mut replies)).await??;
-    Ok(replies.replace("\r\n", "|"))
+
+    let mut replies = Vec::new();
+    let ended = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut replies)).await?;
+    // If the node closes the connection before it has read `quit`, a reset follows its replies.
+    if let Err(error) = ended
+        && error.kind() != std::io::ErrorKind::ConnectionReset
+    {
+        return Err(error.into());
+    }
+    Ok(String::from_utf8(replies)?.replace("\r\n", "|"))
 }
 
 async fn start(config: &str) -> Result<TestCluster> {
