@@ -35,7 +35,8 @@ pub struct Http2Backpressure<S> {
     /// How many frames have arrived since h2's queue was last empty.
     frames: usize,
     input: FrameCounter,
-    output: FrameCounter,
+    /// `None` in a client, whose resets nobody counts.
+    output: Option<FrameCounter>,
     resets: ResetCounter,
     /// Whether the last read was pending, and no write has been since.
     is_queue_emptied: bool,
@@ -46,14 +47,13 @@ impl<S> Http2Backpressure<S> {
     pub fn server(stream: S) -> Self {
         let mut server = Self::new(stream, SERVER_FRAMES_MAX);
         server.input.bytes_to_skip = PREFACE_BYTES;
+        server.output = Some(FrameCounter::default());
         server
     }
 
     /// Wraps a connection that a client has opened.
     pub fn client(stream: S) -> Self {
-        let mut client = Self::new(stream, CLIENT_FRAMES_MAX);
-        client.output.bytes_to_skip = PREFACE_BYTES;
-        client
+        Self::new(stream, CLIENT_FRAMES_MAX)
     }
 
     fn new(stream: S, frames_max: usize) -> Self {
@@ -62,13 +62,13 @@ impl<S> Http2Backpressure<S> {
             frames_max,
             frames: 0,
             input: FrameCounter::default(),
-            output: FrameCounter::default(),
+            output: None,
             resets: ResetCounter::default(),
             is_queue_emptied: false,
         }
     }
 
-    /// Returns a counter that can still be read once h2 owns the stream.
+    /// Returns a server's counter, which can still be read once h2 owns the stream.
     pub fn resets(&self) -> ResetCounter {
         self.resets.clone()
     }
@@ -134,8 +134,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Http2Backpressure<S> {
         }
         let written_bytes = ready!(written)?;
 
-        let sent = self.output.count(&bytes[..written_bytes]);
-        self.resets.add(sent.resets);
+        if let Some(output) = &mut self.output {
+            let sent = output.count(&bytes[..written_bytes]);
+            self.resets.add(sent.resets);
+        }
         Poll::Ready(Ok(written_bytes))
     }
 

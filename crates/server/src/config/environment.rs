@@ -68,7 +68,8 @@ impl fmt::Display for UnknownVariable {
 impl Environment {
     pub(super) fn of(variables: impl IntoIterator<Item = (String, String)>) -> Environment {
         let variables: Map<String, String> = variables.into_iter().collect();
-        let known = known_keys();
+        // Each command of the CLI comes here, and most have no variable to look up.
+        let known = std::cell::LazyCell::new(known_keys);
 
         let mut settings = Dict::new();
         let mut unknown = Vec::new();
