@@ -18,6 +18,7 @@ mod dispatch;
 mod methods;
 mod server;
 mod standard_services;
+mod stream_memory;
 pub mod timeout;
 mod tracked_body;
 pub mod web;

@@ -12,6 +12,8 @@ use std::time::Duration;
 use cirrus_gateway::drain::{Drain, Phase};
 use cirrus_listener::{CountedBody, RequestInfo};
 use cirrus_platform::Http2Backpressure;
+use cirrus_proto::limits::Limits;
+use futures::future::{AbortHandle, Abortable};
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
@@ -21,6 +23,7 @@ use tonic::transport::server::Connected;
 
 use super::Dispatcher;
 use super::corked::cork;
+use super::stream_memory::{Reservation, StreamBudgets, StreamMemory};
 use super::tracked_body::TrackedBody;
 
 /// Flow-control windows: the number of bytes that a peer may send before this node has read them,
@@ -41,10 +44,11 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(40);
 const CANCELLED_UNSEEN_FACTOR: usize = 4;
 const CANCELLED_UNSEEN_MIN: usize = 1024;
 
-/// h2 0.4 keeps about 600 bytes of a stream that is reset while it waits for the connection's
-/// flow-control window, until the connection ends. So after this many resets, the client is asked
-/// to send new calls on a new connection. Its open calls go on.
+/// A reset may hold memory until its connection ends. So after this many resets, the client is
+/// asked to send new calls on a new connection. Its open calls go on.
 const RESETS_BEFORE_GOAWAY: usize = 10_000;
+/// The same while half of the connection's budget is used, so that few connections are evicted.
+const RESETS_BEFORE_EARLY_GOAWAY: usize = 100;
 /// A client that ignores this request is disconnected.
 const RESETS_MAX: usize = 2 * RESETS_BEFORE_GOAWAY;
 
@@ -55,19 +59,26 @@ const HEADER_BYTES_MAX: u32 = 16 * 1024;
 /// connection goes on until its requests are answered.
 pub async fn serve<C>(
     dispatcher: Dispatcher,
-    streams_per_connection: u32,
+    limits: Limits,
     connections: impl Stream<Item = io::Result<C>>,
     drain: &Drain,
 ) where
     C: AsyncRead + AsyncWrite + Connected<ConnectInfo = RequestInfo> + Unpin + Send + 'static,
 {
-    let http = http2_settings(streams_per_connection);
+    let http = http2_settings(limits.streams_per_connection);
+    let budgets = Arc::new(StreamBudgets::new(&limits));
     let dispatcher = Arc::new(dispatcher);
 
     let mut connections = pin!(connections);
     while let Some(accepted) = connections.next().await {
         match accepted {
-            Ok(connection) => spawn_connection(connection, dispatcher.clone(), &http, drain),
+            Ok(connection) => spawn_connection(
+                connection,
+                dispatcher.clone(),
+                budgets.clone(),
+                &http,
+                drain,
+            ),
             Err(error) => tracing::debug!(%error, "cannot accept a connection"),
         }
     }
@@ -97,6 +108,7 @@ fn http2_settings(streams_per_connection: u32) -> Builder<TokioExecutor> {
 fn spawn_connection<C>(
     connection: C,
     dispatcher: Arc<Dispatcher>,
+    budgets: Arc<StreamBudgets>,
     http: &Builder<TokioExecutor>,
     drain: &Drain,
 ) where
@@ -109,14 +121,18 @@ fn spawn_connection<C>(
     }
 
     let service_drain = drain.clone();
-    let service = service_fn(move |request| {
+    let state = connection_info.connection.clone();
+    let memory = StreamMemory::default();
+    let service_memory = memory.clone();
+    let service = service_fn(move |request: http::Request<_>| {
+        let stream = service_memory.open(request.headers());
         let info = connection_info.next();
         let origin = info.origin();
         let drain = service_drain.clone();
         dispatcher.answer(info, request).map(|answer| {
             let tracked = answer.map(|body| {
                 let counted = CountedBody::new(body, origin);
-                TrackedBody::new(counted, drain)
+                TrackedBody::new(counted, drain, stream)
             });
             Ok::<_, Infallible>(tracked)
         })
@@ -137,14 +153,20 @@ fn spawn_connection<C>(
     tokio::spawn(async move {
         let mut serving = pin!(serving);
         let mut is_going_away = false;
-        let outcome = poll_fn(|context| {
+        let (task, eviction) = AbortHandle::new_pair();
+        let mut reservation = Reservation::new(budgets.of(state.as_deref()), task);
+        let polling = poll_fn(|context| {
             let mut served = serving.as_mut().poll(context);
             if resets.total() > RESETS_MAX {
                 let problem = format!("more than {RESETS_MAX} streams were reset");
                 return Poll::Ready(Err(io::Error::other(problem)));
             }
 
-            let has_many_resets = resets.total() > RESETS_BEFORE_GOAWAY;
+            let budget = budgets.of(state.as_deref());
+            reservation.update(budget, memory.bytes(resets.total()));
+
+            let has_many_resets = resets.total() > RESETS_BEFORE_GOAWAY
+                || (resets.total() > RESETS_BEFORE_EARLY_GOAWAY && budget.is_half_used());
             if served.is_pending()
                 && !is_going_away
                 && (has_many_resets || watch.poll_reached(context, goes_away_at).is_ready())
@@ -159,10 +181,16 @@ fn spawn_connection<C>(
                 Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
                 Poll::Ready(Ok(())) | Poll::Pending => served.map_err(io::Error::other),
             }
-        })
-        .await;
-        if let Err(error) = outcome {
-            tracing::debug!(%error, "a connection broke");
+        });
+
+        match Abortable::new(polling, eviction).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => tracing::debug!(%error, "a connection broke"),
+            Err(_evicted) => {
+                if let Some(state) = state {
+                    state.note_eviction();
+                }
+            }
         }
     });
 }

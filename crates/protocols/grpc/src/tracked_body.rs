@@ -6,27 +6,37 @@
 //! [`Hold`]. Headers and trailers need none, since flow control does not apply to them.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes};
 use cirrus_gateway::drain::{Drain, Hold};
 use http_body::{Body, Frame, SizeHint};
 
+use super::stream_memory::OpenStream;
+
 /// The body of an answer, whose data delays a stop while it waits for the client.
 pub(super) struct TrackedBody<B> {
     body: B,
     drain: Drain,
+    stream: Arc<OpenStream>,
 }
 
 /// A piece of an answer. The connection drops it once it is sent, or the client has left.
 pub(super) struct TrackedBytes {
     bytes: Bytes,
     _until_sent: Hold,
+    /// h2 keeps the stream while a piece waits, even if the body has ended.
+    _stream: Arc<OpenStream>,
 }
 
 impl<B> TrackedBody<B> {
-    pub(super) fn new(body: B, drain: Drain) -> Self {
-        TrackedBody { body, drain }
+    pub(super) fn new(body: B, drain: Drain, stream: OpenStream) -> Self {
+        TrackedBody {
+            body,
+            drain,
+            stream: Arc::new(stream),
+        }
     }
 }
 
@@ -44,6 +54,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for TrackedBody<B> {
         let track = |bytes: Bytes| TrackedBytes {
             bytes,
             _until_sent: self.drain.hold(),
+            _stream: self.stream.clone(),
         };
         Poll::Ready(Some(frame.map(|frame| frame.map_data(track))))
     }
@@ -88,6 +99,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 
     use super::*;
+    use crate::stream_memory::StreamMemory;
 
     // The types of HTTP/2's frames.
     const DATA: u8 = 0;
@@ -102,7 +114,8 @@ mod tests {
         let service = service_fn(move |_: http::Request<Incoming>| {
             let message = Ok::<_, Infallible>(Frame::data(Bytes::from_static(b"reply")));
             let body = StreamBody::new(stream::iter([message]).chain(stream::pending()));
-            let answer = http::Response::new(TrackedBody::new(body, drain.clone()));
+            let stream = StreamMemory::default().open(&http::HeaderMap::new());
+            let answer = http::Response::new(TrackedBody::new(body, drain.clone(), stream));
             std::future::ready(Ok::<_, Infallible>(answer))
         });
 

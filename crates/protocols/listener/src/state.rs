@@ -151,6 +151,12 @@ impl ConnectionState {
         matches!(self.role.load(Ordering::Relaxed), role::CLIENT | role::PEER)
     }
 
+    /// Whether the connection was admitted as that of another node.
+    #[inline]
+    pub fn is_peer(&self) -> bool {
+        self.role() == role::PEER
+    }
+
     /// Gives the connection one of the slots for clients.
     ///
     /// # Errors
@@ -165,6 +171,13 @@ impl ConnectionState {
     /// Records that the connection is another node's, and needs none of the slots for clients.
     pub fn admit_peer(&self) {
         self.role.store(role::PEER, Ordering::Relaxed);
+    }
+
+    /// Counts the connection as displaced, since it was closed to free memory for others.
+    pub fn note_eviction(&self) {
+        if let Some(table) = self.table.upgrade() {
+            table.count_displaced();
+        }
     }
 
     /// Returns the number for a new request. Call this in the order in which the requests arrive.

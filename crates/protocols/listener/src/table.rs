@@ -387,6 +387,10 @@ impl ConnectionTable {
         Failure::new(Reason::NotReady, message).with("limit", limit)
     }
 
+    pub(crate) fn count_displaced(&self) {
+        self.closed[CloseReason::Displaced as usize].increment(1);
+    }
+
     fn displace(&self, open: &mut BTreeMap<u64, Open>, number: u64) {
         if let Some(entry) = open.remove(&number) {
             self.close(&entry, CloseReason::Displaced);

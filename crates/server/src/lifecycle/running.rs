@@ -28,7 +28,6 @@ pub(crate) struct Running {
     pub(crate) audit: Arc<AuditLog>,
     node: Arc<ClusterNode>,
     dispatcher: Dispatcher,
-    streams_per_connection: u32,
     stop: Stop,
 }
 
@@ -70,13 +69,11 @@ impl Running {
             health,
             config.accepted_hosts(),
         )?;
-        let streams_per_connection = config.limits.streams_per_connection;
         Ok(Running {
             gateway,
             audit,
             node: node.clone(),
             dispatcher,
-            streams_per_connection,
             stop,
         })
     }
@@ -94,7 +91,7 @@ impl Running {
     {
         let accepting = cirrus_grpc::serve(
             self.dispatcher,
-            self.streams_per_connection,
+            self.gateway.limits(),
             connections,
             &self.stop.drain,
         );

@@ -162,6 +162,48 @@ async fn a_client_that_resets_without_end_is_asked_to_move_and_then_disconnected
     node.stop().await;
 }
 
+/// Opens 1,000 calls whose answers cannot leave, and returns once the node has disconnected.
+async fn hold_calls_until_closed(address: SocketAddr, window_bytes: u8) {
+    const INITIAL_WINDOW_SIZE: u8 = 4;
+    let setting = [0, INITIAL_WINDOW_SIZE, 0, 0, 0, window_bytes];
+    let mut sent = frame(SETTINGS, 0, 0, &setting);
+    for stream_id in (1..).step_by(2).take(1000) {
+        sent.extend(health_check(stream_id));
+    }
+
+    let mut stream = connect(address).await;
+    let mut is_open = stream.write_all(&sent).await.is_ok();
+    while is_open {
+        is_open = read_frame(&mut stream).await.is_ok();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_open_calls_of_all_strangers_are_bounded_together() {
+    let node = start().await;
+    let mut probe = connect(node.address).await;
+
+    // With a window of one byte, the answers wait in h2 instead of in their tasks.
+    for (window_bytes, probe_id) in [(0, 1), (1, 3)] {
+        let mut strangers = tokio::task::JoinSet::new();
+        for _ in 0..8 {
+            strangers.spawn(hold_calls_until_closed(node.address, window_bytes));
+        }
+        // The budget has room for four of them.
+        for _ in 0..4 {
+            let closed = tokio::time::timeout(BOUND, strangers.join_next()).await;
+            closed.unwrap().unwrap().unwrap();
+        }
+
+        probe.write_all(&health_check(probe_id)).await.unwrap();
+        let answered = await_answer(&mut probe, probe_id);
+        tokio::time::timeout(BOUND, answered).await.unwrap();
+        strangers.shutdown().await;
+    }
+    drop(probe);
+    node.stop().await;
+}
+
 /// Returns a frame that makes the node reset a stream: the stream names itself as its dependency.
 fn invalid_frame(stream_id: u32) -> Vec<u8> {
     let dependency_and_weight = [&stream_id.to_be_bytes()[..], &[1]].concat();
