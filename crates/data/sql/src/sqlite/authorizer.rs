@@ -157,7 +157,7 @@ pub(crate) struct StatementFacts {
     /// The name of the last statement's pragma, if it only tunes a file.
     pub(crate) tuning: Option<&'static str>,
     /// Whether the last statement is `PRAGMA optimize`.
-    optimizes: bool,
+    pub(crate) optimizes: bool,
     /// Whether the last statement creates a virtual table.
     pub(crate) virtual_table: bool,
     /// Whether a temporary object was created, which the connection would keep.

@@ -605,7 +605,8 @@ impl<'s> Session<'s> {
 
     /// Refuses the statement that was compiled last, if it writes.
     fn check_only_reads(&self, statement: &rusqlite::Statement<'_>) -> Result<(), Failure> {
-        if statement.readonly() {
+        // SQLite calls `PRAGMA optimize` read-only, although it stores statistics.
+        if statement.readonly() && !self.running.authorizer.facts().optimizes {
             return Ok(());
         }
         // SQLite reports these two pragmas as writes, even if they only read a value.
