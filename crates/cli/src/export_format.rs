@@ -80,6 +80,9 @@ pub(crate) enum Line {
         /// Whether only declared functions can be called. The exports of version 0.2 lack this.
         #[serde(default)]
         declared_only: bool,
+        /// Whether several return values are an error. Exports before version 0.4 lack this.
+        #[serde(default)]
+        strict_returns: bool,
     },
     Library {
         name: String,

@@ -409,6 +409,7 @@ async fn version_line(client: &Client, library: Library) -> Result<Line, Command
         uploaded_by: library.uploaded_by,
         pins,
         strict_quotes: library.strict_quotes,
+        strict_returns: library.strict_returns,
         // Each declared function can be called, so any further one is undeclared.
         declared_only: library.functions.len() == library.declarations.len(),
     })

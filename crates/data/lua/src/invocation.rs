@@ -33,6 +33,8 @@ pub struct Invocation<'a> {
     /// Whether to return a [`CallResult::Value`], which may also be nil or false. Otherwise, a call
     /// that returns nil or false fails.
     pub typed_result: bool,
+    /// Whether a call with a typed result fails if a return value after the first is not nil.
+    pub strict_returns: bool,
     /// If set, the call can set timers and send messages.
     pub handlers: Option<&'a dyn Handlers>,
     /// If set, records the call's operations.

@@ -519,7 +519,7 @@ fn run_script(
             .sharing
             .note_unknown_code(invocation.function);
     }
-    let value = outcome?;
+    let value = only_result(outcome?, invocation)?;
 
     let bytes_max = limits.call_reply_bytes;
     let result = if invocation.typed_result {
@@ -535,6 +535,25 @@ fn run_script(
         result,
         ran_top_level,
     })
+}
+
+/// Returns a function's first result. Dropping the others would let `return nil, "sold out"` look
+/// like a success, and `return kv.scan(prefix)` like a complete list.
+fn only_result(
+    mut values: mlua::MultiValue,
+    invocation: &Invocation<'_>,
+) -> Result<mlua::Value, Failure> {
+    let is_strict = invocation.typed_result && invocation.strict_returns;
+    if is_strict && values.iter().skip(1).any(|value| !value.is_nil()) {
+        let message = format!(
+            "{} returned {} values, but a procedure has one result; return a table, or keep the \
+             first value with parentheses: return (f())",
+            invocation.function,
+            values.len()
+        );
+        return Err(Failure::new(Reason::ProcedureFailed, message));
+    }
+    Ok(values.pop_front().unwrap_or_default())
 }
 
 /// Runs the top level of each library, and returns the called function. At the function's first

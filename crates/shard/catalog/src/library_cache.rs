@@ -38,6 +38,8 @@ pub struct Runnable {
     pub required: Vec<LibrarySource>,
     /// What double quotes may stand for in the SQL of its calls.
     pub double_quotes: DoubleQuotes,
+    /// Whether a call fails if its function returns several values.
+    pub strict_returns: bool,
     /// Sorted by name.
     declarations: Vec<ProcedureDeclaration>,
     /// Names of the functions that can be called, sorted.
@@ -49,12 +51,14 @@ impl Runnable {
         let declarations = versioned.header.declarations.clone();
         let functions = versioned.header.functions.clone();
         let double_quotes = DoubleQuotes::with_strings_if(!versioned.header.strict_quotes);
+        let strict_returns = versioned.header.strict_returns;
         let source = versioned.into_source();
         let required = libraries::required(reads, &source)?;
         Ok(Arc::new(Runnable {
             source,
             required,
             double_quotes,
+            strict_returns,
             declarations,
             functions,
         }))

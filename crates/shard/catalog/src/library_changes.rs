@@ -213,6 +213,7 @@ fn header_of(
         requires,
         declarations: inspected.declarations,
         strict_quotes: !request.double_quoted_strings,
+        strict_returns: !request.allow_extra_returns,
     }
 }
 

@@ -421,6 +421,7 @@ async fn define(client: &Client, line: Line) -> Result<Effect, ClientError> {
             pins,
             strict_quotes,
             declared_only,
+            strict_returns,
         } => {
             let request = UploadLibraryRequest {
                 name,
@@ -432,6 +433,7 @@ async fn define(client: &Client, line: Line) -> Result<Effect, ClientError> {
                 version,
                 double_quoted_strings: !strict_quotes,
                 allow_undeclared: !declared_only,
+                allow_extra_returns: !strict_returns,
                 request_id: None,
             };
             upload_version(client, request).await

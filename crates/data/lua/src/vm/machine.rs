@@ -481,7 +481,7 @@ impl VirtualMachine {
         })
     }
 
-    /// Calls a function with the keys and the arguments, and returns its result. Also calls Tokyo
+    /// Calls a function with the keys and the arguments, and returns its results. Also calls Tokyo
     /// Tyrant's hooks: `_begin` before the function and, unless it fails, `_end` after it.
     pub(crate) fn call(
         &self,
@@ -489,7 +489,7 @@ impl VirtualMachine {
         environment: &Table,
         parameters: Parameters<'_>,
         access: &mut Access<'_, '_>,
-    ) -> mlua::Result<Value> {
+    ) -> mlua::Result<MultiValue> {
         // The faster way needs the size in advance, which is only known for strings.
         let arguments = match parameters.arguments {
             Arguments::Strings(_) => {
@@ -517,13 +517,13 @@ impl VirtualMachine {
         function: &Function,
         environment: &Table,
         arguments: LuaArguments,
-    ) -> mlua::Result<Value> {
+    ) -> mlua::Result<MultiValue> {
         let LuaArguments { values, exact } = arguments;
 
         call_if_defined(environment, &self.names.begin)?;
         let result = match exact {
-            None => function.call::<Value>(values)?,
-            Some(table) => self.apply.call::<Value>((function, table, values.len()))?,
+            None => function.call(values)?,
+            Some(table) => self.apply.call((function, table, values.len()))?,
         };
         call_if_defined(environment, &self.names.end)?;
         Ok(result)

@@ -221,6 +221,7 @@ impl Shard {
             more_keys: &self.more_keys,
             arguments,
             typed_result,
+            strict_returns: true,
             trace: self.trace.as_ref(),
             handlers: None,
             dry_run: self.dry_run,

@@ -161,6 +161,18 @@ fn an_empty_list_from_the_api_remains_a_list() {
 }
 
 #[test]
+fn further_return_values_are_not_dropped_silently() {
+    let mut shard = Shard::new();
+    for body in ["return nil, 'sold out'", "return 1, nil, 3"] {
+        let outcome = run(&mut shard, body, &[]);
+        assert!(format!("{outcome:?}").contains("has one result"), "{body}");
+    }
+    assert_eq!(run(&mut shard, "return 1, nil", &[]), Ok(1.into()));
+    // Tyrant's convention takes the first value.
+    assert_eq!(shard.run("return 1, 2").as_deref(), Ok("1"));
+}
+
+#[test]
 fn a_nil_inside_is_json_null() {
     let mut shard = Shard::new();
     let holes = list([1.into(), LuaValue::nil()]);

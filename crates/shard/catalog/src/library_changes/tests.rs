@@ -49,6 +49,7 @@ impl Catalog {
             version: 0,
             double_quoted_strings: false,
             allow_undeclared: false,
+            allow_extra_returns: false,
         };
         match self
             .memory

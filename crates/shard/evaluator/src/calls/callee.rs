@@ -153,6 +153,9 @@ impl Callee<'_> {
             more_keys: &request.more_keys,
             arguments,
             typed_result: request.typed_result,
+            // Nobody receives the result of a timer's or a schedule's handler.
+            strict_returns: self.found.runnable.strict_returns
+                && matches!(self.principal, Principal::Client(_)),
             handlers: Some(handlers),
             trace,
             dry_run: request.dry_run,

@@ -333,6 +333,7 @@ impl<'a> Shards<'a> {
             more_keys: &request.more_keys,
             arguments,
             typed_result: request.typed_result,
+            strict_returns: timer.is_none(),
             trace: Some(trace),
             dry_run: false,
             patience: None,

@@ -111,6 +111,7 @@ impl Shard {
                 more_keys: &[],
                 arguments: Arguments::Strings(&[]),
                 typed_result: false,
+                strict_returns: true,
                 trace: None,
                 handlers: None,
                 dry_run: false,
