@@ -7,6 +7,7 @@ use std::time::Duration;
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
+use crate::internal::v1::CommandFailure;
 use crate::{Advice, PROCEDURE_CODES, Reason, code_name};
 
 /// The `domain` of every failure's ErrorInfo.
@@ -25,6 +26,22 @@ pub struct Failure {
     pub metadata: BTreeMap<String, String>,
     /// How long to wait before trying again. `None` if there is no suggestion.
     pub retry_after: Option<Duration>,
+}
+
+impl From<CommandFailure> for Failure {
+    /// Restores the failure that a shard stored as a command's reply.
+    fn from(failure: CommandFailure) -> Failure {
+        match Reason::parse(&failure.reason) {
+            Some(reason) => Failure {
+                reason,
+                message: failure.message,
+                metadata: failure.metadata.into_iter().collect(),
+                retry_after: None,
+            },
+            // A newer node has stored a reason that this version does not know.
+            None => Failure::internal(format!("{}: {}", failure.reason, failure.message)),
+        }
+    }
 }
 
 impl Failure {

@@ -8,13 +8,13 @@ use cirrus_auth::needs;
 use cirrus_evaluator::{Evaluators, Rights};
 use cirrus_kv::check_key;
 use cirrus_limiter::Limiter;
+use cirrus_proto::Failure;
 use cirrus_proto::feature_level::ClusterLevel;
 use cirrus_proto::internal::v1::{
-    Caller, Command, CommandFailure, Query, QueryResult, Reply, command, query, query_result, reply,
+    Caller, Command, Query, QueryResult, Reply, command, query, query_result, reply,
 };
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{CallRequest, GetRequest, ReadConsistency};
-use cirrus_proto::{Failure, Reason};
 use cirrus_routing::{ClusterView, Routed, Router};
 use futures::future::BoxFuture;
 use prost::Message as _;
@@ -260,7 +260,7 @@ pub(crate) fn check_consistency(consistency: i32) -> Result<ReadConsistency, Fai
 /// Returns the reply's contents. If the reply contains a failure, returns that as an error.
 pub(crate) fn reply_kind(reply: Reply) -> Result<reply::Kind, Failure> {
     match reply.kind {
-        Some(reply::Kind::Failure(failure)) => Err(command_failure(failure)),
+        Some(reply::Kind::Failure(failure)) => Err(Failure::from(failure)),
         Some(kind) => Ok(kind),
         None => Err(mismatched_reply()),
     }
@@ -286,21 +286,6 @@ pub(crate) fn mismatched_reply() -> Failure {
     Failure::internal("the shard's reply does not fit the request")
 }
 
-/// Restores the failure that a shard stored as a command's reply.
-fn command_failure(failure: CommandFailure) -> Failure {
-    match Reason::parse(&failure.reason) {
-        Some(reason) => Failure {
-            reason,
-            message: failure.message,
-            metadata: failure.metadata.into_iter().collect(),
-            retry_after: None,
-        },
-        // A newer node has stored a reason that this version does not know. Only its message is
-        // usable.
-        None => Failure::internal(format!("{}: {}", failure.reason, failure.message)),
-    }
-}
-
 /// Creates the tracing span of a request. The default log filter disables it, so it costs almost no
 /// time.
 pub(crate) fn request_span(rpc: &'static str, shard_id: u32, command: &Command) -> Span {
@@ -321,6 +306,9 @@ pub(crate) fn read_span(rpc: &'static str, shard_id: u32) -> Span {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+
+    use cirrus_proto::Reason;
+    use cirrus_proto::internal::v1::CommandFailure;
 
     use super::*;
 

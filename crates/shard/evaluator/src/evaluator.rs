@@ -684,7 +684,7 @@ fn uses_request_id(command: &Command, reply: &Reply, transaction: &Transaction<'
         Some(Kind::RedisCommit(commit)) => {
             !matches!(commit.step, Some(pb::redis_commit::Step::Lock(_))) && !is_postponed(reply)
         }
-        Some(Kind::SqlOneShotStatement(_)) => one_shot::has_committed(reply),
+        Some(Kind::SqlOneShotStatement(_)) => one_shot::is_outcome(reply),
         Some(Kind::SqlOneShotBatch(batch)) => one_shot::may_write(batch),
         // Its first unit is postponed, and it comes again with the same id.
         Some(Kind::Redis(_)) if has_no_results(reply) => false,
@@ -718,22 +718,9 @@ fn end_with_failure(
     transaction: &mut Transaction<'_>,
     start: Savepoint,
 ) -> Outcome {
-    // In version 0.3, only the senders of these commands understand a failure as a reply.
-    let accepts_failure_reply = matches!(
-        command.kind,
-        Some(
-            Kind::Put(_)
-                | Kind::Delete(_)
-                | Kind::Increment(_)
-                | Kind::ChangeItem(_)
-                | Kind::Batch(_)
-                | Kind::Transact(_)
-                | Kind::Call(_)
-                | Kind::SqlExecute(_)
-        )
-    );
+    let stores_refusals = describe(command).properties().stores_refusals;
     let has_id = sessions::request_id(command).is_some();
-    if !accepts_failure_reply || !has_id || !failure.reason.depends_on_data() {
+    if !stores_refusals || !has_id || !failure.reason.depends_on_data() {
         return Err(failure.into());
     }
 

@@ -99,10 +99,7 @@ impl Databases {
 
         match routed.value.reply.kind {
             Some(reply::Kind::SqlUpgrade(_)) => Ok(()),
-            Some(reply::Kind::Failure(failure)) => {
-                let reason = Reason::parse(&failure.reason).unwrap_or(Reason::Internal);
-                Err(Failure::new(reason, failure.message))
-            }
+            Some(reply::Kind::Failure(failure)) => Err(failure.into()),
             other => Err(unexpected(other)),
         }
     }
@@ -122,6 +119,7 @@ impl Databases {
         let shard_id = self.router.shard_of_user(&database.user)?;
 
         let removal = Kind::SqlRemove(pb::SqlRemove {
+            accepts_failure_reply: true,
             request: Some(request),
             unfinished_only: false,
             generation: ANY_GENERATION,
@@ -158,6 +156,7 @@ impl Databases {
             .command(shard_id, command, deadline, may_forward)
             .await?;
         match routed.value.reply.kind {
+            Some(reply::Kind::Failure(failure)) => Err(failure.into()),
             Some(reply::Kind::SqlRemove(removed)) => Ok(RemovalStep {
                 has_more: removed.more,
                 leader_address: routed.leader_address,
@@ -384,6 +383,7 @@ fn removal_of_unfinished(database: &SqlDatabase, generation: u64) -> Command {
         request_id: None,
     };
     Command::own(Kind::SqlRemove(pb::SqlRemove {
+        accepts_failure_reply: true,
         request: Some(request),
         unfinished_only: true,
         generation,

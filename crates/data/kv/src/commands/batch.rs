@@ -53,7 +53,7 @@ impl Description for BatchRequest {
             Space::Needed
         };
 
-        Properties::new(Cause::Batch, Shards::Data, cost, space)
+        Properties::new(Cause::Batch, Shards::Data, cost, space).storing_refusals()
     }
 
     fn scope(&self) -> Scope<'_> {

@@ -22,6 +22,7 @@ impl Description for CallRequest {
 
     fn properties(&self) -> Properties {
         Properties::new(Cause::Call, Shards::Data, Cost::Procedure, Space::Needed)
+            .storing_refusals()
     }
 
     fn scope(&self) -> Scope<'_> {

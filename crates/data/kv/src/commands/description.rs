@@ -82,6 +82,10 @@ pub struct Properties {
     /// Whether it waits for locks, and may use other shards. The cluster's maintenance does
     /// neither.
     pub isolated: bool,
+    /// Whether a refusal that depends on the data is stored under the request id
+    /// (docs/decisions/0138). All senders of the command, also in the previous version, must
+    /// understand a failure as a reply.
+    pub stores_refusals: bool,
     /// The index that the node's replica of the catalog must reach before the command goes to its
     /// shard.
     pub catalog_index: Option<u64>,
@@ -100,6 +104,7 @@ impl Properties {
             is_leaders_own: false,
             runs_during_restore: false,
             isolated: matches!(shards, Shards::Data) && !is_maintenance,
+            stores_refusals: false,
             catalog_index: None,
         }
     }
@@ -107,6 +112,13 @@ impl Properties {
     pub(super) const fn leaders_own(self) -> Self {
         Properties {
             is_leaders_own: true,
+            ..self
+        }
+    }
+
+    pub(super) const fn storing_refusals(self) -> Self {
+        Properties {
+            stores_refusals: true,
             ..self
         }
     }

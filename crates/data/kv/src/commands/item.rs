@@ -34,7 +34,7 @@ impl Description for ChangeItem {
             Mode::Increment | Mode::Decrement => (Cause::Increment, Space::Needed),
             _ => (Cause::Put, Space::Needed),
         };
-        Properties::new(cause, Shards::Data, Cost::Small, space)
+        Properties::new(cause, Shards::Data, Cost::Small, space).storing_refusals()
     }
 
     fn scope(&self) -> Scope<'_> {

@@ -20,7 +20,7 @@ impl Description for PutRequest {
     has_request_id!(Put);
 
     fn properties(&self) -> Properties {
-        Properties::new(Cause::Put, Shards::Data, Cost::Small, Space::Needed)
+        Properties::new(Cause::Put, Shards::Data, Cost::Small, Space::Needed).storing_refusals()
     }
 
     fn scope(&self) -> Scope<'_> {

@@ -37,7 +37,7 @@ impl Description for SqlExecute {
     }
 
     fn properties(&self) -> Properties {
-        Properties::new(Cause::Sql, Shards::Data, Cost::Sql, Space::Needed)
+        Properties::new(Cause::Sql, Shards::Data, Cost::Sql, Space::Needed).storing_refusals()
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -64,11 +64,16 @@ impl Description for SqlRemove {
         if let Some(request) = &mut copy.request {
             request.request_id = None;
         }
+        // Two attempts may pass nodes of different versions.
+        copy.accepts_failure_reply = false;
         Some(Kind::SqlRemove(copy))
     }
 
     fn properties(&self) -> Properties {
-        Properties::new(Cause::SqlRemove, Shards::Data, Cost::Long, Space::NotNeeded)
+        Properties {
+            stores_refusals: self.accepts_failure_reply,
+            ..Properties::new(Cause::SqlRemove, Shards::Data, Cost::Long, Space::NotNeeded)
+        }
     }
 
     fn scope(&self) -> Scope<'_> {

@@ -65,6 +65,7 @@ impl Description for TransactRequest {
             Space::NotNeeded
         };
         Properties::new(Cause::Transact, Shards::Data, Cost::Values(values), space)
+            .storing_refusals()
     }
 
     fn scope(&self) -> Scope<'_> {

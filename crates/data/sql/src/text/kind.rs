@@ -117,6 +117,13 @@ pub fn is_creation(sql: &str) -> bool {
         .is_some_and(|word| word.is("create"))
 }
 
+/// Whether a statement begins with CREATE, ALTER or DROP.
+pub fn is_ddl(sql: &str) -> bool {
+    leading_tokens(sql)
+        .next()
+        .is_some_and(|word| word.is_any(&["create", "alter", "drop"]))
+}
+
 /// Whether a statement is known to keep all tables, columns and rows.
 pub fn only_adds(sql: &str) -> bool {
     let words: Vec<Token<'_>> = tokens(sql).collect();

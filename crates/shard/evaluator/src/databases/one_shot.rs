@@ -29,10 +29,10 @@ pub(crate) fn statements_of(command: &SqlOneShotStatement) -> &[SqlStatement] {
     }
 }
 
-/// Whether this reply to a single statement is stored under its request id. After any other, the
-/// statement has had no effect, and may run again.
-pub(crate) fn has_committed(reply: &Reply) -> bool {
-    matches!(&reply.kind, Some(reply::Kind::SqlRun(response)) if response.failure.is_none())
+/// Whether this reply to a single statement is its outcome, and is stored under its request id. A
+/// declined statement runs again on a private copy.
+pub(crate) fn is_outcome(reply: &Reply) -> bool {
+    matches!(reply.kind, Some(reply::Kind::SqlRun(_)))
 }
 
 /// Whether the reply to a batch is stored under its request id. That holds even if it is declined:

@@ -264,6 +264,9 @@ impl ConnectionRequest<'_> {
     ) -> Result<SqlRunResponse, Failure> {
         let needs_lock = match self.kind {
             StatementKind::Modification | StatementKind::Vacuum => true,
+            // DDL may fail to compile, or do nothing, without showing that it writes. That outcome
+            // must be stored under the request id, too.
+            StatementKind::Other if self.is_ddl_with_id() => self.target.may_write(),
             // Even a deferred BEGIN takes the lock. SQLite would take it at the first write, and
             // fail if somebody has written since.
             StatementKind::Begin => self.target.may_write(),
@@ -309,6 +312,13 @@ impl ConnectionRequest<'_> {
         self.check_may_read().await?;
         let after = transaction.run(&self.target, action.clone()).await?;
         self.conclude_first(connection, after).await
+    }
+
+    fn is_ddl_with_id(&self) -> bool {
+        let Some(Action::Statement(statement)) = &self.message.action else {
+            return false;
+        };
+        self.message.request_id.is_some() && cirrus_sql::text::is_ddl(&statement.sql)
     }
 
     /// Offers a statement that commits by itself to the shard's executor, which needs neither a
@@ -507,6 +517,10 @@ impl ConnectionRequest<'_> {
             idle_connections.keep_if_unchanged(&mut copy);
             let old_tables = connection.temporary_tables.as_ref();
             response.connection = Some(between_transactions(&state, old_tables));
+            let may_succeed_later = lock.is_some() && is_refused_by_data(&response);
+            if may_succeed_later {
+                return self.store_outcome(connection, response).await;
+            }
             return Ok(response);
         }
 
@@ -517,7 +531,7 @@ impl ConnectionRequest<'_> {
         let Some(change) = change else {
             idle_connections.keep(idle_connection);
             connection.temporary_tables = new_tables;
-            return Ok(response);
+            return self.store_outcome(connection, response).await;
         };
 
         let commit_id = self.commit_id();
@@ -535,12 +549,50 @@ impl ConnectionRequest<'_> {
             Ok(earlier_reply) => Ok(self.replay(connection, earlier_reply)),
             Err(failure) if failure.is_rejection() => {
                 let old_tables = connection.temporary_tables.as_ref();
-                Ok(refusal(between_transactions(&state, old_tables), failure))
+                let response = refusal(between_transactions(&state, old_tables), failure);
+                if is_refused_by_data(&response) {
+                    return self.store_outcome(connection, response).await;
+                }
+                Ok(response)
             }
             // The commit may have happened. The client's retry finds out, by the commit's id.
             Err(failure) => Err(failure),
         }
     }
+
+    /// Stores the response to a write that has changed nothing, so that a late copy of the request
+    /// cannot take effect (docs/decisions/0138).
+    async fn store_outcome(
+        &self,
+        connection: &mut ServerConnection,
+        response: SqlRunResponse,
+    ) -> Result<SqlRunResponse, Failure> {
+        // A late copy of a transaction's request finds its transaction gone.
+        if self.client_in_transaction() || self.message.request_id.is_none() {
+            return Ok(response);
+        }
+
+        let abort = Step::Abort(Done {});
+        let reply = reply::Kind::SqlRun(Box::new(response.clone()));
+        match self
+            .target
+            .send(abort, &self.commit_id(), Some(reply))
+            .await?
+        {
+            Some(reply::Kind::SqlRun(stored)) if stored.connection == response.connection => {
+                Ok(*stored)
+            }
+            earlier_reply => Ok(self.replay(connection, earlier_reply)),
+        }
+    }
+}
+
+fn is_refused_by_data(response: &SqlRunResponse) -> bool {
+    let reason = response
+        .failure
+        .as_ref()
+        .and_then(|failure| Reason::parse(&failure.reason));
+    reason.is_some_and(Reason::depends_on_data)
 }
 
 /// Answers for a connection whose transaction or temporary tables are gone.

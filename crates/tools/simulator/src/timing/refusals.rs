@@ -33,18 +33,24 @@ enum Payment {
     TransactWithComparison,
     Call,
     Sql,
+    /// A connection's statement that the executor runs.
+    Statement,
+    /// A connection's statement that runs on a private copy.
+    SchemaChange,
 }
 
-const PAYMENTS: [Payment; 6] = [
+const PAYMENTS: [Payment; 8] = [
     Payment::Increment,
     Payment::Batch,
     Payment::TransactWithCondition,
     Payment::TransactWithComparison,
     Payment::Call,
     Payment::Sql,
+    Payment::Statement,
+    Payment::SchemaChange,
 ];
-/// All kinds of payments but `Increment` and `Sql` add 1 to the payee's counter.
-const CREDITS_PER_PAYER: usize = PAYMENTS.len() - 2;
+/// All kinds of payments but `Increment` and those with SQL add 1 to the payee's counter.
+const CREDITS_PER_PAYER: usize = PAYMENTS.len() - 4;
 
 pub(super) fn run(cluster: &mut Cluster) -> Result<()> {
     let client = cluster.connect()?;
@@ -94,11 +100,19 @@ async fn create_blocked_accounts(client: Client) -> Result<()> {
 }
 
 async fn unblock_accounts(client: Client) -> Result<()> {
+    client
+        .raw()
+        .send(sql(PAYEE, "CREATE TABLE account (balance)"))
+        .await?;
     for payer in payers() {
         client.put(&payer, "100").await?;
         client.put(mandate_key(&payer), "signed").await?;
-        let deposit = sql(&payer, "UPDATE account SET balance = 1");
+        let deposit = sql(&payer, "UPDATE account SET balance = 2");
         client.raw().send(deposit).await?;
+        client
+            .raw()
+            .send(sql(&payer, "CREATE TABLE voucher (code)"))
+            .await?;
     }
     Ok(())
 }
@@ -114,6 +128,20 @@ async fn check_refusals(client: Client) -> Result<()> {
             );
         }
     }
+
+    // The database is missing at first, and a late copy must not remove it.
+    let removal = v1::SqlRemoveRequest {
+        database: Some(database(PAYEE, "bank")),
+        request_id: Some(v1::RequestId {
+            client_id: "removal".into(),
+            sequence: 1,
+            ..Default::default()
+        }),
+    };
+    let outcome = client.raw().send(removal).await;
+    let reason = outcome.as_ref().err().and_then(ClientError::reason);
+    ensure!(reason == Some(Reason::DatabaseNotFound), "{outcome:?}");
+
     ensure!(
         client.get(PAYEE).await?.is_none(),
         "a refused payment was credited"
@@ -144,7 +172,8 @@ impl Payment {
                 Reason::NotANumber
             }
             Payment::Batch | Payment::TransactWithCondition => Reason::ConditionFailed,
-            Payment::Sql => Reason::SqlConstraint,
+            Payment::Sql | Payment::Statement => Reason::SqlConstraint,
+            Payment::SchemaChange => Reason::SqlInvalid,
         }
     }
 
@@ -181,6 +210,13 @@ impl Payment {
                 request.request_id = request_id;
                 raw.send(request).await?;
             }
+            Payment::Statement => {
+                let text = "UPDATE account SET balance = balance - 1";
+                run_statement(client, payer, text, request_id).await?;
+            }
+            Payment::SchemaChange => {
+                run_statement(client, payer, "DROP TABLE voucher", request_id).await?;
+            }
             Payment::Sql => {
                 let mut request = sql(payer, "UPDATE account SET balance = balance - 1");
                 request.request_id = request_id;
@@ -188,6 +224,24 @@ impl Payment {
             }
         }
         Ok(())
+    }
+}
+
+async fn run_statement(
+    client: &Client,
+    payer: &str,
+    text: &str,
+    request_id: Option<v1::RequestId>,
+) -> Result<(), ClientError> {
+    let request = v1::SqlRunRequest {
+        database: Some(database(payer, "bank")),
+        action: Some(v1::sql_run_request::Action::Statement(statement(text, []))),
+        request_id,
+        ..Default::default()
+    };
+    match client.raw().send(request).await?.failure {
+        Some(failure) => Err(cirrus_proto::Failure::from(failure).into()),
+        None => Ok(()),
     }
 }
 
