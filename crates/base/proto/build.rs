@@ -88,6 +88,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "Command.kind.sql_run",
         "Command.kind.restore_user",
         "Command.kind.change_item",
+        "Command.kind.delete_range",
         "StoredValue.collection",
         "Command.kind.sql_commit",
         "Command.kind.redis_commit",
@@ -129,6 +130,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let builder = boxed.iter().fold(builder, |builder, field| {
         builder.boxed(format!(".cirrus.internal.v1.{field}"))
     });
+    let builder = builder
+        .boxed(".cirrus.v1.PutResponse.previous")
+        .boxed(".cirrus.v1.DeleteResponse.previous");
     ordered
         .iter()
         .fold(builder, |builder, name| {

@@ -40,6 +40,7 @@ fn watch(client: &Client, position: String, batch_size: u32) -> Changes {
         prefix: "seen".into(),
         position,
         batch_size,
+        key: None,
     })
 }
 
@@ -340,6 +341,7 @@ async fn a_forged_position_harms_no_other_watcher() -> TestResult {
             prefix: "seen".into(),
             position,
             batch_size: 0,
+            key: None,
         };
         anyhow::Ok(node.watch(request).await?.into_inner())
     };

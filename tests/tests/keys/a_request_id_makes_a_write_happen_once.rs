@@ -39,6 +39,7 @@ async fn the_same_request_gets_the_first_reply_through_every_node_and_every_lead
         key: "once".into(),
         condition: None,
         request_id: id("a", 4),
+        return_previous: false,
     };
 
     for node in &nodes {

@@ -12,8 +12,8 @@ use crate::{Transaction, archiving, split, sweep, timers};
 
 /// Runs a key-value command, or a sweep, which removes expired data. Adds the command's writes to
 /// the transaction, and returns its reply. If the command fails, the transaction stays as it was.
-/// Procedure calls, SQL, batches with SQL and catalog commands are evaluated elsewhere; passing one
-/// of them is a bug in the caller, and fails with `INTERNAL`.
+/// Procedure calls, SQL, batches with SQL, deletions of ranges and catalog commands are evaluated
+/// elsewhere; passing one of them is a bug in the caller, and fails with `INTERNAL`.
 ///
 /// The command must have passed [`crate::validate`].
 pub fn evaluate(command: &Command, transaction: &mut Transaction<'_>) -> Result<Reply, Failure> {
@@ -41,6 +41,9 @@ fn run(command: &Command, transaction: &mut Transaction<'_>) -> Result<reply::Ki
         Some(Kind::Increment(request)) => {
             reply::Kind::Increment(single_key::increment(request, transaction)?)
         }
+        Some(Kind::Expire(request)) => {
+            reply::Kind::Expire(single_key::expire(request, transaction)?)
+        }
         Some(Kind::ChangeItem(command)) => reply::Kind::Item(item::change(command, transaction)?),
         Some(Kind::Batch(request)) => {
             reply::Kind::Batch(evaluate_batch(request, transaction, &mut no_sql)?)
@@ -66,6 +69,7 @@ fn run(command: &Command, transaction: &mut Transaction<'_>) -> Result<reply::Ki
         }
         Some(
             Kind::Call(_)
+            | Kind::DeleteRange(_)
             | Kind::ReadCall(_)
             | Kind::Redis(_)
             | Kind::RedisCommit(_)

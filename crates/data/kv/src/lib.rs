@@ -50,6 +50,7 @@ mod commands;
 pub mod erasures;
 mod evaluate;
 pub mod key_counts;
+mod key_range;
 mod key_scope;
 mod number;
 pub mod page_sets;
@@ -69,6 +70,7 @@ pub mod transactions;
 mod validate;
 
 pub use commands::batch::{RunSql, evaluate_batch, has_sql};
+pub use commands::delete_range::delete_range;
 pub use commands::description::{
     Cost, Description, MayRead, Properties, Require, Right, Shards, Space,
 };
@@ -78,6 +80,7 @@ pub use commands::sql::{named_database, statements};
 pub use commands::transact::may_write;
 pub use commands::{databases, describe, keys, slots_of_command};
 pub use evaluate::evaluate;
+pub use key_range::{KeyRange, check_bound, common_prefix};
 pub use key_scope::{AnyKey, KeyScope};
 pub use number::parse_integer;
 pub use queries::{QueryDescription, Source, describe_query, footprint_of_query, slots_of_query};

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{ShardScan, ShardScanResult, Table};
 use cirrus_proto::limits::Limits;
+use cirrus_proto::merge::Direction;
 use cirrus_proto::v1::{GetRequest, GetResponse, KeyValuePair, ValueType};
 
 use crate::commands::single_key::get_response;
@@ -80,7 +81,7 @@ fn read_stored(view: &dyn View, key: &[u8]) -> Result<Option<Value>, Failure> {
 ///
 /// The page ends before the pair that would exceed `max_pairs`, or `max_bytes` of keys and values.
 /// If one of these limits is 0 or above the node's own limit, the node's limit applies.
-/// `next_start` is then the page's last key followed by a zero byte. A page also ends after it has
+/// `next_start` is then the [boundary](Direction) after its last key. A page also ends after it has
 /// skipped many keys or looked at many bytes, and only then can it be empty although it has a
 /// `next_start`.
 ///
@@ -93,7 +94,9 @@ pub fn shard_scan(
     request: &ShardScan,
     limits: &Limits,
 ) -> Result<ShardScanResult, Failure> {
+    let direction = Direction::from_reverse(request.reverse);
     let mut page = Page {
+        direction,
         request,
         expiry,
         stored_clock_ms: ShardHead::load(view)?.clock_ms,
@@ -115,7 +118,7 @@ pub fn shard_scan(
         }
     };
     let end = (!request.end.is_empty()).then_some(&request.end[..]);
-    view.scan(Table::Data, &request.start, end, &mut visit)?;
+    view.scan_in(direction, Table::Data, &request.start, end, &mut visit)?;
 
     outcome?;
     Ok(page.into_result())
@@ -140,6 +143,7 @@ pub fn filter_page(page: &mut ShardScanResult, is_wanted: impl Fn(&[u8]) -> bool
 
 /// A page of a scan, while it is being filled.
 struct Page<'r> {
+    direction: Direction,
     request: &'r ShardScan,
     expiry: &'r ExpiryCheck,
     stored_clock_ms: u64,
@@ -165,7 +169,7 @@ impl Page<'_> {
     /// Adds or skips the next stored pair, or ends the page before it.
     fn visit(&mut self, key: &[u8], stored: &[u8]) -> Result<ControlFlow<()>, Failure> {
         if self.visited_bytes >= VISITED_BYTES_MAX {
-            self.next_start = Bytes::copy_from_slice(key);
+            self.next_start = self.direction.boundary_before(key);
             return Ok(ControlFlow::Break(()));
         }
         self.visited_bytes += stored.len();
@@ -190,7 +194,7 @@ impl Page<'_> {
     /// Passes over a key, or ends the page before it if too many were skipped.
     fn skip(&mut self, key: &[u8]) -> ControlFlow<()> {
         if self.skips_left == 0 {
-            self.next_start = Bytes::copy_from_slice(key);
+            self.next_start = self.direction.boundary_before(key);
             return ControlFlow::Break(());
         }
         self.skips_left -= 1;
@@ -205,7 +209,7 @@ impl Page<'_> {
         if !has_room && let Some(last) = self.pairs.last() {
             let key_end = self.contents.len() - last.value_bytes;
             let last_key = &self.contents[key_end - last.key_bytes..key_end];
-            self.next_start = [last_key, &[0]].concat().into();
+            self.next_start = self.direction.boundary_after(last_key);
             return ControlFlow::Break(());
         }
 

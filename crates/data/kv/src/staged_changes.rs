@@ -32,6 +32,7 @@ use cirrus_proto::internal::v1::{
     ChangeCommit, ChangePages, ChangePart, ChangeSets, Effect, KeyVersion, StoredCollection, Table,
 };
 use cirrus_proto::limits::Limits;
+use cirrus_proto::merge::Direction;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
@@ -115,7 +116,14 @@ impl View for ReadSet<'_> {
         Ok(stored)
     }
 
-    fn scan(&self, _: Table, _: &[u8], _: Option<&[u8]>, _: Visit<'_>) -> Result<(), ViewError> {
+    fn scan_in(
+        &self,
+        _: Direction,
+        _: Table,
+        _: &[u8],
+        _: Option<&[u8]>,
+        _: Visit<'_>,
+    ) -> Result<(), ViewError> {
         self.has_scanned.set(true);
         Err(ViewError("a staged change cannot scan".to_owned()))
     }

@@ -11,10 +11,11 @@ use cirrus_proto::internal::v1::{CreateCluster, Effect, SweepOutcome, Table, rep
 use cirrus_proto::v1::compare::{Operator, Target};
 use cirrus_proto::v1::write_condition::Kind as Condition;
 use cirrus_proto::v1::{
-    BatchRequest, BatchResponse, Compare, DeleteRequest, DeleteResponse, GetRequest,
-    IncrementRequest, IncrementResponse, PutRequest, PutResponse, SqlDatabase, SqlExecuteRequest,
-    SqlExecuteResponse, SqlStatement, TransactOperation, TransactRequest, TransactResponse,
-    WriteOperation, transact_operation, transact_result, write_operation, write_result,
+    BatchRequest, BatchResponse, Compare, DeleteRangeRequest, DeleteRangeResponse, DeleteRequest,
+    DeleteResponse, GetRequest, IncrementRequest, IncrementResponse, PutRequest, PutResponse,
+    SlotRange, SqlDatabase, SqlExecuteRequest, SqlExecuteResponse, SqlStatement, TransactOperation,
+    TransactRequest, TransactResponse, WriteOperation, transact_operation, transact_result,
+    write_operation, write_result,
 };
 use cirrus_proto::{Failure, Reason};
 use proptest::collection::vec;
@@ -115,7 +116,8 @@ fn a_put_stores_value_and_flags_under_the_next_revision() {
         run_put(&mut shard, put("a", "one")),
         PutResponse {
             applied: true,
-            version: 1
+            version: 1,
+            previous: None,
         }
     );
     assert_eq!(changes(&shard), [(Table::Data, "a".into(), true)]);
@@ -196,7 +198,8 @@ fn a_delete_says_what_it_found_and_happens_only_where_its_condition_holds() {
         run_delete(&mut shard, delete("a")),
         DeleteResponse {
             deleted: false,
-            version: 0
+            version: 0,
+            previous: None,
         }
     );
     assert!(shard.memory.last_effects.is_empty());
@@ -209,7 +212,8 @@ fn a_delete_says_what_it_found_and_happens_only_where_its_condition_holds() {
         run_delete(&mut shard, wrong),
         DeleteResponse {
             deleted: false,
-            version: 1
+            version: 1,
+            previous: None,
         }
     );
     let right = DeleteRequest {
@@ -220,7 +224,8 @@ fn a_delete_says_what_it_found_and_happens_only_where_its_condition_holds() {
         run_delete(&mut shard, right),
         DeleteResponse {
             deleted: true,
-            version: 1
+            version: 1,
+            previous: None,
         }
     );
     assert_eq!(changes(&shard), [(Table::Data, "a".into(), false)]);
@@ -263,7 +268,8 @@ fn expired_values_are_absent_to_everything_and_swept_later() {
         run_delete(&mut shard, delete("gone")),
         DeleteResponse {
             deleted: false,
-            version: 0
+            version: 0,
+            previous: None,
         }
     );
     let absent = vec![compare("gone", Operator::Equal, Target::Version(0))];
@@ -534,7 +540,8 @@ fn later_operations_of_a_batch_see_the_earlier_ones() {
         [
             write_result::Result::Put(PutResponse {
                 applied: true,
-                version: 1
+                version: 1,
+                previous: None,
             }),
             write_result::Result::Increment(IncrementResponse {
                 value: 2,
@@ -542,19 +549,23 @@ fn later_operations_of_a_batch_see_the_earlier_ones() {
             }),
             write_result::Result::Put(PutResponse {
                 applied: true,
-                version: 3
+                version: 3,
+                previous: None,
             }),
             write_result::Result::Delete(DeleteResponse {
                 deleted: true,
-                version: 3
+                version: 3,
+                previous: None,
             }),
             write_result::Result::Delete(DeleteResponse {
                 deleted: false,
-                version: 0
+                version: 0,
+                previous: None,
             }),
             write_result::Result::Put(PutResponse {
                 applied: true,
-                version: 4
+                version: 4,
+                previous: None,
             }),
         ]
     );
@@ -909,4 +920,72 @@ fn a_command_of_another_crate_is_refused() {
         shard.reason(Kind::CreateCluster(CreateCluster::default())),
         Reason::Internal
     );
+}
+
+/// Takes one step of a deletion in a cluster's only shard.
+fn delete_step(
+    shard: &mut Shard,
+    request: &DeleteRangeRequest,
+    may_delete: &dyn Fn(&[u8]) -> bool,
+) -> Result<DeleteRangeResponse, cirrus_proto::Failure> {
+    shard.memory.try_run(|transaction| {
+        cirrus_kv::delete_range(request, SlotRange::ALL, may_delete, transaction)
+    })
+}
+
+#[test]
+fn a_range_needs_both_bounds_or_a_confirmation_to_be_deleted() {
+    for (start, end) in [("", ""), ("a", ""), ("", "z")] {
+        let request = DeleteRangeRequest {
+            start: start.into(),
+            end: end.into(),
+            ..Default::default()
+        };
+        assert_eq!(
+            Shard::new().reason(Kind::DeleteRange(Box::new(request))),
+            Reason::InvalidField
+        );
+    }
+}
+
+#[test]
+fn each_step_of_a_deletion_fits_into_the_write_set() {
+    let mut shard = Shard::new();
+    for number in 0..40 {
+        let mut request = put(&format!("{number:0>200}"), "value");
+        request.ttl_ms = 1000;
+        shard.run(Kind::Put(request)).unwrap();
+    }
+    shard.memory.limits.write_set_bytes = 4000;
+
+    let mut request = DeleteRangeRequest {
+        all: true,
+        ..Default::default()
+    };
+    let mut deleted = 0;
+    loop {
+        let response = delete_step(&mut shard, &request, &|_| true).unwrap();
+        deleted += response.deleted;
+        if response.cursor.is_empty() {
+            break;
+        }
+        request.cursor = response.cursor;
+    }
+    assert_eq!(deleted, 40);
+    assert_eq!(shard.memory.head.expiring_values, 0);
+}
+
+#[test]
+fn a_denied_key_stops_a_deletion_and_keeps_its_name_secret() {
+    let mut shard = Shard::new();
+    shard.run(Kind::Put(put("a/public", "1"))).unwrap();
+    shard.run(Kind::Put(put("a/secret", "1"))).unwrap();
+
+    let request = DeleteRangeRequest {
+        prefix: "a/".into(),
+        ..Default::default()
+    };
+    let failure = delete_step(&mut shard, &request, &|key| key != b"a/secret").unwrap_err();
+    assert_eq!(failure.reason, Reason::PermissionDenied);
+    assert!(!format!("{failure:?}").contains("secret"));
 }

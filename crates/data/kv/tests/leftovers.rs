@@ -10,6 +10,7 @@ use bytes::Bytes;
 use cirrus_kv::{MemoryView, Overlay, View, ViewError, Visit, split};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{SplitShard, Table};
+use cirrus_proto::merge::Direction;
 use cirrus_proto::v1::SlotRange;
 use shard::{Shard, bytes, pairs};
 
@@ -21,18 +22,24 @@ impl View for Erased<'_> {
         Ok(self.0.get(table, key)?.filter(|_| table != Table::Data))
     }
 
-    fn scan(
+    fn scan_in(
         &self,
+        direction: Direction,
         table: Table,
         start: &[u8],
         end: Option<&[u8]>,
         visit: Visit<'_>,
     ) -> Result<(), ViewError> {
-        self.0
-            .scan(table, start, end, &mut |key, value| match table {
+        self.0.scan_in(
+            direction,
+            table,
+            start,
+            end,
+            &mut |key, value| match table {
                 Table::Data => ControlFlow::Continue(()),
                 _ => visit(key, value),
-            })
+            },
+        )
     }
 
     fn scan_with_erased(

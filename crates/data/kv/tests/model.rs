@@ -12,6 +12,7 @@ use cirrus_kv::{ExpiryCheck, MemoryView, Overlay, ShardHead, Transaction, View, 
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Effect, Table};
 use cirrus_proto::limits::Limits;
+use cirrus_proto::merge::Direction;
 use cirrus_proto::v1::write_condition::Kind as Condition;
 use cirrus_proto::v1::{DeleteRequest, PutRequest};
 use proptest::collection::vec;
@@ -423,8 +424,9 @@ fn a_failing_view_fails_the_read_as_the_nodes_own_fault() {
         fn get(&self, _: Table, _: &[u8]) -> Result<Option<Bytes>, cirrus_kv::ViewError> {
             Err(cirrus_kv::ViewError("disk on fire".into()))
         }
-        fn scan(
+        fn scan_in(
             &self,
+            _: Direction,
             _: Table,
             _: &[u8],
             _: Option<&[u8]>,

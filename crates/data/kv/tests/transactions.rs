@@ -18,6 +18,7 @@ use cirrus_proto::internal::v1::{
     CommandRecord, Effect, Fetch, Fetched, KeyRange, Lock, Locked, Release, StoredCommit,
     StoredDatabase, Table,
 };
+use cirrus_proto::merge::Direction;
 use cirrus_proto::v1::{CallRequest, SlotRange};
 use proptest::prelude::*;
 use prost::Message as _;
@@ -161,6 +162,7 @@ fn put(tx: &mut Transaction<'_>, key: &[u8], value: &'static str) -> u64 {
 
 fn scan(
     tx: &Transaction<'_>,
+    direction: Direction,
     reach: Reach<'_>,
     start: &[u8],
     end: Option<&[u8]>,
@@ -175,7 +177,8 @@ fn scan(
             ControlFlow::Break(())
         }
     };
-    tx.scan_within(reach, start, end, &mut visit).unwrap();
+    tx.scan_within(direction, reach, start, end, &mut visit)
+        .unwrap();
     pairs
 }
 
@@ -185,7 +188,7 @@ enum Step {
     Delete(String),
     /// Reads a key, and copies its value to the key that it names.
     Follow(String),
-    Scan(String, Option<String>, usize),
+    Scan(String, Option<String>, usize, Direction),
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -194,7 +197,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         3 => (key(), prop_oneof![Just(0), Just(5000)]).prop_map(|(key, expiry)| Step::Put(key, expiry)),
         1 => key().prop_map(Step::Delete),
         1 => key().prop_map(Step::Follow),
-        1 => (key(), proptest::option::of(key()), 1..30usize).prop_map(|(start, end, count)| Step::Scan(start, end, count)),
+        2 => (key(), proptest::option::of(key()), 1..30usize, any::<bool>())
+            .prop_map(|(start, end, count, reverse)| Step::Scan(start, end, count, Direction::from_reverse(reverse))),
     ];
     proptest::collection::vec(step, 1..10)
 }
@@ -218,9 +222,10 @@ fn take(steps: &[Step], tx: &mut Transaction<'_>) -> Vec<(Bytes, Bytes)> {
                     tx.put(found.value, key.into(), 0, 0).unwrap();
                 }
             }
-            Step::Scan(start, end, count) => {
+            Step::Scan(start, end, count, direction) => {
                 seen.extend(scan(
                     tx,
+                    direction,
                     Reach::Cluster,
                     start.as_bytes(),
                     end.as_deref().map(str::as_bytes),
@@ -237,7 +242,7 @@ proptest! {
     fn five_shards_give_what_one_gives(transactions in proptest::collection::vec(steps(), 1..8)) {
         let mut one = Cluster::new(1);
         let mut five = Cluster::new(5);
-        for steps in transactions.iter().chain([&vec![Step::Scan(String::new(), None, usize::MAX)]]) {
+        for steps in transactions.iter().chain([&vec![Step::Scan(String::new(), None, usize::MAX, Direction::Descending)]]) {
             prop_assert_eq!(five.transact(|tx| take(steps, tx)), one.transact(|tx| take(steps, tx)));
         }
         let expiring = |cluster: &Cluster| cluster.shards.values().map(|shard| shard.head.expiring_values).sum::<u64>();
@@ -302,12 +307,20 @@ fn a_lock_on_a_user_blocks_all_uses_of_its_keys_and_no_others() {
     assert!(cluster.is_blocked(1, |tx| _ = put(tx, b"x{bob}", "blind")));
     assert!(cluster.is_blocked(1, |tx| drop(tx.get(b"bob"))));
     assert!(
-        cluster.is_blocked(1, |tx| drop(scan(tx, Reach::Cluster, b"a", Some(b"b"), 1))),
+        cluster.is_blocked(1, |tx| drop(scan(
+            tx,
+            Direction::Ascending,
+            Reach::Cluster,
+            b"a",
+            Some(b"b"),
+            1
+        ))),
         "a{{bob}} may be on its way"
     );
     assert!(!cluster.is_blocked(1, |tx| _ = put(tx, b"{ada}", "free")));
     assert!(!cluster.is_blocked(1, |tx| drop(scan(
         tx,
+        Direction::Ascending,
         Reach::Cluster,
         b"{ada}",
         Some(b"{ada|"),
@@ -315,6 +328,7 @@ fn a_lock_on_a_user_blocks_all_uses_of_its_keys_and_no_others() {
     ))));
     assert!(!cluster.is_blocked(1, |tx| drop(scan(
         tx,
+        Direction::Ascending,
         Reach::Users(&[b"ada"]),
         b"",
         None,
@@ -359,7 +373,16 @@ fn a_scan_of_one_user_locks_only_that_user() {
     let mut cluster = Cluster::new(4);
     let bob = cluster.user_in(3);
     cluster.change(3, |tx| put(tx, &bob, "1"));
-    let (pairs, _) = cluster.commit(|tx| scan(tx, Reach::Users(&[&bob]), b"", None, 10));
+    let (pairs, _) = cluster.commit(|tx| {
+        scan(
+            tx,
+            Direction::Ascending,
+            Reach::Users(&[&bob]),
+            b"",
+            None,
+            10,
+        )
+    });
     assert_eq!(pairs, [(bob.clone(), "1".into())]);
     let all = cluster
         .shards
@@ -402,7 +425,14 @@ fn a_run_with_a_fixed_time_locks_what_it_uses_at_home_and_passes_its_own_locks()
     let ada = cluster.user_in(HOME);
     let body = |tx: &mut Transaction<'_>| {
         put(tx, &ada, "paid");
-        scan(tx, Reach::Cluster, b"a", Some(b"b"), 10);
+        scan(
+            tx,
+            Direction::Ascending,
+            Reach::Cluster,
+            b"a",
+            Some(b"b"),
+            10,
+        );
     };
     let mut remote = RemoteData::new(ID);
     remote.fixed_time_ms = Some(1);
@@ -765,9 +795,16 @@ fn look(steps: &[Step], tx: &Transaction<'_>) -> Vec<(Bytes, Bytes)> {
                 let found = tx.get(key.as_bytes()).unwrap();
                 seen.extend(found.map(|found| (key.clone().into(), found.value)));
             }
-            Step::Scan(start, end, count) => {
+            Step::Scan(start, end, count, direction) => {
                 let end = end.as_deref().map(str::as_bytes);
-                seen.extend(scan(tx, Reach::Cluster, start.as_bytes(), end, *count));
+                seen.extend(scan(
+                    tx,
+                    *direction,
+                    Reach::Cluster,
+                    start.as_bytes(),
+                    end,
+                    *count,
+                ));
             }
         }
     }
@@ -798,4 +835,31 @@ proptest! {
             prop_assert_eq!(seen, cluster.transact(|tx| look(&reading, tx)));
         }
     }
+}
+
+#[test]
+fn a_reverse_scan_fetches_other_shards_from_their_ends_in_many_rounds() {
+    let mut cluster = Cluster::new(5);
+    let keys: Vec<Bytes> = (0..60)
+        .map(|number| format!("k{number:02}").into())
+        .collect();
+    for key in &keys {
+        cluster.transact(|tx| put(tx, key, "value"));
+    }
+    cluster.read_bytes_max = 40;
+
+    let mut fetched_bytes = Vec::new();
+    for count in [1, keys.len()] {
+        let (pairs, fetched) = read_without_locks(&mut cluster, |tx| {
+            scan(tx, Direction::Descending, Reach::Cluster, b"", None, count)
+        });
+        assert!(
+            pairs
+                .iter()
+                .map(|(key, _)| key)
+                .eq(keys.iter().rev().take(count))
+        );
+        fetched_bytes.push(fetched.remote().bytes());
+    }
+    assert!(fetched_bytes[0] < fetched_bytes[1] / 2, "{fetched_bytes:?}");
 }

@@ -73,6 +73,7 @@ pub(super) fn all() -> HashMap<String, Method> {
         unary:
             // KeyValue
             GetRequest, PutRequest, DeleteRequest, IncrementRequest, BatchRequest, TransactRequest,
+            ExpireRequest, DeleteRangeRequest,
             // Redis
             RedisExecuteRequest,
             // Procedures

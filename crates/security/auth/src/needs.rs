@@ -42,6 +42,7 @@ fn of_right(right: Right<'_>, check: Check<'_>) -> Result<(), Failure> {
         Right::ReadKey(key) => check(Action::Read, Resource::Key(key)),
         Right::WriteKey(key) => check(Action::Write, Resource::Key(key)),
         Right::ReadPrefix(prefix) => check(Action::Read, Resource::Prefix(prefix)),
+        Right::WritePrefix(prefix) => check(Action::Write, Resource::Prefix(prefix)),
         Right::ReadDatabase(named) => check(Action::Read, database(named)?),
         Right::WriteDatabase(named) => check(Action::Write, database(named)?),
         Right::ListDatabases(dbname) => check(Action::Read, Resource::Databases(dbname)),
@@ -104,22 +105,4 @@ pub fn of_call(call: &CallRequest, read_only: bool, check: Check<'_>) -> Result<
 pub fn database(database: Option<&SqlDatabase>) -> Result<Resource<'_>, Failure> {
     cirrus_kv::named_database(database)
         .map(|database| Resource::Database(&database.user, &database.dbname))
-}
-
-/// Returns the longest prefix that all keys with `start <= key < end` have. An empty `end` stands
-/// for no end.
-pub fn common_prefix<'k>(start: &'k [u8], end: &[u8]) -> &'k [u8] {
-    let shared = start.iter().zip(end).take_while(|(a, b)| a == b).count();
-    let leading_ff = |bytes: &[u8]| bytes.iter().take_while(|byte| **byte == u8::MAX).count();
-
-    match (&start[shared..], &end[shared..]) {
-        // All keys from "ab" up to "ac" begin with "ab". No byte is above 0xFF, so they also have
-        // the bytes 0xFF that follow in `start`.
-        ([last, after @ ..], [next]) if last.checked_add(1) == Some(*next) => {
-            &start[..shared + 1 + leading_ff(after)]
-        }
-        // The range has no end.
-        (_, []) if shared == 0 => &start[..leading_ff(start)],
-        _ => &start[..shared],
-    }
 }

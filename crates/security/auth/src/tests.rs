@@ -161,7 +161,7 @@ fn every_key_of_a_range_has_its_common_prefix() {
         .iter()
         .flat_map(|start| keys.iter().map(move |end| (start, end)))
     {
-        let prefix = needs::common_prefix(start, end);
+        let prefix = cirrus_kv::common_prefix(start, end);
         let mut inside = keys
             .iter()
             .filter(|key| *key >= start && (end.is_empty() || *key < end));
@@ -170,7 +170,7 @@ fn every_key_of_a_range_has_its_common_prefix() {
             "{start:?}..{end:?}"
         );
     }
-    assert_eq!(needs::common_prefix(b"{ada}.mail", b"{ada~"), b"{ada}");
+    assert_eq!(cirrus_kv::common_prefix(b"{ada}.mail", b"{ada~"), b"{ada}");
 }
 
 #[test]

@@ -119,6 +119,17 @@ fn request(method: &str, user: &str) -> Option<Request> {
         "KeyValue/Put" => put.encode_to_vec(),
         "KeyValue/Delete" => delete.encode_to_vec(),
         "KeyValue/Increment" => increment.encode_to_vec(),
+        "KeyValue/Expire" => v1::ExpireRequest {
+            key,
+            expiry: Some(v1::expire_request::Expiry::Persist(true)),
+            ..Default::default()
+        }
+        .encode_to_vec(),
+        "KeyValue/DeleteRange" => v1::DeleteRangeRequest {
+            prefix: key,
+            ..Default::default()
+        }
+        .encode_to_vec(),
         "KeyValue/Batch" => batch.encode_to_vec(),
         "KeyValue/Transact" => transact.encode_to_vec(),
         "KeyValue/Pipeline#get" => pipelined(Pipelined::Get(get)),
@@ -240,11 +251,22 @@ fn request(method: &str, user: &str) -> Option<Request> {
         }
         .encode_to_vec(),
         "Cluster/Status" => v1::StatusRequest::from(v1::StatusScope::Cluster).encode_to_vec(),
-        "GET /v1/keys" => return http(format!("{method}?prefix=%7B{user}%7D"), ""),
+        "GET /v1/keys" | "GET /v1/count" | "POST /v1/delete_range" => {
+            return http(format!("{method}?prefix=%7B{user}%7D"), "");
+        }
+        "POST /v1/keys/{key}/expire" => {
+            return http(format!("POST /v1/keys/{user}/expire?ttl_ms=3600000"), "");
+        }
+        "POST /v1/get_many" => return http(method.to_owned(), &format!(r#"["{user}"]"#)),
+        "POST /v1/transact" => {
+            let body = format!(r#"{{"success": [{{"delete": {{"key": "{user}"}}}}]}}"#);
+            return http(method.to_owned(), &body);
+        }
         "GET /v1/watch" => return http(format!("{method}?prefix=%7B{user}%7D"), ""),
         "GET /v1/keys/{key}"
         | "PUT /v1/keys/{key}"
         | "DELETE /v1/keys/{key}"
+        | "POST /v1/keys/{key}/persist"
         | "POST /v1/keys/{key}/increment" => {
             return http(method.replace("{key}", user), "");
         }

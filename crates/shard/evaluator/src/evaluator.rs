@@ -25,6 +25,7 @@ mod yielding;
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use cirrus_auth::{Action, Resource};
 use cirrus_catalog::{
     self as catalog, CATALOG_SHARD, CatalogHandle, library_changes, rollouts, schedules, schemas,
 };
@@ -39,7 +40,8 @@ use cirrus_proto::internal::v1::{self as pb, Command, RedisExecute, Reply, reply
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{
-    CallRequest, RedisExecuteResponse, SlotRange, SqlPutSchemaRequest, SqlWithdrawSchemaRequest,
+    CallRequest, DeleteRangeRequest, RedisExecuteResponse, SlotRange, SqlPutSchemaRequest,
+    SqlWithdrawSchemaRequest,
 };
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_quarantine::{Leak, Quarantine, Suspect};
@@ -248,9 +250,11 @@ impl ShardEvaluator {
                 }
                 self.sql.batch(request, transaction)?
             }
+            Kind::DeleteRange(request) => self.delete_range(command, request, transaction)?,
             Kind::Put(_)
             | Kind::Delete(_)
             | Kind::Increment(_)
+            | Kind::Expire(_)
             | Kind::ChangeItem(_)
             | Kind::Batch(_)
             | Kind::Transact(_)
@@ -342,6 +346,31 @@ impl ShardEvaluator {
             }
         };
         Ok(evaluated(reply))
+    }
+
+    /// Takes one step of a range's deletion. The caller has the rights for the range's prefix, but
+    /// a rule may deny single keys.
+    fn delete_range(
+        &self,
+        command: &Command,
+        request: &DeleteRangeRequest,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<reply::Kind, Failure> {
+        let policy = self.rights.policy();
+        let may_delete = |key: &[u8]| {
+            let Principal::Client(caller) = command.principal() else {
+                return true;
+            };
+            let checked = self.rights.check_quietly(&policy, caller, |check| {
+                check(Action::Read, Resource::Key(key))?;
+                check(Action::Write, Resource::Key(key))
+            });
+            checked.is_ok()
+        };
+
+        let shard_slots = self.shard_slots(transaction.head())?;
+        let response = cirrus_kv::delete_range(request, shard_slots, &may_delete, transaction)?;
+        Ok(reply::Kind::DeleteRange(response))
     }
 
     /// Like [`Self::call`], but skips a run of which it is known that it would only miss data of

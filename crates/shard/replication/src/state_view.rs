@@ -9,6 +9,7 @@ use bytes::Bytes;
 use cirrus_kv::{View, ViewError, Visit};
 use cirrus_proto::cipher::{Cipher, is_sealed, no_cipher};
 use cirrus_proto::internal::v1::{LogId, Table};
+use cirrus_proto::merge::Direction;
 use cirrus_storage::{
     Coverage, InMemory, PinnedState, ScanBudget, ShardState, StateSnapshot, StorageError,
 };
@@ -90,15 +91,16 @@ impl View for StateView<'_> {
         open_if_sealed(cipher, table, key, stored)
     }
 
-    fn scan(
+    fn scan_in(
         &self,
+        direction: Direction,
         table: Table,
         start: &[u8],
         end: Option<&[u8]>,
         visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
     ) -> Result<(), ViewError> {
         scan_opened(self.0.cipher(), table, visit, |visit| {
-            self.0.scan(table, start, end, visit)
+            self.0.scan(direction, table, start, end, visit)
         })
     }
 
@@ -109,7 +111,9 @@ impl View for StateView<'_> {
         end: Option<&[u8]>,
         visit: Visit<'_>,
     ) -> Result<(), ViewError> {
-        self.0.scan(table, start, end, visit).map_err(view_error)
+        self.0
+            .scan(Direction::Ascending, table, start, end, visit)
+            .map_err(view_error)
     }
 }
 
@@ -148,8 +152,9 @@ impl View for MemoryView<'_> {
         }
     }
 
-    fn scan(
+    fn scan_in(
         &self,
+        _: Direction,
         _: Table,
         _: &[u8],
         _: Option<&[u8]>,
@@ -223,8 +228,9 @@ impl View for BriefView<'_> {
         open_if_sealed(self.state.cipher(), table, key, stored)
     }
 
-    fn scan(
+    fn scan_in(
         &self,
+        direction: Direction,
         table: Table,
         start: &[u8],
         end: Option<&[u8]>,
@@ -236,7 +242,9 @@ impl View for BriefView<'_> {
 
         let mut coverage = Coverage::Complete;
         scan_opened(self.state.cipher(), table, visit, |visit| {
-            coverage = self.state.scan_briefly(table, start, end, budget, visit)?;
+            coverage = self
+                .state
+                .scan_briefly(direction, table, start, end, budget, visit)?;
             Ok(())
         })?;
 
@@ -257,8 +265,9 @@ impl View for SnapshotView<'_> {
         open_if_sealed(*cipher, table, key, stored)
     }
 
-    fn scan(
+    fn scan_in(
         &self,
+        direction: Direction,
         table: Table,
         start: &[u8],
         end: Option<&[u8]>,
@@ -266,7 +275,7 @@ impl View for SnapshotView<'_> {
     ) -> Result<(), ViewError> {
         let SnapshotView(snapshot, cipher) = self;
         scan_opened(*cipher, table, visit, |visit| {
-            snapshot.scan(table, start, end, visit)
+            snapshot.scan(direction, table, start, end, visit)
         })
     }
 }
@@ -304,13 +313,16 @@ impl View for OwnedSnapshot {
         self.0.borrow_dependent().get(table, key)
     }
 
-    fn scan(
+    fn scan_in(
         &self,
+        direction: Direction,
         table: Table,
         start: &[u8],
         end: Option<&[u8]>,
         visit: Visit<'_>,
     ) -> Result<(), ViewError> {
-        self.0.borrow_dependent().scan(table, start, end, visit)
+        self.0
+            .borrow_dependent()
+            .scan_in(direction, table, start, end, visit)
     }
 }

@@ -18,6 +18,10 @@ export type PutOptions = {
     if_version: Exact?,
     --- Store only if there is no value.
     if_absent: boolean?,
+    --- Keep the expiry of the old value. `ttl_ms` then applies only if there is no value.
+    keep_ttl: boolean?,
+    --- Return the old value as a second result.
+    return_previous: boolean?,
 }
 
 export type CasOptions = {
@@ -31,9 +35,24 @@ export type ScanOptions = {
     --- The end of the range, exclusive. Without it, the scan returns the keys that begin with the prefix.
     stop: Text?,
     --- The key at which to continue: the second result of an earlier scan.
+    cursor: Text?,
+    --- The name of `cursor` in version 0.3.
     from: Text?,
+    --- Return the pairs in descending order.
+    reverse: boolean?,
     --- Maximum number of pairs.
     limit: number?,
+}
+
+export type DeleteRangeOptions = {
+    --- The end of the range, exclusive. Without it, the keys that begin with the prefix are deleted.
+    stop: Text?,
+    --- Maximum number of keys. Without it, the whole range is deleted.
+    limit: number?,
+    --- The key at which to continue: the second result of an earlier deletion.
+    cursor: Text?,
+    --- Confirms that the prefix is empty on purpose.
+    all: boolean?,
 }
 
 export type Pair = { key: string, value: string }
@@ -74,7 +93,7 @@ declare kv: {
     --- Returns the value, or nil if there is none.
     get: (key: Text) -> string?,
     --- Returns true if the value was stored, and false if a condition did not hold.
-    put: (key: Text, value: Text, options: PutOptions?) -> boolean,
+    put: (key: Text, value: Text, options: PutOptions?) -> (boolean, string?),
     --- Stores `value` if the current value is `expected`, or if `expected` is nil and there is no value. Returns whether it was
     --- stored.
     cas: (key: Text, expected: any, value: Text, options: CasOptions?) -> boolean,
@@ -85,11 +104,21 @@ declare kv: {
     --- Returns the number of milliseconds until the value expires, -1 if it never expires, or nil if there is no value.
     ttl: (key: Text) -> Exact?,
     --- Removes the value. Returns whether there was one.
-    delete: (key: Text) -> boolean,
+    delete: (key: Text, options: { return_previous: boolean? }?) -> (boolean, string?),
     --- Adds to the value, and returns the sum, exact in 64 bits. `ttl_ms` applies if there was no value.
     incr: (key: Text, delta: Exact?, options: { ttl_ms: number? }?) -> Exact,
     --- Returns pairs in the byte order of their keys, and the key to pass as `from` to continue, or nil at the end.
     scan: (prefix: Text, options: ScanOptions?) -> ({ Pair }, string?),
+    --- Returns the number of keys with the prefix, or in the range up to `stop`.
+    count: (prefix: Text, options: { stop: Text? }?) -> number,
+    --- Returns the number of deleted keys, and a cursor if `limit` has left keys behind.
+    delete_range: (prefix: Text, options: DeleteRangeOptions?) -> (number, string?),
+    --- Returns a table from each key that has a value to that value.
+    get_many: (keys: { any }) -> { [any]: string? },
+    --- Sets the TTL, and keeps the value. Returns false if there is no value, or if the condition did not hold.
+    expire: (key: Text, ttl_ms: number, options: { if_version: Exact? }?) -> boolean,
+    --- Removes the TTL. Returns false if there is no value, or if the condition did not hold.
+    persist: (key: Text, options: { if_version: Exact? }?) -> boolean,
 }
 
 --- Reads and writes SQLite databases, in any shard.

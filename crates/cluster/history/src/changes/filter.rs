@@ -5,7 +5,6 @@ use cirrus_encryption::Keys;
 use cirrus_evaluator::databases::{database_id, database_message};
 use cirrus_kv::tables::{self, UserData};
 use cirrus_kv::{effect, restoring};
-use cirrus_proto::Failure;
 use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::{CommandRecord, Effect, LogCursor, UserGeneration};
 use cirrus_proto::limits::SqlLimits;
@@ -14,6 +13,7 @@ use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{
     Cause, Change, ChangedDatabase, ChangedKey, FollowRequest, KeyValuePair, RequestId, SlotRange,
 };
+use cirrus_proto::{Failure, Reason};
 use cirrus_sql::DatabaseId;
 
 use super::index::Interest;
@@ -23,6 +23,8 @@ const FILTER_BYTES_MAX: usize = 4096;
 
 pub(super) struct Filter {
     prefix: Bytes,
+    /// Whether only the key that equals the prefix passes.
+    is_exact: bool,
     user: Bytes,
     has_databases: bool,
     /// If set, nothing else passes.
@@ -103,12 +105,14 @@ impl Filter {
             Some(ProcedurePattern::parse(&request.procedure)?)
         };
 
+        let prefix = requested_key(request)?.unwrap_or(&request.prefix);
         Ok(Filter {
-            prefix: request.prefix.clone(),
+            prefix: prefix.clone(),
+            is_exact: request.key.is_some(),
             user,
             database,
             // A prefix asks for keys only.
-            has_databases: has_databases && request.prefix.is_empty(),
+            has_databases: has_databases && prefix.is_empty(),
             procedure,
             with_restores: request.with_restores,
             holder,
@@ -127,7 +131,7 @@ impl Filter {
     /// Returns the only slot in which something can pass, if there is one.
     pub(super) fn slot(&self) -> Option<SlotRange> {
         let prefix_has_tag = routing_key(&self.prefix).len() < self.prefix.len();
-        if prefix_has_tag {
+        if self.is_exact || prefix_has_tag {
             return Some(SlotRange::of_key(&self.prefix));
         }
 
@@ -203,6 +207,7 @@ impl Filter {
     ) -> Result<Option<ChangedKey>, Failure> {
         let key = &effect.key;
         let passes = key.starts_with(&self.prefix)
+            && (!self.is_exact || key.len() == self.prefix.len())
             && (self.user.is_empty() || routing_key(key) == self.user);
         // Deleting the leftovers of a split changes nothing.
         if !passes || !cursor.follows(SlotRange::of_key(key)) {
@@ -268,6 +273,24 @@ fn check_length(field: &str, bytes: usize) -> Result<(), Failure> {
         return Err(Failure::invalid_field(field, problem));
     }
     Ok(())
+}
+
+/// Checks and returns the one key that a request asks for, if it does.
+fn requested_key(request: &FollowRequest) -> Result<Option<&Bytes>, Failure> {
+    let Some(key) = &request.key else {
+        return Ok(None);
+    };
+    check_length("key", key.len())?;
+    if key.is_empty() {
+        return Err(Failure::new(Reason::KeyEmpty, "key is empty").with("field", "key"));
+    }
+    if !request.prefix.is_empty() || !request.user.is_empty() || request.database.is_some() {
+        return Err(Failure::invalid_field(
+            "key",
+            "cannot be combined with prefix, user or database",
+        ));
+    }
+    Ok(Some(key))
 }
 
 /// Checks and returns the one database that a request asks for, if it does.

@@ -1,14 +1,14 @@
 //! Describes and evaluates batches. A batch contains several writes: either all of them take
 //! effect, or none does.
 
-use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::reply;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::write_operation::Operation;
 use cirrus_proto::v1::{
-    BatchRequest, BatchResponse, Cause, PutRequest, RequestId, SqlExecuteRequest,
+    BatchRequest, BatchResponse, Cause, GetResponse, PutRequest, RequestId, SqlExecuteRequest,
     SqlExecuteResponse, WriteResult, write_result,
 };
+use cirrus_proto::{Failure, Reason};
 
 use super::description::{
     Cost, Description, MayRead, Properties, Require, Shards, Space, has_request_id,
@@ -77,12 +77,24 @@ impl Description for BatchRequest {
         check_write_set(write_bytes, limits)
     }
 
+    fn feature_level(&self) -> Option<u32> {
+        let writes = self.operations.iter();
+        let levels = writes.filter_map(|write| match &write.operation {
+            Some(Operation::Put(put)) => put.feature_level(),
+            Some(Operation::Delete(delete)) => delete.feature_level(),
+            Some(Operation::Expire(expire)) => expire.feature_level(),
+            Some(Operation::Increment(_) | Operation::Sql(_)) | None => None,
+        });
+        levels.max()
+    }
+
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
         for write in &self.operations {
             match &write.operation {
                 Some(Operation::Put(put)) => put.rights(require)?,
                 Some(Operation::Delete(delete)) => delete.rights(require)?,
                 Some(Operation::Increment(increment)) => increment.rights(require)?,
+                Some(Operation::Expire(expire)) => expire.rights(require)?,
                 Some(Operation::Sql(request)) => {
                     let are_scripts = false;
                     sql::require_execute(request, are_scripts, require)?;
@@ -108,6 +120,10 @@ fn check_operation(operation: Option<&Operation>, limits: &Limits) -> Result<usi
         Some(Operation::Increment(increment)) => {
             check_nested(increment, limits)?;
             Ok(increment.key.len())
+        }
+        Some(Operation::Expire(expire)) => {
+            check_nested(expire, limits)?;
+            Ok(0)
         }
         Some(Operation::Sql(request)) => {
             check_no_request_id(request.request_id.as_ref())?;
@@ -173,9 +189,10 @@ pub fn evaluate_batch(
     transaction: &mut Transaction<'_>,
     sql: &mut RunSql<'_>,
 ) -> Result<BatchResponse, Failure> {
+    let mut returned = ReturnedBytes::default();
     let mut results = Vec::with_capacity(request.operations.len());
     for (index, write) in request.operations.iter().enumerate() {
-        let result = run_operation(write.operation.as_ref(), transaction, sql)
+        let result = run_operation(write.operation.as_ref(), transaction, sql, &mut returned)
             .map_err(|failure| at_operation("operations", index, failure))?;
         results.push(WriteResult {
             result: Some(result),
@@ -189,24 +206,56 @@ fn run_operation(
     operation: Option<&Operation>,
     transaction: &mut Transaction<'_>,
     sql: &mut RunSql<'_>,
+    returned: &mut ReturnedBytes,
 ) -> Result<write_result::Result, Failure> {
     transaction.check_reads()?;
 
     match operation {
         Some(Operation::Put(put)) => {
             let response = single_key::put_or_fail(put, transaction)?;
+            returned.add(response.previous.as_deref(), transaction.limits())?;
             Ok(write_result::Result::Put(response))
         }
         Some(Operation::Delete(delete)) => {
             let response = single_key::delete_or_fail(delete, transaction)?;
+            returned.add(response.previous.as_deref(), transaction.limits())?;
             Ok(write_result::Result::Delete(response))
         }
         Some(Operation::Increment(increment)) => {
             let response = single_key::increment(increment, transaction)?;
             Ok(write_result::Result::Increment(response))
         }
+        Some(Operation::Expire(expire)) => {
+            let response = single_key::expire_or_fail(expire, transaction)?;
+            Ok(write_result::Result::Expire(response))
+        }
         Some(Operation::Sql(request)) => Ok(write_result::Result::Sql(sql(request, transaction)?)),
         None => Err(Failure::invalid_field("operation", "none is set")),
+    }
+}
+
+/// The total size of the values in a response. It is limited, since a request of a few bytes could
+/// otherwise return gigabytes.
+#[derive(Default)]
+pub(super) struct ReturnedBytes(usize);
+
+impl ReturnedBytes {
+    /// Counts a value. Fails with `RESULT_TOO_LARGE`.
+    pub(super) fn add(
+        &mut self,
+        read: Option<&GetResponse>,
+        limits: &Limits,
+    ) -> Result<(), Failure> {
+        self.0 += read.map_or(0, |read| read.value.len());
+        if self.0 > limits.call_reply_bytes {
+            return Err(Failure::too_large(
+                Reason::ResultTooLarge,
+                "the size of the returned values",
+                self.0,
+                limits.call_reply_bytes,
+            ));
+        }
+        Ok(())
     }
 }
 

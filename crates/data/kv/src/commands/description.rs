@@ -202,6 +202,8 @@ pub enum Right<'a> {
     WriteKey(&'a [u8]),
     /// To read the keys with a prefix.
     ReadPrefix(&'a [u8]),
+    /// To change the keys with a prefix. A rule may still deny single keys.
+    WritePrefix(&'a [u8]),
     /// To read a database. If the request names none, it is invalid.
     ReadDatabase(Option<&'a SqlDatabase>),
     /// To change a database.

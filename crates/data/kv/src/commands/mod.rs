@@ -5,7 +5,7 @@
 //!
 //! | file | commands |
 //! | --- | --- |
-//! | `single_key`, `batch`, `transact`, `item` | the key-value commands, together with the code that evaluates them |
+//! | `single_key`, `batch`, `transact`, `delete_range`, `item` | the key-value commands, together with the code that evaluates them |
 //! | `call`, `redis` | procedure calls, and Redis's commands |
 //! | `sql` | changes to databases |
 //! | `definitions`, `releases` | changes to libraries, schedules and schemas, singly and together |
@@ -16,6 +16,7 @@
 pub(crate) mod batch;
 mod call;
 mod definitions;
+pub(crate) mod delete_range;
 pub(crate) mod description;
 mod internal;
 pub(crate) mod item;
@@ -44,6 +45,8 @@ pub fn describe(command: &Command) -> &dyn Description {
         Some(Kind::Put(command)) => command,
         Some(Kind::Delete(command)) => command,
         Some(Kind::Increment(command)) => command,
+        Some(Kind::Expire(command)) => command,
+        Some(Kind::DeleteRange(command)) => &**command,
         Some(Kind::Redis(command)) => command,
         Some(Kind::RedisCommit(command)) => &**command,
         Some(Kind::ChangeItem(command)) => &**command,

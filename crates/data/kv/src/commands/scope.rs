@@ -102,6 +102,7 @@ fn write_key(operation: &WriteOperation) -> Option<&Bytes> {
         write_operation::Operation::Put(put) => &put.key,
         write_operation::Operation::Delete(delete) => &delete.key,
         write_operation::Operation::Increment(increment) => &increment.key,
+        write_operation::Operation::Expire(expire) => &expire.key,
         write_operation::Operation::Sql(_) => return None,
     })
 }
@@ -111,6 +112,7 @@ fn write_database(operation: &WriteOperation) -> Option<&SqlDatabase> {
         write_operation::Operation::Sql(request) => request.database.as_ref(),
         write_operation::Operation::Put(_)
         | write_operation::Operation::Delete(_)
+        | write_operation::Operation::Expire(_)
         | write_operation::Operation::Increment(_) => None,
     }
 }
@@ -127,6 +129,7 @@ fn transact_key(operation: &TransactOperation) -> Option<&Bytes> {
         Operation::Get(get) => &get.key,
         Operation::Put(put) => &put.key,
         Operation::Delete(delete) => &delete.key,
+        Operation::Expire(expire) => &expire.key,
         Operation::Increment(increment) => &increment.key,
     })
 }

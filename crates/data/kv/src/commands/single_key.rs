@@ -2,12 +2,13 @@
 
 use cirrus_proto::internal::v1::reply;
 use cirrus_proto::limits::Limits;
+use cirrus_proto::v1::expire_request::Expiry;
 use cirrus_proto::v1::write_condition::Kind;
 use cirrus_proto::v1::{
-    Cause, DeleteRequest, DeleteResponse, GetResponse, IncrementRequest, IncrementResponse,
-    PutRequest, PutResponse, WriteCondition,
+    Cause, DeleteRequest, DeleteResponse, ExpireRequest, ExpireResponse, GetResponse,
+    IncrementRequest, IncrementResponse, PutRequest, PutResponse, WriteCondition,
 };
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, feature_level};
 
 use super::description::{
     Cost, Description, MayRead, Properties, Require, Right, Shards, Space, has_request_id,
@@ -33,8 +34,16 @@ impl Description for PutRequest {
         check_condition(self.condition.as_ref())
     }
 
+    fn feature_level(&self) -> Option<u32> {
+        (self.keep_ttl || self.return_previous).then_some(feature_level::KEYS_AND_CALLS)
+    }
+
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
-        require_write(&self.key, self.condition.as_ref(), require)
+        require(Right::WriteKey(&self.key))?;
+        if self.condition.is_some() || self.return_previous {
+            require(Right::ReadKey(&self.key))?;
+        }
+        Ok(())
     }
 }
 
@@ -49,6 +58,7 @@ impl Description for DeleteRequest {
 
     fn properties(&self) -> Properties {
         Properties::new(Cause::Delete, Shards::Data, Cost::Small, Space::NotNeeded)
+            .storing_refusals()
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -68,8 +78,17 @@ impl Description for DeleteRequest {
         check_condition(condition)
     }
 
+    fn feature_level(&self) -> Option<u32> {
+        self.return_previous
+            .then_some(feature_level::KEYS_AND_CALLS)
+    }
+
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
-        require_write(&self.key, self.condition.as_ref(), require)
+        require(Right::WriteKey(&self.key))?;
+        if self.condition.is_some() || self.return_previous {
+            require(Right::ReadKey(&self.key))?;
+        }
+        Ok(())
     }
 }
 
@@ -78,6 +97,7 @@ impl Description for IncrementRequest {
 
     fn properties(&self) -> Properties {
         Properties::new(Cause::Increment, Shards::Data, Cost::Small, Space::Needed)
+            .storing_refusals()
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -94,6 +114,55 @@ impl Description for IncrementRequest {
     }
 }
 
+impl Description for ExpireRequest {
+    has_request_id!(Expire);
+
+    fn properties(&self) -> Properties {
+        // The value is stored again, with its new expiry.
+        Properties::new(Cause::Put, Shards::Data, Cost::Small, Space::Needed).storing_refusals()
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Keys(&self.key, &[])
+    }
+
+    fn validate(&self, limits: &Limits) -> Result<(), Failure> {
+        check_key(&self.key, limits)?;
+        requested_ttl_ms(self)?;
+
+        let condition = self.condition.as_ref();
+        if let Some(Kind::IfAbsent(_)) = kind_of(condition) {
+            return Err(Failure::invalid_field(
+                "condition.if_absent",
+                "an absent key has no TTL to change",
+            ));
+        }
+        check_condition(condition)
+    }
+
+    fn feature_level(&self) -> Option<u32> {
+        Some(feature_level::KEYS_AND_CALLS)
+    }
+
+    fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
+        require(Right::WriteKey(&self.key))?;
+        require(Right::ReadKey(&self.key))
+    }
+}
+
+/// Returns the new TTL; 0 if the value is to persist. A `ttl_ms` of 0 is refused, since it means
+/// "never" in a put, but "at once" in Redis.
+fn requested_ttl_ms(request: &ExpireRequest) -> Result<u64, Failure> {
+    match request.expiry {
+        Some(Expiry::TtlMs(ttl_ms @ 1..)) => Ok(ttl_ms),
+        Some(Expiry::Persist(true)) => Ok(0),
+        Some(Expiry::TtlMs(0) | Expiry::Persist(false)) | None => Err(Failure::invalid_field(
+            "ttl_ms",
+            "is 0, but must be at least 1; to remove the TTL, use persist",
+        )),
+    }
+}
+
 /// Hides a delete's outcome from a caller who may not read the key. That caller learns only that it
 /// has no value now.
 pub(super) fn redact_delete(
@@ -105,21 +174,9 @@ pub(super) fn redact_delete(
         *response = DeleteResponse {
             deleted: true,
             version: 0,
+            previous: None,
         };
     }
-}
-
-/// Requires the right to write a key, and also the right to read it if the write has a condition.
-fn require_write(
-    key: &[u8],
-    condition: Option<&WriteCondition>,
-    require: Require<'_>,
-) -> Result<(), Failure> {
-    require(Right::WriteKey(key))?;
-    if condition.is_some() {
-        require(Right::ReadKey(key))?;
-    }
-    Ok(())
 }
 
 #[inline]
@@ -159,36 +216,75 @@ pub(crate) fn put(
     transaction: &mut Transaction<'_>,
 ) -> Result<PutResponse, Failure> {
     let key = request.key.clone();
-    let value = Value {
+    let mut value = Value {
         value: request.value.clone(),
         expires_at_ms: transaction.expiry_after(request.ttl_ms),
         flags: request.flags,
         ..Value::default()
     };
 
-    // Without a condition, the transaction may not have to read the old value at all.
-    if request.condition.is_none() {
+    // For a plain put, the transaction may not have to read the old value at all.
+    if request.condition.is_none() && !request.keep_ttl && !request.return_previous {
         let version = transaction.put_any(key, value)?;
         return Ok(PutResponse {
             applied: true,
             version,
+            previous: None,
         });
     }
 
     let stored = transaction.stored(&key)?;
-    let current_version = match &stored {
-        Some(stored) if transaction.is_live(stored) => stored.version,
-        _ => 0,
+    let current = stored.as_ref().filter(|stored| transaction.is_live(stored));
+    let mut response = PutResponse {
+        applied: false,
+        version: current.map_or(0, |current| current.version),
+        previous: None,
     };
-    if !holds(request.condition.as_ref(), current_version) {
-        return Ok(PutResponse {
+    if request.return_previous {
+        response.previous = Some(previous_response(current)?);
+    }
+    if !holds(request.condition.as_ref(), response.version) {
+        return Ok(response);
+    }
+
+    if request.keep_ttl
+        && let Some(current) = current
+    {
+        value.expires_at_ms = current.expires_at_ms;
+    }
+    response.version = transaction.put_over(stored.as_ref(), key, value)?;
+    response.applied = true;
+    Ok(response)
+}
+
+/// Returns what a get of this value would. Fails with `WRONG_TYPE`.
+fn previous_response(current: Option<&Value>) -> Result<Box<GetResponse>, Failure> {
+    let string = current.cloned().map(Value::into_string).transpose()?;
+    Ok(Box::new(get_response(string)))
+}
+
+/// Changes a key's expiry if it has a value and the request's condition holds.
+pub(crate) fn expire(
+    request: &ExpireRequest,
+    transaction: &mut Transaction<'_>,
+) -> Result<ExpireResponse, Failure> {
+    let Some(current) = transaction.get_any(&request.key)? else {
+        return Ok(ExpireResponse::default());
+    };
+    if !holds(request.condition.as_ref(), current.version) {
+        return Ok(ExpireResponse {
             applied: false,
-            version: current_version,
+            version: current.version,
         });
     }
 
-    let version = transaction.put_over(stored.as_ref(), key, value)?;
-    Ok(PutResponse {
+    let value = Value {
+        expires_at_ms: transaction.expiry_after(requested_ttl_ms(request)?),
+        is_cache_item: false,
+        ..current.clone()
+    };
+    let version = transaction.put_over(Some(&current), request.key.clone(), value)?;
+    Ok(ExpireResponse {
         applied: true,
         version,
     })
@@ -213,7 +309,11 @@ pub(crate) fn delete(
     let mut response = DeleteResponse {
         deleted: false,
         version,
+        previous: None,
     };
+    if request.return_previous {
+        response.previous = Some(previous_response(current.as_ref())?);
+    }
     if condition_holds && let Some(current) = &current {
         transaction.remove_value(request.key.clone(), current)?;
         response.deleted = true;
@@ -247,6 +347,18 @@ pub(super) fn delete_or_fail(
         return Err(Failure::condition_failed(deletion.response.version));
     }
     Ok(deletion.response)
+}
+
+/// Like [`put_or_fail`], for a change of the expiry.
+pub(super) fn expire_or_fail(
+    request: &ExpireRequest,
+    transaction: &mut Transaction<'_>,
+) -> Result<ExpireResponse, Failure> {
+    let response = expire(request, transaction)?;
+    if !response.applied && !holds(request.condition.as_ref(), response.version) {
+        return Err(Failure::condition_failed(response.version));
+    }
+    Ok(response)
 }
 
 /// Adds to a number that is stored as decimal text. A missing or expired key counts as 0, and only

@@ -1,7 +1,7 @@
 //! Describes and evaluates transactions: comparisons, and then one of two lists of operations, like
 //! etcd's Txn.
 //!
-//! A put or delete may have a condition of its own. If that condition does not hold, the whole
+//! A write may have a condition of its own. If that condition does not hold, the whole
 //! transaction fails, like a batch.
 
 use cirrus_proto::internal::v1::command::Kind;
@@ -13,9 +13,9 @@ use cirrus_proto::v1::transact_result::Result as OperationResult;
 use cirrus_proto::v1::{
     Cause, Compare, RequestId, TransactOperation, TransactRequest, TransactResponse, TransactResult,
 };
-use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_proto::{Failure, feature_level};
 
-use super::batch::{at_operation, bytes_at_least, check_count, check_nested};
+use super::batch::{ReturnedBytes, at_operation, bytes_at_least, check_count, check_nested};
 use super::description::{Cost, Description, MayRead, Properties, Require, Right, Shards, Space};
 use super::scope::Scope;
 use super::single_key;
@@ -98,10 +98,18 @@ impl Description for TransactRequest {
                     Operator::LessOrEqual | Operator::GreaterOrEqual
                 )
         };
-        self.compare
-            .iter()
-            .any(is_new)
-            .then_some(feature_level::KEYS_AND_CALLS)
+        if self.compare.iter().any(is_new) {
+            return Some(feature_level::KEYS_AND_CALLS);
+        }
+
+        let steps = self.success.iter().chain(&self.failure);
+        let levels = steps.filter_map(|step| match &step.operation {
+            Some(Operation::Put(put)) => put.feature_level(),
+            Some(Operation::Delete(delete)) => delete.feature_level(),
+            Some(Operation::Expire(expire)) => expire.feature_level(),
+            Some(Operation::Increment(_) | Operation::Get(_)) | None => None,
+        });
+        levels.max()
     }
 
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
@@ -116,6 +124,7 @@ impl Description for TransactRequest {
                 Some(Operation::Put(put)) => put.rights(require)?,
                 Some(Operation::Delete(delete)) => delete.rights(require)?,
                 Some(Operation::Increment(increment)) => increment.rights(require)?,
+                Some(Operation::Expire(expire)) => expire.rights(require)?,
                 None => {}
             }
         }
@@ -162,6 +171,10 @@ fn check_operation(operation: &TransactOperation, limits: &Limits) -> Result<usi
             check_nested(increment, limits)?;
             Ok(increment.key.len())
         }
+        Some(Operation::Expire(expire)) => {
+            check_nested(expire, limits)?;
+            Ok(0)
+        }
         None => Err(Failure::invalid_field("operation", "none is set")),
     }
 }
@@ -199,10 +212,10 @@ pub(crate) fn transact(
         ("failure", &request.failure)
     };
 
-    let mut read_bytes = 0;
+    let mut returned = ReturnedBytes::default();
     let mut results = Vec::with_capacity(operations.len());
     for (index, operation) in operations.iter().enumerate() {
-        let result = run_operation(operation, transaction, &mut read_bytes)
+        let result = run_operation(operation, transaction, &mut returned)
             .map_err(|failure| at_operation(list, index, failure))?;
         results.push(TransactResult {
             result: Some(result),
@@ -262,47 +275,38 @@ fn compare_holds(compare: &Compare, transaction: &Transaction<'_>) -> Result<boo
     }
 }
 
-/// Runs one operation. `read_bytes` is the total size of the values that the gets have returned.
+/// Runs one operation.
 fn run_operation(
     operation: &TransactOperation,
     transaction: &mut Transaction<'_>,
-    read_bytes: &mut usize,
+    returned: &mut ReturnedBytes,
 ) -> Result<OperationResult, Failure> {
     transaction.check_reads()?;
 
     match &operation.operation {
         Some(Operation::Get(get)) => {
             let response = single_key::get_response(transaction.get(&get.key)?);
-            *read_bytes += response.value.len();
-            check_read_bytes(*read_bytes, transaction.limits())?;
+            returned.add(Some(&response), transaction.limits())?;
             Ok(OperationResult::Get(response))
         }
         Some(Operation::Put(put)) => {
             let response = single_key::put_or_fail(put, transaction)?;
+            returned.add(response.previous.as_deref(), transaction.limits())?;
             Ok(OperationResult::Put(response))
         }
         Some(Operation::Delete(delete)) => {
             let response = single_key::delete_or_fail(delete, transaction)?;
+            returned.add(response.previous.as_deref(), transaction.limits())?;
             Ok(OperationResult::Delete(response))
         }
         Some(Operation::Increment(increment)) => {
             let response = single_key::increment(increment, transaction)?;
             Ok(OperationResult::Increment(response))
         }
+        Some(Operation::Expire(expire)) => {
+            let response = single_key::expire_or_fail(expire, transaction)?;
+            Ok(OperationResult::Expire(response))
+        }
         None => Err(Failure::invalid_field("operation", "none is set")),
     }
-}
-
-/// Limits the total size of what the gets return, since a request of a few bytes could otherwise
-/// read gigabytes.
-fn check_read_bytes(read_bytes: usize, limits: &Limits) -> Result<(), Failure> {
-    if read_bytes > limits.call_reply_bytes {
-        return Err(Failure::too_large(
-            Reason::ResultTooLarge,
-            "what the gets read",
-            read_bytes,
-            limits.call_reply_bytes,
-        ));
-    }
-    Ok(())
 }

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Table;
+use cirrus_proto::merge::Direction;
 use cirrus_proto::v1::SlotRange;
 
 use crate::transactions::RemoteData;
@@ -14,6 +15,8 @@ use crate::{View, ViewError, Visit};
 pub enum Reach<'r> {
     /// Those of these users.
     Users(&'r [&'r [u8]]),
+    /// Those of all users in this shard.
+    Shard,
     /// Everybody's.
     Cluster,
 }
@@ -78,6 +81,7 @@ pub trait IsolatedView: View {
     /// there, is visited with an empty value.
     fn scan_keys(
         &self,
+        direction: Direction,
         reach: Reach<'_>,
         start: &[u8],
         end: Option<&[u8]>,
@@ -96,16 +100,19 @@ impl View for Within<'_> {
         self.view.get(table, key)
     }
 
-    fn scan(
+    fn scan_in(
         &self,
+        direction: Direction,
         table: Table,
         start: &[u8],
         end: Option<&[u8]>,
         visit: Visit<'_>,
     ) -> Result<(), ViewError> {
         match table {
-            Table::Data => self.view.scan_keys(self.reach, start, end, visit),
-            _ => self.view.scan(table, start, end, visit),
+            Table::Data => self
+                .view
+                .scan_keys(direction, self.reach, start, end, visit),
+            _ => self.view.scan_in(direction, table, start, end, visit),
         }
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{Effect, Table};
+use cirrus_proto::merge::Direction;
 
 use crate::state::per_table::{PerTable, is_empty_range, range};
 use crate::{View, ViewError, Visit, effect};
@@ -47,8 +48,9 @@ impl View for MemoryView {
         Ok(self.tables[table].get(key).cloned())
     }
 
-    fn scan(
+    fn scan_in(
         &self,
+        direction: Direction,
         table: Table,
         start: &[u8],
         end: Option<&[u8]>,
@@ -57,7 +59,7 @@ impl View for MemoryView {
         if is_empty_range(start, end) {
             return Ok(());
         }
-        for (key, value) in range(&self.tables[table], start, end) {
+        for (key, value) in direction.arrange(range(&self.tables[table], start, end)) {
             if visit(key, value).is_break() {
                 break;
             }

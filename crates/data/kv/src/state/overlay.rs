@@ -29,7 +29,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{Effect, Table};
-use cirrus_proto::merge::scan_merged;
+use cirrus_proto::merge::{Direction, scan_merged};
 
 use crate::state::per_table::{PerTable, is_empty_range, range};
 use crate::state::view::WithErased;
@@ -200,8 +200,9 @@ impl View for Overlaid<'_> {
         }
     }
 
-    fn scan(
+    fn scan_in(
         &self,
+        direction: Direction,
         table: Table,
         start: &[u8],
         end: Option<&[u8]>,
@@ -214,8 +215,9 @@ impl View for Overlaid<'_> {
         let changes = range(&self.overlay.newest[table], start, end)
             .map(|(key, newest)| (&key[..], newest.value.as_deref()));
         scan_merged(
-            |visit| self.base.scan(table, start, end, visit),
-            changes,
+            direction,
+            |visit| self.base.scan_in(direction, table, start, end, visit),
+            direction.arrange(changes),
             visit,
         )
     }

@@ -45,7 +45,7 @@ pub(crate) fn range<'m, T>(
     map: &'m BTreeMap<Bytes, T>,
     start: &[u8],
     end: Option<&[u8]>,
-) -> impl Iterator<Item = (&'m Bytes, &'m T)> {
+) -> impl DoubleEndedIterator<Item = (&'m Bytes, &'m T)> {
     let end = end.map_or(Bound::Unbounded, Bound::Excluded);
     map.range::<[u8], _>((Bound::Included(start), end))
 }

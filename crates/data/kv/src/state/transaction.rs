@@ -7,6 +7,7 @@ use bytes::Bytes;
 use cirrus_platform::chance::{Generator, Seed, Source};
 use cirrus_proto::internal::v1::{Effect, Table};
 use cirrus_proto::limits::Limits;
+use cirrus_proto::merge::Direction;
 use cirrus_proto::{Failure, Reason, routing};
 
 use super::value::Value;
@@ -434,7 +435,21 @@ impl<'v> Transaction<'v> {
         end: Option<&[u8]>,
         visit: Visit<'_>,
     ) -> Result<(), Failure> {
-        Ok(self.writes.scan_over(self.view, table, start, end, visit)?)
+        self.scan_table_in(Direction::Ascending, table, start, end, visit)
+    }
+
+    /// Like [`scan_table`](Self::scan_table), in either direction.
+    pub fn scan_table_in(
+        &self,
+        direction: Direction,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<(), Failure> {
+        Ok(self
+            .writes
+            .scan_over(self.view, direction, table, start, end, visit)?)
     }
 
     /// Returns the key's value, or `None` if it is missing or expired. Fails with `WRONG_TYPE` if
@@ -512,13 +527,14 @@ impl<'v> Transaction<'v> {
         end: Option<&[u8]>,
         visit: &mut impl FnMut(&[u8], Option<Value>) -> ControlFlow<()>,
     ) -> Result<(), Failure> {
-        self.scan_within(Reach::Cluster, start, end, visit)
+        self.scan_within(Direction::Ascending, Reach::Cluster, start, end, visit)
     }
 
     /// Like [`scan`](Self::scan), but only asks other shards, and waits for locks, as far as
     /// `reach` requires.
     pub fn scan_within(
         &self,
+        direction: Direction,
         reach: Reach<'_>,
         start: &[u8],
         end: Option<&[u8]>,
@@ -553,7 +569,7 @@ impl<'v> Transaction<'v> {
             }
         };
         self.writes
-            .scan_over(view, Table::Data, start, end, &mut visit_stored)?;
+            .scan_over(view, direction, Table::Data, start, end, &mut visit_stored)?;
         outcome
     }
 
@@ -643,7 +659,9 @@ impl<'v> Transaction<'v> {
         visit: Visit<'_>,
     ) -> Result<(), Failure> {
         let view = WithErased(self.view);
-        Ok(self.writes.scan_over(&view, table, start, None, visit)?)
+        Ok(self
+            .writes
+            .scan_over(&view, Direction::Ascending, table, start, None, visit)?)
     }
 
     /// Returns the key's value even if it has expired.

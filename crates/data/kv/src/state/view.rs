@@ -5,6 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Table;
+use cirrus_proto::merge::Direction;
 pub use cirrus_proto::merge::Visit;
 
 /// Reads a shard's state. The engine does no other I/O.
@@ -16,6 +17,18 @@ pub trait View {
     /// an `end`, visits all later keys. If `end` is not above `start`, the range is empty.
     fn scan(
         &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<(), ViewError> {
+        self.scan_in(Direction::Ascending, table, start, end, visit)
+    }
+
+    /// Like [`View::scan`], in either direction.
+    fn scan_in(
+        &self,
+        direction: Direction,
         table: Table,
         start: &[u8],
         end: Option<&[u8]>,
@@ -43,13 +56,15 @@ impl View for WithErased<'_> {
         self.0.get(table, key)
     }
 
-    fn scan(
+    fn scan_in(
         &self,
+        direction: Direction,
         table: Table,
         start: &[u8],
         end: Option<&[u8]>,
         visit: Visit<'_>,
     ) -> Result<(), ViewError> {
+        debug_assert_eq!(direction, Direction::Ascending, "sweeps walk forwards");
         self.0.scan_with_erased(table, start, end, visit)
     }
 }

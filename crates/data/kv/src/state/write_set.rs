@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{Effect, Table};
-use cirrus_proto::merge::scan_merged;
+use cirrus_proto::merge::{Direction, scan_merged};
 
 use crate::state::per_table::{PerTable, is_empty_range, range};
 use crate::{View, ViewError, Visit, effect};
@@ -187,6 +187,7 @@ impl WriteSet {
     pub(crate) fn scan_over(
         &self,
         base: &dyn View,
+        direction: Direction,
         table: Table,
         start: &[u8],
         end: Option<&[u8]>,
@@ -196,11 +197,11 @@ impl WriteSet {
             return Ok(());
         }
 
-        let scan_base = |visit: Visit<'_>| base.scan(table, start, end, visit);
+        let scan_base = |visit: Visit<'_>| base.scan_in(direction, table, start, end, visit);
         if self.is_indexed() {
             let changes = range(&self.newest[table], start, end)
                 .map(|(key, &position)| (&key[..], self.writes[position].value.as_deref()));
-            return scan_merged(scan_base, changes, visit);
+            return scan_merged(direction, scan_base, direction.arrange(changes), visit);
         }
 
         let mut changes = Vec::new();
@@ -214,7 +215,12 @@ impl WriteSet {
             }
         }
         changes.sort_unstable_by_key(|(key, _)| *key);
-        scan_merged(scan_base, changes.into_iter(), visit)
+        scan_merged(
+            direction,
+            scan_base,
+            direction.arrange(changes.into_iter()),
+            visit,
+        )
     }
 
     /// Returns the newest write of each key.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Age, Effect, RemoteRead, StoredLock, Table};
-use cirrus_proto::merge::scan_merged;
+use cirrus_proto::merge::{Direction, scan_merged};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::SlotRange;
 
@@ -22,7 +22,7 @@ use crate::state::encoding::convert_expiry;
 use crate::state::isolated::{IsolatedView, Reach, RemoteUse};
 use crate::state::per_table::is_empty_range;
 use crate::tables::{DatabaseId, database_keys, stash_keys};
-use crate::{Scope, ShardHead, View, ViewError, Visit, effect};
+use crate::{KeyRange, Scope, ShardHead, View, ViewError, Visit, effect};
 
 /// A run that has met locks on this many users notes no further ones.
 const BLOCKED_USERS_MAX: usize = 1024;
@@ -133,7 +133,7 @@ impl<'u> RemotePart<'u> {
 /// The rest of a [`RemotePart`], which the transaction has not read yet.
 struct Gap<'u> {
     part: RemotePart<'u>,
-    start: Bytes,
+    range: KeyRange,
 }
 
 impl<'v> Isolation<'v> {
@@ -404,8 +404,8 @@ impl<'v> Isolation<'v> {
         self.notes.borrow_mut().needs.add_key(table, key);
     }
 
-    /// Discards the run, and asks for the rest of a scan that ends at `end`.
-    fn miss_range(&self, table: Table, gap: Gap<'_>, end: Option<&[u8]>) {
+    /// Discards the run, and asks for the rest of a scan.
+    fn miss_range(&self, direction: Direction, table: Table, gap: Gap<'_>) {
         let RemotePart { slots, user } = gap.part;
         self.is_discarded.set(true);
         if user != ALL_USERS {
@@ -414,8 +414,9 @@ impl<'v> Isolation<'v> {
 
         let read = RemoteRead {
             table: table.into(),
-            key: gap.start,
-            end: Some(Bytes::copy_from_slice(end.unwrap_or_default())),
+            key: gap.range.start,
+            end: Some(gap.range.end),
+            reverse: direction.is_reverse(),
             slots: Some(slots),
             user: Bytes::copy_from_slice(user),
         };
@@ -518,7 +519,7 @@ impl<'v> Isolation<'v> {
         reach: Reach<'u>,
         only_user: Option<&'u [u8]>,
     ) -> Result<Vec<RemotePart<'u>>, ViewError> {
-        let sees_whole_shard = matches!(reach, Reach::Cluster);
+        let sees_whole_shard = matches!(reach, Reach::Shard | Reach::Cluster);
         if sees_whole_shard {
             match only_user {
                 Some(user) => self.check_user(user)?,
@@ -527,7 +528,7 @@ impl<'v> Isolation<'v> {
         }
 
         let mut parts = Vec::new();
-        if sees_whole_shard && only_user.is_none() {
+        if matches!(reach, Reach::Cluster) && only_user.is_none() {
             parts = self.all_other_slots();
         }
         // A run with a fixed time must lock its range in this shard like that in any other.
@@ -538,6 +539,7 @@ impl<'v> Isolation<'v> {
 
         let named_users = match reach {
             Reach::Users(users) => users,
+            Reach::Shard => &[],
             Reach::Cluster => only_user.as_slice(),
         };
         for &user in named_users {
@@ -575,6 +577,7 @@ impl<'v> Isolation<'v> {
     /// the rest. For tables other than `TABLE_DATA`, only the fetched data is visited.
     fn scan_known(
         &self,
+        direction: Direction,
         table: Table,
         parts: &[RemotePart<'_>],
         start: &[u8],
@@ -588,18 +591,29 @@ impl<'v> Isolation<'v> {
         };
 
         // Pairs are visited in order, so the scan cannot go beyond the first gap of any part.
-        let gaps = find_gaps(remote, table, parts, start, end);
-        let first_gap = gaps.iter().map(|gap| &gap.start[..]).min();
-        let known_end = first_gap.or(end);
+        let gaps = find_gaps(remote, direction, table, parts, start, end);
+        let mut known_start = start;
+        let mut known_end = end;
+        for gap in &gaps {
+            match (direction, gap.range.end()) {
+                (Direction::Ascending, _) => {
+                    let gap_start = &gap.range.start[..];
+                    known_end = Some(known_end.map_or(gap_start, |end| end.min(gap_start)));
+                }
+                (Direction::Descending, Some(gap_end)) => known_start = known_start.max(gap_end),
+                // Not even the last key is known.
+                (Direction::Descending, None) => known_end = Some(start),
+            }
+        }
 
         let mut has_stopped = false;
-        if !is_empty_range(start, known_end) {
+        if !is_empty_range(known_start, known_end) {
             let scan_local = |visit: Visit<'_>| match table {
-                Table::Data => self.scan_local_keys(start, known_end, visit),
+                Table::Data => self.scan_local_keys(direction, known_start, known_end, visit),
                 _ => Ok(()),
             };
-            let remote_values = remote.values(table, start, known_end);
-            scan_merged(scan_local, remote_values, &mut |key, stored| {
+            let remote_values = direction.arrange(remote.values(table, known_start, known_end));
+            scan_merged(direction, scan_local, remote_values, &mut |key, stored| {
                 if !parts.is_empty() {
                     self.note_progress();
                 }
@@ -613,7 +627,7 @@ impl<'v> Isolation<'v> {
         // A visitor that has seen enough before the first gap has missed nothing.
         if !has_stopped {
             for gap in gaps {
-                self.miss_range(table, gap, end);
+                self.miss_range(direction, table, gap);
             }
         }
         if !parts.is_empty() {
@@ -625,12 +639,13 @@ impl<'v> Isolation<'v> {
     /// Visits this shard's keys. One that a split has given away comes with an empty value.
     fn scan_local_keys(
         &self,
+        direction: Direction,
         start: &[u8],
         end: Option<&[u8]>,
         visit: Visit<'_>,
     ) -> Result<(), ViewError> {
         self.local
-            .scan(Table::Data, start, end, &mut |key, stored| {
+            .scan_in(direction, Table::Data, start, end, &mut |key, stored| {
                 let is_leftover = self.has_leftovers && !self.shard_slots.has_key(key);
                 visit(key, if is_leftover { &[] } else { stored })
             })
@@ -638,17 +653,19 @@ impl<'v> Isolation<'v> {
 
     fn scan_stash(
         &self,
+        direction: Direction,
         start: &[u8],
         end: Option<&[u8]>,
         visit: Visit<'_>,
     ) -> Result<(), ViewError> {
         if self.is_remote_user(stash_keys::USER) {
             let part = RemotePart::of_user(stash_keys::USER);
-            return self.scan_known(Table::Objects, &[part], start, end, visit);
+            return self.scan_known(direction, Table::Objects, &[part], start, end, visit);
         }
 
         self.check_user(stash_keys::USER)?;
-        self.local.scan(Table::Objects, start, end, visit)
+        self.local
+            .scan_in(direction, Table::Objects, start, end, visit)
     }
 }
 
@@ -662,6 +679,7 @@ fn locks_range_with(lock: &StoredLock, key: &[u8]) -> bool {
 /// Returns what has not been read yet of these parts of a scan of `start <= key < end`.
 fn find_gaps<'u>(
     remote: &RemoteData,
+    direction: Direction,
     table: Table,
     parts: &[RemotePart<'u>],
     start: &[u8],
@@ -669,13 +687,15 @@ fn find_gaps<'u>(
 ) -> Vec<Gap<'u>> {
     let mut gaps = Vec::new();
     for &part in parts {
-        if let Some(unknown) = remote.first_unknown(table, start, part.slots, part.user)
-            && !is_empty_range(&unknown, end)
-        {
-            gaps.push(Gap {
-                part,
-                start: unknown,
-            });
+        let from = direction.first_boundary(start, end);
+        let Some(unknown) = remote.first_unknown(direction, table, from, part.slots, part.user)
+        else {
+            continue;
+        };
+
+        let range = KeyRange::between(start, end).rest(direction, unknown);
+        if !range.is_empty() {
+            gaps.push(Gap { part, range });
         }
     }
     gaps
@@ -712,19 +732,20 @@ impl View for Isolation<'_> {
     }
 
     /// Except for the stash, other tables than `TABLE_DATA` are only scanned in this shard.
-    fn scan(
+    fn scan_in(
         &self,
+        direction: Direction,
         table: Table,
         start: &[u8],
         end: Option<&[u8]>,
         visit: Visit<'_>,
     ) -> Result<(), ViewError> {
         match table {
-            Table::Data => self.scan_keys(Reach::Cluster, start, end, visit),
+            Table::Data => self.scan_keys(direction, Reach::Cluster, start, end, visit),
             Table::Objects if start.starts_with(&stash_keys::entries_prefix()) => {
-                self.scan_stash(start, end, visit)
+                self.scan_stash(direction, start, end, visit)
             }
-            _ => self.local.scan(table, start, end, visit),
+            _ => self.local.scan_in(direction, table, start, end, visit),
         }
     }
 }
@@ -826,6 +847,7 @@ impl IsolatedView for Isolation<'_> {
 
     fn scan_keys(
         &self,
+        direction: Direction,
         reach: Reach<'_>,
         start: &[u8],
         end: Option<&[u8]>,
@@ -836,6 +858,6 @@ impl IsolatedView for Isolation<'_> {
         }
 
         let parts = self.begin_scan(reach, only_user(start, end))?;
-        self.scan_known(Table::Data, &parts, start, end, visit)
+        self.scan_known(direction, Table::Data, &parts, start, end, visit)
     }
 }

@@ -9,6 +9,7 @@ use cirrus_proto::internal::v1::{
     Effect, Fetch, Lock, LockReceipt, Locked, LockedUser, Release, RemoteRead, StoredDatabase,
     StoredLock, Table,
 };
+use cirrus_proto::merge::Direction;
 use cirrus_proto::v1::SlotRange;
 use prost::Message as _;
 
@@ -226,9 +227,14 @@ impl<'t, 'v> Reader<'t, 'v> {
         let bytes_left_at_end = self.bytes_left.saturating_sub(RANGE_BYTES);
 
         let mut covered = read.clone();
-        transaction.scan_table(table, &read.key, end, &mut |key, stored| {
+        let direction = Direction::from_reverse(read.reverse);
+        transaction.scan_table_in(direction, table, &read.key, end, &mut |key, stored| {
             if self.bytes_left <= bytes_left_at_end || self.is_full() {
-                covered.end = Some(Bytes::copy_from_slice(key));
+                let boundary = direction.boundary_before(key);
+                match direction {
+                    Direction::Ascending => covered.end = Some(boundary),
+                    Direction::Descending => covered.key = boundary,
+                }
                 return ControlFlow::Break(());
             }
 
@@ -271,6 +277,7 @@ fn block_of_page(set: &PageSet, number: u64) -> RemoteRead {
         end: Some(set.page_key(first.saturating_add(COLLECTION_PAGES))),
         slots: Some(SlotRange::of_key(&set.user)),
         user: Bytes::copy_from_slice(&set.user),
+        reverse: false,
     }
 }
 

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{LockReceipt, Locked, LockedUser, RemoteRead, Table};
+use cirrus_proto::merge::Direction;
 use cirrus_proto::v1::SlotRange;
 use prost::Message as _;
 
@@ -29,7 +30,7 @@ impl RemoteValue {
 
 /// How far the ranges that were read reach, without a gap, from some key and some slot on.
 struct Coverage<'d> {
-    /// The first key that they do not have; `None` if they have all.
+    /// The boundary of the keys that they do not have; `None` if they have all.
     first_unknown: Option<&'d [u8]>,
     /// The last slot that all of them have.
     last_slot: u32,
@@ -159,15 +160,23 @@ impl RemoteData {
         }
 
         let slot = SlotRange::of_key(user).first;
-        match self.range_at(table, key, slot, user) {
+        match self.range_at(Direction::Ascending, table, key, slot, user) {
             Some(_) => RemoteValue::Absent,
             None => RemoteValue::Unknown,
         }
     }
 
-    /// Finds the newest range that was read with this key and this slot in it, either for this user
-    /// or for all users. The empty name finds only ranges of the second kind.
-    fn range_at(&self, table: Table, key: &[u8], slot: u32, user: &[u8]) -> Option<&RemoteRead> {
+    /// Finds the newest range that was read with this slot, and with what a scan visits next at a
+    /// boundary. It was read either for this user or for all users. The empty name finds only
+    /// ranges of the second kind.
+    fn range_at(
+        &self,
+        direction: Direction,
+        table: Table,
+        boundary: &[u8],
+        slot: u32,
+        user: &[u8],
+    ) -> Option<&RemoteRead> {
         self.ranges.iter().rev().find(|read| {
             let has_slot = read
                 .slots
@@ -178,42 +187,50 @@ impl RemoteData {
             }
 
             let end = read.end.as_deref().unwrap_or_default();
-            is_within(key, &read.key, end)
+            match direction {
+                Direction::Ascending => is_within(boundary, &read.key, end),
+                Direction::Descending => {
+                    let reaches_boundary = direction.compare_boundaries(end, boundary).is_le();
+                    reaches_boundary && (boundary.is_empty() || *read.key < *boundary)
+                }
+            }
         })
     }
 
-    /// Returns the first key from `start` on about which nothing is known in one of these slots;
-    /// `None` if all keys are known.
+    /// Returns the first boundary from `start` on beyond which nothing is known in one of these
+    /// slots; `None` if all keys are known.
     pub(super) fn first_unknown(
         &self,
+        direction: Direction,
         table: Table,
         start: &[u8],
         slots: SlotRange,
         user: &[u8],
     ) -> Option<Bytes> {
         // Each shard has answered for its own slots, and may have got further than the others.
-        let mut lowest: Option<&[u8]> = None;
+        let mut nearest: Option<&[u8]> = None;
         let mut slot = slots.first;
         while slot <= slots.last {
             let remaining_slots = SlotRange {
                 first: slot,
                 last: slots.last,
             };
-            let coverage = self.coverage(table, start, remaining_slots, user);
+            let coverage = self.coverage(direction, table, start, remaining_slots, user);
             if let Some(key) = coverage.first_unknown
-                && lowest.is_none_or(|lowest| key < lowest)
+                && nearest.is_none_or(|nearest| direction.compare_boundaries(key, nearest).is_lt())
             {
-                lowest = Some(key);
+                nearest = Some(key);
             }
             slot = coverage.last_slot + 1;
         }
-        lowest.map(Bytes::copy_from_slice)
+        nearest.map(Bytes::copy_from_slice)
     }
 
     /// Finds how far the keys of the first of these slots are known without a gap, by following
     /// adjacent fetched ranges from `start` on.
     fn coverage<'d>(
         &'d self,
+        direction: Direction,
         table: Table,
         start: &'d [u8],
         slots: SlotRange,
@@ -222,10 +239,14 @@ impl RemoteData {
         let mut first_unknown = Some(start);
         let mut last_slot = slots.last;
         while let Some(key) = first_unknown
-            && let Some(read) = self.range_at(table, key, slots.first, user)
+            && let Some(read) = self.range_at(direction, table, key, slots.first, user)
         {
-            // A range with an empty end goes on to the last key.
-            first_unknown = read.end.as_deref().filter(|end| !end.is_empty());
+            let far_bound = match direction {
+                Direction::Ascending => read.end.as_deref().unwrap_or_default(),
+                Direction::Descending => &read.key,
+            };
+            // A range with an empty bound goes on to the edge of the table.
+            first_unknown = Some(far_bound).filter(|bound| !bound.is_empty());
             let last_slot_read = read.slots.map_or(slots.first, |read_slots| read_slots.last);
             last_slot = last_slot.min(last_slot_read);
         }
@@ -242,7 +263,7 @@ impl RemoteData {
         table: Table,
         start: &[u8],
         end: Option<&[u8]>,
-    ) -> impl Iterator<Item = (&'d [u8], Option<&'d [u8]>)> {
+    ) -> impl DoubleEndedIterator<Item = (&'d [u8], Option<&'d [u8]>)> {
         range(&self.entries[table], start, end).map(|(key, value)| (&key[..], value.as_deref()))
     }
 }

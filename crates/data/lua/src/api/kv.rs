@@ -1,18 +1,6 @@
 //! The modern API: `kv.*` and `now`.
 //!
-//! | call | result |
-//! | --- | --- |
-//! | `kv.get(key)` | the value, a string; nil if there is none |
-//! | `kv.put(key, value[, {ttl_ms=, flags=, if_version=, if_absent=}])` | whether the value was stored; false if a condition failed |
-//! | `kv.cas(key, expected, value[, {ttl_ms=, flags=}])` | the same, but the condition is that the old value equals `expected` or, if `expected` is nil, that there is no old value |
-//! | `kv.append(key, tail)` | the value's new size in bytes; keeps expiry and flags |
-//! | `kv.version(key)` | the revision that wrote the value; 0 if there is no value |
-//! | `kv.ttl(key)` | milliseconds until the value expires; -1 if it never does, nil if there is no value |
-//! | `kv.delete(key)` | whether the key had a value |
-//! | `kv.incr(key[, delta[, {ttl_ms=}]])` | the sum; `ttl_ms` applies if there was no value |
-//! | `kv.scan(prefix[, {from=, limit=}])` | pairs `{key=, value=}` of the keys that begin with `prefix`, in byte order |
-//! | `kv.scan(start, {stop=[, from=, limit=]})` | the same for `start <= key < stop` |
-//! | `now()` | the shard's time, in milliseconds since 1970; it never goes backwards |
+//! docs/reference/lua-reference.md lists the functions and their options.
 //!
 //! Keys and values may be strings or numbers. A failure raises an error whose text begins with the
 //! reason, as in `KEY_TOO_LARGE: …`. `pcall` can catch it.
@@ -22,20 +10,26 @@
 //! may also be text. Versions are returned and accepted in the same two forms.
 //!
 //! A value that is stored without `ttl_ms` never expires, even if the previous value would have.
-//! Only `kv.append` and `kv.incr` keep the previous expiry. The condition `if_version = 0` holds if
-//! there is no value, since `kv.version` returns 0 for a missing value.
+//! Only `kv.append`, `kv.incr` and the option `keep_ttl` keep the previous expiry. The condition
+//! `if_version = 0` holds if there is no value, since `kv.version` returns 0 for a missing value.
 //!
 //! `kv.scan` sees the keys of all shards. It returns at most `limit` pairs, and never more pairs or
 //! bytes than fit in the node's scan page. If pairs remain, the second result is the key to pass as
-//! `from` to continue; otherwise it is nil.
+//! `cursor` to continue; otherwise it is nil.
 
 use bytes::Bytes;
+use cirrus_kv::KeyRange;
 use cirrus_proto::internal::v1::{Command, command, reply};
-use cirrus_proto::v1::IncrementRequest;
+use cirrus_proto::merge::Direction;
+use cirrus_proto::v1::expire_request::Expiry;
+use cirrus_proto::v1::{ExpireRequest, IncrementRequest, WriteCondition, write_condition};
 use cirrus_proto::{Failure, Reason};
 use mlua::{Lua, Table, Value};
 
-use super::{Access, Answer, Operation, Raised, expect_text, one, prefix_end, pure, string};
+use super::{
+    Access, Answer, ONE_OR_TWO, Operation, Raised, check_budget, expect_text, one, prefix_end,
+    pure, string,
+};
 use crate::text::{exact_integer, integer, type_name};
 
 /// The version of a key that has no value.
@@ -43,6 +37,9 @@ const NO_VERSION: u64 = 0;
 
 /// The expiry time, or the time to live, of a value that never expires.
 const NO_EXPIRY: u64 = 0;
+
+/// More keys than any call can visit.
+const NO_LIMIT: usize = i32::MAX as usize;
 
 pub(crate) const OPERATIONS: &[Operation] = &[
     Operation {
@@ -56,7 +53,7 @@ pub(crate) const OPERATIONS: &[Operation] = &[
         table: Some("kv"),
         name: "put",
         arguments: 2..=3,
-        returns: 1,
+        returns: ONE_OR_TWO,
         run: put,
     },
     Operation {
@@ -90,8 +87,8 @@ pub(crate) const OPERATIONS: &[Operation] = &[
     Operation {
         table: Some("kv"),
         name: "delete",
-        arguments: 1..=1,
-        returns: 1,
+        arguments: 1..=2,
+        returns: ONE_OR_TWO,
         run: delete,
     },
     Operation {
@@ -109,6 +106,41 @@ pub(crate) const OPERATIONS: &[Operation] = &[
         run: scan,
     },
     Operation {
+        table: Some("kv"),
+        name: "count",
+        arguments: 1..=2,
+        returns: 1,
+        run: count,
+    },
+    Operation {
+        table: Some("kv"),
+        name: "delete_range",
+        arguments: 1..=2,
+        returns: ONE_OR_TWO,
+        run: delete_range,
+    },
+    Operation {
+        table: Some("kv"),
+        name: "get_many",
+        arguments: 1..=1,
+        returns: 1,
+        run: get_many,
+    },
+    Operation {
+        table: Some("kv"),
+        name: "expire",
+        arguments: 2..=3,
+        returns: 1,
+        run: expire,
+    },
+    Operation {
+        table: Some("kv"),
+        name: "persist",
+        arguments: 1..=2,
+        returns: 1,
+        run: persist,
+    },
+    Operation {
         table: None,
         name: "now",
         arguments: 0..=0,
@@ -120,14 +152,39 @@ pub(crate) const OPERATIONS: &[Operation] = &[
 /// `kv.get(k)`: returns the value of a key, or nil.
 pub fn get(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let key = access.key(lua, &arguments[0])?;
-    match access.transaction.get(&key)? {
-        Some(value) => one(string(lua, &value.value)?),
-        None => one(None),
+    one(read_string(access, lua, &key)?)
+}
+
+/// Returns a key's value as a Lua string, or nil.
+#[inline]
+fn read_string(access: &Access<'_, '_>, lua: &Lua, key: &[u8]) -> Result<Value, Raised> {
+    match access.transaction.get(key)? {
+        Some(found) => string(lua, &found.value),
+        None => Ok(Value::Nil),
     }
 }
 
+/// `kv.get_many(keys)`: returns a table from each key that has a value to that value.
+fn get_many(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
+    let Value::Table(keys) = &arguments[0] else {
+        let problem = format!("keys must be a list, got {}", type_name(&arguments[0]));
+        return Err(Raised::Misuse(problem));
+    };
+
+    let values = lua.create_table()?;
+    for entry in keys.pairs::<Value, Value>() {
+        check_budget(access.budget)?;
+        let (_, name) = entry?;
+        let key = access.key(lua, &name)?;
+        if let Some(found) = access.transaction.get(&key)? {
+            values.raw_set(name, string(lua, &found.value)?)?;
+        }
+    }
+    one(Value::Table(values))
+}
+
 /// `kv.put(key, value[, options])`: stores a value unless a condition in the options fails.
-/// Returns whether it did.
+/// Returns whether it did and, on request, the previous value.
 fn put(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let key = access.key(lua, &arguments[0])?;
     let value = expect_text(lua, "value", &arguments[1])?;
@@ -135,13 +192,23 @@ fn put(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let mut metadata = Metadata::default();
     let mut if_version = None;
     let mut if_absent = false;
+    let mut keep_ttl = false;
+    let mut return_previous = false;
     for (name, option) in options(arguments.get(2))? {
         match &*name {
             "if_version" => if_version = Some(whole_number(&name, &option, 0..=i64::MAX)? as u64),
             "if_absent" => if_absent = boolean(&name, &option)?,
+            "keep_ttl" => keep_ttl = boolean(&name, &option)?,
+            "return_previous" => return_previous = boolean(&name, &option)?,
             _ => metadata.apply_option(access, &name, &option)?,
         }
     }
+
+    let previous = if return_previous {
+        read_string(access, lua, &key)?
+    } else {
+        Value::Nil
+    };
 
     // Without a condition, the old value need not be read.
     if if_absent || if_version.is_some() {
@@ -149,12 +216,15 @@ fn put(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
         let fails_if_absent = if_absent && version != NO_VERSION;
         let fails_if_version = if_version.is_some_and(|expected| expected != version);
         if fails_if_absent || fails_if_version {
-            return one(Value::Boolean(false));
+            return Ok((Value::Boolean(false), previous));
         }
     }
 
+    if keep_ttl && let Some(current) = access.transaction.get_any(&key)? {
+        metadata.expires_at_ms = current.expires_at_ms;
+    }
     access.put(key, value, metadata.expires_at_ms, metadata.flags)?;
-    one(Value::Boolean(true))
+    Ok((Value::Boolean(true), previous))
 }
 
 /// Returns the version of a key's value or collection, or [`NO_VERSION`].
@@ -217,11 +287,67 @@ fn ttl(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     one(exact_integer(lua, left_ms)?)
 }
 
-/// `kv.delete(key)`: returns whether the key had a value.
+/// `kv.expire(key, ttl_ms[, options])`: sets a value's TTL. Returns whether it did.
+fn expire(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
+    let key = access.key(lua, &arguments[0])?;
+    let ttl_ms = whole_number("ttl_ms", &arguments[1], 1..=i64::MAX)? as u64;
+    change_expiry(access, key, Expiry::TtlMs(ttl_ms), arguments.get(2))
+}
+
+/// `kv.persist(key[, options])`: lets a value live forever. Returns whether it did.
+fn persist(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
+    let key = access.key(lua, &arguments[0])?;
+    change_expiry(access, key, Expiry::Persist(true), arguments.get(1))
+}
+
+fn change_expiry(
+    access: &mut Access<'_, '_>,
+    key: Bytes,
+    expiry: Expiry,
+    given_options: Option<&Value>,
+) -> Answer {
+    let mut condition = None;
+    for (name, option) in options(given_options)? {
+        if name != "if_version" {
+            return Err(unknown_option(&name));
+        }
+        let version = whole_number(&name, &option, 0..=i64::MAX)? as u64;
+        let kind = Some(write_condition::Kind::IfVersion(version));
+        condition = Some(WriteCondition { kind });
+    }
+
+    access.begin_write(&key)?;
+    let request = ExpireRequest {
+        key,
+        expiry: Some(expiry),
+        condition,
+        request_id: None,
+    };
+    let command = Command::own(command::Kind::Expire(request));
+    match cirrus_kv::evaluate(&command, access.transaction)?.kind {
+        Some(reply::Kind::Expire(response)) => one(Value::Boolean(response.applied)),
+        _ => Err(Failure::internal("a change of an expiry was not answered as one").into()),
+    }
+}
+
+/// `kv.delete(key[, options])`: returns whether the key had a value and, on request, that value.
 fn delete(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let key = access.key(lua, &arguments[0])?;
+    let mut return_previous = false;
+    for (name, option) in options(arguments.get(1))? {
+        match &*name {
+            "return_previous" => return_previous = boolean(&name, &option)?,
+            _ => return Err(unknown_option(&name)),
+        }
+    }
+
+    let previous = if return_previous {
+        read_string(access, lua, &key)?
+    } else {
+        Value::Nil
+    };
     let deleted = access.delete(&key)?;
-    one(Value::Boolean(deleted.is_some()))
+    Ok((Value::Boolean(deleted.is_some()), previous))
 }
 
 /// `kv.incr(key[, delta[, options]])`: adds `delta`, by default 1, and returns the sum.
@@ -264,22 +390,18 @@ fn increment(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Ans
 fn scan(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let limits = access.transaction.limits();
     let bytes_max = limits.scan_page_bytes;
-    let Scan { start, end, limit } = Scan::parse(lua, arguments, limits.scan_page_pairs)?;
+    let accepted = ["stop", "cursor", "from", "limit", "reverse"];
+    let selection = Selection::parse(lua, arguments, &accepted, limits.scan_page_pairs)?;
 
     let pairs = pure::list(lua)?;
-    let is_empty_range = end.as_ref().is_some_and(|end| *end <= start);
-    if is_empty_range {
-        return one(Value::Table(pairs));
-    }
-
     let mut count = 0;
     let mut bytes = 0;
     let mut next_key: Option<Bytes> = None;
-    access.scan(&start, end.as_deref(), |key, value| {
+    selection.visit(access, |key, value| {
         // The first pair is returned however large it is, so that every page makes progress.
         bytes += key.len() + value.len();
         let is_too_large = count > 0 && bytes > bytes_max;
-        if count == limit || is_too_large {
+        if count == selection.limit || is_too_large {
             next_key = Some(Bytes::copy_from_slice(key));
             return Ok(false);
         }
@@ -295,36 +417,142 @@ fn scan(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     }
 }
 
-/// What `kv.scan` is asked for: up to `limit` pairs with `start <= key < end`.
-struct Scan {
-    start: Bytes,
-    end: Option<Bytes>,
-    limit: usize,
+/// `kv.count(start[, options])`: returns the number of keys in a whole range.
+fn count(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
+    let selection = Selection::parse(lua, arguments, &["stop"], NO_LIMIT)?;
+
+    let mut count = 0;
+    selection.visit(access, |_, _| {
+        count += 1;
+        Ok(true)
+    })?;
+    one(Value::Integer(count))
 }
 
-impl Scan {
-    /// Parses the arguments of `kv.scan`. `pairs_max` is the default and the maximum of the limit.
-    fn parse(lua: &Lua, arguments: &[Value], pairs_max: usize) -> Result<Scan, Raised> {
-        let mut start = expect_text(lua, "start", &arguments[0])?;
-        let mut limit = pairs_max;
-        let mut stop = None;
-        let mut from = None;
+/// `kv.delete_range(start[, options])`: returns the number of deleted keys and, if `limit` has left
+/// keys behind, the next one.
+fn delete_range(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
+    let accepted = ["stop", "cursor", "limit", "all"];
+    let selection = Selection::parse(lua, arguments, &accepted, NO_LIMIT)?;
+    if selection.start.is_empty() && !selection.all {
+        let problem = "is empty; confirm the unbounded range with {all = true}";
+        return Err(Failure::invalid_field("prefix", problem).into());
+    }
+
+    let limit_bytes = access.transaction.limits().write_set_bytes;
+    let mut keys = Vec::new();
+    let mut key_bytes = 0;
+    let mut cursor = Value::Nil;
+    selection.visit(access, |key, _| {
+        if keys.len() == selection.limit {
+            cursor = Value::String(lua.create_string(key)?);
+            return Ok(false);
+        }
+        keys.push(Bytes::copy_from_slice(key));
+        key_bytes += key.len();
+        Ok(key_bytes <= limit_bytes)
+    })?;
+    if key_bytes > limit_bytes {
+        return Err(Failure::too_large(
+            Reason::WriteSetTooLarge,
+            "write set",
+            key_bytes,
+            limit_bytes,
+        )
+        .into());
+    }
+
+    // The script may catch a failure, and must not commit half of the deletion then.
+    let before = access.transaction.savepoint();
+    if let Err(raised) = delete_all(access, &keys) {
+        access.transaction.rollback_to(before);
+        return Err(raised);
+    }
+    Ok((Value::Integer(keys.len() as i64), cursor))
+}
+
+fn delete_all(access: &mut Access<'_, '_>, keys: &[Bytes]) -> Result<(), Raised> {
+    for key in keys {
+        check_budget(access.budget)?;
+        access.delete(key)?;
+    }
+    Ok(())
+}
+
+/// The arguments of a function that works on a range.
+struct Selection {
+    /// A prefix, unless there is a `stop`.
+    start: Bytes,
+    stop: Option<Bytes>,
+    /// The key with which to continue; empty at first.
+    cursor: Bytes,
+    direction: Direction,
+    limit: usize,
+    /// Confirms that a deletion has an empty `start` on purpose.
+    all: bool,
+}
+
+impl Selection {
+    /// `accepted` names the function's options. `limit_max` is also the default of the limit.
+    fn parse(
+        lua: &Lua,
+        arguments: &[Value],
+        accepted: &[&str],
+        limit_max: usize,
+    ) -> Result<Selection, Raised> {
+        let mut selection = Selection {
+            start: expect_text(lua, "start", &arguments[0])?,
+            stop: None,
+            cursor: Bytes::new(),
+            direction: Direction::Ascending,
+            limit: limit_max,
+            all: false,
+        };
         for (name, option) in options(arguments.get(1))? {
+            if !accepted.contains(&&*name) {
+                return Err(unknown_option(&name));
+            }
             match &*name {
-                "stop" => stop = Some(expect_text(lua, &name, &option)?),
-                "from" => from = Some(expect_text(lua, &name, &option)?),
-                "limit" => limit = whole_number(&name, &option, 1..=pairs_max as i64)? as usize,
+                "stop" => selection.stop = Some(expect_text(lua, &name, &option)?),
+                // `from` is the name in version 0.3.
+                "cursor" | "from" => selection.cursor = expect_text(lua, &name, &option)?,
+                "limit" => {
+                    selection.limit = whole_number(&name, &option, 1..=limit_max as i64)? as usize
+                }
+                "reverse" => {
+                    selection.direction = Direction::from_reverse(boolean(&name, &option)?)
+                }
+                "all" => selection.all = boolean(&name, &option)?,
                 _ => return Err(unknown_option(&name)),
             }
         }
+        Ok(selection)
+    }
 
-        // Without `stop`, the first argument is a prefix.
-        let end = stop.or_else(|| prefix_end(&start).map(Bytes::from));
-        // `from` continues an earlier scan, and cannot widen the range.
-        if let Some(from) = from {
-            start = start.max(from);
+    /// Visits the live pairs as long as `visit` returns true. The caller applies the limit.
+    fn visit(
+        &self,
+        access: &Access<'_, '_>,
+        visit: impl FnMut(&[u8], Bytes) -> mlua::Result<bool>,
+    ) -> Result<(), Raised> {
+        let end = match &self.stop {
+            // No key is below the empty string.
+            Some(stop) if stop.is_empty() => return Ok(()),
+            Some(stop) => stop.clone(),
+            None => prefix_end(&self.start).unwrap_or_default().into(),
+        };
+
+        let mut range = KeyRange {
+            start: self.start.clone(),
+            end,
+        };
+        if !self.cursor.is_empty() {
+            range = range.rest(self.direction, self.direction.boundary_before(&self.cursor));
         }
-        Ok(Scan { start, end, limit })
+        if range.is_empty() {
+            return Ok(());
+        }
+        access.scan_in(self.direction, &range.start, range.end(), visit)
     }
 }
 

@@ -25,6 +25,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use cirrus_kv::{Transaction, Value as Stored};
+use cirrus_proto::merge::Direction;
 use cirrus_proto::{Failure, Reason};
 use mlua::{Function, Lua, MultiValue, Table, Value};
 
@@ -179,6 +180,17 @@ impl<'a, 'v> Access<'a, 'v> {
         &self,
         start: &[u8],
         end: Option<&[u8]>,
+        visit: impl FnMut(&[u8], Bytes) -> mlua::Result<bool>,
+    ) -> Result<(), Raised> {
+        self.scan_in(Direction::Ascending, start, end, visit)
+    }
+
+    /// Like [`Self::scan`], in either direction.
+    fn scan_in(
+        &self,
+        direction: Direction,
+        start: &[u8],
+        end: Option<&[u8]>,
         mut visit: impl FnMut(&[u8], Bytes) -> mlua::Result<bool>,
     ) -> Result<(), Raised> {
         self.scope.check_scan(start, end)?;
@@ -198,7 +210,7 @@ impl<'a, 'v> Access<'a, 'v> {
         let mut last_outcome = Ok(true);
         let reach = self.scope.reach();
         self.transaction
-            .scan_within(reach, start, end, &mut |key, stored| {
+            .scan_within(direction, reach, start, end, &mut |key, stored| {
                 last_outcome = visit_if_shown(key, stored);
                 match last_outcome {
                     Ok(true) => ControlFlow::Continue(()),
@@ -333,14 +345,18 @@ pub(crate) const INTERNAL: &str = "(internal)";
 /// The end of a range of argument counts that has no maximum.
 pub const MANY: usize = usize::MAX;
 
+/// In place of a number of results: the second result is left out if it is nil. `prelude.luau` has
+/// the same constant.
+pub(crate) const ONE_OR_TWO: u8 = 3;
+
 /// A function that procedures can call.
 pub struct Operation {
     /// The global table that contains the function; `None` for a global function.
     pub(crate) table: Option<&'static str>,
     pub(crate) name: &'static str,
     pub(crate) arguments: RangeInclusive<usize>,
-    /// Number of values that it returns: 1 or 2. 0 marks an operation for `prelude.luau`, which
-    /// returns the error to raise, or nil.
+    /// Number of values that it returns: 1, 2 or [`ONE_OR_TWO`]. 0 marks an operation for
+    /// `prelude.luau`, which returns the error to raise, or nil.
     pub(crate) returns: u8,
     run: Run,
 }

@@ -113,6 +113,9 @@ function globals.collectgarbage(option)
     return if option == "count" then gcinfo() else 0
 end
 
+-- In place of a number of results: the second result is left out if it is nil.
+local ONE_OR_TWO = 3
+
 -- Returns the API's function with this index. Many of these functions return one value, and must not return a second one:
 -- `tonumber(_get(key))` would use it as the base.
 local function bind(index, returns)
@@ -133,6 +136,9 @@ local function bind(index, returns)
         local failure, value, second = gate.enter(index, ...)
         if failure then
             error(failure, 2)
+        end
+        if returns == ONE_OR_TWO and second == nil then
+            return value
         end
         return value, second
     end

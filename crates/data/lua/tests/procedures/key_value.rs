@@ -384,3 +384,59 @@ fn a_read_only_call_has_no_effects() {
     shard.run("return kv.get('a')").unwrap();
     assert_eq!(shard.effects, 0);
 }
+
+#[test]
+fn a_second_result_appears_only_on_request() {
+    let cases = [
+        (
+            "return select('#', kv.put('a', 1)) .. select('#', kv.delete('a'))",
+            "11",
+        ),
+        (
+            "kv.put('a', 1) return select(2, kv.put('a', 2, {return_previous = true}))",
+            "1",
+        ),
+        (
+            "return select(2, kv.delete('a', {return_previous = true}))",
+            "2",
+        ),
+    ];
+    let mut shard = Shard::new();
+    for (body, expected) in cases {
+        assert_eq!(shard.run(body).as_deref(), Ok(expected), "{body}");
+    }
+}
+
+#[test]
+fn a_range_is_counted_and_deleted_beyond_one_page() {
+    let cases = [
+        (
+            "for n = 1000, 2199 do kv.put('a' .. n, n) end return kv.put('b', 1)",
+            "true",
+        ),
+        ("return kv.count('a')", "1200"),
+        (
+            "return kv.count('a', {stop = ''}) .. kv.delete_range('a', {stop = ''})",
+            "00",
+        ),
+        (
+            "return select(2, kv.scan('a', {reverse = true, limit = 2}))",
+            "a2197",
+        ),
+        (
+            "return kv.scan('a', {reverse = true, cursor = 'z'})[1].key",
+            "a2199",
+        ),
+        (
+            "return table.concat({kv.delete_range('a', {limit = 3})}, ' ')",
+            "3 a1003",
+        ),
+        ("return tostring((pcall(kv.delete_range, '')))", "false"),
+        ("return table.concat({kv.delete_range('a')}, ' ')", "1197"),
+        ("return kv.delete_range('', {all = true})", "1"),
+    ];
+    let mut shard = Shard::new();
+    for (body, expected) in cases {
+        assert_eq!(shard.run(body).as_deref(), Ok(expected), "{body}");
+    }
+}

@@ -12,6 +12,7 @@ use cirrus_lua::{
 };
 use cirrus_proto::internal::v1::{OwnSlots, Table};
 use cirrus_proto::limits::Limits;
+use cirrus_proto::merge::Direction;
 use cirrus_proto::v1::{LuaValue, ProcedureDeclaration};
 use cirrus_proto::{Failure, Reason};
 
@@ -293,18 +294,24 @@ impl View for Counting<'_> {
         self.view.get(table, key)
     }
 
-    fn scan(
+    fn scan_in(
         &self,
+        direction: Direction,
         table: Table,
         start: &[u8],
         end: Option<&[u8]>,
         visit: Visit<'_>,
     ) -> Result<(), ViewError> {
-        self.view
-            .scan(table, start, end, &mut |key, value| -> ControlFlow<()> {
+        self.view.scan_in(
+            direction,
+            table,
+            start,
+            end,
+            &mut |key, value| -> ControlFlow<()> {
                 self.pairs_scanned.set(self.pairs_scanned.get() + 1);
                 visit(key, value)
-            })
+            },
+        )
     }
 }
 

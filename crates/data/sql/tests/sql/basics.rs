@@ -4,6 +4,7 @@ use bytes::Bytes;
 use cirrus_kv::{MemoryView, View, ViewError, Visit};
 use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::Table;
+use cirrus_proto::merge::Direction;
 use cirrus_sql::{Cell, Column, DatabaseId, Parameters, Request, Statement};
 
 use crate::shard::{Shard, book, text};
@@ -567,14 +568,15 @@ impl View for Broken<'_> {
         }
     }
 
-    fn scan(
+    fn scan_in(
         &self,
+        direction: Direction,
         table: Table,
         start: &[u8],
         end: Option<&[u8]>,
         visit: Visit<'_>,
     ) -> Result<(), ViewError> {
-        self.0.scan(table, start, end, visit)
+        self.0.scan_in(direction, table, start, end, visit)
     }
 }
 

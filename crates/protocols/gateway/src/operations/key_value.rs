@@ -40,6 +40,16 @@ operations! {
             reply::Kind::Increment,
             gateway.shards.command(context, Kind::Increment(request)).await?
         );
+    "KeyValue/Expire": v1::ExpireRequest => routed v1::ExpireResponse, Need::Data,
+        |gateway, context, request| answer_of!(
+            reply::Kind::Expire,
+            gateway.shards.command(context, Kind::Expire(request)).await?
+        );
+    "KeyValue/DeleteRange": v1::DeleteRangeRequest => routed v1::DeleteRangeResponse, Need::Data,
+        |gateway, context, request| answer_of!(
+            reply::Kind::DeleteRange,
+            gateway.shards.command(context, Kind::DeleteRange(Box::new(request))).await?
+        );
     "KeyValue/Batch": v1::BatchRequest => routed v1::BatchResponse, Need::Data,
         |gateway, context, request| answer_of!(
             reply::Kind::Batch,

@@ -155,8 +155,7 @@ impl Routing for Routes {
             } else {
                 Response::Put(PutResponse {
                     applied: true,
-                    version: 2,
-                })
+                    version: 2, previous: None, })
             };
             Ok(PipelineResponse {
                 id: request.id,
@@ -225,8 +224,7 @@ async fn run(world: Arc<World>, job: Job) -> Outcome {
         }),
         Operation::Command(_) => Response::Put(PutResponse {
             applied: true,
-            version: 1,
-        }),
+            version: 1, previous: None, }),
     };
     Outcome {
         pending,
@@ -358,8 +356,7 @@ async fn requests_of_a_shard_led_elsewhere_go_there_in_order() {
         answers[id]
             == Response::Put(PutResponse {
                 applied: true,
-                version: 2,
-            })
+                version: 2, previous: None, })
     };
     assert!(ids.iter().all(relayed));
     assert!(world.relayed.lock().unwrap().is_sorted());
@@ -400,8 +397,7 @@ async fn a_request_that_a_deposed_leader_refuses_goes_to_the_next_one() {
             answers[&id],
             Response::Put(PutResponse {
                 applied: true,
-                version: 1
-            }),
+                version: 1, previous: None, }),
             "it ran here"
         );
     }

@@ -1,7 +1,7 @@
-//! Merges the shards' pages into one sequence in key order.
+//! Merges the shards' pages into one sequence in key order, ascending or descending.
 //!
 //! Every shard has a cursor, which contains the pairs that have been read but not returned, and the
-//! start of the shard's next page. The smallest key in all cursors is the scan's next key, unless a
+//! start of the shard's next page. The earliest key in all cursors is the scan's next key, unless a
 //! cursor is empty although its shard has more pairs. Since keys are distributed by their hash, all
 //! cursors run low at about the same time. One refill can therefore read the next pages of all
 //! shards.
@@ -12,16 +12,20 @@
 //!
 //! | shards | first | second | third |
 //! | --- | --- | --- | --- |
-//! | 1 | 100 | | |
+//! | 1 | 101 | | |
 //! | 8 | 26 | 52 | the rest |
 //! | 400 | 4 | 8 | 16 |
+//!
+//! A scan with a limit reads one more pair than it returns, whose key tells the client where to
+//! continue.
 
-use std::cmp::Reverse;
+use std::cmp::Ordering;
 use std::collections::{BinaryHeap, VecDeque};
 
 use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::ShardScanResult;
+use cirrus_proto::merge::Direction;
 use cirrus_proto::v1::{KeyValuePair, ScanResponse};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -41,6 +45,9 @@ pub(crate) trait PageSource: Sync {
         request: PageRequest,
     ) -> impl Future<Output = Result<ShardScanResult, Failure>> + Send;
 
+    /// Returns the order of the pairs in each page.
+    fn direction(&self) -> Direction;
+
     /// Returns how many pages one refill may read at the same time: at least one.
     fn concurrent_pages(&self) -> usize;
 
@@ -55,6 +62,7 @@ pub(crate) trait PageSource: Sync {
 /// Names the next page of a shard.
 pub(crate) struct PageRequest {
     pub(crate) shard_id: u32,
+    /// The [boundary](Direction) at which the page begins.
     pub(crate) start: Bytes,
     pub(crate) size: PageSize,
     /// Whether the scan has already returned a page.
@@ -73,7 +81,7 @@ pub(crate) struct Merge<S> {
     source: S,
     cursors: Vec<Cursor>,
     /// The first key of every cursor that contains pairs.
-    heads: BinaryHeap<Reverse<(Bytes, usize)>>,
+    heads: BinaryHeap<Head>,
     /// Number of cursors that are empty although their shards have more pairs.
     empty_cursors: usize,
     page: PageSize,
@@ -82,10 +90,31 @@ pub(crate) struct Merge<S> {
     has_returned_page: bool,
 }
 
+/// The first key of a cursor. The key that the scan visits first is the greatest.
+#[derive(PartialEq, Eq)]
+struct Head {
+    key: Bytes,
+    cursor_index: usize,
+    direction: Direction,
+}
+
+impl Ord for Head {
+    fn cmp(&self, other: &Head) -> Ordering {
+        let by_key = self.direction.compare(&other.key, &self.key);
+        by_key.then(other.cursor_index.cmp(&self.cursor_index))
+    }
+}
+
+impl PartialOrd for Head {
+    fn partial_cmp(&self, other: &Head) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
 struct Cursor {
     shard_id: u32,
     pairs: VecDeque<KeyValuePair>,
-    /// The key at which the next page begins. `None` if nothing is left to read.
+    /// The boundary at which the next page begins. `None` if nothing is left to read.
     next_start: Option<Bytes>,
     /// How many pairs it has asked for last; 0 if it has not asked, or has dropped them.
     asked_pairs: usize,
@@ -142,7 +171,7 @@ impl<S: PageSource> Merge<S> {
                 self.refill().await?;
             }
 
-            let Some(&Reverse((_, index))) = self.heads.peek() else {
+            let Some(index) = self.heads.peek().map(|head| head.cursor_index) else {
                 break;
             };
             let size = self.cursors[index].pairs.front().map_or(0, size_of_pair);
@@ -161,8 +190,28 @@ impl<S: PageSource> Merge<S> {
         if pairs.is_empty() {
             return Ok(None);
         }
+
+        let mut response = ScanResponse {
+            pairs,
+            ..ScanResponse::default()
+        };
+        if self.remaining == 0 {
+            response.cursor = self.peek_key().await?.unwrap_or_default();
+        }
         self.has_returned_page = true;
-        Ok(Some(ScanResponse { pairs }))
+        Ok(Some(response))
+    }
+
+    /// Returns the key that would come next without the limit.
+    async fn peek_key(&mut self) -> Result<Option<Bytes>, Failure> {
+        while self.empty_cursors > 0 {
+            self.refill().await?;
+        }
+        // The key is copied, since it would keep its whole page in memory.
+        Ok(self
+            .heads
+            .peek()
+            .map(|head| Bytes::copy_from_slice(&head.key)))
     }
 
     /// Whether it is known, without a further read, that no page follows.
@@ -175,8 +224,7 @@ impl<S: PageSource> Merge<S> {
         self.heads.clear();
         for cursor in &mut self.cursors {
             if let Some(pair) = cursor.pairs.front() {
-                // Copy the key, because it may be a part of the page that is to be dropped.
-                cursor.next_start = Some(Bytes::copy_from_slice(&pair.key));
+                cursor.next_start = Some(self.source.direction().boundary_before(&pair.key));
             }
             cursor.pairs = VecDeque::new();
             cursor.asked_pairs = 0;
@@ -192,7 +240,11 @@ impl<S: PageSource> Merge<S> {
     fn show_head(&mut self, index: usize) {
         let cursor = &self.cursors[index];
         match cursor.pairs.front() {
-            Some(pair) => self.heads.push(Reverse((pair.key.clone(), index))),
+            Some(pair) => self.heads.push(Head {
+                key: pair.key.clone(),
+                cursor_index: index,
+                direction: self.source.direction(),
+            }),
             None if cursor.next_start.is_some() => self.empty_cursors += 1,
             None => {}
         }
@@ -250,7 +302,13 @@ impl<S: PageSource> Merge<S> {
         let cursor = &mut self.cursors[index];
         // The last page has an empty `next_start`. Any other must advance, or the scan never ends.
         let next_start = Some(page.next_start).filter(|next| !next.is_empty());
-        if next_start.is_some() && next_start <= cursor.next_start {
+        if let (Some(next), Some(previous)) = (&next_start, &cursor.next_start)
+            && self
+                .source
+                .direction()
+                .compare_boundaries(next, previous)
+                .is_le()
+        {
             return Err(Failure::internal(format!(
                 "a scan of shard {} stands still",
                 cursor.shard_id
@@ -271,7 +329,7 @@ impl<S: PageSource> Merge<S> {
     /// Returns the pages to read, each with the index of its cursor. Notes their sizes there.
     fn plan_refill(&mut self) -> Vec<(usize, PageRequest)> {
         let shards = self.cursors.len();
-        let wanted = usize::try_from(self.remaining)
+        let wanted = usize::try_from(self.remaining.saturating_add(1))
             .unwrap_or(usize::MAX)
             .min(self.page.pairs);
         let share = generous_share(wanted, shards);
@@ -337,6 +395,7 @@ mod tests {
     #[derive(Default)]
     struct Shards {
         shards: Vec<BTreeMap<Bytes, Bytes>>,
+        reverse: bool,
         pages_read: AtomicUsize,
         pairs_read: AtomicUsize,
     }
@@ -368,6 +427,10 @@ mod tests {
     }
 
     impl PageSource for &Shards {
+        fn direction(&self) -> Direction {
+            Direction::from_reverse(self.reverse)
+        }
+
         fn concurrent_pages(&self) -> usize {
             3
         }
@@ -382,11 +445,18 @@ mod tests {
             self.pages_read.fetch_add(1, Ordering::Relaxed);
             let mut result = ShardScanResult::default();
             let mut bytes = 0;
-            for (key, value) in self.shards[shard_id as usize - 1].range(start..) {
+            let direction = self.direction();
+            let shard = &self.shards[shard_id as usize - 1];
+            let rest = if self.reverse && !start.is_empty() {
+                shard.range(..start)
+            } else {
+                shard.range(start..)
+            };
+            for (key, value) in direction.arrange(rest) {
                 bytes += key.len() + value.len();
                 let full = result.pairs.len() == size.pairs || bytes > size.bytes;
                 if full && !result.pairs.is_empty() {
-                    result.next_start = key.clone();
+                    result.next_start = direction.boundary_before(key);
                     break;
                 }
                 let pair = KeyValuePair {
@@ -436,10 +506,16 @@ mod tests {
             pairs in 1usize..40,
             bytes in 1usize..200,
             is_slow: bool,
+            reverse: bool,
         ) {
-            let shards = Shards::of(&keys, shard_count);
+            let shards = Shards { reverse, ..Shards::of(&keys, shard_count) };
             let pages = merge(&shards, limit, PageSize { pairs, bytes }, is_slow).unwrap();
             let mut expected = shards.sorted_keys();
+            if reverse {
+                expected.reverse();
+            }
+            let cursor = pages.last().map(|page| &page.cursor).filter(|cursor| !cursor.is_empty());
+            prop_assert_eq!(cursor, expected.get(limit as usize).filter(|_| limit > 0));
             if limit > 0 {
                 expected.truncate(limit as usize);
             }
@@ -468,7 +544,7 @@ mod tests {
     #[test]
     fn a_limited_scan_reads_each_shard_once_and_little_more_than_its_share() {
         for (shard_count, limit, pairs_read) in [
-            (1, 100, 100),
+            (1, 100, 101),
             (8, 10, 8 * 7),
             (8, 100, 8 * 26),
             (400, 100, 400 * 4),
@@ -511,6 +587,10 @@ mod tests {
     fn a_shard_that_stands_still_ends_the_scan() {
         struct Stuck;
         impl PageSource for Stuck {
+            fn direction(&self) -> Direction {
+                Direction::Ascending
+            }
+
             fn concurrent_pages(&self) -> usize {
                 1
             }
@@ -535,6 +615,10 @@ mod tests {
     fn a_failed_page_fails_the_scan() {
         struct Failing;
         impl PageSource for Failing {
+            fn direction(&self) -> Direction {
+                Direction::Ascending
+            }
+
             fn concurrent_pages(&self) -> usize {
                 1
             }

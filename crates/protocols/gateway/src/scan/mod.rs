@@ -4,27 +4,27 @@
 //! therefore slows down the scan, and the scan ends if the client disconnects.
 
 mod merge;
-mod range;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_auth::{Action, Resource, needs};
+use cirrus_auth::{Action, Resource};
 use cirrus_evaluator::Claim;
+use cirrus_kv::{KeyRange, check_bound, common_prefix};
 use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_platform::requesters::{self, Requester};
 use cirrus_proto::internal::v1::{Query, ShardScan, ShardScanResult, query, query_result};
+use cirrus_proto::merge::Direction;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{ScanRequest, ScanResponse, SlotRange};
-use cirrus_proto::{Failure, Reason, ShardMap};
-use futures::StreamExt as _;
+use cirrus_proto::{Failure, Reason, ShardMap, feature_level};
+use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
 use self::merge::{Merge, PageRequest, PageSize, PageSource};
-use self::range::KeyRange;
 use crate::context::RequestContext;
 use crate::observation::MethodMetrics;
 use crate::shards::{Shards, check_consistency, mismatched_reply};
@@ -101,7 +101,8 @@ struct ShardPages {
     context: RequestContext,
     map: Arc<ShardMap>,
     prefix: Bytes,
-    end: Bytes,
+    range: KeyRange,
+    direction: Direction,
     /// Empty: the keys of all users.
     user: Bytes,
     keys_only: bool,
@@ -129,6 +130,7 @@ impl Scans {
         metrics: &'static MethodMetrics,
         request: ScanRequest,
     ) -> Result<Messages<ScanResponse>, Failure> {
+        let count_only = request.count_only;
         let merge = self.prepare(context, request)?;
         let (pages, stream) = mpsc::channel(1);
         let span = tracing::debug_span!("request", rpc = context.method);
@@ -136,7 +138,12 @@ impl Scans {
 
         // The scan counts until its task has ended, and its client has taken the last page.
         let permit = Arc::new(permit);
-        let sending = send_pages(merge, pages, ahead, context.tenant, metrics, permit.clone());
+        let tenant = context.tenant;
+        let sending = if count_only {
+            send_count(merge, pages, ahead, tenant, metrics, permit.clone()).left_future()
+        } else {
+            send_pages(merge, pages, ahead, tenant, metrics, permit.clone()).right_future()
+        };
         // The scan's delays are its client's, whose next step may be to delete the keys.
         let sending = requesters::scope(vec![Requester::current()], sending);
         tokio::spawn(sending.instrument(span));
@@ -146,18 +153,36 @@ impl Scans {
         })))
     }
 
+    fn validate(&self, request: &ScanRequest) -> Result<(), Failure> {
+        check_consistency(request.consistency)?;
+        let limits = self.shards.limits();
+        check_bound("start", &request.start, &limits)?;
+        check_bound("end", &request.end, &limits)?;
+        check_bound("prefix", &request.prefix, &limits)?;
+        check_bound("user", &request.user, &limits)?;
+        check_bound("cursor", &request.cursor, &limits)?;
+
+        // A replica of version 0.3 would answer in ascending order.
+        if request.reverse {
+            self.shards
+                .feature_level()
+                .require(feature_level::KEYS_AND_CALLS)?;
+        }
+        Ok(())
+    }
+
     /// Validates, authorizes and counts a scan, and chooses the shards that it reads.
     fn prepare(
         &self,
         context: &RequestContext,
         request: ScanRequest,
     ) -> Result<Merge<ShardPages>, Failure> {
-        check_consistency(request.consistency)?;
+        self.validate(&request)?;
         let limits = &self.shards.limits();
-        let range = KeyRange::of(&request, limits)?;
+        let range = KeyRange::new(&request.start, &request.end, &request.prefix);
 
         let rights = self.shards.rights();
-        let prefix = needs::common_prefix(&range.start, &range.end);
+        let prefix = common_prefix(&range.start, &range.end);
         rights.check(&context.caller, |check| {
             check(Action::Read, Resource::Prefix(prefix))
         })?;
@@ -173,8 +198,16 @@ impl Scans {
             drop(shares.enter_now(claim, &rights.policy())?);
         }
 
+        let direction = Direction::from_reverse(request.reverse);
+        let mut rest = range.clone();
+        if !request.cursor.is_empty() {
+            rest = rest.rest(direction, direction.boundary_before(&request.cursor));
+        }
+        let first_boundary =
+            Bytes::copy_from_slice(direction.first_boundary(&rest.start, rest.end()));
+
         let map = self.shards.router().shard_map()?;
-        let shard_ids = if range.is_empty() {
+        let shard_ids = if rest.is_empty() {
             Vec::new()
         } else if user.is_some() {
             // All keys with this prefix belong to one user, and so to one shard.
@@ -198,15 +231,16 @@ impl Scans {
             },
             map,
             prefix: range.start.slice_ref(prefix),
-            end: range.end,
+            range: rest,
+            direction,
             user: request.user,
-            keys_only: request.keys_only,
+            keys_only: request.keys_only || request.count_only,
             consistency: request.consistency,
         };
         Ok(Merge::new(
             source,
             &shard_ids,
-            &range.start,
+            &first_boundary,
             request.limit,
             page,
         ))
@@ -266,6 +300,48 @@ async fn send_pages(
     }
 }
 
+/// Counts the scan's keys, and sends the total, unless the client leaves first.
+async fn send_count(
+    mut merge: Merge<ShardPages>,
+    responses: mpsc::Sender<Result<ScanResponse, Failure>>,
+    ahead: ReadAhead,
+    tenant: Tenant,
+    metrics: &'static MethodMetrics,
+    _permit: Arc<Permit>,
+) {
+    let observation = metrics.begin();
+    let total = tokio::select! {
+        total = count(&mut merge, &ahead, tenant) => total,
+        () = responses.closed() => return,
+    };
+
+    observation.answer(&total);
+    if let Ok(slot) = responses.reserve().await {
+        slot.send(total);
+    }
+}
+
+async fn count(
+    merge: &mut Merge<ShardPages>,
+    ahead: &ReadAhead,
+    tenant: Tenant,
+) -> Result<ScanResponse, Failure> {
+    let mut total = ScanResponse::default();
+    let mut permit = ahead.acquire(tenant).await;
+    while let Some(page) = merge.next_page().await? {
+        total.count += page.pairs.len() as u64;
+        total.cursor = page.cursor;
+
+        if !merge.is_finished() && ahead.is_scarce(tenant) {
+            // Other scans get their turn between two pages.
+            merge.release();
+            drop(permit);
+            permit = ahead.acquire(tenant).await;
+        }
+    }
+    Ok(total)
+}
+
 impl ShardPages {
     /// Returns the deadline of a page that begins now. Fails if that of the whole scan has passed.
     fn page_deadline(&self) -> Result<Instant, Failure> {
@@ -286,6 +362,10 @@ impl ShardPages {
 }
 
 impl PageSource for ShardPages {
+    fn direction(&self) -> Direction {
+        self.direction
+    }
+
     fn follow_splits(&mut self, failure: Failure) -> Result<Vec<(u32, u32)>, Failure> {
         if !self.shards.router().has_newer_map(&self.map, &failure) {
             return Err(failure);
@@ -317,10 +397,12 @@ impl PageSource for ShardPages {
             return Ok(ShardScanResult::default());
         };
 
+        let rest = self.range.clone().rest(self.direction, request.start);
         let scan = ShardScan {
-            start: request.start,
+            start: rest.start,
             prefix: self.prefix.clone(),
-            end: self.end.clone(),
+            end: rest.end,
+            reverse: self.direction.is_reverse(),
             max_pairs: u32::try_from(request.size.pairs).unwrap_or(u32::MAX),
             max_bytes: u32::try_from(request.size.bytes).unwrap_or(u32::MAX),
             keys_only: self.keys_only,

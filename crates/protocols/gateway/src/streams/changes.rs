@@ -128,6 +128,7 @@ pub(crate) fn metered(subscription: Subscription, meter: Meter) -> Messages<Mete
 struct Watched {
     authorizer: Authorizer,
     caller: Caller,
+    key: Option<Bytes>,
     prefix: Bytes,
     user: Bytes,
     database: Option<SqlDatabase>,
@@ -135,7 +136,9 @@ struct Watched {
 
 impl Watched {
     fn resource(&self) -> Resource<'_> {
-        if let Some(database) = &self.database {
+        if let Some(key) = &self.key {
+            Resource::Key(key)
+        } else if let Some(database) = &self.database {
             Resource::Database(&database.user, &database.dbname)
         } else if self.prefix.is_empty() && !self.user.is_empty() {
             Resource::User(&self.user)
@@ -214,7 +217,7 @@ impl Watchers {
         }
     }
 
-    /// Opens a stream with the changes of a prefix.
+    /// Opens a stream with the changes of a key or a prefix.
     pub(crate) async fn watch(
         &self,
         context: &RequestContext,
@@ -225,11 +228,13 @@ impl Watchers {
             prefix,
             position,
             batch_size,
+            key,
         } = request;
         let request = FollowRequest {
             start: Some(Start::Position(position)),
             prefix,
             batch_size,
+            key,
             ..Default::default()
         };
         let has_databases = false;
@@ -253,6 +258,7 @@ impl Watchers {
         let watched = Watched {
             authorizer: self.authorizer.clone(),
             caller: context.caller.clone(),
+            key: request.key.clone(),
             prefix: request.prefix.clone(),
             user: request.user.clone(),
             database: request.database.clone(),
@@ -310,6 +316,7 @@ impl Watchers {
 /// Gives the request's names their own memory. They stay for as long as the stream does, and as
 /// slices they would keep the whole request in memory.
 fn copy_names(request: &mut FollowRequest) {
+    request.key = request.key.as_deref().map(Bytes::copy_from_slice);
     request.prefix = Bytes::copy_from_slice(&request.prefix);
     request.user = Bytes::copy_from_slice(&request.user);
     if let Some(database) = &mut request.database {

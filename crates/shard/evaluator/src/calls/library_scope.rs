@@ -122,7 +122,7 @@ impl KeyScope for LibraryScope<'_> {
             // The range belongs to one user, who is out of the call's reach.
             Reach::Users(_) => only_user.is_some(),
             // The library has only the default role.
-            Reach::Cluster => !self.policy.has_granted(self.library),
+            Reach::Shard | Reach::Cluster => !self.policy.has_granted(self.library),
         };
         if needs_prefix_right {
             self.require(Action::Read, &Resource::Prefix(start))?;

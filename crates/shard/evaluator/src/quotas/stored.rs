@@ -12,6 +12,7 @@ use cirrus_auth::Policy;
 use cirrus_encryption::plain_bytes;
 use cirrus_kv::{Savepoint, Transaction};
 use cirrus_proto::cipher::is_sealed;
+use cirrus_proto::merge::Direction;
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Shard;
 use parking_lot::{Mutex, MutexGuard};
@@ -99,6 +100,7 @@ impl StoredBytes {
         };
         snapshot
             .scan(
+                Direction::Ascending,
                 Table::Objects,
                 &[UNUSED_SETS],
                 Some(&[UNUSED_SETS + 1]),

@@ -13,6 +13,7 @@ use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Table, reply};
 use cirrus_proto::limits::Limits;
+use cirrus_proto::merge::Direction;
 use cirrus_replication::{OwnedSnapshot, Shard, ShardClock};
 use cirrus_storage::ShardState;
 use tokio::time::Instant;
@@ -134,7 +135,14 @@ impl View for WithoutScans<'_> {
         self.0.get(table, key)
     }
 
-    fn scan(&self, _: Table, _: &[u8], _: Option<&[u8]>, _: Visit<'_>) -> Result<(), ViewError> {
+    fn scan_in(
+        &self,
+        _: Direction,
+        _: Table,
+        _: &[u8],
+        _: Option<&[u8]>,
+        _: Visit<'_>,
+    ) -> Result<(), ViewError> {
         Err(ViewError("only the executor scans for Redis".to_owned()))
     }
 }

@@ -9,7 +9,7 @@ use std::cell::Cell;
 use std::ops::ControlFlow;
 
 use cirrus_proto::internal::v1::Table;
-use cirrus_proto::merge::Visit;
+use cirrus_proto::merge::{Direction, Visit};
 
 use super::ShardState;
 use super::scan::merge_layers;
@@ -63,6 +63,7 @@ impl ShardState {
     /// Like [`Self::scan`].
     pub fn scan_briefly(
         &self,
+        direction: Direction,
         table: Table,
         start: &[u8],
         end: Option<&[u8]>,
@@ -76,7 +77,7 @@ impl ShardState {
             return Ok(Coverage::GaveUp);
         };
 
-        for (part_start, part_end) in buffered.empty_ranges.remainder(start, end) {
+        for (part_start, part_end) in buffered.empty_ranges.remainder(direction, start, end) {
             if !budget.try_spend(SEEK_STEPS, 0) {
                 break;
             }
@@ -84,7 +85,7 @@ impl ShardState {
             let scan_store = |visit: Visit<'_>| -> Result<(), StorageError> {
                 let coverage = live
                     .store
-                    .scan_in_memory(name, part_start, part_end, visit)?;
+                    .scan_in_memory(direction, name, part_start, part_end, visit)?;
                 if coverage == Coverage::GaveUp {
                     // This keeps the remaining changes of the buffers from being visited.
                     budget.is_exceeded.set(true);
@@ -103,6 +104,7 @@ impl ShardState {
             };
 
             live.watch(merge_layers(
+                direction,
                 &buffered.layers,
                 part_start,
                 part_end,

@@ -13,7 +13,11 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
+use cirrus_proto::merge::Direction;
+use either::Either;
 use rpds::RedBlackTreeMapSync;
+
+use super::store::NoteRange;
 
 /// A scan notes a range if it has stepped over this many tombstones in a row. That takes about as
 /// long as a jump.
@@ -68,11 +72,68 @@ pub(super) fn successor(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }
 
-/// Like [`successor`], but reuses the memory of `target`.
-pub(super) fn set_to_successor(target: &mut Vec<u8>, key: &[u8]) {
-    target.clear();
-    target.extend_from_slice(key);
-    target.push(0);
+/// The part of a range that a scan has not passed yet.
+pub(super) struct Unvisited<'k> {
+    direction: Direction,
+    start: &'k [u8],
+    end: Option<&'k [u8]>,
+    /// Replaces `start` or `end` once a key was visited.
+    boundary: Option<Vec<u8>>,
+}
+
+impl<'k> Unvisited<'k> {
+    pub(super) fn new(direction: Direction, start: &'k [u8], end: Option<&'k [u8]>) -> Self {
+        Unvisited {
+            direction,
+            start,
+            end,
+            boundary: None,
+        }
+    }
+
+    pub(super) fn start(&self) -> &[u8] {
+        match (self.direction, &self.boundary) {
+            (Direction::Ascending, Some(boundary)) => boundary,
+            _ => self.start,
+        }
+    }
+
+    pub(super) fn end(&self) -> Option<&[u8]> {
+        match (self.direction, &self.boundary) {
+            (Direction::Descending, Some(boundary)) => Some(boundary),
+            _ => self.end,
+        }
+    }
+
+    pub(super) fn is_whole_range(&self) -> bool {
+        self.boundary.is_none()
+    }
+
+    /// Notes that the scan has visited a key.
+    pub(super) fn pass(&mut self, key: &[u8]) {
+        let boundary = self.boundary.get_or_insert_default();
+        boundary.clear();
+        boundary.extend_from_slice(key);
+        if self.direction == Direction::Ascending {
+            boundary.push(0);
+        }
+    }
+
+    /// Reports the part up to the scan's next key as empty. Without a next key, all of it is.
+    pub(super) fn report_gap(
+        &self,
+        next_key: Option<&[u8]>,
+        tombstones: usize,
+        note_empty: &NoteRange<'_>,
+    ) {
+        match (next_key, self.direction) {
+            (None, _) => note_empty(self.start(), self.end(), tombstones),
+            (Some(key), Direction::Ascending) => note_empty(self.start(), Some(key), tombstones),
+            (Some(key), Direction::Descending) => {
+                note_empty(&successor(key), self.end(), tombstones)
+            }
+        }
+    }
 }
 
 /// Whether `key` comes before the end of a range. `None` stands for the end of the table.
@@ -233,6 +294,46 @@ impl EmptyRanges {
     /// Returns the parts of `[start, end)` that may have keys, in order.
     pub(super) fn remainder<'k>(
         &'k self,
+        direction: Direction,
+        start: &'k [u8],
+        end: Option<&'k [u8]>,
+    ) -> impl Iterator<Item = (&'k [u8], Option<&'k [u8]>)> {
+        match direction {
+            Direction::Ascending => Either::Left(self.ascending_remainder(start, end)),
+            Direction::Descending => Either::Right(self.descending_remainder(start, end)),
+        }
+    }
+
+    fn descending_remainder<'k>(
+        &'k self,
+        start: &'k [u8],
+        end: Option<&'k [u8]>,
+    ) -> impl Iterator<Item = (&'k [u8], Option<&'k [u8]>)> {
+        let mut empty_ranges = self.ranges.range::<[u8], _>(bounds(&[], end)).rev();
+
+        // Each part reaches from the start of one empty range down to the end of the previous one.
+        let mut next_end = end;
+        std::iter::from_fn(move || {
+            while is_before(start, next_end) {
+                let part_end = next_end;
+                let Some((empty_start, empty)) = empty_ranges.next() else {
+                    next_end = Some(start);
+                    return Some((start, part_end));
+                };
+
+                next_end = Some(&empty_start[..]);
+                if let Some(empty_end) = empty.end.as_deref()
+                    && is_before(empty_end, part_end)
+                {
+                    return Some((empty_end.max(start), part_end));
+                }
+            }
+            None
+        })
+    }
+
+    fn ascending_remainder<'k>(
+        &'k self,
         start: &'k [u8],
         end: Option<&'k [u8]>,
     ) -> impl Iterator<Item = (&'k [u8], Option<&'k [u8]>)> {
@@ -273,7 +374,11 @@ mod tests {
     fn is_read(ranges: &EmptyRanges, (start, end): (u8, Option<u8>), key: u8) -> bool {
         let start = [start];
         let end = end.map(|end| [end]);
-        let mut parts = ranges.remainder(&start, end.as_ref().map(|end| &end[..]));
+        let mut parts = ranges.remainder(
+            Direction::Ascending,
+            &start,
+            end.as_ref().map(|end| &end[..]),
+        );
         parts.any(|(from, to)| from <= &[key][..] && is_before(&[key], to))
     }
 
@@ -319,11 +424,20 @@ mod tests {
         }
         assert_eq!(
             ranges
-                .remainder(&19_998_u32.to_be_bytes(), Some(&19_999_u32.to_be_bytes()))
+                .remainder(
+                    Direction::Ascending,
+                    &19_998_u32.to_be_bytes(),
+                    Some(&19_999_u32.to_be_bytes())
+                )
                 .count(),
             0
         );
-        assert_eq!(ranges.remainder(b"queue/0", Some(b"queue/9")).count(), 0);
+        assert_eq!(
+            ranges
+                .remainder(Direction::Ascending, b"queue/0", Some(b"queue/9"))
+                .count(),
+            0
+        );
         ranges.insert(b"", None, 1);
         (0..1000_u32).for_each(|number| ranges.exclude(&number.reverse_bits().to_be_bytes()));
         assert!(ranges.ranges.size() <= 1 << CUTS_MAX);

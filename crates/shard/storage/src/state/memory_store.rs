@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use cirrus_platform::Disk;
 use cirrus_proto::internal::v1::{Effect, Proposal, effect};
+use cirrus_proto::merge::Direction;
 use parking_lot::RwLock;
 use prost::Message as _;
 
@@ -100,12 +101,14 @@ impl Store for MemoryStore {
 
     fn scan_in_memory(
         &self,
+        direction: Direction,
         table: &str,
         start: &[u8],
         end: Option<&[u8]>,
         visit: &mut Visit<'_>,
     ) -> Result<Coverage, StorageError> {
         let scan = StoreScan {
+            direction,
             table,
             start,
             end,
@@ -241,10 +244,14 @@ impl StoreSnapshot for Snapshot {
         let Snapshot(tables) = self;
         let table = &tables[position_of(scan.table)?];
         let range = bounds(scan.start, scan.end);
-        let first_unreadable = table.unreadable.range::<[u8], _>(range).next();
+        let direction = scan.direction;
+        let first_unreadable = direction
+            .arrange(table.unreadable.range::<[u8], _>(range))
+            .next();
 
-        for (key, value) in table.values.range::<[u8], _>(range) {
-            if first_unreadable.is_some_and(|unreadable| key >= unreadable) {
+        for (key, value) in direction.arrange(table.values.range::<[u8], _>(range)) {
+            if first_unreadable.is_some_and(|unreadable| direction.compare(key, unreadable).is_ge())
+            {
                 break;
             }
             if visit(key, value).is_break() {

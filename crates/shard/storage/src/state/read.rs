@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cirrus_proto::cipher::Cipher;
 use cirrus_proto::internal::v1::Table;
+use cirrus_proto::merge::Direction;
 
 use super::recent::{BufferedApplied, BufferedTable};
 use super::scan::TableScan;
@@ -58,7 +59,7 @@ impl ShardState {
         }
     }
 
-    /// Visits the key-value pairs with `start` <= key < `end` in byte order, until `visit` returns
+    /// Visits the key-value pairs with `start` <= key < `end` in order, until `visit` returns
     /// `Break`. Without an `end`, the scan goes up to the last key. It sees a consistent snapshot,
     /// and writes nothing. A run of deleted keys costs time only once.
     ///
@@ -66,6 +67,7 @@ impl ShardState {
     /// `Damaged`, `Failed`; `Refused` if `table` is `Unspecified`.
     pub fn scan(
         &self,
+        direction: Direction,
         table: Table,
         start: &[u8],
         end: Option<&[u8]>,
@@ -82,7 +84,7 @@ impl ShardState {
             recent: &live.recent,
             fills_cache: true,
         };
-        live.watch(scan.run(start, end, visit))
+        live.watch(scan.run(direction, start, end, visit))
     }
 
     /// Keeps the current state open, so that consistent snapshots of it can be taken with
@@ -157,12 +159,14 @@ impl StateSnapshot<'_> {
     /// The same as for [`ShardState::scan`].
     pub fn scan(
         &self,
+        direction: Direction,
         table: Table,
         start: &[u8],
         end: Option<&[u8]>,
         visit: &mut Visit<'_>,
     ) -> Result<(), StorageError> {
-        self.live.watch(self.table(table)?.run(start, end, visit))
+        self.live
+            .watch(self.table(table)?.run(direction, start, end, visit))
     }
 
     /// Visits a table's pairs from `start` on, without filling the cache. This suits a reader of
@@ -180,7 +184,8 @@ impl StateSnapshot<'_> {
             fills_cache: false,
             ..self.table(table)?
         };
-        self.live.watch(scan.run(start, None, visit))
+        self.live
+            .watch(scan.run(Direction::Ascending, start, None, visit))
     }
 
     /// Returns the applied id and the membership of this snapshot.

@@ -495,7 +495,7 @@ mod tests {
             let table = recent.freeze(|buffers| buffers.table(Table::Data));
             table
                 .empty_ranges
-                .remainder(b"a", Some(b"z"))
+                .remainder(cirrus_proto::merge::Direction::Ascending, b"a", Some(b"z"))
                 .map(|(start, _)| start.to_vec())
                 .collect::<Vec<_>>()
         };

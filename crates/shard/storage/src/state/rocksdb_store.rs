@@ -8,13 +8,14 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use cirrus_proto::merge::Direction;
 use prost::Message as _;
 use rocksdb::{
     BlockBasedOptions, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRawIterator,
     ErrorKind, FlushOptions, Options, ReadOptions, ReadTier, WriteBatch, WriteOptions,
 };
 
-use super::empty_ranges::{TOMBSTONES_MAX, set_to_successor, successor};
+use super::empty_ranges::{TOMBSTONES_MAX, Unvisited, successor};
 use super::recent::Buffer;
 use super::store::{Compactions, Coverage, InMemory, Store, StoreScan, StoreSnapshot, applied};
 use super::tables::{
@@ -177,7 +178,8 @@ impl RocksDbStore {
             };
             let mut iterator = db.raw_iterator_cf(column_family(&db, table)?);
             iterator.seek_to_first();
-            visit_all(iterator, &mut count).map_err(StorageError::blocks("scan the state"))?;
+            visit_all(iterator, Direction::Ascending, &mut count)
+                .map_err(StorageError::blocks("scan the state"))?;
         }
 
         let position = applied(|table, key| get(&db, table, key, &ReadOptions::default()))?;
@@ -232,6 +234,7 @@ impl Store for RocksDbStore {
 
     fn scan_in_memory(
         &self,
+        direction: Direction,
         table: &str,
         start: &[u8],
         end: Option<&[u8]>,
@@ -246,14 +249,10 @@ impl Store for RocksDbStore {
         let mut options = ReadOptions::default();
         options.set_read_tier(ReadTier::BlockCache);
         options.set_max_skippable_internal_keys(TOMBSTONES_MAX as u64);
-        if let Some(end) = end {
-            options.set_iterate_upper_bound(end);
-        }
 
         let family = column_family(&self.db, table)?;
-        let mut iterator = self.db.raw_iterator_cf_opt(family, options);
-        iterator.seek(start);
-        match visit_all(iterator, visit) {
+        let iterator = seek(&self.db, family, options, direction, start, end);
+        match visit_all(iterator, direction, visit) {
             Ok(()) => Ok(Coverage::Complete),
             Err(error) if error.kind() == ErrorKind::Incomplete => Ok(Coverage::GaveUp),
             Err(error) => Err(StorageError::blocks("scan the state")(error)),
@@ -370,39 +369,36 @@ impl StoreSnapshot for Snapshot<'_> {
 
         let db = &self.store.db;
         let table = column_family(db, scan.table)?;
-        let seek = |start: &[u8], skipped_max: usize| {
-            let mut options = self.options();
-            options.fill_cache(scan.fills_cache);
-            options.set_max_skippable_internal_keys(skipped_max as u64);
-            if let Some(end) = scan.end {
-                // Set a bound instead of checking keys in the loop, so that RocksDB does not step
-                // over tombstones after the bound.
-                options.set_iterate_upper_bound(end);
-            }
-            let mut iterator = db.raw_iterator_cf_opt(table, options);
-            iterator.seek(start);
-            iterator
-        };
 
         // The scan reports long runs of tombstones, so that later scans can skip them. RocksDB does
         // not count them for us, but it fails with `Incomplete` after skipping `skipped_max` of
         // them. The scan then resumes after the last visited key with a higher limit. The last
         // limit that was exceeded is a lower bound on their number.
-        let mut unseen = scan.start.to_vec();
+        let direction = scan.direction;
+        let mut unvisited = Unvisited::new(direction, scan.start, scan.end);
         let mut tombstones_min = 0;
         loop {
             let skipped_max = TOMBSTONES_MAX.max(tombstones_min * TOMBSTONES_STEP);
-            let iterator = seek(&unseen, skipped_max);
+            let mut options = self.options();
+            options.fill_cache(scan.fills_cache);
+            options.set_max_skippable_internal_keys(skipped_max as u64);
+            let iterator = seek(
+                db,
+                table,
+                options,
+                direction,
+                unvisited.start(),
+                unvisited.end(),
+            );
 
             let has_given_up_before = tombstones_min > 0;
             if has_given_up_before && iterator.status().is_ok() {
                 // This seek has got past the tombstones.
-                let empty_end = iterator.key().or(scan.end);
-                (scan.note_empty)(&unseen, empty_end, tombstones_min);
+                unvisited.report_gap(iterator.key(), tombstones_min, scan.note_empty);
             }
 
-            let scanned = visit_all(iterator, &mut |key, value| {
-                set_to_successor(&mut unseen, key);
+            let scanned = visit_all(iterator, direction, &mut |key, value| {
+                unvisited.pass(key);
                 visit(key, value)
             });
             match scanned {
@@ -456,12 +452,45 @@ fn get(
     Ok(value.map(|value| Bytes::copy_from_slice(&value)))
 }
 
-fn visit_all(mut iterator: DBRawIterator<'_>, visit: &mut Visit<'_>) -> Result<(), rocksdb::Error> {
+/// Returns an iterator at the first key that a scan of `start <= key < end` visits.
+fn seek<'d>(
+    db: &'d DB,
+    family: &ColumnFamily,
+    mut options: ReadOptions,
+    direction: Direction,
+    start: &[u8],
+    end: Option<&[u8]>,
+) -> DBRawIterator<'d> {
+    // Set bounds instead of checking keys in the loop, so that RocksDB does not step over
+    // tombstones outside the range.
+    if let Some(end) = end {
+        options.set_iterate_upper_bound(end);
+    }
+    if direction == Direction::Descending {
+        options.set_iterate_lower_bound(start);
+    }
+
+    let mut iterator = db.raw_iterator_cf_opt(family, options);
+    match direction {
+        Direction::Ascending => iterator.seek(start),
+        Direction::Descending => iterator.seek_to_last(),
+    }
+    iterator
+}
+
+fn visit_all(
+    mut iterator: DBRawIterator<'_>,
+    direction: Direction,
+    visit: &mut Visit<'_>,
+) -> Result<(), rocksdb::Error> {
     while let Some((key, value)) = iterator.item() {
         if visit(key, value).is_break() {
             return Ok(());
         }
-        iterator.next();
+        match direction {
+            Direction::Ascending => iterator.next(),
+            Direction::Descending => iterator.prev(),
+        }
     }
     iterator.status()
 }

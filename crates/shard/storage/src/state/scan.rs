@@ -5,9 +5,9 @@ use std::cell::Cell;
 use std::ops::ControlFlow;
 
 use cirrus_proto::internal::v1::Table;
-use cirrus_proto::merge::{Visit, scan_merged};
+use cirrus_proto::merge::{Direction, Visit, scan_merged};
 
-use super::empty_ranges::{TOMBSTONES_MAX, bounds, set_to_successor};
+use super::empty_ranges::{TOMBSTONES_MAX, Unvisited, bounds};
 use super::recent::{BufferedTable, Recent, SortedChanges};
 use super::store::{StoreScan, StoreSnapshot};
 use super::tables::table_name;
@@ -28,6 +28,7 @@ impl TableScan<'_> {
     /// Visits the pairs with `start <= key < end`, until `visit` returns `Break`.
     pub(super) fn run(
         &self,
+        direction: Direction,
         start: &[u8],
         end: Option<&[u8]>,
         visit: Visit<'_>,
@@ -38,8 +39,9 @@ impl TableScan<'_> {
                 .note_empty(self.table, self.buffered.epoch, start, end, tombstones);
         };
 
-        for (part_start, part_end) in self.buffered.empty_ranges.remainder(start, end) {
+        for (part_start, part_end) in self.buffered.empty_ranges.remainder(direction, start, end) {
             let scan = StoreScan {
+                direction,
                 table,
                 start: part_start,
                 end: part_end,
@@ -47,16 +49,16 @@ impl TableScan<'_> {
                 note_empty: &note_empty,
             };
 
-            // The buffers' tombstones since the last visited key, and the first key after that one.
+            // The buffers' tombstones since the last visited key.
             let tombstones = Cell::new(0);
-            let mut unseen = part_start.to_vec();
+            let mut unvisited = Unvisited::new(direction, part_start, part_end);
             let mut flow = ControlFlow::Continue(());
             let mut visit_and_note = |key: &[u8], value: &[u8]| {
                 let skipped = tombstones.take();
                 if skipped >= TOMBSTONES_MAX {
-                    note_empty(&unseen, Some(key), skipped);
+                    unvisited.report_gap(Some(key), skipped, &note_empty);
                 }
-                set_to_successor(&mut unseen, key);
+                unvisited.pass(key);
                 flow = visit(key, value);
                 flow
             };
@@ -65,6 +67,7 @@ impl TableScan<'_> {
                 true
             };
             merge_layers(
+                direction,
                 &self.buffered.layers,
                 part_start,
                 part_end,
@@ -78,10 +81,10 @@ impl TableScan<'_> {
 
             // Record the rest of this part as empty if it has many tombstones. Also do so if the
             // whole part has no key and lies between two empty ranges, which joins them.
-            let found_no_key = unseen == part_start;
+            let found_no_key = unvisited.is_whole_range();
             let is_between_empty_ranges = part_end != end && part_start != start;
             if tombstones.get() >= TOMBSTONES_MAX || (found_no_key && is_between_empty_ranges) {
-                note_empty(&unseen, part_end, tombstones.get());
+                unvisited.report_gap(None, tombstones.get(), &note_empty);
             }
         }
         Ok(())
@@ -95,6 +98,7 @@ type ScanOfStore<'s> = dyn Fn(Visit<'_>) -> Result<(), StorageError> + 's;
 /// the newest. Calls `pass_deletion` for each of the layers' deletions. If that returns false, the
 /// rest of the layer is left out.
 pub(super) fn merge_layers(
+    direction: Direction,
     layers: &[Option<SortedChanges>],
     start: &[u8],
     end: Option<&[u8]>,
@@ -106,12 +110,23 @@ pub(super) fn merge_layers(
         return scan_store(visit);
     };
 
-    let changes = newest
-        .range::<[u8], _>(bounds(start, end))
+    let changes = direction
+        .arrange(newest.range::<[u8], _>(bounds(start, end)))
         .take_while(|(_, change)| change.is_some() || pass_deletion())
         .map(|(key, change)| (&key[..], change.as_deref()));
     scan_merged(
-        |visit| merge_layers(older, start, end, scan_store, pass_deletion, visit),
+        direction,
+        |visit| {
+            merge_layers(
+                direction,
+                older,
+                start,
+                end,
+                scan_store,
+                pass_deletion,
+                visit,
+            )
+        },
         changes,
         visit,
     )

@@ -12,6 +12,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use cirrus_platform::Disk;
 use cirrus_proto::internal::v1::{ScrubPass, ScrubProgress};
+use cirrus_proto::merge::Direction;
 
 use super::store::{Compactions, Store, StoreScan};
 use super::tables::NAMES;
@@ -164,6 +165,7 @@ fn read_on(store: &dyn Store, pass: &mut ScrubPass, bytes_max: u64) -> Result<u6
     let mut bytes = 0;
     while let Some(table) = NAMES.get(pass.finished_tables as usize) {
         let scan = StoreScan {
+            direction: Direction::Ascending,
             table,
             start: &pass.next_key,
             end: None,

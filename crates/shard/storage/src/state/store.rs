@@ -4,6 +4,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{LogId, StoredMembership};
+use cirrus_proto::merge::Direction;
 use prost::Message;
 
 use super::recent::Buffer;
@@ -22,11 +23,12 @@ pub(super) trait Store: Send + Sync {
     /// Returns the newest value of a key if that needs no access to the disk.
     fn get_in_memory(&self, table: &str, key: &[u8]) -> Result<InMemory, StorageError>;
 
-    /// Visits the newest pairs with `start <= key < end` in byte order, until `visit` returns
+    /// Visits the newest pairs with `start <= key < end` in order, until `visit` returns
     /// `Break`. Gives up where it would need the disk, or meets a long run of tombstones. The range
     /// is not empty.
     fn scan_in_memory(
         &self,
+        direction: Direction,
         table: &str,
         start: &[u8],
         end: Option<&[u8]>,
@@ -103,7 +105,7 @@ pub enum Coverage {
 pub(super) trait StoreSnapshot: Send + Sync {
     fn get(&self, table: &str, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
-    /// Visits keys and values in byte order, until `visit` returns `Break`.
+    /// Visits keys and values in order, until `visit` returns `Break`.
     fn scan(&self, scan: &StoreScan<'_>, visit: &mut Visit<'_>) -> Result<(), StorageError>;
 }
 
@@ -112,6 +114,7 @@ pub(super) type NoteRange<'s> = dyn Fn(&[u8], Option<&[u8]>, usize) + 's;
 
 /// A scan of the keys with `start <= key < end`. The range is not empty.
 pub(super) struct StoreScan<'s> {
+    pub(super) direction: Direction,
     pub(super) table: &'s str,
     pub(super) start: &'s [u8],
     pub(super) end: Option<&'s [u8]>,

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{Effect, MemberNode, Membership, StoredMembership, Table};
+use cirrus_proto::merge::Direction;
 use cirrus_storage::{ApplyBatch, Checkpoint, InMemory, ShardState, StorageError};
 
 use crate::fixture::*;
@@ -14,10 +15,16 @@ type Pairs = Vec<(Bytes, Bytes)>;
 fn scan(state: &ShardState, table: Table, start: &[u8], end: Option<&[u8]>) -> Pairs {
     let mut pairs = Pairs::new();
     state
-        .scan(table, start, end, &mut |key, value| {
-            pairs.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-            ControlFlow::Continue(())
-        })
+        .scan(
+            Direction::Ascending,
+            table,
+            start,
+            end,
+            &mut |key, value| {
+                pairs.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+                ControlFlow::Continue(())
+            },
+        )
         .unwrap();
     pairs
 }
@@ -123,7 +130,7 @@ fn a_scan_gives_the_range_in_byte_order_until_told_to_stop() {
         assert!(scan(&state, Table::Expiry, b"", None).is_empty());
         let mut visited = 0;
         state
-            .scan(Table::Data, b"", None, &mut |_, _| {
+            .scan(Direction::Ascending, Table::Data, b"", None, &mut |_, _| {
                 visited += 1;
                 if visited == 2 {
                     ControlFlow::Break(())
@@ -156,7 +163,7 @@ fn a_snapshot_does_not_see_what_comes_later() {
     assert_eq!(snapshot.applied().unwrap().log_id, Some(id(1, 1)));
     let mut seen = 0;
     snapshot
-        .scan(Table::Data, b"", None, &mut |_, _| {
+        .scan(Direction::Ascending, Table::Data, b"", None, &mut |_, _| {
             seen += 1;
             ControlFlow::Continue(())
         })

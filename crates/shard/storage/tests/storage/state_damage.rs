@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use cirrus_proto::internal::v1::Table;
+use cirrus_proto::merge::Direction;
 use cirrus_storage::{Checkpoint, ShardState, SharedResources, StorageConfig, StorageError};
 
 use crate::fixture::*;
@@ -165,7 +166,9 @@ fn scans_of_a_state_without_compactions_take_no_more_descriptors_than_it_can_bor
         state.flush().unwrap();
     };
     let scan = |state: &ShardState, table| {
-        state.scan(table, b"later", None, &mut |_, _| ControlFlow::Continue(()))
+        state.scan(Direction::Ascending, table, b"later", None, &mut |_, _| {
+            ControlFlow::Continue(())
+        })
     };
 
     (2..=15).for_each(add_file);

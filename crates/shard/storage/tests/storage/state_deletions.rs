@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
 
 use cirrus_proto::internal::v1::Table;
+use cirrus_proto::merge::Direction;
 use cirrus_storage::{
     Coverage, ScanBudget, ShardState, SharedResources, StorageConfig, StorageError, Visit,
 };
@@ -39,6 +40,7 @@ fn first(
 /// Returns the first `most` pairs of a brief scan whose budget is `pairs`; `None` if it gives up.
 fn first_briefly(
     state: &ShardState,
+    direction: Direction,
     range: Range<u32>,
     most: usize,
     pairs: usize,
@@ -49,7 +51,8 @@ fn first_briefly(
 
     let mut coverage = Coverage::GaveUp;
     let found = first(most, |visit| {
-        coverage = state.scan_briefly(Table::Data, &start, Some(&end), &budget, visit)?;
+        coverage =
+            state.scan_briefly(direction, Table::Data, &start, Some(&end), &budget, visit)?;
         Ok(())
     });
     (coverage == Coverage::Complete).then_some(found)
@@ -59,10 +62,12 @@ fn first_briefly(
 fn a_brief_scan_leaves_all_slow_work_to_an_ordinary_one() {
     let directory = scratch();
     let state = ShardState::open(directory.path(), &resources()).unwrap();
-    let brief = || first_briefly(&state, 0..1000, 10, 20);
+    let brief = || first_briefly(&state, Direction::Ascending, 0..1000, 10, 20);
     let check_is_brief_after_ordinary_scan = |obstacle: &str| {
         assert_eq!(brief(), None, "{obstacle}");
-        let found = first(10, |visit| state.scan(Table::Data, b"", None, visit));
+        let found = first(10, |visit| {
+            state.scan(Direction::Ascending, Table::Data, b"", None, visit)
+        });
         assert_eq!(brief(), Some(found), "{obstacle}");
     };
 
@@ -84,7 +89,9 @@ fn a_brief_scan_leaves_all_slow_work_to_an_ordinary_one() {
     state.flush().unwrap();
     assert_eq!(brief(), None, "blocks that are not cached");
     eventually(|| {
-        let found = first(10, |visit| state.scan(Table::Data, b"", None, visit));
+        let found = first(10, |visit| {
+            state.scan(Direction::Ascending, Table::Data, b"", None, visit)
+        });
         brief() == Some(found)
     });
 }
@@ -98,7 +105,14 @@ fn brief_scans_share_their_budget_of_pairs_and_bytes() {
     state.apply(&batch(1, puts.collect())).unwrap();
     let scan = |budget: &ScanBudget| {
         let mut visit = |_: &[u8], _: &[u8]| ControlFlow::Continue(());
-        let scanned = state.scan_briefly(Table::Data, b"", None, budget, &mut visit);
+        let scanned = state.scan_briefly(
+            Direction::Ascending,
+            Table::Data,
+            b"",
+            None,
+            budget,
+            &mut visit,
+        );
         scanned.unwrap()
     };
 
@@ -137,7 +151,14 @@ fn the_first_job_of_a_queue_is_found_without_stepping_over_the_earlier_ones() {
                 ))
                 .unwrap();
             assert_eq!(
-                first(1, |visit| state.scan(Table::Data, b"", None, visit))[0].0,
+                first(1, |visit| state.scan(
+                    Direction::Ascending,
+                    Table::Data,
+                    b"",
+                    None,
+                    visit
+                ))[0]
+                    .0,
                 job(number)
             );
             state
@@ -170,7 +191,13 @@ fn urgent_jobs_do_not_bring_back_the_cost_of_earlier_deletions() {
     state.write_back().unwrap();
     let scan = || {
         assert_eq!(
-            first(1, |visit| state.scan(Table::Data, b"", None, visit)),
+            first(1, |visit| state.scan(
+                Direction::Ascending,
+                Table::Data,
+                b"",
+                None,
+                visit
+            )),
             []
         )
     };
@@ -206,7 +233,7 @@ fn urgent_jobs_do_not_bring_back_the_cost_of_earlier_deletions() {
 enum Step {
     Put(Range<u32>),
     Delete(Range<u32>),
-    Scan(Range<u32>, usize),
+    Scan(Range<u32>, usize, Direction),
     WriteBack,
     Flush,
     /// Replaces the snapshot that each scan also reads.
@@ -219,7 +246,8 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         4 => prop_oneof![range(1), range(80)].prop_map(Step::Put),
         3 => range(200).prop_map(Step::Delete),
-        6 => (range(400), prop_oneof![Just(1), Just(usize::MAX)]).prop_map(|(range, most)| Step::Scan(range, most)),
+        8 => (range(400), prop_oneof![Just(1), Just(usize::MAX)], any::<bool>())
+            .prop_map(|(range, most, reverse)| Step::Scan(range, most, Direction::from_reverse(reverse))),
         2 => Just(Step::WriteBack),
         1 => Just(Step::Flush),
         1 => Just(Step::Snapshot),
@@ -236,7 +264,7 @@ proptest! {
         let mut model = Model::new();
         let pinned = state.pin();
         let mut earlier = (pinned.snapshot(), Model::new());
-        for (index, step) in (1_u64..).zip(steps.into_iter().chain([Step::Scan(0..1000, usize::MAX)])) {
+        for (index, step) in (1_u64..).zip(steps.into_iter().chain([Step::Scan(0..1000, usize::MAX, Direction::Ascending)])) {
             match step {
                 Step::Put(range) => {
                     let value = index.to_be_bytes().to_vec();
@@ -247,21 +275,21 @@ proptest! {
                     range.clone().for_each(|number| drop(model.remove(&key(number))));
                     state.apply(&batch(index, range.map(|at| delete(Table::Data, key(at))).collect())).unwrap();
                 }
-                Step::Scan(range, most) => {
+                Step::Scan(range, most, direction) => {
                     let start = key(range.start);
                     let end = key(range.end);
                     let of = |model: &Model| -> Vec<_> {
-                        model.range(start.clone()..end.clone()).take(most).map(|(k, v)| (k.clone(), v.clone())).collect()
+                        direction.arrange(model.range(start.clone()..end.clone())).take(most).map(|(k, v)| (k.clone(), v.clone())).collect()
                     };
                     // A brief scan may give up, but it never gives another answer.
                     for budget in [3, 60, 10_000] {
-                        if let Some(found) = first_briefly(&state, range.clone(), most, budget) {
+                        if let Some(found) = first_briefly(&state, direction, range.clone(), most, budget) {
                             prop_assert_eq!(found, of(&model));
                         }
                     }
-                    let then = first(most, |visit| earlier.0.scan(Table::Data, &start, Some(&end), visit));
+                    let then = first(most, |visit| earlier.0.scan(direction, Table::Data, &start, Some(&end), visit));
                     prop_assert_eq!(then, of(&earlier.1));
-                    prop_assert_eq!(first(most, |visit| state.scan(Table::Data, &start, Some(&end), visit)), of(&model));
+                    prop_assert_eq!(first(most, |visit| state.scan(direction, Table::Data, &start, Some(&end), visit)), of(&model));
                 }
                 Step::WriteBack => state.write_back().unwrap(),
                 Step::Flush => state.flush().unwrap(),

@@ -6,6 +6,7 @@ use std::ops::ControlFlow;
 use std::path::Path;
 
 use cirrus_proto::internal::v1::{Effect, StoredMembership, Table};
+use cirrus_proto::merge::Direction;
 use cirrus_storage::{ApplyBatch, ShardState, SharedResources};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -63,7 +64,7 @@ pub(crate) fn contents(state: &ShardState) -> Model {
     let mut model = Model::new();
     for table in TABLES {
         state
-            .scan(table, b"", None, &mut |key, value| {
+            .scan(Direction::Ascending, table, b"", None, &mut |key, value| {
                 model.insert((table.into(), key.to_vec()), value.to_vec());
                 ControlFlow::Continue(())
             })

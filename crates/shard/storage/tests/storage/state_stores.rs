@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use cirrus_platform::SystemDisk;
 use cirrus_proto::internal::v1::Table;
+use cirrus_proto::merge::Direction;
 use cirrus_storage::{ShardState, SharedResources, StorageConfig};
 use proptest::prelude::*;
 
@@ -46,7 +47,9 @@ fn contents(state: &ShardState) -> String {
                 read += &format!(" {table:?} {key:?}: {value:?}");
                 ControlFlow::Continue(())
             };
-            state.scan(table, start, end, &mut add).unwrap();
+            state
+                .scan(Direction::Ascending, table, start, end, &mut add)
+                .unwrap();
         }
         for key in 0..12 {
             read += &format!(" {:?}", state.get(table, &[key]).unwrap());

@@ -170,7 +170,7 @@ impl Names {
 /// others, so that no new function is forgotten.
 #[rustfmt::skip]
 const FOR_THEIR_RESULT: &[(&str, Names)] = &[
-    ("kv", These(&["cas", "get", "scan", "ttl", "version"])),
+    ("kv", These(&["cas", "count", "get", "get_many", "scan", "ttl", "version"])),
     ("sql", These(&["blob", "query"])),
     ("json", AllBut(&["array"])),
     ("crypto", All),

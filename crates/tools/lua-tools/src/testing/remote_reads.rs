@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use cirrus_kv::{View, ViewError, Visit, tables};
 use cirrus_proto::internal::v1::Table;
+use cirrus_proto::merge::Direction;
 use cirrus_proto::routing::shard_of_key;
 use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{Failure, Reason};
@@ -87,16 +88,18 @@ impl View for RemoteReads<'_> {
         Ok(value)
     }
 
-    fn scan(
+    fn scan_in(
         &self,
+        direction: Direction,
         table: Table,
         start: &[u8],
         end: Option<&[u8]>,
         visit: Visit<'_>,
     ) -> Result<(), ViewError> {
-        self.state.scan(table, start, end, &mut |key, value| {
-            self.count_read(table, key, value);
-            visit(key, value)
-        })
+        self.state
+            .scan_in(direction, table, start, end, &mut |key, value| {
+                self.count_read(table, key, value);
+                visit(key, value)
+            })
     }
 }

@@ -104,6 +104,7 @@ async fn watch(client: &Client, watcher: Watcher, seen: &Seen) -> Result<()> {
             prefix: prefix.into(),
             position: String::new(),
             batch_size,
+            key: None,
         })
     };
     let mut changes = open();

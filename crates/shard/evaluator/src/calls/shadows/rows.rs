@@ -12,6 +12,7 @@ use cirrus_catalog::ANY_INDEX;
 use cirrus_kv::{Transaction, View, ViewError, Visit};
 use cirrus_platform::threads::CpuTimer;
 use cirrus_proto::internal::v1::Table;
+use cirrus_proto::merge::Direction;
 use cirrus_proto::v1::ShadowDifference;
 use cirrus_proto::{Failure, Reason};
 use cirrus_sql::{Cell, DatabaseId, Databases, Request, Rowids, Statement, database_of_page};
@@ -171,15 +172,16 @@ impl View for StateAfter<'_> {
             .map_err(|failure| ViewError(failure.message))
     }
 
-    fn scan(
+    fn scan_in(
         &self,
+        direction: Direction,
         table: Table,
         start: &[u8],
         end: Option<&[u8]>,
         visit: Visit<'_>,
     ) -> Result<(), ViewError> {
         self.0
-            .scan_table(table, start, end, visit)
+            .scan_table_in(direction, table, start, end, visit)
             .map_err(|failure| ViewError(failure.message))
     }
 }

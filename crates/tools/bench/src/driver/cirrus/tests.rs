@@ -90,6 +90,7 @@ impl FakeNode {
         v1::PutResponse {
             applied: true,
             version: 1,
+            previous: None,
         }
     }
 
@@ -169,6 +170,17 @@ impl KeyValue for FakeNode {
     async fn delete(&self, _: Request<v1::DeleteRequest>) -> Answer<v1::DeleteResponse> {
         unused()
     }
+    async fn expire(&self, _: Request<v1::ExpireRequest>) -> Answer<v1::ExpireResponse> {
+        unused()
+    }
+
+    async fn delete_range(
+        &self,
+        _: Request<v1::DeleteRangeRequest>,
+    ) -> Answer<v1::DeleteRangeResponse> {
+        unused()
+    }
+
     async fn increment(&self, _: Request<v1::IncrementRequest>) -> Answer<v1::IncrementResponse> {
         unused()
     }
