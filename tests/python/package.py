@@ -8,8 +8,10 @@ import os
 import pickle
 import threading
 import time
+from functools import partial
 
 import cirrus
+from cirrus import Compare
 
 LIBRARY = """
 ---@procedure echo
@@ -98,6 +100,40 @@ def check_databases(db):
     raises(cirrus.NotFound, "DATABASE_NOT_FOUND", db.sql("ada", "none").query, "SELECT 1")
 
 
+def check_request_ids(db):
+    """Each kind of write takes effect once, however often its id is repeated."""
+    db.upload("once", "function add(key) return kv.incr(key) end")
+    table = db.sql("once", "rows")
+    table.execute("CREATE TABLE t (n)")
+    add = [cirrus.Operation.incr("once")]
+    for write in [
+        partial(db.put, "once", "0"),
+        partial(db.incr, "once"),
+        partial(db.expire, "once", 3600),
+        partial(db.persist, "once"),
+        partial(db.batch, add),
+        partial(db.transact, then=add),
+        partial(db.call, "once.add", "once"),
+        partial(db.delete, "once"),
+        partial(table.execute, "INSERT INTO t VALUES (1)"),
+    ]:
+        request_id = cirrus.RequestId.new()
+        assert repr(write(request_id=request_id)) == repr(write(request_id=request_id)), write
+
+
+def check_comparisons(db):
+    version = db.put("nine", "9")
+
+    def holding(compare, operands):
+        return [operand for operand in operands if db.transact(when=[compare("nine", operand)])]
+
+    for name, expected in {"equals": [9], "differs": [8, 50], "less": [50], "at_most": [9, 50], "greater": [8], "at_least": [8, 9]}.items():
+        assert holding(getattr(Compare, f"number_{name}"), [8, 9, 50]) == expected, name
+    for name, expected in {"equals": ["9"], "differs": ["50", "a"], "less": ["a"], "greater": ["50"]}.items():
+        assert holding(getattr(Compare, f"value_{name}"), ["50", "9", "a"]) == expected, name
+    assert db.transact(when=[Compare.version_equals("nine", version), Compare.present("nine"), Compare.absent("none")])
+
+
 def check_wrong_arguments(db):
     raises(TypeError, "must be str or bytes, not int", db.put, "k", 5)
     raises(TypeError, "only one of if_absent", db.put, "k", "v", if_absent=True, if_version=1)
@@ -105,6 +141,10 @@ def check_wrong_arguments(db):
     raises(ValueError, "ttl", db.put, "k", "v", ttl=float("nan"))
     raises(ValueError, "'linearizable', 'lease' or 'stale'", db.get, "k", consistency="fresh")
     raises(ValueError, "limit", db.scan, limit=0)
+    raises(ValueError, "limit", db.scan_page, limit=0)
+    raises(TypeError, "list of keys", db.get_many, "ab")
+    raises(TypeError, "ttl_ms", db.put, "k", "v", ttl_ms=5)
+    raises(TypeError, "a batch cannot get", db.batch, [cirrus.Operation.get("k")])
     raises(OverflowError, "64-bit", db.incr, "n", 2**63)
     raises(OverflowError, "argument 1 does not fit", db.call, "check.echo", "k", 1, 2**63)
     raises(TypeError, "not set", db.call, "check.echo", "k", {1})
@@ -198,13 +238,28 @@ async def check_async():
         task.cancel()
     ended = await asyncio.gather(*waiting, return_exceptions=True)
     assert all(isinstance(end, asyncio.CancelledError) for end in ended), ended
+    watch = await db.watch_key("async")
     assert await db.delete("async") is True
+    assert await watch.__anext__() == [(b"async", None, 0)]
+    totals = []
+    assert await db.delete_range("{scan}", progress=totals.append) == totals[-1] == 1100 and len(totals) > 1
     return db
 
 
 def main():
     db = cirrus.connect()
-    for check in (check_keys, check_scans, check_calls, check_databases, check_streams, check_wrong_arguments, check_threads, check_forks):
+    for check in (
+        check_keys,
+        check_scans,
+        check_calls,
+        check_databases,
+        check_request_ids,
+        check_comparisons,
+        check_streams,
+        check_wrong_arguments,
+        check_threads,
+        check_forks,
+    ):
         check(db)
         print(f"ok: {check.__name__}")
     client = asyncio.run(check_async())

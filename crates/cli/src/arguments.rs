@@ -278,16 +278,35 @@ pub(crate) enum Command {
     },
     /// Print a key's value; exit 1 if there is none.
     Get(GetArgs),
+    /// Print several keys as they were at one moment; exit 1 if a key has no value.
+    GetMany {
+        #[arg(required = true)]
+        keys: Vec<OsString>,
+    },
     /// Store a value.
     Put(PutArgs),
-    /// Remove a key.
+    /// Remove a key, a prefix or a range.
+    ///
+    /// A prefix or a range is deleted in steps. If the command is interrupted, run it again.
     Delete(DeleteArgs),
+    /// Set or extend a key's TTL, and keep its value; exit 1 if there is no value.
+    Expire {
+        #[command(flatten)]
+        target: ExpiryArgs,
+        /// Let the value expire this many milliseconds from now.
+        #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(1..))]
+        ttl_ms: u64,
+    },
+    /// Remove a key's TTL; exit 1 if there is no value.
+    Persist(ExpiryArgs),
     /// Add to the number stored under a key, and print the sum.
     Incr(IncrementArgs),
     /// List keys and values in key order.
     ///
     /// Bytes that are not plain text are printed as $'\xff', which bash and zsh can read.
     Scan(ScanArgs),
+    /// Count the keys with a prefix, or in a range.
+    Count(RangeArgs),
     /// Print the changes of keys as they happen, until you press Ctrl-C.
     Watch(WatchArgs),
     /// Print all keys, databases, libraries, schemas, timers, messages and schedules as JSON lines,
@@ -376,6 +395,12 @@ pub(crate) struct PutArgs {
     /// Let the value expire after this many milliseconds; 0: never.
     #[arg(long, value_name = "MS", default_value_t = 0)]
     pub(crate) ttl_ms: u64,
+    /// Keep the old value's expiry. --ttl-ms then applies only if the key has no value.
+    #[arg(long)]
+    pub(crate) keep_ttl: bool,
+    /// Print the previous value, if there was one, instead of the new version.
+    #[arg(long)]
+    pub(crate) return_previous: bool,
     /// Write only if the key has no value.
     #[arg(long, conflicts_with = "if_version")]
     pub(crate) if_absent: bool,
@@ -387,10 +412,36 @@ pub(crate) struct PutArgs {
     pub(crate) flags: u32,
 }
 
+/// The flags with which `cirrus delete` names a range instead of a key.
+const RANGE_FLAGS: [&str; 4] = ["prefix", "start", "end", "all"];
+
 #[derive(Debug, Args)]
 pub(crate) struct DeleteArgs {
-    pub(crate) key: OsString,
+    #[arg(required_unless_present_any = RANGE_FLAGS, conflicts_with_all = RANGE_FLAGS)]
+    pub(crate) key: Option<OsString>,
     /// Delete only if the value has this version.
+    #[arg(long, value_name = "VERSION", conflicts_with_all = RANGE_FLAGS)]
+    pub(crate) if_version: Option<u64>,
+    /// Print the deleted value, if there was one, instead of its version.
+    #[arg(long, conflicts_with_all = RANGE_FLAGS)]
+    pub(crate) return_previous: bool,
+    #[command(flatten)]
+    pub(crate) range: RangeArgs,
+    /// Allow a range without --start or --end. Alone, this deletes every key.
+    #[arg(long)]
+    pub(crate) all: bool,
+    /// Count the keys of the prefix or range, and delete nothing.
+    #[arg(long, conflicts_with = "key")]
+    pub(crate) dry_run: bool,
+    /// Delete the prefix or range without asking.
+    #[arg(long, conflicts_with = "key")]
+    pub(crate) yes: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ExpiryArgs {
+    pub(crate) key: OsString,
+    /// Change the TTL only if the value has this version.
     #[arg(long, value_name = "VERSION")]
     pub(crate) if_version: Option<u64>,
 }
@@ -408,17 +459,29 @@ pub(crate) struct IncrementArgs {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct ScanArgs {
-    /// List only keys that begin with this.
+pub(crate) struct RangeArgs {
+    /// Only keys that begin with this.
     #[arg(long, conflicts_with_all = ["start", "end"])]
     pub(crate) prefix: Option<OsString>,
-    /// Start at this key.
+    /// The first key of the range.
     #[arg(long)]
     pub(crate) start: Option<OsString>,
-    /// Stop before this key.
+    /// The first key after the range.
     #[arg(long)]
     pub(crate) end: Option<OsString>,
-    /// Print at most this many keys.
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ScanArgs {
+    #[command(flatten)]
+    pub(crate) range: RangeArgs,
+    /// List the keys in descending order, so that --limit selects the last keys.
+    #[arg(long)]
+    pub(crate) reverse: bool,
+    /// Continue an earlier scan with the same range and direction.
+    #[arg(long, allow_hyphen_values = true)]
+    pub(crate) cursor: Option<OsString>,
+    /// Print at most this many keys. If more keys follow, standard error gets a cursor.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) limit: Option<u64>,
     /// Do not print the values.
@@ -518,6 +581,21 @@ mod tests {
             .is_err()
         );
         assert!(Cli::try_parse_from(["cirrus", "scan", "--prefix", "a", "--start", "b"]).is_err());
+    }
+
+    #[test]
+    fn a_deletion_never_ignores_a_flag() {
+        for line in [
+            "cirrus delete",
+            "cirrus delete --yes",
+            "cirrus delete k --dry-run",
+            "cirrus delete k --prefix p",
+            "cirrus delete k --all",
+            "cirrus delete --prefix p --if-version 3",
+            "cirrus delete --prefix p --return-previous",
+        ] {
+            assert!(Cli::try_parse_from(line.split(' ')).is_err(), "{line}");
+        }
     }
 
     #[test]

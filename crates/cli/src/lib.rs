@@ -15,6 +15,7 @@
 mod arguments;
 mod collection_dump;
 mod commands;
+mod confirmation;
 mod dev_socket;
 mod export_format;
 mod exported_database;

@@ -236,6 +236,30 @@ async fn what_is_wrong_is_named_and_other_sites_are_refused() -> TestResult {
     let cases = [
         ("PUT", "/v1/keys/a?ttl=5", "", 400, "INVALID_FIELD", "ttl"),
         (
+            "POST",
+            "/v1/keys/a/expire",
+            "",
+            400,
+            "INVALID_FIELD",
+            "ttl_ms",
+        ),
+        (
+            "POST",
+            "/v1/delete_range?prefix=a",
+            "end=ab",
+            400,
+            "INVALID_FIELD",
+            "body",
+        ),
+        (
+            "POST",
+            "/v1/transact",
+            r#"{"compare": [{"key": "a", "operator": "less", "value": "5", "number": 5}]}"#,
+            400,
+            "INVALID_FIELD",
+            "compare",
+        ),
+        (
             "PUT",
             "/v1/keys/a?ttl_ms=soon",
             "",
@@ -357,7 +381,7 @@ async fn the_description_lists_what_the_node_serves() -> TestResult {
             operations += 1;
         }
     }
-    assert_eq!(operations, 14, "the description has lost an operation");
+    assert_eq!(operations, 20, "the description has lost an operation");
     Ok(())
 }
 

@@ -171,11 +171,11 @@ async fn after_an_absence_it_goes_on_from_the_archive() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn over_http_and_on_the_command_line() -> TestResult {
     let (cluster, client) = TestCluster::with_shape(1, 1).await?;
-    let open = async |header: &str| {
+    let open = async |filter: &str, header: &str| {
         let mut stream = tokio::net::TcpStream::connect(cluster.http_address(1)?).await?;
         stream
             .write_all(
-                format!("GET /v1/watch?prefix=seen HTTP/1.0\r\nhost: localhost\r\n{header}\r\n")
+                format!("GET /v1/watch?{filter}=seen HTTP/1.0\r\nhost: localhost\r\n{header}\r\n")
                     .as_bytes(),
             )
             .await?;
@@ -187,7 +187,7 @@ async fn over_http_and_on_the_command_line() -> TestResult {
             return anyhow::Ok(rest.to_owned());
         }
     };
-    let mut lines = open("").await?;
+    let mut lines = open("prefix", "").await?;
     assert_eq!(
         next(&mut lines, "content-type: ").await?,
         "text/event-stream"
@@ -212,7 +212,7 @@ async fn over_http_and_on_the_command_line() -> TestResult {
             .await?
             .contains(r#""cause":"expiry""#)
     );
-    let mut again = open(&format!("last-event-id: {position}\r\n")).await?;
+    let mut again = open("prefix", &format!("last-event-id: {position}\r\n")).await?;
     assert_eq!(next(&mut again, "data: ").await?, first.to_string());
 
     client.put("seen-large", vec![1; 100_000]).await?;
@@ -232,6 +232,25 @@ async fn over_http_and_on_the_command_line() -> TestResult {
         "{printed:?}"
     );
     assert!(printed.errors.starts_with("--position "), "{printed:?}");
+
+    // One key is no prefix.
+    let mut exact = open("key", "").await?;
+    let position = next(&mut exact, "id: ").await?;
+    client.put("seen-too", "other").await?;
+    client.put("seen", "mine").await?;
+    assert!(next(&mut exact, "data: ").await?.contains("mine"));
+    let command = [
+        "watch",
+        "--key=seen",
+        "--until-now",
+        "--position",
+        &position,
+    ];
+    let printed = cluster.command_line().run(&command).await?.output;
+    assert!(
+        printed.contains("mine") && !printed.contains("other"),
+        "{printed}"
+    );
     Ok(())
 }
 

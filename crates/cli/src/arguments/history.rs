@@ -180,6 +180,9 @@ pub(crate) struct CopyOptions {
 pub(crate) struct WatchArgs {
     /// Watch the keys that begin with this. [default: all keys]
     pub(crate) prefix: Option<OsString>,
+    /// Watch exactly this key.
+    #[arg(long, conflicts_with = "prefix")]
+    pub(crate) key: Option<OsString>,
     /// Go on after this position. `-o json` prints one with each change, and Ctrl-C prints the last
     /// one.
     #[arg(long)]

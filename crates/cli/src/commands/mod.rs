@@ -68,6 +68,12 @@ pub(crate) fn run(cli: Cli) -> Outcome {
         Command::Delete(arguments) => on_one_thread(keys::delete::run(&global, arguments)),
         Command::Incr(arguments) => on_one_thread(keys::increment::run(&global, arguments)),
         Command::Scan(arguments) => on_one_thread(keys::scan::run(&global, arguments)),
+        Command::Count(range) => on_one_thread(keys::scan::count(&global, range)),
+        Command::GetMany { keys } => on_one_thread(keys::get::many(&global, keys)),
+        Command::Expire { target, ttl_ms } => {
+            on_one_thread(keys::expiry::expire(&global, target, ttl_ms))
+        }
+        Command::Persist(target) => on_one_thread(keys::expiry::persist(&global, target)),
         Command::Import(command) => on_one_thread(import::run(&global, command)),
         Command::Project(command) => on_one_thread(projects::run(&global, command)),
         Command::Proc(command) => on_one_thread(procedures::run(&global, command)),

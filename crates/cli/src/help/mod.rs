@@ -8,7 +8,13 @@ use crate::arguments::Cli;
 
 /// The commands by task, the everyday ones first.
 const GROUPS: [(&str, &[&str]); 8] = [
-    ("Keys", &["get", "put", "delete", "incr", "scan", "watch"]),
+    (
+        "Keys",
+        &[
+            "get", "get-many", "put", "delete", "incr", "expire", "persist", "scan", "count",
+            "watch",
+        ],
+    ),
     (
         "Projects",
         &["init", "deploy", "shadow", "releases", "rollback"],

@@ -2,24 +2,26 @@
 //! returns the request without sending it.
 
 use cirrus_client::v1::live_query::Query;
-use cirrus_client::v1::write_condition::Kind;
 use cirrus_client::v1::{
-    CallRequest, DeleteRequest, GetRequest, GetResponse, IncrementRequest, PutRequest, ScanRequest,
-    SqlDatabase, SqlExecuteRequest, SqlQueryRequest, WriteCondition,
+    BatchRequest, CallRequest, DeleteRangeRequest, GetRequest, ScanRequest, SqlDatabase,
+    SqlExecuteRequest, SqlQueryRequest, TransactRequest,
 };
-use cirrus_client::{Client, ClientConfig, Credentials, Failure};
+use cirrus_client::{Client, ClientConfig, Credentials};
 use pyo3::IntoPyObjectExt as _;
-use pyo3::exceptions::{PyTypeError, PyValueError};
+use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PyInt, PyTuple};
+use pyo3::types::PyTuple;
 
+use crate::operations::{
+    Compare, Operation, answer_of_write, entry, result, result_list, send_alone,
+};
 use crate::process::OfProcess;
 use crate::request::Request;
-use crate::scan::Pages;
+use crate::scan::{DeleteRange, Pages};
 use crate::sql::{Statement, results};
 use crate::sql_connection::SqlConnection;
 use crate::streams::{Changes, Results};
-use crate::values::{Raw, consistency, from_lua, seconds, to_lua, ttl_ms, whole};
+use crate::values::{Raw, RequestId, consistency, from_lua, seconds, to_lua};
 
 /// A connected client.
 #[pyclass(frozen, module = "cirrus._native")]
@@ -82,40 +84,6 @@ impl Connection {
     }
 }
 
-/// Returns the condition of a write, if there is one. Fails if the arguments set more than one
-/// condition.
-fn condition(
-    if_absent: bool,
-    if_present: bool,
-    if_version: Option<u64>,
-) -> PyResult<Option<WriteCondition>> {
-    let kind = match (if_absent, if_present, if_version) {
-        (false, false, None) => return Ok(None),
-        (true, false, None) => Kind::IfAbsent(true),
-        (false, true, None) => Kind::IfPresent(true),
-        (false, false, Some(version)) => Kind::IfVersion(version),
-        _ => {
-            return Err(PyTypeError::new_err(
-                "only one of if_absent, if_present and if_version may be given",
-            ));
-        }
-    };
-    Ok(Some(WriteCondition { kind: Some(kind) }))
-}
-
-/// Converts the answer to a get into what `Connection::get` returns.
-fn entry_tuple(py: Python<'_>, answer: GetResponse) -> PyResult<Py<PyAny>> {
-    if !answer.found {
-        return Ok(py.None());
-    }
-    let value = PyBytes::new(py, &answer.value);
-    let expires_at = match answer.expires_at_ms {
-        0 => None,
-        unix_ms => Some(unix_ms as f64 / 1000.0),
-    };
-    (value, answer.version, expires_at, answer.flags).into_py_any(py)
-}
-
 fn database(user: Raw, dbname: String, dbfile: u32) -> SqlDatabase {
     SqlDatabase {
         dbfile,
@@ -139,8 +107,7 @@ impl Connection {
             .map_err(|error| pyo3::exceptions::PyValueError::new_err(error.message))
     }
 
-    /// Returns None if the key has no value. Otherwise returns a tuple: value, version, expiry in
-    /// Unix seconds or None, and flags.
+    /// Returns a `cirrus.Entry`, or None if the key has no value.
     fn get(&self, key: Raw, consistency_name: Option<&str>) -> PyResult<Request> {
         let client = self.client()?;
         let request = GetRequest {
@@ -148,85 +115,113 @@ impl Connection {
             consistency: consistency(consistency_name)?,
         };
         let work = async move { client.raw().send(request).await };
-        Ok(Request::new(work, entry_tuple))
+        Ok(Request::new(work, entry))
     }
 
-    /// Returns the new version.
-    #[allow(clippy::too_many_arguments)]
-    fn put(
-        &self,
-        key: Raw,
-        value: Raw,
-        ttl: Option<f64>,
-        flags: u32,
-        if_absent: bool,
-        if_present: bool,
-        if_version: Option<u64>,
-    ) -> PyResult<Request> {
+    /// Returns a list with what `get` returns for each key.
+    fn get_many(&self, keys: Vec<Raw>) -> PyResult<Request> {
         let client = self.client()?;
-        let condition = condition(if_absent, if_present, if_version)?;
-        let ttl_ms = ttl_ms(ttl)?;
-        let request = PutRequest {
-            key: key.0,
-            value: value.0,
-            ttl_ms,
-            flags,
-            condition,
-            request_id: None,
-        };
-        let work = async move {
-            let answer = client.raw().send(request).await?;
-            if answer.applied {
-                Ok(answer.version)
-            } else {
-                Err(Failure::condition_failed(answer.version).into())
-            }
-        };
-        Ok(Request::new(work, |py, version| version.into_py_any(py)))
-    }
-
-    /// Returns whether the key had a value.
-    fn delete(&self, key: Raw, if_version: Option<u64>) -> PyResult<Request> {
-        let client = self.client()?;
-        let condition = condition(false, false, if_version)?;
-        let request = DeleteRequest {
-            key: key.0,
-            condition,
-            request_id: None,
-        };
-        let work = async move {
-            let answer = client.raw().send(request).await?;
-            if !answer.deleted && if_version.is_some() {
-                Err(Failure::condition_failed(answer.version).into())
-            } else {
-                Ok(answer.deleted)
-            }
-        };
-        Ok(Request::new(work, |py, deleted| deleted.into_py_any(py)))
-    }
-
-    /// Returns the sum.
-    fn incr(&self, key: Raw, delta: &Bound<'_, PyInt>, ttl: Option<f64>) -> PyResult<Request> {
-        let client = self.client()?;
-        let delta = whole(delta, "delta")?;
-        let request = IncrementRequest {
-            key: key.0,
-            delta,
-            ttl_ms: ttl_ms(ttl)?,
-            request_id: None,
-        };
-        let work = async move { client.raw().send(request).await };
-        Ok(Request::new(work, |py, answer| {
-            answer.value.into_py_any(py)
+        let keys: Vec<_> = keys.into_iter().map(|key| key.0).collect();
+        let work = async move { client.raw().get_many(&keys).await };
+        Ok(Request::new(work, |py, answers| {
+            let entries = answers.into_iter().map(|answer| entry(py, answer));
+            entries.collect::<PyResult<Vec<_>>>()?.into_py_any(py)
         }))
     }
 
+    /// Returns the operation's result.
+    fn send(&self, operation: Operation, request_id: Option<RequestId>) -> PyResult<Request> {
+        let client = self.client()?;
+        let step = operation.0.clone();
+        let request_id = request_id.map(RequestId::into_message);
+        let work = async move { send_alone(client.raw(), step, request_id).await };
+        Ok(Request::new(work, move |py, answer| {
+            result(py, &operation, answer)
+        }))
+    }
+
+    /// Returns the result of each operation.
+    fn batch(
+        &self,
+        operations: Vec<Operation>,
+        request_id: Option<RequestId>,
+    ) -> PyResult<Request> {
+        let client = self.client()?;
+        let writes = operations.iter().map(Operation::to_write);
+        let request = BatchRequest {
+            operations: writes.collect::<PyResult<_>>()?,
+            request_id: request_id.map(RequestId::into_message),
+        };
+        let work = async move { client.raw().send(request).await };
+        Ok(Request::new(work, move |py, answer| {
+            let answers = answer.results.into_iter().map(answer_of_write);
+            result_list(py, &operations, answers)
+        }))
+    }
+
+    /// Returns the arguments of `cirrus.TransactionOutcome`.
+    fn transact(
+        &self,
+        when: Vec<Compare>,
+        then: Vec<Operation>,
+        otherwise: Vec<Operation>,
+        request_id: Option<RequestId>,
+    ) -> PyResult<Request> {
+        let client = self.client()?;
+        let comparisons = when.into_iter().map(Compare::into_message);
+        let request = TransactRequest {
+            compare: comparisons.collect::<PyResult<_>>()?,
+            success: then.iter().map(Operation::to_step).collect(),
+            failure: otherwise.iter().map(Operation::to_step).collect(),
+            request_id: request_id.map(RequestId::into_message),
+        };
+        let work = async move { client.raw().send(request).await };
+        Ok(Request::new(work, move |py, answer| {
+            let operations = if answer.succeeded { then } else { otherwise };
+            let answers = answer.results.into_iter().map(|message| message.result);
+            (answer.succeeded, result_list(py, &operations, answers)?).into_py_any(py)
+        }))
+    }
+
+    fn count(
+        &self,
+        prefix: Raw,
+        start: Raw,
+        end: Raw,
+        consistency_name: Option<&str>,
+    ) -> PyResult<Request> {
+        let client = self.client()?;
+        let request = ScanRequest {
+            start: start.0,
+            end: end.0,
+            prefix: prefix.0,
+            consistency: consistency(consistency_name)?,
+            ..Default::default()
+        };
+        let work = async move { client.raw().count(request).await };
+        Ok(Request::new(work, |py, count| count.into_py_any(py)))
+    }
+
+    fn delete_range(&self, prefix: Raw, start: Raw, end: Raw, all: bool) -> PyResult<DeleteRange> {
+        let request = DeleteRangeRequest {
+            start: start.0,
+            end: end.0,
+            prefix: prefix.0,
+            all,
+            ..Default::default()
+        };
+        Ok(DeleteRange::new(self.client()?.raw().delete_range(request)))
+    }
+
+    #[allow(clippy::too_many_arguments)]
     fn scan(
         &self,
         prefix: Raw,
         start: Raw,
         end: Raw,
         limit: Option<u64>,
+        reverse: bool,
+        cursor: Option<Raw>,
         keys_only: bool,
         consistency_name: Option<&str>,
     ) -> PyResult<Pages> {
@@ -240,6 +235,8 @@ impl Connection {
             end: end.0,
             prefix: prefix.0,
             limit: limit.unwrap_or(0),
+            reverse,
+            cursor: cursor.map(|cursor| cursor.0).unwrap_or_default(),
             keys_only,
             consistency: consistency(consistency_name)?,
             ..Default::default()
@@ -255,10 +252,12 @@ impl Connection {
         arguments: &Bound<'_, PyTuple>,
         as_bytes: bool,
         consistency_name: Option<&str>,
+        request_id: Option<RequestId>,
     ) -> PyResult<Request> {
         let client = self.client()?;
         let request = CallRequest {
             consistency: consistency(consistency_name)?,
+            request_id: request_id.map(RequestId::into_message),
             ..call_request(procedure, keys, arguments)?
         };
         let work = async move { client.raw().send(request).await };
@@ -270,13 +269,15 @@ impl Connection {
     /// Returns the changes and their first position, once no change can be missed.
     fn watch(&self, prefix: Raw, position: String) -> PyResult<Request> {
         let client = self.client()?;
-        Ok(Request::new(
-            async move { client.watch_from(prefix.0, &position).await },
-            |py, watch| {
-                let position = watch.position().to_owned();
-                (Changes::new(watch), position).into_py_any(py)
-            },
-        ))
+        let work = async move { client.watch_from(prefix.0, &position).await };
+        Ok(Request::new(work, Changes::with_position))
+    }
+
+    /// Like `watch`, for exactly one key.
+    fn watch_key(&self, key: Raw, position: String) -> PyResult<Request> {
+        let client = self.client()?;
+        let work = async move { client.watch_key_from(key.0, &position).await };
+        Ok(Request::new(work, Changes::with_position))
     }
 
     fn live_call(
@@ -327,6 +328,7 @@ impl Connection {
         dbname: String,
         dbfile: u32,
         statements: Vec<Statement>,
+        request_id: Option<RequestId>,
     ) -> PyResult<Request> {
         let client = self.client()?;
         let statements = statements
@@ -336,7 +338,7 @@ impl Connection {
         let request = SqlExecuteRequest {
             database: Some(database(user, dbname, dbfile)),
             statements,
-            request_id: None,
+            request_id: request_id.map(RequestId::into_message),
         };
         let work = async move { client.raw().send(request).await };
         Ok(Request::new(work, |py, answer| results(py, answer.results)))

@@ -20,6 +20,7 @@
 
 mod connection;
 mod exceptions;
+mod operations;
 mod process;
 mod replies;
 mod request;
@@ -35,11 +36,13 @@ mod _native {
     #[pymodule_export]
     use crate::connection::{Connection, connect};
     #[pymodule_export]
+    use crate::operations::Operation;
+    #[pymodule_export]
     use crate::replies::Replies;
     #[pymodule_export]
     use crate::request::Request;
     #[pymodule_export]
-    use crate::scan::Pages;
+    use crate::scan::{DeleteRange, Pages};
     #[pymodule_export]
     use crate::sql_connection::SqlConnection;
     #[pymodule_export]

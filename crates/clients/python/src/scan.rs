@@ -1,4 +1,4 @@
-//! Reads a scan page by page.
+//! Reads a scan page by page, and deletes a range step by step.
 
 use std::sync::Arc;
 
@@ -94,5 +94,25 @@ impl Progress {
             }
         }
         Ok(Some(page))
+    }
+}
+
+/// The steps of a range's deletion.
+#[pyclass(frozen, module = "cirrus._native")]
+pub(crate) struct DeleteRange(OfProcess<Arc<Mutex<cirrus_client::DeleteRange>>>);
+
+impl DeleteRange {
+    pub(crate) fn new(deletion: cirrus_client::DeleteRange) -> Self {
+        DeleteRange(OfProcess::new(Arc::new(Mutex::new(deletion))))
+    }
+}
+
+#[pymethods]
+impl DeleteRange {
+    /// Requests the next step. Returns how many keys are gone so far, or None after the last step.
+    fn step(&self) -> PyResult<Request> {
+        let deletion = Arc::clone(self.0.get()?);
+        let work = async move { deletion.lock().await.step().await };
+        Ok(Request::new(work, |py, deleted| deleted.into_py_any(py)))
     }
 }

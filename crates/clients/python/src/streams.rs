@@ -14,13 +14,16 @@ use crate::request::Request;
 use crate::sql::results;
 use crate::values::from_lua;
 
-/// The changes of a prefix.
+/// The changes of a key or a prefix.
 #[pyclass(frozen, module = "cirrus._native")]
 pub(crate) struct Changes(OfProcess<Arc<Mutex<Watch>>>);
 
 impl Changes {
-    pub(crate) fn new(watch: Watch) -> Self {
-        Changes(OfProcess::new(Arc::new(Mutex::new(watch))))
+    /// Returns the arguments of `cirrus.Watch`.
+    pub(crate) fn with_position(py: Python<'_>, watch: Watch) -> PyResult<Py<PyAny>> {
+        let position = watch.position().to_owned();
+        let changes = Changes(OfProcess::new(Arc::new(Mutex::new(watch))));
+        (changes, position).into_py_any(py)
     }
 }
 

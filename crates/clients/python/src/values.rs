@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_client::v1::lua_value::Kind;
-use cirrus_client::v1::{LuaList, LuaMap, LuaMapEntry, LuaValue, ReadConsistency};
+use cirrus_client::v1::{self, LuaList, LuaMap, LuaMapEntry, LuaValue, ReadConsistency};
 use cirrus_proto::value::VALUE_DEPTH_MAX;
 use pyo3::exceptions::{PyOverflowError, PyTypeError, PyValueError};
 use pyo3::prelude::*;
@@ -26,6 +26,37 @@ impl<'py> FromPyObject<'_, 'py> for Raw {
                 "must be str or bytes, not {}",
                 value.get_type().name()?
             ))),
+        }
+    }
+}
+
+/// The number that an increment adds.
+pub(crate) struct Delta(pub(crate) i64);
+
+impl<'py> FromPyObject<'_, 'py> for Delta {
+    type Error = PyErr;
+
+    fn extract(value: Borrowed<'_, 'py, PyAny>) -> PyResult<Self> {
+        let number = value.cast::<PyInt>()?;
+        whole(&number, "delta").map(Delta)
+    }
+}
+
+/// The fields of `cirrus.RequestId`.
+#[derive(FromPyObject)]
+pub(crate) struct RequestId {
+    client_id: Raw,
+    sent_at_ms: u64,
+}
+
+impl RequestId {
+    /// Each id is a session of its own, so that no other request acknowledges its reply.
+    pub(crate) fn into_message(self) -> v1::RequestId {
+        v1::RequestId {
+            client_id: self.client_id.0,
+            sequence: 1,
+            acknowledged_below: 1,
+            sent_at_ms: self.sent_at_ms,
         }
     }
 }

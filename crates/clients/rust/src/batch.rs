@@ -1,11 +1,14 @@
 //! Writes that take effect together.
 
+use std::time::Duration;
+
 use cirrus_proto::v1::write_operation::Operation;
 use cirrus_proto::v1::{
     BatchRequest, DeleteRequest, IncrementRequest, WriteOperation, WriteResult, write_result,
 };
 
 use crate::entry::owned;
+use crate::options::expire_request;
 use crate::raw::RawClient;
 use crate::sql::{Database, Statement, StatementResult};
 use crate::{ClientError, Condition, PutOptions, Result};
@@ -35,6 +38,11 @@ pub enum BatchResult {
     Increment {
         /// The sum.
         value: i64,
+    },
+    /// A time to live was set or removed.
+    Expire {
+        /// The value's new version. `None` if the key has no value.
+        version: Option<u64>,
     },
     /// A statement ran.
     Sql(StatementResult),
@@ -75,7 +83,7 @@ impl Batch {
         self.push(Operation::Delete(DeleteRequest {
             key: owned(key),
             condition,
-            request_id: None,
+            ..Default::default()
         }))
     }
 
@@ -86,6 +94,16 @@ impl Batch {
             delta,
             ..Default::default()
         }))
+    }
+
+    /// Adds what [`Client::expire`](crate::Client::expire) does.
+    pub fn expire(self, key: impl AsRef<[u8]>, ttl: Duration) -> Self {
+        self.push(Operation::Expire(expire_request(owned(key), Some(ttl))))
+    }
+
+    /// Adds what [`Client::persist`](crate::Client::persist) does.
+    pub fn persist(self, key: impl AsRef<[u8]>) -> Self {
+        self.push(Operation::Expire(expire_request(owned(key), None)))
     }
 
     /// Adds a statement. The databases of the user `ada` are in the same shard as the keys with the
@@ -124,6 +142,9 @@ impl BatchResult {
                 existed: delete.deleted,
             }),
             Some(Answer::Increment(sum)) => Ok(BatchResult::Increment { value: sum.value }),
+            Some(Answer::Expire(expire)) => Ok(BatchResult::Expire {
+                version: expire.applied.then_some(expire.version),
+            }),
             Some(Answer::Sql(sql)) => StatementResult::only(sql.results).map(BatchResult::Sql),
             None => Err(ClientError::malformed_answer("lacks the result of a write")),
         }

@@ -5,13 +5,17 @@ use std::ops::RangeBounds;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_proto::v1::{DeleteRequest, GetRequest, IncrementRequest};
+use cirrus_proto::v1::{
+    DeleteRangeRequest, DeleteRequest, GetRequest, IncrementRequest, WatchRequest,
+};
 
 use crate::entry::owned;
-use crate::options::ttl_ms;
+use crate::options::{expire_request, ttl_ms};
+use crate::range::KeyRange;
+use crate::raw::previous_value;
 use crate::{
-    Batch, BatchResult, Client, Condition, Entry, Failure, PutOptions, Result, Scan, Transaction,
-    TransactionOutcome, Watch,
+    Batch, BatchResult, Client, Condition, DeleteRange, Entry, Failure, PutOptions, Result, Scan,
+    Transaction, TransactionOutcome, Watch,
 };
 
 impl Client {
@@ -59,6 +63,28 @@ impl Client {
         Ok(Entry::from_answer(key, answer))
     }
 
+    /// Reads several keys at one moment, in any shards, and returns their entries in the same
+    /// order. The read is always linearizable.
+    ///
+    /// ```
+    /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
+    /// client.put("ada", "Ada").await?;
+    /// let entries = client.get_many(["ada", "nobody"]).await?;
+    /// assert!(entries[0].is_some() && entries[1].is_none());
+    /// # Ok(()) }
+    /// ```
+    pub async fn get_many(
+        &self,
+        keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
+    ) -> Result<Vec<Option<Entry>>> {
+        let keys: Vec<Bytes> = keys.into_iter().map(owned).collect();
+        let answers = self.raw().get_many(&keys).await?;
+        let pairs = keys.into_iter().zip(answers);
+        Ok(pairs
+            .map(|(key, answer)| Entry::from_answer(key, answer))
+            .collect())
+    }
+
     /// Stores a value that does not expire, and returns its version.
     ///
     /// ```
@@ -104,6 +130,24 @@ impl Client {
         }
     }
 
+    /// Like [`Client::put_with`], but returns the entry that the value has replaced.
+    pub async fn put_return_previous(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+        options: PutOptions,
+    ) -> Result<Option<Entry>> {
+        let key = owned(key);
+        let mut request = options.request(key.clone(), owned(value));
+        request.return_previous = true;
+
+        let answer = self.raw().send(request).await?;
+        if !answer.applied {
+            return Err(Failure::condition_failed(answer.version).into());
+        }
+        Ok(Entry::from_answer(key, previous_value(answer.previous)?))
+    }
+
     /// Removes a key, and returns whether it had a value.
     ///
     /// ```
@@ -142,7 +186,7 @@ impl Client {
         let request = DeleteRequest {
             key: owned(key),
             condition: Some(condition.to_message()),
-            request_id: None,
+            ..Default::default()
         };
         let answer = self.raw().send(request).await?;
         // The condition can hold although nothing was deleted: version 0 matches a missing key.
@@ -150,6 +194,102 @@ impl Client {
             return Ok(());
         }
         Err(Failure::condition_failed(answer.version).into())
+    }
+
+    /// Like [`Client::delete`], but returns the entry that was removed.
+    pub async fn delete_return_previous(&self, key: impl AsRef<[u8]>) -> Result<Option<Entry>> {
+        let key = owned(key);
+        let request = DeleteRequest {
+            key: key.clone(),
+            return_previous: true,
+            ..Default::default()
+        };
+        let answer = self.raw().send(request).await?;
+        Ok(Entry::from_answer(key, previous_value(answer.previous)?))
+    }
+
+    /// Deletes the keys in a range, in all shards. A range without a start or an end needs
+    /// [`DeleteRange::all`].
+    pub fn delete_range<K: AsRef<[u8]>>(&self, range: impl RangeBounds<K>) -> DeleteRange {
+        let first_step = KeyRange::of(range).map(|range| DeleteRangeRequest {
+            start: range.start,
+            end: range.end,
+            ..Default::default()
+        });
+        DeleteRange::new(self.raw().clone(), first_step)
+    }
+
+    /// Deletes the keys that begin with a prefix. The empty prefix needs [`DeleteRange::all`].
+    ///
+    /// ```
+    /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
+    /// client.put("draft:1", "Dear Charles").await?;
+    /// assert_eq!(client.delete_prefix("draft:").run().await?, 1);
+    /// # Ok(()) }
+    /// ```
+    pub fn delete_prefix(&self, prefix: impl AsRef<[u8]>) -> DeleteRange {
+        self.raw().delete_range(DeleteRangeRequest {
+            prefix: owned(prefix),
+            ..Default::default()
+        })
+    }
+
+    /// Lets a key's value expire after `ttl`, counted from now. Returns the value's new version, or
+    /// `None` if the key has no value.
+    ///
+    /// ```
+    /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
+    /// let hour = std::time::Duration::from_secs(3600);
+    /// client.put("session", "ada").await?;
+    /// assert!(client.expire("session", hour).await?.is_some());
+    /// assert!(client.persist("session").await?.is_some());
+    /// # Ok(()) }
+    /// ```
+    pub async fn expire(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<Option<u64>> {
+        self.set_ttl(owned(key), Some(ttl), None).await
+    }
+
+    /// Like [`Client::expire`]. A condition that does not hold is an error.
+    pub async fn expire_if(
+        &self,
+        key: impl AsRef<[u8]>,
+        ttl: Duration,
+        condition: Condition,
+    ) -> Result<Option<u64>> {
+        self.set_ttl(owned(key), Some(ttl), Some(condition)).await
+    }
+
+    /// Removes a key's time to live. Returns the same as [`Client::expire`].
+    pub async fn persist(&self, key: impl AsRef<[u8]>) -> Result<Option<u64>> {
+        self.set_ttl(owned(key), None, None).await
+    }
+
+    /// Like [`Client::persist`]. A condition that does not hold is an error.
+    pub async fn persist_if(
+        &self,
+        key: impl AsRef<[u8]>,
+        condition: Condition,
+    ) -> Result<Option<u64>> {
+        self.set_ttl(owned(key), None, Some(condition)).await
+    }
+
+    async fn set_ttl(
+        &self,
+        key: Bytes,
+        ttl: Option<Duration>,
+        condition: Option<Condition>,
+    ) -> Result<Option<u64>> {
+        let mut request = expire_request(key, ttl);
+        request.condition = condition.map(Condition::to_message);
+
+        let answer = self.raw().send(request).await?;
+        if answer.applied {
+            Ok(Some(answer.version))
+        } else if condition.is_none_or(|condition| condition.holds_for(answer.version)) {
+            Ok(None)
+        } else {
+            Err(Failure::condition_failed(answer.version).into())
+        }
     }
 
     /// Adds to the number that a key stores as decimal text, and returns the sum. A key without a
@@ -253,9 +393,7 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub fn scan<K: AsRef<[u8]>>(&self, range: impl RangeBounds<K>) -> Scan {
-        let start = range.start_bound().map(K::as_ref);
-        let end = range.end_bound().map(K::as_ref);
-        Scan::of_range(self.raw().clone(), start, end, self.consistency())
+        Scan::of_range(self.raw().clone(), KeyRange::of(range), self.consistency())
     }
 
     /// Reads the keys that begin with a prefix, from all shards, in byte order. The empty prefix
@@ -287,7 +425,7 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub async fn watch(&self, prefix: impl AsRef<[u8]>) -> Result<Watch> {
-        Watch::open(self.raw(), owned(prefix), String::new()).await
+        self.watch_from(prefix, "").await
     }
 
     /// Continues an earlier watch with the same prefix at its [`Watch::position`]. Fails with
@@ -305,6 +443,26 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub async fn watch_from(&self, prefix: impl AsRef<[u8]>, position: &str) -> Result<Watch> {
-        Watch::open(self.raw(), owned(prefix), position.to_owned()).await
+        let request = WatchRequest {
+            prefix: owned(prefix),
+            position: position.to_owned(),
+            ..Default::default()
+        };
+        Watch::open(self.raw(), request).await
+    }
+
+    /// Like [`Client::watch`], for exactly one key.
+    pub async fn watch_key(&self, key: impl AsRef<[u8]>) -> Result<Watch> {
+        self.watch_key_from(key, "").await
+    }
+
+    /// Like [`Client::watch_from`], for exactly one key.
+    pub async fn watch_key_from(&self, key: impl AsRef<[u8]>, position: &str) -> Result<Watch> {
+        let request = WatchRequest {
+            key: Some(owned(key)),
+            position: position.to_owned(),
+            ..Default::default()
+        };
+        Watch::open(self.raw(), request).await
     }
 }

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_proto::v1::expire_request::Expiry;
 use cirrus_proto::v1::write_condition::Kind;
-use cirrus_proto::v1::{PutRequest, ReadConsistency, WriteCondition};
+use cirrus_proto::v1::{ExpireRequest, PutRequest, ReadConsistency, WriteCondition};
 
 /// How recent the data of a read must be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -68,6 +69,7 @@ impl Condition {
 #[must_use]
 pub struct PutOptions {
     ttl: Option<Duration>,
+    keep_ttl: bool,
     flags: u32,
     condition: Option<Condition>,
 }
@@ -83,6 +85,15 @@ impl PutOptions {
     pub fn ttl(self, ttl: Duration) -> Self {
         PutOptions {
             ttl: Some(ttl),
+            ..self
+        }
+    }
+
+    /// Lets the new value expire when the old value would have. [`PutOptions::ttl`] then applies
+    /// only if the key has no value.
+    pub fn keep_ttl(self) -> Self {
+        PutOptions {
+            keep_ttl: true,
             ..self
         }
     }
@@ -109,8 +120,22 @@ impl PutOptions {
             ttl_ms,
             flags: self.flags,
             condition,
-            request_id: None,
+            keep_ttl: self.keep_ttl,
+            ..Default::default()
         }
+    }
+}
+
+/// Returns the request that sets a key's time to live. `None` removes the time to live.
+pub(crate) fn expire_request(key: Bytes, ttl: Option<Duration>) -> ExpireRequest {
+    let expiry = match ttl {
+        Some(ttl) => Expiry::TtlMs(ttl_ms(ttl)),
+        None => Expiry::Persist(true),
+    };
+    ExpireRequest {
+        key,
+        expiry: Some(expiry),
+        ..Default::default()
     }
 }
 

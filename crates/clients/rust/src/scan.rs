@@ -1,12 +1,11 @@
 //! Reads many keys in order.
 
-use std::ops::Bound;
-
 use bytes::Bytes;
 use cirrus_proto::v1::ScanRequest;
 use futures::{Stream, StreamExt as _, stream};
 
 use crate::entry::owned;
+use crate::range::{KeyRange, continue_after};
 use crate::raw::{Pairs, RawClient};
 use crate::{Consistency, Entry, Result};
 
@@ -24,6 +23,15 @@ pub struct Scan {
     /// The key of the entry that was returned last.
     last: Option<Bytes>,
     pairs: Option<Pairs>,
+}
+
+/// The result of [`Scan::page`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Page {
+    /// The entries, in the scan's order.
+    pub entries: Vec<Entry>,
+    /// The first key of the next page, for [`Scan::cursor`]. `None` on the last page.
+    pub cursor: Option<Bytes>,
 }
 
 impl Scan {
@@ -44,41 +52,30 @@ impl Scan {
 
     pub(crate) fn of_range(
         client: RawClient,
-        start: Bound<&[u8]>,
-        end: Bound<&[u8]>,
+        range: Option<KeyRange>,
         consistency: Consistency,
     ) -> Scan {
-        let start = match start {
-            Bound::Included(key) => owned(key),
-            Bound::Excluded(key) => successor(key),
-            Bound::Unbounded => Bytes::new(),
+        let mut scan = Scan::of_prefix(client, Bytes::new(), consistency);
+        let Some(range) = range else {
+            return scan.limit(0);
         };
-        let end = match end {
-            Bound::Included(key) => Some(successor(key)),
-            Bound::Excluded(key) => Some(owned(key)),
-            Bound::Unbounded => None,
-        };
+        scan.request.start = range.start;
+        scan.request.end = range.end;
+        scan
+    }
 
-        // An empty range is not sent, because the protocol takes an empty end for no end at all.
-        let remaining = match &end {
-            Some(end) if *end <= start => Some(0),
-            _ => None,
-        };
+    /// Returns the remaining entries in descending order, so that a limit selects the last keys.
+    pub fn reverse(mut self) -> Scan {
+        self.close_stream();
+        self.request.reverse = true;
+        self
+    }
 
-        let end = end.unwrap_or_default();
-        let consistency = consistency.to_field();
-        Scan {
-            client,
-            request: ScanRequest {
-                start,
-                end,
-                consistency,
-                ..Default::default()
-            },
-            remaining,
-            last: None,
-            pairs: None,
-        }
+    /// Continues at the [`Page::cursor`] of an earlier scan with the same range and direction.
+    pub fn cursor(mut self, cursor: impl AsRef<[u8]>) -> Scan {
+        self.close_stream();
+        self.request.cursor = owned(cursor);
+        self
     }
 
     /// Ends the scan after at most this many further entries.
@@ -106,12 +103,7 @@ impl Scan {
             None => 0,
         };
         let pairs = self.pairs.get_or_insert_with(|| {
-            let start = match &self.last {
-                Some(last) => successor(last),
-                None => self.request.start.clone(),
-            };
             self.client.scan(ScanRequest {
-                start,
                 limit,
                 ..self.request.clone()
             })
@@ -124,7 +116,7 @@ impl Scan {
                 Ok(Some(Entry::from_pair(pair)))
             }
             Some(Err(error)) => {
-                self.pairs = None;
+                self.close_stream();
                 Err(error)
             }
             None => {
@@ -143,15 +135,39 @@ impl Scan {
         Ok(entries)
     }
 
+    /// Reads up to `size` entries, with a cursor if the scan has more. Use this instead of a limit.
+    pub async fn page(self, size: u64) -> Result<Page> {
+        // A node of version 0.3 returns no cursor, so read the next page's first key instead.
+        let mut entries = self.limit(size.saturating_add(1)).collect().await?;
+        let mut cursor = None;
+        if entries.len() as u64 > size {
+            cursor = entries.pop().map(|entry| entry.key);
+        }
+        Ok(Page { entries, cursor })
+    }
+
+    /// Counts the remaining entries. The cluster reads every key, but sends none.
+    pub async fn count(mut self) -> Result<u64> {
+        if self.remaining == Some(0) {
+            return Ok(0);
+        }
+        self.close_stream();
+        self.request.limit = self.remaining.unwrap_or(0);
+        self.client.count(self.request).await
+    }
+
     /// Returns the remaining entries as a stream, which ends after an error.
     pub fn into_stream(self) -> impl Stream<Item = Result<Entry>> + Send + Unpin {
         Box::pin(stream::try_unfold(self, |mut scan| async move {
             Ok(scan.next().await?.map(|entry| (entry, scan)))
         }))
     }
-}
 
-/// Returns the first possible key after this one.
-fn successor(key: &[u8]) -> Bytes {
-    [key, &[0]].concat().into()
+    /// Makes the next read send a new request, for the entries that have not been returned yet.
+    fn close_stream(&mut self) {
+        self.pairs = None;
+        if let Some(last) = self.last.take() {
+            continue_after(&mut self.request, &last);
+        }
+    }
 }

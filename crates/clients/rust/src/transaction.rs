@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use cirrus_proto::v1::compare::{Operator, Target};
 use cirrus_proto::v1::transact_operation::Operation as Kind;
 use cirrus_proto::v1::{
@@ -10,6 +11,7 @@ use cirrus_proto::v1::{
 };
 
 use crate::entry::owned;
+use crate::options::expire_request;
 use crate::raw::RawClient;
 use crate::{ClientError, Entry, PutOptions, Result};
 
@@ -73,6 +75,39 @@ impl Transaction {
             let results = results_of(self.otherwise, answer.results)?;
             Ok(TransactionOutcome::Failed(results))
         }
+    }
+}
+
+impl RawClient {
+    /// Reads keys in one transaction, and returns a response for each key.
+    pub async fn get_many(&self, keys: &[Bytes]) -> Result<Vec<v1::GetResponse>> {
+        // The cluster refuses an empty transaction.
+        if keys.is_empty() {
+            return Ok(Vec::new());
+        }
+        let gets = keys.iter().map(|key| Operation::get(key).to_message());
+        let request = TransactRequest {
+            success: gets.collect(),
+            ..Default::default()
+        };
+
+        // A transaction counts as a write, but this one cannot have taken effect.
+        let as_read = |mut error: ClientError| {
+            error.outcome_unknown = false;
+            error
+        };
+        let answer = self.send(request).await.map_err(as_read)?;
+
+        let mut responses = Vec::with_capacity(keys.len());
+        for message in answer.results {
+            if let Some(transact_result::Result::Get(response)) = message.result {
+                responses.push(response);
+            }
+        }
+        if responses.len() != keys.len() {
+            return Err(as_read(ClientError::malformed_answer("lacks a key")));
+        }
+        Ok(responses)
     }
 }
 
@@ -200,6 +235,11 @@ pub enum OperationResult {
         /// The sum.
         value: i64,
     },
+    /// A time to live was set or removed.
+    Expire {
+        /// The value's new version. `None` if the key has no value.
+        version: Option<u64>,
+    },
 }
 
 impl Operation {
@@ -223,6 +263,22 @@ impl Operation {
         Operation(Kind::Put(
             PutOptions::new().ttl(ttl).request(owned(key), owned(value)),
         ))
+    }
+
+    /// Stores a value that expires when the old value would have.
+    pub fn put_keep_ttl(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
+        let options = PutOptions::new().keep_ttl();
+        Operation(Kind::Put(options.request(owned(key), owned(value))))
+    }
+
+    /// Lets a key's value expire after `ttl`.
+    pub fn expire(key: impl AsRef<[u8]>, ttl: Duration) -> Self {
+        Operation(Kind::Expire(expire_request(owned(key), Some(ttl))))
+    }
+
+    /// Removes a key's time to live.
+    pub fn persist(key: impl AsRef<[u8]>) -> Self {
+        Operation(Kind::Expire(expire_request(owned(key), None)))
     }
 
     /// Removes a key.
@@ -263,6 +319,9 @@ impl Operation {
             (Kind::Increment(_), Some(Answer::Increment(sum))) => {
                 OperationResult::Increment { value: sum.value }
             }
+            (Kind::Expire(_), Some(Answer::Expire(expire))) => OperationResult::Expire {
+                version: expire.applied.then_some(expire.version),
+            },
             _ => {
                 return Err(ClientError::malformed_answer(
                     "lacks the result of an operation",

@@ -34,12 +34,9 @@ pub struct Watch {
 }
 
 impl Watch {
-    pub(crate) async fn open(client: &RawClient, prefix: Bytes, position: String) -> Result<Watch> {
-        let changes = client.watch(WatchRequest {
-            prefix,
-            position: position.clone(),
-            ..Default::default()
-        });
+    pub(crate) async fn open(client: &RawClient, request: WatchRequest) -> Result<Watch> {
+        let position = request.position.clone();
+        let changes = client.watch(request);
         let mut watch = Watch { changes, position };
         // The first message never has changes. It shows that the stream is established.
         watch.receive().await?;

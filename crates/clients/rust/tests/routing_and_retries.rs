@@ -664,6 +664,7 @@ fn page(keys: &[&str]) -> v1::ScanResponse {
     };
     v1::ScanResponse {
         pairs: keys.iter().map(pair).collect(),
+        ..Default::default()
     }
 }
 
@@ -706,6 +707,84 @@ async fn a_scan_goes_on_behind_the_last_pair_read() {
         (scans[1].start.as_ref(), scans[1].limit),
         (b"b\0".as_ref(), 2)
     );
+}
+
+async fn one_node() -> (FakeNode, Client) {
+    let node = FakeNode::start();
+    form_cluster(&[&node], 0);
+    let config = ClientConfig::new([&node.address]);
+    (node, Client::connect(config).await.unwrap())
+}
+
+fn page_then_loss(page: v1::ScanResponse) -> Step {
+    Step::PagesThenStatus(vec![page], Status::unavailable("gone"))
+}
+
+#[tokio::test]
+async fn a_reverse_scan_continues_below_the_last_pair_read() {
+    let (node, client) = one_node().await;
+    let refusal = Failure::new(Reason::PermissionDenied, "revoked");
+    node.then(page_then_loss(page(&["d"])));
+    node.then(Step::PagesThenStatus(vec![page(&["c"])], refusal.into()));
+
+    // The client resumes after the lost node, and the caller after the refusal.
+    let mut scan = client.scan("a".."z").cursor("d").reverse();
+    assert_eq!(scan.next().await.unwrap().unwrap().key, "d");
+    assert_eq!(scan.next().await.unwrap().unwrap().key, "c");
+    scan.next().await.unwrap_err();
+    assert_eq!(scan.next().await.unwrap(), None);
+
+    let scans = node.script().scans.clone();
+    assert!(scans.iter().all(|scan| scan.reverse && scan.start == "a"));
+    let ends: Vec<_> = scans.into_iter().map(|scan| scan.end).collect();
+    assert_eq!(ends, ["d\0", "d", "c"]);
+}
+
+#[tokio::test]
+async fn a_count_adds_up_its_steps() {
+    let (node, client) = one_node().await;
+    for (count, cursor) in [(10_000, "k"), (7, "")] {
+        node.then(page_then_loss(v1::ScanResponse {
+            count,
+            cursor: cursor.into(),
+            pairs: Vec::new(),
+        }));
+    }
+
+    assert_eq!(client.scan_prefix("").count().await.unwrap(), 10_007);
+    assert_eq!(node.script().scans[1].cursor, "k");
+}
+
+#[tokio::test]
+async fn an_old_nodes_answer_is_neither_a_count_nor_a_previous_value() {
+    let (node, client) = one_node().await;
+    node.then(page_then_loss(page(&["a"])));
+    for answer in ["pairs", "no response"] {
+        let error = client.scan_prefix("").count().await.expect_err(answer);
+        assert_eq!(error.reason(), Some(Reason::ChangeRefused));
+    }
+
+    let error = client.delete_return_previous("a").await.unwrap_err();
+    assert!(error.outcome_unknown);
+}
+
+#[tokio::test]
+async fn a_range_deletion_that_fails_says_how_many_keys_are_gone() {
+    let (node, client) = one_node().await;
+    let mut deletion = client.delete_prefix("tmp/");
+    assert_eq!(deletion.step().await.unwrap(), Some(500));
+    assert_eq!(deletion.step().await.unwrap(), Some(1000));
+
+    node.then(Step::Fail(Failure::new(
+        Reason::PermissionDenied,
+        "revoked",
+    )));
+    let error = deletion.run().await.unwrap_err();
+    assert!(error.message.contains("deleted 1000 keys"), "{error}");
+
+    let steps = node.script().range_deletions.clone();
+    assert_eq!(steps[2].cursor, "++");
+    assert_ne!(steps[0].request_id, steps[1].request_id);
 }
 
 #[tokio::test]

@@ -1,18 +1,19 @@
 import { create } from "@bufbuild/protobuf";
 import { type Bytes, type Key, toBytes } from "./bytes.js";
-import { Entry } from "./entry.js";
-import { malformedAnswer } from "./error.js";
+import { deleteRange, type DeleteRangeOptions } from "./delete-range.js";
+import { type Entry, entryOf } from "./entry.js";
+import { CirrusError, malformedAnswer, withOutcome } from "./error.js";
 import { KeyValue } from "./generated/cirrus/v1/key_value_pb.js";
 import { Procedures as ProceduresService } from "./generated/cirrus/v1/procedures_pb.js";
 import { SqlDatabaseSchema } from "./generated/cirrus/v1/sql_pb.js";
 import { LiveQuery } from "./live/query.js";
 import { LiveStream } from "./live/stream.js";
-import { type BatchOperation, decodeResults, type Results } from "./operation.js";
+import { type BatchOperation, decodeResults, Operation, type Results } from "./operation.js";
 import { type CirrusOptions, encodeConsistency, type ReadOptions, type RequestOptions } from "./options.js";
 import type { AnyProcedures, ArgsAndOptions, CallOptions, Keys, ReadOnlyName, ResultOptions, Signature } from "./procedures.js";
 import { callRequest } from "./procedures.js";
 import { RawClient } from "./raw.js";
-import { scan, type ScanOptions } from "./scan.js";
+import { count, type KeyRange, type Page, scan, type ScanOptions, scanPage } from "./scan.js";
 import { Database } from "./sql/database.js";
 import { type Branch, encodeBranch, type Transaction, type TransactionOutcome } from "./transaction.js";
 import { Nodes } from "./transport/nodes.js";
@@ -71,7 +72,24 @@ export class Cirrus<Procedures extends Record<keyof Procedures, Signature> = Any
   async getEntry(key: Key, options: ReadOptions = {}): Promise<Entry | undefined> {
     const request = { key: toBytes(key), consistency: encodeConsistency(options) };
     const answer = await this.raw.send(KeyValue.method.get, request, options);
-    return answer.found ? new Entry({ ...answer, key: request.key }) : undefined;
+    return entryOf(request.key, answer);
+  }
+
+  /**
+   * Reads several keys at one moment, in any shards, and returns their entries in the same order.
+   *
+   * @example
+   * const [ada, bob] = await db.getMany(["user:ada", "user:bob"]);
+   */
+  async getMany(keys: readonly Key[], options: RequestOptions = {}): Promise<(Entry | undefined)[]> {
+    // The cluster refuses an empty transaction.
+    if (keys.length === 0) return [];
+    try {
+      return (await this.transact({ when: [], then: keys.map(Operation.get) }, options)).results;
+    } catch (error) {
+      // A transaction counts as a write, but this one cannot have taken effect.
+      throw error instanceof CirrusError ? withOutcome(error, false) : error;
+    }
   }
 
   /**
@@ -80,8 +98,14 @@ export class Cirrus<Procedures extends Record<keyof Procedures, Signature> = Any
    * @example
    * await db.put("lock", "mine", { condition: "absent", ttlMs: 60_000 });
    */
-  async put(key: Key, value: Bytes, options: writes.PutOptions & RequestOptions = {}): Promise<number> {
-    return writes.putResult(await this.raw.send(KeyValue.method.put, writes.putRequest(key, value, options), options));
+  put(key: Key, value: Bytes, options?: writes.PutOptions & RequestOptions & { returnPrevious?: false }): Promise<number>;
+  put(key: Key, value: Bytes, options: writes.PutOptions & RequestOptions & writes.ReturnPrevious): Promise<Entry | undefined>;
+  async put(key: Key, value: Bytes, options: writes.PutOptions & RequestOptions & { returnPrevious?: boolean } = {}) {
+    const request = writes.putRequest(key, value, options);
+    request.returnPrevious = options.returnPrevious ?? false;
+    const answer = await this.raw.send(KeyValue.method.put, request, options);
+    const version = writes.putResult(answer);
+    return request.returnPrevious ? writes.previousEntry(request.key, answer) : version;
   }
 
   /**
@@ -90,8 +114,39 @@ export class Cirrus<Procedures extends Record<keyof Procedures, Signature> = Any
    * @example
    * await db.delete("lock", { condition: { version } });
    */
-  async delete(key: Key, options: writes.DeleteOptions & RequestOptions = {}): Promise<boolean> {
-    return writes.deleteResult(await this.raw.send(KeyValue.method.delete, writes.deleteRequest(key, options), options), options);
+  delete(key: Key, options?: writes.DeleteOptions & RequestOptions & { returnPrevious?: false }): Promise<boolean>;
+  delete(key: Key, options: writes.DeleteOptions & RequestOptions & writes.ReturnPrevious): Promise<Entry | undefined>;
+  async delete(key: Key, options: writes.DeleteOptions & RequestOptions & { returnPrevious?: boolean } = {}) {
+    const request = writes.deleteRequest(key, options);
+    request.returnPrevious = options.returnPrevious ?? false;
+    const answer = await this.raw.send(KeyValue.method.delete, request, options);
+    const existed = writes.deleteResult(answer, options);
+    return request.returnPrevious ? writes.previousEntry(request.key, answer) : existed;
+  }
+
+  /**
+   * Deletes the keys of a prefix or a range, and returns their number. Each step is atomic, but the whole deletion is not.
+   *
+   * @example
+   * await db.deleteRange({ prefix: "tmp/", progress: (deleted) => console.log(deleted) });
+   */
+  deleteRange(options: DeleteRangeOptions): Promise<number> {
+    return deleteRange(this.raw, options);
+  }
+
+  /**
+   * Lets a key's value expire `ttlMs` from now. Returns the value's new version, if the key has a value.
+   *
+   * @example
+   * await db.expire("session", 3_600_000);
+   */
+  async expire(key: Key, ttlMs: number, options: writes.ExpireOptions & RequestOptions = {}): Promise<number | undefined> {
+    return writes.expireResult(await this.raw.send(KeyValue.method.expire, writes.expireRequest(key, ttlMs, options), options), options);
+  }
+
+  /** Like `expire`, but removes the key's TTL. */
+  async persist(key: Key, options: writes.ExpireOptions & RequestOptions = {}): Promise<number | undefined> {
+    return writes.expireResult(await this.raw.send(KeyValue.method.expire, writes.persistRequest(key, options), options), options);
   }
 
   /**
@@ -148,13 +203,33 @@ export class Cirrus<Procedures extends Record<keyof Procedures, Signature> = Any
   }
 
   /**
+   * Like `scan`, but returns a list of up to `limit` entries, and the `cursor` of the next page.
+   *
+   * @example
+   * const { entries, cursor } = await db.scanPage({ prefix: "log/", limit: 10, reverse: true });
+   */
+  scanPage(options: ScanOptions & { limit: number }): Promise<Page> {
+    return scanPage(this.#nodes, options);
+  }
+
+  /** Counts the keys of a prefix or a range. The cluster reads every key, but sends none. */
+  count(options: KeyRange & ReadOptions = {}): Promise<number> {
+    return count(this.#nodes, options);
+  }
+
+  /**
    * Watches the keys with a prefix. The watch has every change that is made after this has returned.
    *
    * @example
    * for await (const events of await db.watch("user:", { signal })) console.log(events);
    */
-  watch(prefix: Key, options: WatchOptions = {}): Promise<Watch> {
-    return Watch.open(this.#nodes, prefix, options);
+  async watch(prefix: Key, options: WatchOptions = {}): Promise<Watch> {
+    return Watch.open(this.#nodes, { prefix: toBytes(prefix) }, options);
+  }
+
+  /** Like `watch`, for exactly one key. */
+  async watchKey(key: Key, options: WatchOptions = {}): Promise<Watch> {
+    return Watch.open(this.#nodes, { key: toBytes(key) }, options);
   }
 
   /**

@@ -1,5 +1,6 @@
 import { toText } from "./bytes.js";
 import type { KeyValuePair } from "./generated/cirrus/v1/common_pb.js";
+import type { GetResponse } from "./generated/cirrus/v1/key_value_pb.js";
 
 const VALUE_TYPES = ["string", "list", "hash", "set", "zset", "stream"] as const;
 
@@ -33,4 +34,8 @@ export class Entry {
   get valueText(): string {
     return toText(this.value);
   }
+}
+
+export function entryOf(key: Uint8Array, answer: GetResponse): Entry | undefined {
+  return answer.found ? new Entry({ ...answer, key }) : undefined;
 }

@@ -1,6 +1,6 @@
 import { create } from "@bufbuild/protobuf";
 import { type Bytes, type Key, toBytes } from "./bytes.js";
-import { Entry } from "./entry.js";
+import { type Entry, entryOf } from "./entry.js";
 import { malformedAnswer } from "./error.js";
 import * as v1 from "./generated/cirrus/v1/key_value_pb.js";
 import { SqlExecuteRequestSchema } from "./generated/cirrus/v1/sql_pb.js";
@@ -18,8 +18,8 @@ export interface Operation<Result = unknown, Sent extends Request = Request> {
   decode(answer: Answer | undefined): Result;
 }
 
-export type BatchOperation = Operation<unknown, Of<"put" | "delete" | "increment" | "sql">>;
-export type TransactionOperation = Operation<unknown, Of<"get" | "put" | "delete" | "increment">>;
+export type BatchOperation = Operation<unknown, Of<"put" | "delete" | "increment" | "expire" | "sql">>;
+export type TransactionOperation = Operation<unknown, Of<"get" | "put" | "delete" | "increment" | "expire">>;
 
 /** The result of each operation, in their order. */
 export type Results<Operations extends readonly Operation[]> = {
@@ -33,10 +33,7 @@ export const Operation = {
     const request = create(v1.GetRequestSchema, { key: toBytes(key) });
     return {
       request: { case: "get", value: request },
-      decode(answer) {
-        if (answer?.case !== "get") return missingResult();
-        return answer.value.found ? new Entry({ ...answer.value, key: request.key }) : undefined;
-      },
+      decode: (answer) => (answer?.case === "get" ? entryOf(request.key, answer.value) : missingResult()),
     };
   },
 
@@ -58,6 +55,20 @@ export const Operation = {
     return {
       request: { case: "increment", value: writes.incrementRequest(key, delta, options) },
       decode: (answer) => (answer?.case === "increment" ? answer.value.value : missingResult()),
+    };
+  },
+
+  expire(key: Key, ttlMs: number, options: writes.ExpireOptions = {}): Operation<number | undefined, Of<"expire">> {
+    return {
+      request: { case: "expire", value: writes.expireRequest(key, ttlMs, options) },
+      decode: (answer) => (answer?.case === "expire" ? writes.expireResult(answer.value, options) : missingResult()),
+    };
+  },
+
+  persist(key: Key, options: writes.ExpireOptions = {}): Operation<number | undefined, Of<"expire">> {
+    return {
+      request: { case: "expire", value: writes.persistRequest(key, options) },
+      decode: (answer) => (answer?.case === "expire" ? writes.expireResult(answer.value, options) : missingResult()),
     };
   },
 

@@ -1,5 +1,4 @@
 import { create } from "@bufbuild/protobuf";
-import { type Key, toBytes } from "./bytes.js";
 import { Entry } from "./entry.js";
 import { malformedAnswer } from "./error.js";
 import type { ChangedKey } from "./generated/cirrus/v1/changes_pb.js";
@@ -13,9 +12,11 @@ import { onAbort } from "./transport/waiting.js";
 const SILENCE_MAX_MS = 45_000;
 
 export interface WatchOptions extends RequestOptions {
-  /** The `position` of an earlier watch with the same prefix. Without it, the watch begins now. */
+  /** The `position` of an earlier watch with the same prefix or key. Without it, the watch begins now. */
   position?: string | undefined;
 }
+
+type Watched = { prefix: Uint8Array } | { key: Uint8Array };
 
 export type WatchEvent = { type: "put"; key: Uint8Array; entry: Entry } | { type: "delete"; key: Uint8Array };
 
@@ -27,16 +28,16 @@ export class Watch implements AsyncIterable<WatchEvent[]> {
   #position: string;
   #isClosed = false;
 
-  private constructor(nodes: Nodes, prefix: Uint8Array, { position = "", signal, timeoutMs }: WatchOptions) {
+  private constructor(nodes: Nodes, watched: Watched, { position = "", signal, timeoutMs }: WatchOptions) {
     this.#position = position;
     this.#forgetSignal = onAbort(signal, () => this.#controller.abort(signal?.reason));
-    const rest = () => create(WatchRequestSchema, { prefix, position: this.#position });
+    const rest = () => create(WatchRequestSchema, { ...watched, position: this.#position });
     const stream = { method: KeyValue.method.watch, rest, silenceMaxMs: SILENCE_MAX_MS };
     this.#messages = resume(nodes, stream, { signal: this.#controller.signal, timeoutMs });
   }
 
-  static async open(nodes: Nodes, prefix: Key, options: WatchOptions): Promise<Watch> {
-    const watch = new Watch(nodes, toBytes(prefix), options);
+  static async open(nodes: Nodes, watched: Watched, options: WatchOptions): Promise<Watch> {
+    const watch = new Watch(nodes, watched, options);
     try {
       // The first message never has changes. It shows that the stream is established.
       await watch.#receive();

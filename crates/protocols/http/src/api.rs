@@ -5,9 +5,11 @@
 //!
 //! | path | handler |
 //! | --- | --- |
-//! | `/v1/keys`, `/v1/keys/{key}` | `keys` |
+//! | `/v1/keys/{key}` | `keys` |
+//! | `/v1/keys`, `/v1/count`, `/v1/delete_range` | `key_ranges` |
+//! | `/v1/batch`, `/v1/transact`, `/v1/get_many` | `transactions` |
 //! | `/v1/call/{procedure}` | `calls` |
-//! | `/v1/sql/{user}/{dbname}/…`, `/v1/batch` | `sql` |
+//! | `/v1/sql/{user}/{dbname}/…` | `sql` |
 //! | `/v1/watch` | `events` |
 //! | `/v1/sql/{user}/{dbname}/live`, `/v1/call/{procedure}/live` | `live` |
 //! | `/v1/status` | the status of the whole cluster |
@@ -25,18 +27,39 @@ use axum::routing::any;
 use cirrus_proto::v1::{StatusRequest, StatusScope};
 use cirrus_proto::{Failure, Reason};
 
-use super::bodies::{Statement, Write};
+use super::bodies::{Statement, Text, Transaction, Write};
 use super::ingress::Ingress;
 use super::openapi::{self, Content, Operation, Parameter};
 use super::problem::Problem;
 use super::request::ApiRequest;
 use super::routes::Routes;
-use super::{calls, events, keys, live, sql};
+use super::{calls, events, key_ranges, keys, live, sql, transactions};
 
 const CONSISTENCY: Parameter = (
     "consistency",
     "string",
     "How recent the answer must be: linearizable (the default), lease or stale.",
+);
+const RANGE: [Parameter; 3] = [
+    ("prefix", "string", "Only keys that begin with this."),
+    ("start", "string", "The first key of the range."),
+    ("end", "string", "The first key after the range."),
+];
+const LIMIT: Parameter = ("limit", "integer", "At most this many keys. 0: all.");
+const CURSOR: Parameter = (
+    "cursor",
+    "string",
+    "Continues from the `cursor` of the previous response. Empty in the first request.",
+);
+const TTL: Parameter = (
+    "ttl_ms",
+    "integer",
+    "The value expires after this many milliseconds.",
+);
+const RETURN_PREVIOUS: Parameter = (
+    "return_previous",
+    "boolean",
+    "Adds `previous` to the response: the old value with its version, or null.",
 );
 const DBFILE: Parameter = (
     "dbfile",
@@ -78,12 +101,14 @@ const LIVE_EVENTS: &str = "Each event's data is a whole result. An event named `
 /// Returns the routes of the public API.
 pub fn routes() -> Routes<Arc<Ingress>> {
     let routes = with_procedures(with_sql(with_keys(Routes::default())));
+    let routes = with_transactions(with_key_ranges(with_expiry(routes)));
     routes
         .get_untagged("/v1/watch", events::watch)
         .is(
             Operation::new("watch", "Streams the changes of keys and databases")
                 .query(&[
                     ("prefix", "string", "Only keys that begin with this."),
+                    ("key", "string", "Only exactly this key."),
                     ("user", "string", "Only this user's keys and databases."),
                     ("position", "string", "The id of an earlier event."),
                 ])
@@ -109,21 +134,6 @@ pub fn routes() -> Routes<Arc<Ingress>> {
 fn with_keys(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
     let (problem, failed) = CONDITION_FAILED;
     routes
-        .get_untagged("/v1/keys", keys::list)
-        .is(Operation::new("listKeys", "Lists keys in order")
-            .query(&[
-                ("prefix", "string", "Only keys that begin with this."),
-                ("start", "string", "The first key of the range."),
-                ("end", "string", "The first key after the range."),
-                ("limit", "integer", "At most this many keys. 0: all."),
-                ("keys_only", "boolean", "Leaves the values out."),
-                CONSISTENCY,
-            ])
-            .answer(
-                200,
-                Content::Media("application/x-ndjson"),
-                "An object a line. After a failure, the last has `error`.",
-            ))
         .get("/v1/keys/{key}", keys::read)
         .is(Operation::new("getKey", "Returns a value")
             .query(&[CONSISTENCY])
@@ -148,11 +158,13 @@ fn with_keys(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
         .put("/v1/keys/{key}", keys::write)
         .is(Operation::new("putKey", "Stores a value")
             .query(&[
+                TTL,
                 (
-                    "ttl_ms",
-                    "integer",
-                    "The value expires after this many milliseconds.",
+                    "keep_ttl",
+                    "boolean",
+                    "Keeps the old value's expiry. `ttl_ms` then applies only to a new key.",
                 ),
+                RETURN_PREVIOUS,
                 (
                     "flags",
                     "integer",
@@ -170,8 +182,10 @@ fn with_keys(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
             .answer(412, problem, failed))
         .delete("/v1/keys/{key}", keys::remove)
         .is(Operation::new("deleteKey", "Deletes a value")
+            .query(&[RETURN_PREVIOUS])
             .headers(&CONDITIONS)
             .headers(&[IDEMPOTENCY_KEY])
+            .answer(200, Content::JSON, "With `return_previous`: it is deleted.")
             .answer(204, Content::Nothing, "It is deleted.")
             .answer(404, problem, "The key has no value.")
             .answer(412, problem, failed))
@@ -196,8 +210,119 @@ fn with_keys(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
         ))
 }
 
-fn with_sql(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
+fn with_expiry(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
     let (problem, failed) = CONDITION_FAILED;
+    let operation = |id, summary| {
+        Operation::new(id, summary)
+            .query(&[(
+                "if_version",
+                "integer",
+                "Only if the value has this version.",
+            )])
+            .headers(&[IDEMPOTENCY_KEY])
+            .answer(200, Content::JSON, "`version` is the value's new version.")
+            .answer(404, problem, "The key has no value.")
+            .answer(412, problem, failed)
+    };
+    routes
+        .post("/v1/keys/{key}/expire", keys::expire)
+        .is(operation(
+            "expireKey",
+            "Sets a key's TTL to `ttl_ms`, which is required",
+        )
+        .query(&[TTL]))
+        .post("/v1/keys/{key}/persist", keys::persist)
+        .is(operation("persistKey", "Removes a key's TTL"))
+}
+
+fn with_key_ranges(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
+    routes
+        .get_untagged("/v1/keys", key_ranges::list)
+        .is(Operation::new("listKeys", "Lists keys in order")
+            .query(&RANGE)
+            .query(&[
+                LIMIT,
+                CURSOR,
+                ("reverse", "boolean", "Lists the keys in descending order."),
+                ("keys_only", "boolean", "Leaves the values out."),
+                CONSISTENCY,
+            ])
+            .answer(
+                200,
+                Content::Media("application/x-ndjson"),
+                "An object a line. After a failure, the last has `error`. If the request has \
+                 `cursor` and more keys follow, the last has `cursor` or `cursor_base64`.",
+            ))
+        .get_untagged("/v1/count", key_ranges::count)
+        .is(Operation::new("count", "Counts keys")
+            .query(&RANGE)
+            .query(&[LIMIT, CURSOR, CONSISTENCY])
+            .answer(
+                200,
+                Content::JSON,
+                "`count`, with `cursor` or `cursor_base64` if more keys follow the limit.",
+            ))
+        .post("/v1/delete_range", key_ranges::delete)
+        .is(
+            Operation::new("deleteRange", "Deletes the next keys of a range")
+                .query(&RANGE)
+                .query(&[
+                    ("all", "boolean", "Confirms a range that lacks a bound."),
+                    CURSOR,
+                ])
+                .headers(&[IDEMPOTENCY_KEY])
+                .answer(
+                    200,
+                    Content::JSON,
+                    "`deleted` counts this step's keys. Repeat while there is a `cursor`.",
+                ),
+        )
+}
+
+fn with_transactions(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
+    let (problem, failed) = CONDITION_FAILED;
+    let transaction = Content::Json(|generator| generator.subschema_for::<Transaction>());
+    let keys = Content::Json(|generator| generator.subschema_for::<Vec<Text>>());
+    routes
+        .post("/v1/batch", transactions::batch)
+        .is(Operation::new(
+            "batch",
+            "Changes keys and databases of any users, all or none",
+        )
+        .headers(&[IDEMPOTENCY_KEY])
+        .body(Content::one_or_list::<Write>(), "The writes, in order.")
+        .answer(
+            200,
+            Content::JSON,
+            "`results` has an object for each write.",
+        )
+        .answer(412, problem, failed))
+        .post("/v1/transact", transactions::transact)
+        .is(Operation::new(
+            "transact",
+            "Compares keys, and then runs one of two lists of operations, atomically",
+        )
+        .headers(&[IDEMPOTENCY_KEY])
+        .body(transaction, "The comparisons and operations.")
+        .answer(
+            200,
+            Content::JSON,
+            "`succeeded` says which list has run, and `results` has its results.",
+        )
+        .answer(412, problem, failed))
+        .post("/v1/get_many", transactions::get_many)
+        .is(
+            Operation::new("getMany", "Reads several keys at one moment")
+                .body(keys, "The keys.")
+                .answer(
+                    200,
+                    Content::JSON,
+                    "`results` has an object for each key, or null if the key has no value.",
+                ),
+        )
+}
+
+fn with_sql(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
     let statements = Content::one_or_list::<Statement>();
     routes
         .post("/v1/sql/{user}/{dbname}/execute", sql::execute)
@@ -226,19 +351,6 @@ fn with_sql(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
                 ])
                 .events(LIVE_EVENTS),
         )
-        .post("/v1/batch", sql::batch)
-        .is(Operation::new(
-            "batch",
-            "Changes keys and databases of any users, all or none",
-        )
-        .headers(&[IDEMPOTENCY_KEY])
-        .body(Content::one_or_list::<Write>(), "The writes, in order.")
-        .answer(
-            200,
-            Content::JSON,
-            "`results` has an object for each write.",
-        )
-        .answer(412, problem, failed))
 }
 
 fn with_procedures(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {

@@ -1,4 +1,5 @@
-//! The JSON of requests for SQL and batches. The doc comments here appear in the API's description.
+//! The JSON of requests for SQL, batches and transactions. The doc comments here appear in the
+//! API's description.
 
 use std::collections::BTreeMap;
 
@@ -6,8 +7,10 @@ use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::json::sql::cell_from_json;
 use cirrus_proto::json::{VALUES_MAX, count_values, decode_base64};
+use cirrus_proto::v1::compare::{Operator, Target};
+use cirrus_proto::v1::expire_request::Expiry;
 use cirrus_proto::v1::write_condition::Kind;
-use cirrus_proto::v1::{self, write_operation};
+use cirrus_proto::v1::{self, transact_operation, write_operation};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -128,110 +131,298 @@ impl Text {
     }
 }
 
+pub(super) fn condition(if_version: Option<u64>) -> Option<v1::WriteCondition> {
+    if_version.map(|version| v1::WriteCondition {
+        kind: Some(Kind::IfVersion(version)),
+    })
+}
+
+/// Stores a value.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Put {
+    key: Text,
+    value: Text,
+    /// The value expires after this many milliseconds.
+    #[serde(default)]
+    ttl_ms: u64,
+    /// Keeps the old value's expiry. `ttl_ms` then applies only if the key has no value.
+    #[serde(default)]
+    keep_ttl: bool,
+    /// A number that is stored with the value.
+    #[serde(default)]
+    flags: u32,
+    /// The request fails unless the value has this version. 0: unless the key has no value.
+    if_version: Option<u64>,
+    /// Adds `previous` to the result.
+    #[serde(default)]
+    return_previous: bool,
+}
+
+impl Put {
+    fn into_message(self) -> Result<v1::PutRequest, Failure> {
+        Ok(v1::PutRequest {
+            key: self.key.into_bytes("key")?,
+            value: self.value.into_bytes("value")?,
+            ttl_ms: self.ttl_ms,
+            keep_ttl: self.keep_ttl,
+            flags: self.flags,
+            condition: condition(self.if_version),
+            return_previous: self.return_previous,
+            request_id: None,
+        })
+    }
+}
+
+/// Removes a key.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Delete {
+    key: Text,
+    /// The request fails unless the value has this version.
+    if_version: Option<u64>,
+    /// Adds `previous` to the result.
+    #[serde(default)]
+    return_previous: bool,
+}
+
+impl Delete {
+    fn into_message(self) -> Result<v1::DeleteRequest, Failure> {
+        Ok(v1::DeleteRequest {
+            key: self.key.into_bytes("key")?,
+            condition: condition(self.if_version),
+            return_previous: self.return_previous,
+            request_id: None,
+        })
+    }
+}
+
+/// Adds to a counter.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Increment {
+    key: Text,
+    /// Default: 1.
+    by: Option<i64>,
+    /// If this creates the key, it expires after this many milliseconds.
+    #[serde(default)]
+    ttl_ms: u64,
+}
+
+impl Increment {
+    fn into_message(self) -> Result<v1::IncrementRequest, Failure> {
+        Ok(v1::IncrementRequest {
+            key: self.key.into_bytes("key")?,
+            delta: self.by.unwrap_or(1),
+            ttl_ms: self.ttl_ms,
+            request_id: None,
+        })
+    }
+}
+
+/// Sets a key's TTL.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Expire {
+    key: Text,
+    /// The value expires after this many milliseconds.
+    ttl_ms: u64,
+    /// The request fails unless the value has this version.
+    if_version: Option<u64>,
+}
+
+impl Expire {
+    fn into_message(self) -> Result<v1::ExpireRequest, Failure> {
+        Ok(v1::ExpireRequest {
+            key: self.key.into_bytes("key")?,
+            expiry: Some(Expiry::TtlMs(self.ttl_ms)),
+            condition: condition(self.if_version),
+            request_id: None,
+        })
+    }
+}
+
+/// Removes a key's TTL.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Persist {
+    key: Text,
+    /// The request fails unless the value has this version.
+    if_version: Option<u64>,
+}
+
+impl Persist {
+    fn into_message(self) -> Result<v1::ExpireRequest, Failure> {
+        Ok(v1::ExpireRequest {
+            key: self.key.into_bytes("key")?,
+            expiry: Some(Expiry::Persist(true)),
+            condition: condition(self.if_version),
+            request_id: None,
+        })
+    }
+}
+
+/// Runs statements on a database.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Sql {
+    user: Text,
+    dbname: String,
+    #[serde(default)]
+    dbfile: u32,
+    statements: Vec<Statement>,
+}
+
+impl Sql {
+    fn into_message(self) -> Result<v1::SqlExecuteRequest, Failure> {
+        let database = v1::SqlDatabase {
+            dbfile: self.dbfile,
+            user: self.user.into_bytes("user")?,
+            dbname: self.dbname,
+        };
+        Ok(v1::SqlExecuteRequest {
+            database: Some(database),
+            statements: statements(self.statements)?,
+            request_id: None,
+        })
+    }
+}
+
 /// One write of a batch.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub(super) enum Write {
-    Put {
-        key: Text,
-        value: Text,
-        /// The value expires after this many milliseconds.
-        #[serde(default)]
-        ttl_ms: u64,
-        /// A number that is stored with the value.
-        #[serde(default)]
-        flags: u32,
-        /// The batch fails unless the value has this version. 0: unless the key has no value.
-        if_version: Option<u64>,
-    },
-    Delete {
-        key: Text,
-        /// The batch fails unless the value has this version.
-        if_version: Option<u64>,
-    },
-    Increment {
-        key: Text,
-        /// Default: 1.
-        by: Option<i64>,
-        /// If this creates the key, it expires after this many milliseconds.
-        #[serde(default)]
-        ttl_ms: u64,
-    },
-    Sql {
-        user: Text,
-        dbname: String,
-        #[serde(default)]
-        dbfile: u32,
-        statements: Vec<Statement>,
-    },
+    Put(Put),
+    Delete(Delete),
+    Increment(Increment),
+    Expire(Expire),
+    Persist(Persist),
+    Sql(Sql),
 }
 
 impl Write {
     pub(super) fn into_message(self) -> Result<v1::WriteOperation, Failure> {
-        let condition = |version: Option<u64>| {
-            version.map(|version| v1::WriteCondition {
-                kind: Some(Kind::IfVersion(version)),
-            })
-        };
+        use write_operation::Operation;
         let operation = match self {
-            Write::Put {
-                key,
-                value,
-                ttl_ms,
-                flags,
-                if_version,
-            } => {
-                let key = key.into_bytes("key")?;
-                let value = value.into_bytes("value")?;
-                let condition = condition(if_version);
-                write_operation::Operation::Put(v1::PutRequest {
-                    key,
-                    value,
-                    ttl_ms,
-                    flags,
-                    condition,
-                    request_id: None,
-                })
-            }
-            Write::Delete { key, if_version } => {
-                let key = key.into_bytes("key")?;
-                let condition = condition(if_version);
-                write_operation::Operation::Delete(v1::DeleteRequest {
-                    key,
-                    condition,
-                    request_id: None,
-                })
-            }
-            Write::Increment { key, by, ttl_ms } => {
-                let key = key.into_bytes("key")?;
-                let delta = by.unwrap_or(1);
-                write_operation::Operation::Increment(v1::IncrementRequest {
-                    key,
-                    delta,
-                    ttl_ms,
-                    request_id: None,
-                })
-            }
-            Write::Sql {
-                user,
-                dbname,
-                dbfile,
-                statements: given,
-            } => {
-                let database = Some(v1::SqlDatabase {
-                    dbfile,
-                    user: user.into_bytes("user")?,
-                    dbname,
-                });
-                write_operation::Operation::Sql(v1::SqlExecuteRequest {
-                    database,
-                    statements: statements(given)?,
-                    request_id: None,
-                })
-            }
+            Write::Put(put) => Operation::Put(put.into_message()?),
+            Write::Delete(delete) => Operation::Delete(delete.into_message()?),
+            Write::Increment(increment) => Operation::Increment(increment.into_message()?),
+            Write::Expire(expire) => Operation::Expire(expire.into_message()?),
+            Write::Persist(persist) => Operation::Expire(persist.into_message()?),
+            Write::Sql(sql) => Operation::Sql(sql.into_message()?),
         };
         Ok(v1::WriteOperation {
             operation: Some(operation),
+        })
+    }
+}
+
+/// One operation of a transaction.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub(super) enum Step {
+    Get { key: Text },
+    Put(Put),
+    Delete(Delete),
+    Increment(Increment),
+    Expire(Expire),
+    Persist(Persist),
+}
+
+impl Step {
+    pub(super) fn into_message(self) -> Result<v1::TransactOperation, Failure> {
+        use transact_operation::Operation;
+        let operation = match self {
+            Step::Get { key } => Operation::Get(v1::GetRequest {
+                key: key.into_bytes("key")?,
+                ..Default::default()
+            }),
+            Step::Put(put) => Operation::Put(put.into_message()?),
+            Step::Delete(delete) => Operation::Delete(delete.into_message()?),
+            Step::Increment(increment) => Operation::Increment(increment.into_message()?),
+            Step::Expire(expire) => Operation::Expire(expire.into_message()?),
+            Step::Persist(persist) => Operation::Expire(persist.into_message()?),
+        };
+        Ok(v1::TransactOperation {
+            operation: Some(operation),
+        })
+    }
+}
+
+/// Compares a key with exactly one of `version`, `value` and `number`.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Compare {
+    key: Text,
+    operator: CompareOperator,
+    /// 0 stands for no value.
+    version: Option<u64>,
+    /// Compared byte by byte, so "9" is greater than "50".
+    value: Option<Text>,
+    /// Compared as a counter. A key without a value counts as 0.
+    number: Option<i64>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+enum CompareOperator {
+    Equal,
+    NotEqual,
+    Less,
+    LessOrEqual,
+    Greater,
+    GreaterOrEqual,
+}
+
+impl Compare {
+    fn into_message(self) -> Result<v1::Compare, Failure> {
+        let operator = match self.operator {
+            CompareOperator::Equal => Operator::Equal,
+            CompareOperator::NotEqual => Operator::NotEqual,
+            CompareOperator::Less => Operator::Less,
+            CompareOperator::LessOrEqual => Operator::LessOrEqual,
+            CompareOperator::Greater => Operator::Greater,
+            CompareOperator::GreaterOrEqual => Operator::GreaterOrEqual,
+        };
+        let target = match (self.version, self.value, self.number) {
+            (Some(version), None, None) => Target::Version(version),
+            (None, Some(value), None) => Target::Value(value.into_bytes("value")?),
+            (None, None, Some(number)) => Target::Number(number),
+            _ => {
+                let problem = "set exactly one of version, value and number";
+                return Err(Failure::invalid_field("compare", problem));
+            }
+        };
+        Ok(v1::Compare {
+            key: self.key.into_bytes("key")?,
+            operator: operator.into(),
+            target: Some(target),
+        })
+    }
+}
+
+/// If all comparisons hold, `success` runs, and otherwise `failure`.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Transaction {
+    #[serde(default)]
+    compare: Vec<Compare>,
+    #[serde(default)]
+    success: Vec<Step>,
+    #[serde(default)]
+    failure: Vec<Step>,
+}
+
+impl Transaction {
+    pub(super) fn into_message(self) -> Result<v1::TransactRequest, Failure> {
+        let compare = self.compare.into_iter().map(Compare::into_message);
+        let success = self.success.into_iter().map(Step::into_message);
+        let failure = self.failure.into_iter().map(Step::into_message);
+        Ok(v1::TransactRequest {
+            compare: compare.collect::<Result<_, _>>()?,
+            success: success.collect::<Result<_, _>>()?,
+            failure: failure.collect::<Result<_, _>>()?,
+            request_id: None,
         })
     }
 }

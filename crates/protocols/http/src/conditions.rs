@@ -8,8 +8,8 @@ use axum::http::header::{IF_MATCH, IF_NONE_MATCH};
 use axum::http::{HeaderMap, HeaderName, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
-use cirrus_proto::v1::WriteCondition;
 use cirrus_proto::v1::write_condition::Kind;
+use cirrus_proto::v1::{GetResponse, WriteCondition};
 use cirrus_proto::{Failure, Reason};
 
 use super::problem::Problem;
@@ -139,6 +139,8 @@ pub(super) struct Written {
     pub(super) applied: bool,
     /// The version that was written, or else the one that was found. 0 if there is no value.
     pub(super) version: u64,
+    /// Only with `return_previous`.
+    pub(super) previous: Option<Box<GetResponse>>,
 }
 
 impl Conditions {

@@ -1,27 +1,25 @@
-//! Access to keys over HTTP: `/v1/keys/{key}` reads and writes a key's value as plain bytes, and
-//! `/v1/keys` lists keys.
+//! Access to keys over HTTP: `/v1/keys/{key}` reads and writes a key's value as plain bytes.
 
-use std::convert::Infallible;
-
-use axum::body::Body;
 use axum::http::header::{
     ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_TYPE, ETAG, X_CONTENT_TYPE_OPTIONS,
 };
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
-use cirrus_proto::json::pair_to_json;
+use cirrus_proto::json::insert_bytes;
+use cirrus_proto::routing::routing_key;
+use cirrus_proto::v1::expire_request::Expiry;
 use cirrus_proto::v1::write_condition::Kind;
 use cirrus_proto::v1::{
-    DeleteRequest, GetRequest, IncrementRequest, PutRequest, ReadConsistency, RequestId,
-    ScanRequest, ScanResponse, WriteCondition,
+    DeleteRequest, DeleteResponse, ExpireRequest, GetRequest, GetResponse, IncrementRequest,
+    IncrementResponse, PutRequest, PutResponse, ReadConsistency, RequestId, WriteCondition,
 };
 use cirrus_proto::{Failure, Reason};
-use futures::StreamExt as _;
-use serde_json::json;
+use serde_json::{Map, Value, json};
 
+use super::bodies;
 use super::conditions::{Conditions, Written, refuse_conditions};
 use super::parameters::Parameters;
-use super::problem::{self, Problem, etag};
+use super::problem::{Problem, etag};
 use super::ranges;
 use super::request::ApiRequest;
 
@@ -81,6 +79,8 @@ pub(super) async fn write(mut request: ApiRequest) -> Result<Response, Problem> 
         .parameters
         .parsed("flags", "a number of 32 bits")?
         .unwrap_or(0);
+    let keep_ttl = request.parameters.flag("keep_ttl")?;
+    let return_previous = request.parameters.flag("return_previous")?;
     request.parameters.end()?;
     ranges::refuse_part(&request.headers)?;
 
@@ -94,26 +94,46 @@ pub(super) async fn write(mut request: ApiRequest) -> Result<Response, Problem> 
             key: key.clone(),
             value: request.body.clone(),
             ttl_ms,
+            keep_ttl,
             flags,
             condition,
+            return_previous,
             request_id,
         };
         let answer = request.serve(operation).await?;
         Ok(Written {
             applied: answer.applied,
             version: answer.version,
+            previous: answer.previous,
         })
     };
 
-    let Written { applied, version } = Conditions::of(&request.headers)?.write(put).await?;
+    let Written {
+        applied,
+        version,
+        previous,
+    } = Conditions::of(&request.headers)?.write(put).await?;
     if !applied {
         return Err(Failure::condition_failed(version).into());
     }
-    let body = json_line(&json!({ "version": version }));
+
+    let answer = PutResponse {
+        applied,
+        version,
+        previous,
+    };
+    let body = if return_previous {
+        request
+            .answer_json(routing_key(key), answer, put_to_json)
+            .await?
+    } else {
+        json_line(&put_to_json(&answer)).into_response()
+    };
     Ok(([(ETAG, etag(version))], body).into_response())
 }
 
-pub(super) async fn remove(request: ApiRequest) -> Result<Response, Problem> {
+pub(super) async fn remove(mut request: ApiRequest) -> Result<Response, Problem> {
+    let return_previous = request.parameters.flag("return_previous")?;
     request.parameters.end()?;
 
     // The closure may run several times, so its futures only borrow these.
@@ -132,16 +152,31 @@ pub(super) async fn remove(request: ApiRequest) -> Result<Response, Problem> {
         let operation = DeleteRequest {
             key: key.clone(),
             condition,
+            return_previous,
             request_id,
         };
         let answer = request.serve(operation).await?;
         Ok(Written {
             applied: answer.deleted,
             version: answer.version,
+            previous: answer.previous,
         })
     };
 
     match Conditions::of(&request.headers)?.write(delete).await? {
+        Written {
+            applied: true,
+            version,
+            previous,
+        } if return_previous => {
+            let answer = DeleteResponse {
+                deleted: true,
+                version,
+                previous,
+            };
+            let user = routing_key(key);
+            Ok(request.answer_json(user, answer, delete_to_json).await?)
+        }
         Written { applied: true, .. } => Ok(StatusCode::NO_CONTENT.into_response()),
         // Version 0 means that there is no value. That is no failed condition, since conditions
         // count only for a request that would succeed without them.
@@ -169,47 +204,80 @@ pub(super) async fn increment(mut request: ApiRequest) -> Result<Response, Probl
         request_id: request.request_id()?,
     };
     let answer = request.serve(operation).await?;
-    let body = json_line(&json!({ "value": answer.value, "version": answer.version }));
+    let body = json_line(&sum_to_json(&answer));
     Ok(([(ETAG, etag(answer.version))], body).into_response())
 }
 
-/// Streams one JSON object per line, in the order of keys. If a scan fails midway, the last line
-/// has the field `error`.
-pub(super) async fn list(mut request: ApiRequest) -> Result<Response, Problem> {
-    let parameters = &mut request.parameters;
-    let keys_only = parameters
-        .parsed("keys_only", "true or false")?
-        .unwrap_or(false);
-    let operation = ScanRequest {
-        start: parameters.bytes("start")?.unwrap_or_default(),
-        end: parameters.bytes("end")?.unwrap_or_default(),
-        prefix: parameters.bytes("prefix")?.unwrap_or_default(),
-        limit: parameters.parsed("limit", "a number")?.unwrap_or(0),
-        keys_only,
-        consistency: consistency(parameters)?.into(),
-        ..Default::default()
-    };
-    parameters.end()?;
-
-    let pages = request.serve(operation).await?;
-    let lines = pages.map(move |page| Ok::<_, Infallible>(page_to_lines(page, keys_only)));
-    let body = Body::from_stream(lines);
-    Ok(([(CONTENT_TYPE, "application/x-ndjson")], body).into_response())
+pub(super) async fn expire(mut request: ApiRequest) -> Result<Response, Problem> {
+    let ttl_ms = request
+        .parameters
+        .parsed("ttl_ms", "a number of milliseconds")?
+        .ok_or_else(|| Failure::invalid_field("ttl_ms", "is required; /persist removes a TTL"))?;
+    set_expiry(request, Expiry::TtlMs(ttl_ms)).await
 }
 
-fn page_to_lines(page: Result<ScanResponse, Failure>, keys_only: bool) -> String {
-    match page {
-        Ok(page) => page
-            .pairs
-            .iter()
-            .map(|pair| format!("{}\n", pair_to_json(pair, keys_only)))
-            .collect(),
-        Err(failure) => format!("{}\n", json!({ "error": problem::object(&failure) })),
+pub(super) async fn persist(request: ApiRequest) -> Result<Response, Problem> {
+    set_expiry(request, Expiry::Persist(true)).await
+}
+
+async fn set_expiry(mut request: ApiRequest, expiry: Expiry) -> Result<Response, Problem> {
+    refuse_conditions(&request.headers)?;
+    let if_version = request.parameters.parsed("if_version", "a version")?;
+    request.parameters.end()?;
+
+    let operation = ExpireRequest {
+        key: request.name()?,
+        expiry: Some(expiry),
+        condition: bodies::condition(if_version),
+        request_id: request.request_id()?,
+    };
+    let answer = request.serve(operation).await?;
+    if answer.version == 0 {
+        return Err(absent());
     }
+    if !answer.applied {
+        return Err(Failure::condition_failed(answer.version).into());
+    }
+
+    let body = json_line(&json!({ "version": answer.version }));
+    Ok(([(ETAG, etag(answer.version))], body).into_response())
+}
+
+/// Returns null for a key without a value.
+pub(super) fn entry_to_json(entry: &GetResponse) -> Value {
+    if !entry.found {
+        return Value::Null;
+    }
+    let mut object = Map::new();
+    insert_bytes(&mut object, "value", &entry.value);
+    object.insert("version".to_owned(), entry.version.into());
+    object.insert("expires_at_ms".to_owned(), entry.expires_at_ms.into());
+    object.insert("flags".to_owned(), entry.flags.into());
+    object.into()
+}
+
+pub(super) fn put_to_json(answer: &PutResponse) -> Value {
+    let mut object = json!({ "version": answer.version });
+    if let Some(previous) = &answer.previous {
+        object["previous"] = entry_to_json(previous);
+    }
+    object
+}
+
+pub(super) fn delete_to_json(answer: &DeleteResponse) -> Value {
+    let mut object = json!({ "deleted": answer.deleted });
+    if let Some(previous) = &answer.previous {
+        object["previous"] = entry_to_json(previous);
+    }
+    object
+}
+
+pub(super) fn sum_to_json(answer: &IncrementResponse) -> Value {
+    json!({ "value": answer.value, "version": answer.version })
 }
 
 /// Returns an answer whose body is one line of JSON.
-pub(super) fn json_line(value: &serde_json::Value) -> impl IntoResponse + use<> {
+pub(super) fn json_line(value: &Value) -> impl IntoResponse + use<> {
     ([(CONTENT_TYPE, "application/json")], format!("{value}\n"))
 }
 

@@ -27,6 +27,7 @@ pub mod cors;
 mod events;
 mod hosts;
 mod ingress;
+mod key_ranges;
 mod keys;
 pub mod libsql;
 mod live;
@@ -38,6 +39,7 @@ mod request;
 mod routes;
 pub mod sphivedb;
 mod sql;
+mod transactions;
 mod whole_bodies;
 
 use std::pin::{Pin, pin};

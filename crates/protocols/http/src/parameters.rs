@@ -93,6 +93,11 @@ impl Parameters {
         }
     }
 
+    /// Removes a parameter that is `true` or `false`. A missing one is false.
+    pub(super) fn flag(&mut self, name: &str) -> Result<bool, Failure> {
+        Ok(self.parsed(name, "true or false")?.unwrap_or(false))
+    }
+
     /// Refuses parameters that the handler has not taken. Otherwise, for example, a value would
     /// never expire because `ttl_ms` was misspelt.
     pub(super) fn end(&self) -> Result<(), Failure> {

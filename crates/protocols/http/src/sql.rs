@@ -1,17 +1,12 @@
-//! SQL and batches over HTTP, as JSON.
+//! SQL over HTTP, as JSON.
 
 use axum::response::Response;
 use cirrus_proto::Failure;
 use cirrus_proto::json::replace_lone_surrogates;
 use cirrus_proto::json::sql::results_to_json;
-use cirrus_proto::v1::write_result::Result as Written;
-use cirrus_proto::v1::{
-    BatchRequest, BatchResponse, SqlDatabase, SqlExecuteRequest, SqlQueryRequest, SqlStatement,
-    WriteOperation, WriteResult,
-};
-use serde_json::{Value, json};
+use cirrus_proto::v1::{SqlDatabase, SqlExecuteRequest, SqlQueryRequest, SqlStatement};
 
-use super::bodies::{self, Write};
+use super::bodies;
 use super::conditions::refuse_conditions;
 use super::keys::consistency;
 use super::problem::Problem;
@@ -72,42 +67,7 @@ pub(super) async fn query(mut request: ApiRequest) -> Result<Response, Problem> 
         .await?)
 }
 
-pub(super) async fn batch(request: ApiRequest) -> Result<Response, Problem> {
-    refuse_conditions(&request.headers)?;
-    request.parameters.end()?;
-    let operations = request.parse_body(parse_writes).await?;
-
-    let batch = BatchRequest {
-        operations,
-        request_id: request.request_id()?,
-    };
-    let answer = request.serve(batch).await?;
-
-    // A batch may write the data of several users, so its answer counts for none of them.
-    Ok(request.answer_json(b"", answer, batch_to_json).await?)
-}
-
 fn parse_statements(body: &[u8]) -> Result<Vec<SqlStatement>, Failure> {
     let body = replace_lone_surrogates(body);
     bodies::statements(bodies::parse_list(&body)?)
-}
-
-fn parse_writes(body: &[u8]) -> Result<Vec<WriteOperation>, Failure> {
-    let writes: Vec<Write> = bodies::parse_list(body)?;
-    writes.into_iter().map(Write::into_message).collect()
-}
-
-fn batch_to_json(answer: &BatchResponse) -> Value {
-    let results: Value = answer.results.iter().map(write_to_json).collect();
-    json!({ "results": results })
-}
-
-fn write_to_json(result: &WriteResult) -> Value {
-    match &result.result {
-        Some(Written::Put(put)) => json!({ "version": put.version }),
-        Some(Written::Delete(delete)) => json!({ "deleted": delete.deleted }),
-        Some(Written::Increment(sum)) => json!({ "value": sum.value, "version": sum.version }),
-        Some(Written::Sql(executed)) => results_to_json(&executed.results),
-        None => Value::Null,
-    }
 }

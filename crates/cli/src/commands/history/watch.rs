@@ -72,6 +72,7 @@ fn follow_request(arguments: WatchArgs, format: Format) -> FollowRequest {
     FollowRequest {
         start,
         prefix: arguments.prefix.map(argument_bytes).unwrap_or_default(),
+        key: arguments.key.map(argument_bytes),
         until_now: arguments.until_now,
         batch_size,
         ..Default::default()

@@ -63,7 +63,7 @@ impl Pair {
             flags: self.flags,
             ttl_ms,
             condition: condition.map(|kind| WriteCondition { kind: Some(kind) }),
-            request_id: None,
+            ..Default::default()
         })
     }
 }

@@ -1,5 +1,7 @@
-//! `cirrus get`: prints a key's value.
+//! `cirrus get` and `cirrus get-many`: print the values of keys.
 
+use std::ffi::OsString;
+use std::io;
 use std::process::ExitCode;
 
 use bytes::Bytes;
@@ -8,8 +10,8 @@ use cirrus_client::v1::{GetRequest, GetResponse, HistoryGetRequest, Moment, Read
 use serde_json::{Map, Value};
 
 use crate::arguments::{Format, GetArgs, Global};
-use crate::failure::Outcome;
-use crate::output::{self, argument_bytes, insert_bytes};
+use crate::failure::{Outcome, exit_code_of_list};
+use crate::output::{self, argument_bytes, insert_bytes, shell_cell};
 
 /// Runs the command. The exit status is 1 if the key has no value.
 pub(crate) async fn run(global: &Global, arguments: GetArgs) -> Outcome {
@@ -29,6 +31,37 @@ pub(crate) async fn run(global: &Global, arguments: GetArgs) -> Outcome {
     } else {
         Ok(ExitCode::FAILURE)
     }
+}
+
+/// Runs `cirrus get-many`. The table leaves out the keys without a value.
+pub(crate) async fn many(global: &Global, keys: Vec<OsString>) -> Outcome {
+    let keys: Vec<Bytes> = keys.into_iter().map(argument_bytes).collect();
+    let answers = global.client().await?.raw().get_many(&keys).await?;
+
+    let entries = keys.iter().zip(&answers);
+    match global.output {
+        Format::Json => {
+            let objects = entries.map(|(key, answer)| answer_object(key, answer));
+            output::json(&objects.collect())?;
+        }
+        Format::Table => {
+            let mut table = output::table(["KEY", "VERSION", "VALUE"]);
+            for (key, answer) in entries.filter(|(_, answer)| answer.found) {
+                let value = output::short(shell_cell(&answer.value), answer.value.len());
+                table.add_row([shell_cell(key), answer.version.to_string(), value]);
+            }
+            output::print_table(&table)?;
+        }
+    }
+    Ok(exit_code_of_list(answers.iter().all(|answer| answer.found)))
+}
+
+/// Prints the value that a write has replaced or removed, if there was one.
+pub(super) fn print_previous(previous: &GetResponse) -> io::Result<()> {
+    if previous.found {
+        output::bytes(&previous.value, true)?;
+    }
+    Ok(())
 }
 
 async fn get_present(
@@ -65,7 +98,7 @@ async fn get_past(global: &Global, key: Bytes, at_ms: u64) -> Result<GetResponse
     })
 }
 
-fn answer_object(key: &[u8], answer: &GetResponse) -> Value {
+pub(super) fn answer_object(key: &[u8], answer: &GetResponse) -> Value {
     let mut object = Map::new();
     insert_bytes(&mut object, "key", key);
     object.insert("found".to_owned(), answer.found.into());

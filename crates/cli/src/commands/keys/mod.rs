@@ -1,6 +1,8 @@
-//! The commands for single keys, and `cirrus scan`.
+//! The commands for keys and ranges of keys.
 
 pub(super) mod delete;
+mod delete_range;
+pub(super) mod expiry;
 pub(super) mod get;
 pub(super) mod increment;
 pub(super) mod put;

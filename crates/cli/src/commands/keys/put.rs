@@ -7,10 +7,12 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use bytes::Bytes;
-use cirrus_client::v1::{PutRequest, WriteCondition, write_condition};
+use cirrus_client::raw::previous_value;
+use cirrus_client::v1::{GetResponse, PutRequest, WriteCondition, write_condition};
 use cirrus_client::{ClientError, Failure};
 use serde_json::json;
 
+use super::get::{answer_object, print_previous};
 use crate::arguments::{Format, Global, PutArgs};
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, argument_bytes};
@@ -21,22 +23,31 @@ pub(crate) async fn run(global: &Global, arguments: PutArgs) -> Outcome {
     } else {
         arguments.if_version.map(write_condition::Kind::IfVersion)
     };
+    let key = argument_bytes(arguments.key);
     let request = PutRequest {
-        key: argument_bytes(arguments.key),
+        key: key.clone(),
         value: read_value(argument_bytes(arguments.value))?,
         ttl_ms: arguments.ttl_ms,
         flags: arguments.flags,
         condition: condition.map(|kind| WriteCondition { kind: Some(kind) }),
+        keep_ttl: arguments.keep_ttl,
+        return_previous: arguments.return_previous,
         request_id: None,
     };
     let answer = global.client().await?.raw().send(request).await?;
 
+    let mut object = json!({ "applied": answer.applied, "version": answer.version });
+    let mut previous = GetResponse::default();
+    if arguments.return_previous {
+        previous = previous_value(answer.previous)?;
+        object["previous"] = answer_object(&key, &previous);
+    }
+
     match global.output {
-        Format::Json => {
-            output::json(&json!({ "applied": answer.applied, "version": answer.version }))?
-        }
-        Format::Table if answer.applied => output::line(format!("version {}", answer.version))?,
-        Format::Table => return Err(condition_failed(answer.version)),
+        Format::Json => output::json(&object)?,
+        Format::Table if !answer.applied => return Err(condition_failed(answer.version)),
+        Format::Table if arguments.return_previous => print_previous(&previous)?,
+        Format::Table => output::line(format!("version {}", answer.version))?,
     }
     Ok(if answer.applied {
         ExitCode::SUCCESS

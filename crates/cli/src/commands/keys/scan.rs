@@ -1,41 +1,85 @@
-//! `cirrus scan`: prints keys and their values, in key order.
+//! `cirrus scan`: prints keys and their values, in key order. `cirrus count` counts them.
 
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
+use cirrus_client::Result;
 use cirrus_client::json::pair_to_json;
-use cirrus_client::raw::Pairs;
 use cirrus_client::v1::{KeyValuePair, ScanRequest, ValueType};
-use futures::StreamExt as _;
+use futures::{Stream, StreamExt as _};
+use serde_json::{Map, json};
 
-use crate::arguments::{Format, Global, ScanArgs};
+use crate::arguments::{Format, Global, RangeArgs, ScanArgs};
 use crate::failure::Outcome;
-use crate::output::{self, argument_bytes, shell_cell};
+use crate::output::{self, argument_bytes, insert_bytes, shell_cell};
 
 /// Maximum number of pairs whose columns are aligned together. The limit keeps long scans from
 /// using too much memory.
 const TABLE_ROWS: usize = 1000;
 
 pub(crate) async fn run(global: &Global, arguments: ScanArgs) -> Outcome {
-    // An empty bound or prefix, and a limit of 0, restrict nothing.
     let request = ScanRequest {
-        start: arguments.start.map(argument_bytes).unwrap_or_default(),
-        end: arguments.end.map(argument_bytes).unwrap_or_default(),
-        prefix: arguments.prefix.map(argument_bytes).unwrap_or_default(),
-        limit: arguments.limit.unwrap_or(0),
+        // The key after the limit is the cursor. In a request, 0 means no limit.
+        limit: arguments.limit.map_or(0, |limit| limit.saturating_add(1)),
         keys_only: arguments.keys_only,
-        ..Default::default()
+        reverse: arguments.reverse,
+        cursor: arguments.cursor.map(argument_bytes).unwrap_or_default(),
+        ..scan_request(arguments.range)
+    };
+    let mut pairs = global.client().await?.raw().scan(request).fuse();
+
+    let limit = arguments.limit.map_or(usize::MAX, |limit| limit as usize);
+    let page = pairs.by_ref().take(limit);
+    let exit_code = match global.output {
+        Format::Table => print_tables(page, arguments.keys_only).await?,
+        Format::Json => print_array(page, arguments.keys_only).await?,
     };
 
-    let pairs = global.client().await?.raw().scan(request);
+    if let Some(next) = pairs.next().await.transpose()? {
+        explain_cursor(&next.key, global.output);
+    }
+    Ok(exit_code)
+}
+
+pub(crate) async fn count(global: &Global, range: RangeArgs) -> Outcome {
+    let client = global.client().await?;
+    let count = client.raw().count(scan_request(range)).await?;
     match global.output {
-        Format::Table => print_tables(pairs, arguments.keys_only).await,
-        Format::Json => print_array(pairs, arguments.keys_only).await,
+        Format::Table => output::line(count.to_string())?,
+        Format::Json => output::json(&json!({ "count": count }))?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// An empty bound or prefix restricts nothing.
+pub(super) fn scan_request(range: RangeArgs) -> ScanRequest {
+    ScanRequest {
+        start: range.start.map(argument_bytes).unwrap_or_default(),
+        end: range.end.map(argument_bytes).unwrap_or_default(),
+        prefix: range.prefix.map(argument_bytes).unwrap_or_default(),
+        ..Default::default()
+    }
+}
+
+fn explain_cursor(cursor: &[u8], format: Format) {
+    match format {
+        Format::Table => output::explain(format!(
+            "More keys follow. Next cursor: {}",
+            shell_cell(cursor)
+        )),
+        Format::Json => {
+            let mut object = Map::new();
+            insert_bytes(&mut object, "cursor", cursor);
+            output::explain(json!(object).to_string());
+        }
     }
 }
 
 /// Prints the pairs in tables of up to [`TABLE_ROWS`] rows. Only the first table has a header.
-async fn print_tables(mut pairs: Pairs, keys_only: bool) -> Outcome {
+async fn print_tables(
+    mut pairs: impl Stream<Item = Result<KeyValuePair>> + Unpin,
+    keys_only: bool,
+) -> Outcome {
     let mut header = vec!["KEY", "VERSION"];
     if !keys_only {
         header.push("VALUE");
@@ -84,7 +128,10 @@ fn row(pair: &KeyValuePair, keys_only: bool) -> Vec<String> {
 
 /// Prints the pairs as one JSON array, one element per line, as they arrive. After an error, the
 /// array is incomplete.
-async fn print_array(mut pairs: Pairs, keys_only: bool) -> Outcome {
+async fn print_array(
+    mut pairs: impl Stream<Item = Result<KeyValuePair>> + Unpin,
+    keys_only: bool,
+) -> Outcome {
     let mut stdout = io::BufWriter::new(io::stdout());
     let mut is_empty = true;
     while let Some(pair) = pairs.next().await {

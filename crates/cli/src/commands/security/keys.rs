@@ -1,7 +1,6 @@
 //! `cirrus key` and `cirrus erase-user`.
 
 use std::ffi::OsString;
-use std::io::{self, IsTerminal as _};
 
 use cirrus_client::v1::{
     AbandonedKey, Backup, EraseUsersRequest, EraseUsersResponse, ForgetClusterKeyRequest,
@@ -12,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::conclude_with_verdict;
 use crate::arguments::{Global, KeyCommand};
+use crate::confirmation::confirm;
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, argument_bytes, cell, on_one_line, time};
 
@@ -167,7 +167,9 @@ pub(super) async fn erase(global: &Global, users: Vec<OsString>, is_confirmed: b
     let cells: Vec<String> = request.users.iter().map(|user| cell(user)).collect();
     let names = cells.join(", ");
     if !is_confirmed {
-        ask_for_confirmation(&names)?;
+        confirm(&format!(
+            "destroys all data of {names}, also in every backup, and cannot be undone"
+        ))?;
     }
 
     let erased = client.admin().erase_users(request).await?;
@@ -184,26 +186,6 @@ pub(super) async fn erase(global: &Global, users: Vec<OsString>, is_confirmed: b
     let object = erasure_object(&erased, &backups);
     let is_complete = erased.pending_nodes.is_empty() && erased.abandoned_keys.is_empty();
     conclude_with_verdict(global, &text, &object, is_complete)
-}
-
-/// Fails unless a person at a terminal confirms the erasure.
-fn ask_for_confirmation(names: &str) -> Result<(), CommandError> {
-    if !io::stdin().is_terminal() {
-        return Err(CommandError::local(format!(
-            "this destroys all data of {names}, and cannot be undone: confirm with --yes"
-        )));
-    }
-
-    output::explain(format!(
-        "This destroys all data of {names}, also in every backup, and cannot be undone. Type yes \
-         to go on."
-    ));
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer)?;
-    if answer.trim() != "yes" {
-        return Err(CommandError::local("nothing was erased"));
-    }
-    Ok(())
 }
 
 fn erasure_text(names: &str, erased: &EraseUsersResponse, backups: &[Backup]) -> String {

@@ -8,10 +8,13 @@
 b'hello'
 """
 
-from ._answers import Change, Entry, Rows
+from ._answers import Change, Entry, Page, Rows, TransactionOutcome
+from ._arguments import RequestId
 from ._async_client import AsyncClient, AsyncConnection, AsyncDatabase, connect_async
 from ._client import Client, Connection, Database, connect
+from ._compare import Compare
 from ._errors import CirrusError, ConditionFailed, NotFound, ProcedureFailed, SqlFailed, Unavailable
+from ._native import Operation
 from ._streams import AsyncLive, AsyncWatch, Live, Watch
 
 __all__ = [
@@ -23,15 +26,20 @@ __all__ = [
     "Change",
     "CirrusError",
     "Client",
+    "Compare",
     "ConditionFailed",
     "Connection",
     "Database",
     "Entry",
     "Live",
     "NotFound",
+    "Operation",
+    "Page",
     "ProcedureFailed",
+    "RequestId",
     "Rows",
     "SqlFailed",
+    "TransactionOutcome",
     "Unavailable",
     "Watch",
     "connect",

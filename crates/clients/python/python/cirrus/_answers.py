@@ -18,6 +18,32 @@ class Entry(NamedTuple):
     """A number that is stored with the value."""
 
 
+class Page(NamedTuple):
+    """A part of a scan."""
+
+    pairs: list[tuple[bytes, bytes]]
+    cursor: Optional[bytes]
+    """The first key of the next page; None on the last page."""
+
+
+def page_of(pairs: list[tuple[bytes, bytes]], limit: int) -> Page:
+    """The page with the first `limit` of these pairs."""
+    if len(pairs) <= limit:
+        return Page(pairs, None)
+    next_key, _ = pairs[limit]
+    return Page(pairs[:limit], next_key)
+
+
+class TransactionOutcome(NamedTuple):
+    """Which operations of a transaction have run, with a result for each. The outcome is true if all comparisons held."""
+
+    succeeded: bool
+    results: list[Any]
+
+    def __bool__(self) -> bool:
+        return self.succeeded
+
+
 class Change(NamedTuple):
     """What has happened to a key."""
 

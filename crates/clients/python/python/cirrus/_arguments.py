@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterable, Sequence
-from typing import Any, Union
+from typing import Any, NamedTuple, Union
 
 Text = Union[str, bytes, bytearray]
 """A key or a value. A str is encoded as UTF-8."""
@@ -14,6 +15,32 @@ Parameters = Union[Sequence[Any], "dict[str, Any]"]
 
 Statement = Union[str, "tuple[str, Parameters]"]
 """A statement without parameters, or a tuple of a statement and its parameters."""
+
+
+class RequestId(NamedTuple):
+    """Identifies one write. However often the write is sent with this id, it takes effect once, and gets its first answer."""
+
+    client_id: bytes
+    sent_at_ms: int
+
+    @staticmethod
+    def new() -> RequestId:
+        """An id for a write that is about to be sent. By default, the cluster accepts the id for nine minutes."""
+        return RequestId(os.urandom(16), time.time_ns() // 1_000_000)
+
+
+def key_list(keys: Iterable[Text]) -> list[Text]:
+    """Refuses a single key, whose characters would otherwise be taken for keys."""
+    if isinstance(keys, (str, bytes, bytearray)):
+        raise TypeError("keys must be a list of keys")
+    return list(keys)
+
+
+def page_limit(limit: int) -> int:
+    """The number of pairs to read for a page. The key after the page is the cursor."""
+    if limit < 1:
+        raise ValueError(f"limit must be at least 1, got {limit}")
+    return limit + 1
 
 
 def endpoints(given: str | Iterable[str] | None) -> list[str]:

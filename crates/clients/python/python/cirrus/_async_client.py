@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import itertools
 import os
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar, overload
 from weakref import WeakKeyDictionary
 
 from . import _arguments, _native
-from ._answers import Entry, Rows
-from ._arguments import Parameters, Statement, Text
+from ._answers import Entry, Page, Rows, TransactionOutcome, page_of
+from ._arguments import Parameters, RequestId, Statement, Text
+from ._compare import Compare
 from ._errors import CirrusError
+from ._native import Operation
 from ._streams import AsyncLive, AsyncWatch
 
 _Answer = TypeVar("_Answer")
@@ -98,34 +100,83 @@ class AsyncClient:
     async def get(self, key: Text, *, consistency: str | None = None) -> bytes | None:
         """Like `Client.get`."""
         found = await _answer(self._connection.get(key, consistency))
-        return found and found[0]
+        return None if found is None else found.value
 
     async def get_entry(self, key: Text, *, consistency: str | None = None) -> Entry | None:
         """Like `Client.get_entry`."""
-        found = await _answer(self._connection.get(key, consistency))
-        return found and Entry(*found)
+        return await _answer(self._connection.get(key, consistency))
 
+    async def get_many(self, keys: Iterable[Text]) -> list[Entry | None]:
+        """Like `Client.get_many`."""
+        return await _answer(self._connection.get_many(_arguments.key_list(keys)))
+
+    @overload
     async def put(
         self,
         key: Text,
         value: Text,
         *,
         ttl: float | None = None,
+        keep_ttl: bool = False,
         flags: int = 0,
         if_absent: bool = False,
         if_present: bool = False,
         if_version: int | None = None,
-    ) -> int:
+        return_previous: Literal[False] = False,
+        request_id: RequestId | None = None,
+    ) -> int: ...
+
+    @overload
+    async def put(self, key: Text, value: Text, *, return_previous: Literal[True], **options: Any) -> Entry | None: ...
+
+    async def put(self, key: Text, value: Text, *, request_id: RequestId | None = None, **options: Any) -> int | Entry | None:
         """Like `Client.put`."""
-        return await _answer(self._connection.put(key, value, ttl, flags, if_absent, if_present, if_version))
+        operation = Operation.put(key, value, **options)
+        return await _answer(self._connection.send(operation, request_id))
 
-    async def delete(self, key: Text, *, if_version: int | None = None) -> bool:
+    @overload
+    async def delete(
+        self, key: Text, *, if_version: int | None = None, return_previous: Literal[False] = False, request_id: RequestId | None = None
+    ) -> bool: ...
+
+    @overload
+    async def delete(self, key: Text, *, return_previous: Literal[True], **options: Any) -> Entry | None: ...
+
+    async def delete(self, key: Text, *, request_id: RequestId | None = None, **options: Any) -> bool | Entry | None:
         """Like `Client.delete`."""
-        return await _answer(self._connection.delete(key, if_version))
+        operation = Operation.delete(key, **options)
+        return await _answer(self._connection.send(operation, request_id))
 
-    async def incr(self, key: Text, delta: int = 1, *, ttl: float | None = None) -> int:
+    async def incr(self, key: Text, delta: int = 1, *, ttl: float | None = None, request_id: RequestId | None = None) -> int:
         """Like `Client.incr`."""
-        return await _answer(self._connection.incr(key, delta, ttl))
+        operation = Operation.incr(key, delta, ttl=ttl)
+        return await _answer(self._connection.send(operation, request_id))
+
+    async def expire(self, key: Text, ttl: float, *, if_version: int | None = None, request_id: RequestId | None = None) -> int | None:
+        """Like `Client.expire`."""
+        operation = Operation.expire(key, ttl, if_version=if_version)
+        return await _answer(self._connection.send(operation, request_id))
+
+    async def persist(self, key: Text, *, if_version: int | None = None, request_id: RequestId | None = None) -> int | None:
+        """Like `Client.persist`."""
+        operation = Operation.persist(key, if_version=if_version)
+        return await _answer(self._connection.send(operation, request_id))
+
+    async def batch(self, operations: Iterable[Operation], *, request_id: RequestId | None = None) -> list[Any]:
+        """Like `Client.batch`."""
+        return await _answer(self._connection.batch(list(operations), request_id))
+
+    async def transact(
+        self,
+        *,
+        when: Iterable[Compare] = (),
+        then: Iterable[Operation] = (),
+        otherwise: Iterable[Operation] = (),
+        request_id: RequestId | None = None,
+    ) -> TransactionOutcome:
+        """Like `Client.transact`."""
+        answer = await _answer(self._connection.transact(list(when), list(then), list(otherwise), request_id))
+        return TransactionOutcome(*answer)
 
     def scan(
         self,
@@ -134,10 +185,12 @@ class AsyncClient:
         start: Text = b"",
         end: Text = b"",
         limit: int | None = None,
+        reverse: bool = False,
+        cursor: Text | None = None,
         consistency: str | None = None,
     ) -> AsyncIterator[tuple[bytes, bytes]]:
         """Like `Client.scan`, but for `async for`."""
-        return _items(self._connection.scan(prefix, start, end, limit, False, consistency))
+        return _items(self._connection.scan(prefix, start, end, limit, reverse, cursor, False, consistency))
 
     def keys(
         self,
@@ -146,10 +199,43 @@ class AsyncClient:
         start: Text = b"",
         end: Text = b"",
         limit: int | None = None,
+        reverse: bool = False,
+        cursor: Text | None = None,
         consistency: str | None = None,
     ) -> AsyncIterator[bytes]:
         """Like `Client.keys`, but for `async for`."""
-        return _items(self._connection.scan(prefix, start, end, limit, True, consistency))
+        return _items(self._connection.scan(prefix, start, end, limit, reverse, cursor, True, consistency))
+
+    async def scan_page(
+        self,
+        prefix: Text = b"",
+        *,
+        start: Text = b"",
+        end: Text = b"",
+        limit: int,
+        reverse: bool = False,
+        cursor: Text | None = None,
+        consistency: str | None = None,
+    ) -> Page:
+        """Like `Client.scan_page`."""
+        pages = self._connection.scan(prefix, start, end, _arguments.page_limit(limit), reverse, cursor, False, consistency)
+        return page_of([pair async for pair in _items(pages)], limit)
+
+    async def count(self, prefix: Text = b"", *, start: Text = b"", end: Text = b"", consistency: str | None = None) -> int:
+        """Like `Client.count`."""
+        return await _answer(self._connection.count(prefix, start, end, consistency))
+
+    async def delete_range(
+        self, prefix: Text = b"", *, start: Text = b"", end: Text = b"", all: bool = False, progress: Callable[[int], object] | None = None
+    ) -> int:
+        """Like `Client.delete_range`."""
+        deletion = self._connection.delete_range(prefix, start, end, all)
+        deleted = 0
+        while (total := await _answer(deletion.step())) is not None:
+            deleted = total
+            if progress is not None:
+                progress(deleted)
+        return deleted
 
     async def call(
         self,
@@ -158,10 +244,11 @@ class AsyncClient:
         keys: Sequence[Text] | None = None,
         as_bytes: bool = False,
         consistency: str | None = None,
+        request_id: RequestId | None = None,
     ) -> Any:
         """Like `Client.call`."""
         keys, arguments = _arguments.keys_and_arguments(arguments, keys)
-        return await _answer(self._connection.call(procedure, keys, arguments, as_bytes, consistency))
+        return await _answer(self._connection.call(procedure, keys, arguments, as_bytes, consistency, request_id))
 
     def live_call(self, procedure: str, *arguments: Any, keys: Sequence[Text] | None = None, as_bytes: bool = False) -> AsyncLive[Any]:
         """Like `Client.live_call`, but for `async for`."""
@@ -171,6 +258,11 @@ class AsyncClient:
     async def watch(self, prefix: Text = b"", *, position: str = "") -> AsyncWatch:
         """Like `Client.watch`: `async for changes in await db.watch("cart/")`."""
         changes, position = await _answer(self._connection.watch(prefix, position))
+        return AsyncWatch(changes, position, _answer)
+
+    async def watch_key(self, key: Text, *, position: str = "") -> AsyncWatch:
+        """Like `Client.watch_key`."""
+        changes, position = await _answer(self._connection.watch_key(key, position))
         return AsyncWatch(changes, position, _answer)
 
     async def upload(self, name: str, source: Text) -> int:
@@ -189,13 +281,13 @@ class AsyncDatabase:
         self._connection = connection
         self._name = name
 
-    async def execute(self, sql: str, parameters: Parameters = ()) -> Rows:
+    async def execute(self, sql: str, parameters: Parameters = (), *, request_id: RequestId | None = None) -> Rows:
         """Like `Database.execute`."""
-        return (await self.transaction([(sql, parameters)]))[0]
+        return (await self.transaction([(sql, parameters)], request_id=request_id))[0]
 
-    async def transaction(self, statements: Iterable[Statement]) -> list[Rows]:
+    async def transaction(self, statements: Iterable[Statement], *, request_id: RequestId | None = None) -> list[Rows]:
         """Like `Database.transaction`."""
-        answers = await _answer(self._connection.execute(*self._name, _arguments.statements(statements)))
+        answers = await _answer(self._connection.execute(*self._name, _arguments.statements(statements), request_id))
         return [Rows(*answer) for answer in answers]
 
     @asynccontextmanager

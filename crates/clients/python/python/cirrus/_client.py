@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import Any, Literal, overload
 
 from . import _arguments, _native
-from ._answers import Entry, Rows
-from ._arguments import Parameters, Statement, Text
+from ._answers import Entry, Page, Rows, TransactionOutcome, page_of
+from ._arguments import Parameters, RequestId, Statement, Text
+from ._compare import Compare
 from ._errors import CirrusError
+from ._native import Operation
 from ._streams import Live, Watch
 
 
@@ -42,7 +44,8 @@ class Client:
     """A client of one cluster, created by `connect`. Threads can share it.
 
     The client sends each request to the node that leads the key's shard. If a node fails, the client sends the request again, but a write
-    takes effect only once. If the client gives up on a request, it raises a `CirrusError`.
+    takes effect only once. If the client gives up on a request, it raises a `CirrusError`. To be able to repeat a write
+    after that, pass `request_id=RequestId.new()`, and use the same id again.
     """
 
     def __init__(self, connection: _native.Connection) -> None:
@@ -62,41 +65,98 @@ class Client:
         `consistency` determines how recent the value must be: "linearizable" (the default), "lease" or "stale".
         """
         found = self._connection.get(key, consistency).wait()
-        return found and found[0]
+        return None if found is None else found.value
 
     def get_entry(self, key: Text, *, consistency: str | None = None) -> Entry | None:
         """The value of a key with its version, expiry and flags, or None if it has none."""
-        found = self._connection.get(key, consistency).wait()
-        return found and Entry(*found)
+        return self._connection.get(key, consistency).wait()
 
+    def get_many(self, keys: Iterable[Text]) -> list[Entry | None]:
+        """What `get_entry` returns for each key, in the same order. All keys are read at one moment, in any shards."""
+        return self._connection.get_many(_arguments.key_list(keys)).wait()
+
+    @overload
     def put(
         self,
         key: Text,
         value: Text,
         *,
         ttl: float | None = None,
+        keep_ttl: bool = False,
         flags: int = 0,
         if_absent: bool = False,
         if_present: bool = False,
         if_version: int | None = None,
-    ) -> int:
-        """Stores a value, and returns its version. The value expires after `ttl` seconds.
+        return_previous: Literal[False] = False,
+        request_id: RequestId | None = None,
+    ) -> int: ...
+
+    @overload
+    def put(self, key: Text, value: Text, *, return_previous: Literal[True], **options: Any) -> Entry | None: ...
+
+    def put(self, key: Text, value: Text, *, request_id: RequestId | None = None, **options: Any) -> int | Entry | None:
+        """Stores a value, and returns its version. With `return_previous`, returns the previous entry or None instead.
+
+        The value expires after `ttl` seconds. With `keep_ttl`, a key that has a value keeps its expiry. `flags` is stored with the value.
 
         Raises `ConditionFailed` if the key already has a value (`if_absent`), has none (`if_present`), or does not have this version
         (`if_version`).
         """
-        return self._connection.put(key, value, ttl, flags, if_absent, if_present, if_version).wait()
+        operation = Operation.put(key, value, **options)
+        return self._connection.send(operation, request_id).wait()
 
-    def delete(self, key: Text, *, if_version: int | None = None) -> bool:
-        """Removes a key, and returns whether it had a value. With `if_version`, it raises `ConditionFailed` if the version differs."""
-        return self._connection.delete(key, if_version).wait()
+    @overload
+    def delete(
+        self, key: Text, *, if_version: int | None = None, return_previous: Literal[False] = False, request_id: RequestId | None = None
+    ) -> bool: ...
 
-    def incr(self, key: Text, delta: int = 1, *, ttl: float | None = None) -> int:
+    @overload
+    def delete(self, key: Text, *, return_previous: Literal[True], **options: Any) -> Entry | None: ...
+
+    def delete(self, key: Text, *, request_id: RequestId | None = None, **options: Any) -> bool | Entry | None:
+        """Removes a key, and returns whether it had a value. With `return_previous`, returns the removed entry or None instead.
+
+        With `if_version`, raises `ConditionFailed` if the version differs.
+        """
+        operation = Operation.delete(key, **options)
+        return self._connection.send(operation, request_id).wait()
+
+    def incr(self, key: Text, delta: int = 1, *, ttl: float | None = None, request_id: RequestId | None = None) -> int:
         """Adds `delta` to a 64-bit number, and returns the sum.
 
         A key without a value counts as 0. In that case, the new value expires after `ttl` seconds.
         """
-        return self._connection.incr(key, delta, ttl).wait()
+        operation = Operation.incr(key, delta, ttl=ttl)
+        return self._connection.send(operation, request_id).wait()
+
+    def expire(self, key: Text, ttl: float, *, if_version: int | None = None, request_id: RequestId | None = None) -> int | None:
+        """Lets a key's value expire `ttl` seconds from now. Returns the value's new version, or None if the key has no value.
+
+        With `if_version`, raises `ConditionFailed` if the version differs.
+        """
+        operation = Operation.expire(key, ttl, if_version=if_version)
+        return self._connection.send(operation, request_id).wait()
+
+    def persist(self, key: Text, *, if_version: int | None = None, request_id: RequestId | None = None) -> int | None:
+        """Like `expire`, but removes the key's TTL."""
+        operation = Operation.persist(key, if_version=if_version)
+        return self._connection.send(operation, request_id).wait()
+
+    def batch(self, operations: Iterable[Operation], *, request_id: RequestId | None = None) -> list[Any]:
+        """Executes writes in order, in any shards: all take effect, or none. Returns the result of each write."""
+        return self._connection.batch(list(operations), request_id).wait()
+
+    def transact(
+        self,
+        *,
+        when: Iterable[Compare] = (),
+        then: Iterable[Operation] = (),
+        otherwise: Iterable[Operation] = (),
+        request_id: RequestId | None = None,
+    ) -> TransactionOutcome:
+        """Runs `then` if all comparisons hold, and `otherwise` if not, as one atomic step in any shards."""
+        answer = self._connection.transact(list(when), list(then), list(otherwise), request_id).wait()
+        return TransactionOutcome(*answer)
 
     def scan(
         self,
@@ -105,13 +165,16 @@ class Client:
         start: Text = b"",
         end: Text = b"",
         limit: int | None = None,
+        reverse: bool = False,
+        cursor: Text | None = None,
         consistency: str | None = None,
     ) -> Iterator[tuple[bytes, bytes]]:
         """The keys that begin with `prefix`, from `start` (inclusive) to `end` (exclusive), in byte order. Each key comes with its value.
 
-        The pairs are read page by page during the iteration, so later pages may contain newer values.
+        The pairs are read page by page during the iteration, so later pages may contain newer values. With `reverse`, the same
+        range is read in descending order. `cursor` comes from `scan_page`.
         """
-        return _items(self._connection.scan(prefix, start, end, limit, False, consistency))
+        return _items(self._connection.scan(prefix, start, end, limit, reverse, cursor, False, consistency))
 
     def keys(
         self,
@@ -120,10 +183,46 @@ class Client:
         start: Text = b"",
         end: Text = b"",
         limit: int | None = None,
+        reverse: bool = False,
+        cursor: Text | None = None,
         consistency: str | None = None,
     ) -> Iterator[bytes]:
         """Like `scan`, but without the values."""
-        return _items(self._connection.scan(prefix, start, end, limit, True, consistency))
+        return _items(self._connection.scan(prefix, start, end, limit, reverse, cursor, True, consistency))
+
+    def scan_page(
+        self,
+        prefix: Text = b"",
+        *,
+        start: Text = b"",
+        end: Text = b"",
+        limit: int,
+        reverse: bool = False,
+        cursor: Text | None = None,
+        consistency: str | None = None,
+    ) -> Page:
+        """Like `scan`, but returns a list of up to `limit` pairs, and the `cursor` of the next page."""
+        pages = self._connection.scan(prefix, start, end, _arguments.page_limit(limit), reverse, cursor, False, consistency)
+        return page_of(list(_items(pages)), limit)
+
+    def count(self, prefix: Text = b"", *, start: Text = b"", end: Text = b"", consistency: str | None = None) -> int:
+        """The number of keys that `scan` would return. The cluster reads every key, but sends none."""
+        return self._connection.count(prefix, start, end, consistency).wait()
+
+    def delete_range(
+        self, prefix: Text = b"", *, start: Text = b"", end: Text = b"", all: bool = False, progress: Callable[[int], object] | None = None
+    ) -> int:
+        """Deletes the keys that `scan` would return, and returns their number. Without a prefix or both bounds, `all` is required.
+
+        Each step is atomic, but the whole deletion is not. After each step, `progress` gets the number of keys that are gone so far.
+        """
+        deletion = self._connection.delete_range(prefix, start, end, all)
+        deleted = 0
+        while (total := deletion.step().wait()) is not None:
+            deleted = total
+            if progress is not None:
+                progress(deleted)
+        return deleted
 
     def call(
         self,
@@ -132,6 +231,7 @@ class Client:
         keys: Sequence[Text] | None = None,
         as_bytes: bool = False,
         consistency: str | None = None,
+        request_id: RequestId | None = None,
     ) -> Any:
         """Runs a procedure, "library.function", and returns its result: `call("shop.reserve", key, 5, {"colour": "red"})`.
 
@@ -140,7 +240,7 @@ class Client:
         all strings are returned as bytes. `consistency` is only allowed for procedures that are declared read-only.
         """
         keys, arguments = _arguments.keys_and_arguments(arguments, keys)
-        return self._connection.call(procedure, keys, arguments, as_bytes, consistency).wait()
+        return self._connection.call(procedure, keys, arguments, as_bytes, consistency, request_id).wait()
 
     def live_call(self, procedure: str, *arguments: Any, keys: Sequence[Text] | None = None, as_bytes: bool = False) -> Live[Any]:
         """Like `call`, for a read-only procedure. It runs again whenever something that it has read changes."""
@@ -150,6 +250,10 @@ class Client:
     def watch(self, prefix: Text = b"", *, position: str = "") -> Watch:
         """The changes of the keys that begin with `prefix`, from now on or from an earlier watch's `position`. Each comes once."""
         return Watch(*self._connection.watch(prefix, position).wait())
+
+    def watch_key(self, key: Text, *, position: str = "") -> Watch:
+        """Like `watch`, for exactly one key."""
+        return Watch(*self._connection.watch_key(key, position).wait())
 
     def upload(self, name: str, source: Text) -> int:
         """Stores Lua source as the next version of a library, activates this version, and returns its number."""
@@ -167,13 +271,13 @@ class Database:
         self._connection = connection
         self._name = name
 
-    def execute(self, sql: str, parameters: Parameters = ()) -> Rows:
+    def execute(self, sql: str, parameters: Parameters = (), *, request_id: RequestId | None = None) -> Rows:
         """Runs one statement: `execute("INSERT INTO t VALUES (?, ?)", [1, b"x"])`."""
-        return self.transaction([(sql, parameters)])[0]
+        return self.transaction([(sql, parameters)], request_id=request_id)[0]
 
-    def transaction(self, statements: Iterable[Statement]) -> list[Rows]:
+    def transaction(self, statements: Iterable[Statement], *, request_id: RequestId | None = None) -> list[Rows]:
         """Runs statements in order. Either all of them take effect, or none does. Each is a str, or a tuple of a str and its parameters."""
-        answers = self._connection.execute(*self._name, _arguments.statements(statements)).wait()
+        answers = self._connection.execute(*self._name, _arguments.statements(statements), request_id).wait()
         return [Rows(*answer) for answer in answers]
 
     @contextmanager

@@ -3,8 +3,12 @@
 from collections.abc import Sequence
 from typing import Any, Generic, Optional, TypeVar
 
+from ._answers import Entry
+from ._arguments import RequestId, Text
+from ._compare import Compare
+
 _Answer = TypeVar("_Answer", covariant=True)
-_Found = Optional[tuple[bytes, int, Optional[float], int]]
+_Found = Optional[Entry]
 _Rows = tuple[tuple[str, ...], list[tuple[Any, ...]], int, int]
 
 class Request(Generic[_Answer]):
@@ -18,6 +22,34 @@ class Replies:
 
 class Pages:
     def next(self) -> Request[Optional[list[Any]]]: ...
+
+class DeleteRange:
+    def step(self) -> Request[Optional[int]]: ...
+
+class Operation:
+    @staticmethod
+    def get(key: Text) -> Operation: ...
+    @staticmethod
+    def put(
+        key: Text,
+        value: Text,
+        *,
+        ttl: Optional[float] = None,
+        keep_ttl: bool = False,
+        flags: int = 0,
+        if_absent: bool = False,
+        if_present: bool = False,
+        if_version: Optional[int] = None,
+        return_previous: bool = False,
+    ) -> Operation: ...
+    @staticmethod
+    def delete(key: Text, *, if_version: Optional[int] = None, return_previous: bool = False) -> Operation: ...
+    @staticmethod
+    def incr(key: Text, delta: int = 1, *, ttl: Optional[float] = None) -> Operation: ...
+    @staticmethod
+    def expire(key: Text, ttl: float, *, if_version: Optional[int] = None) -> Operation: ...
+    @staticmethod
+    def persist(key: Text, *, if_version: Optional[int] = None) -> Operation: ...
 
 class SqlConnection:
     def execute(self, statement: tuple[str, Any], needs_transaction: bool) -> Request[list[_Rows]]: ...
@@ -34,29 +66,42 @@ class Connection:
     def set_token(self, token: str) -> None: ...
     def with_timeout(self, timeout: float) -> Connection: ...
     def get(self, key: Any, consistency: Optional[str]) -> Request[_Found]: ...
-    def put(
-        self,
-        key: Any,
-        value: Any,
-        ttl: Optional[float],
-        flags: int,
-        if_absent: bool,
-        if_present: bool,
-        if_version: Optional[int],
-    ) -> Request[int]: ...
-    def delete(self, key: Any, if_version: Optional[int]) -> Request[bool]: ...
-    def incr(self, key: Any, delta: int, ttl: Optional[float]) -> Request[int]: ...
+    def get_many(self, keys: Sequence[Any]) -> Request[list[_Found]]: ...
+    def send(self, operation: Operation, request_id: Optional[RequestId]) -> Request[Any]: ...
+    def batch(self, operations: Sequence[Operation], request_id: Optional[RequestId]) -> Request[list[Any]]: ...
+    def transact(
+        self, when: Sequence[Compare], then: Sequence[Operation], otherwise: Sequence[Operation], request_id: Optional[RequestId]
+    ) -> Request[tuple[bool, list[Any]]]: ...
+    def count(self, prefix: Any, start: Any, end: Any, consistency: Optional[str]) -> Request[int]: ...
+    def delete_range(self, prefix: Any, start: Any, end: Any, all: bool) -> DeleteRange: ...
     def scan(
-        self, prefix: Any, start: Any, end: Any, limit: Optional[int], keys_only: bool, consistency: Optional[str]
+        self,
+        prefix: Any,
+        start: Any,
+        end: Any,
+        limit: Optional[int],
+        reverse: bool,
+        cursor: Any,
+        keys_only: bool,
+        consistency: Optional[str],
     ) -> Pages: ...
     def call(
-        self, procedure: str, keys: Sequence[Any], arguments: tuple[Any, ...], as_bytes: bool, consistency: Optional[str]
+        self,
+        procedure: str,
+        keys: Sequence[Any],
+        arguments: tuple[Any, ...],
+        as_bytes: bool,
+        consistency: Optional[str],
+        request_id: Optional[RequestId],
     ) -> Request[Any]: ...
+    def watch_key(self, key: Any, position: str) -> Request[tuple[Changes, str]]: ...
     def watch(self, prefix: Any, position: str) -> Request[tuple[Changes, str]]: ...
     def live_call(self, procedure: str, keys: Sequence[Any], arguments: tuple[Any, ...], as_bytes: bool) -> Results: ...
     def live_query(self, user: Any, dbname: str, dbfile: int, statement: tuple[str, Any]) -> Results: ...
     def upload(self, name: str, source: Any) -> Request[int]: ...
-    def execute(self, user: Any, dbname: str, dbfile: int, statements: Sequence[tuple[str, Any]]) -> Request[list[_Rows]]: ...
+    def execute(
+        self, user: Any, dbname: str, dbfile: int, statements: Sequence[tuple[str, Any]], request_id: Optional[RequestId]
+    ) -> Request[list[_Rows]]: ...
     def sql_connection(self, user: Any, dbname: str, dbfile: int) -> SqlConnection: ...
     def query(
         self, user: Any, dbname: str, dbfile: int, statement: tuple[str, Any], consistency: Optional[str]

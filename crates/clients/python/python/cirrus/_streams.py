@@ -24,7 +24,7 @@ class _Watch:
 
 
 class Watch(_Watch):
-    """The changes of a prefix, from `Client.watch`. Each item is a list, and the changes of one atomic write in a shard are in one list."""
+    """The changes of keys, from `Client.watch`. Each item is a list, and the changes of one atomic write in a shard are in one list."""
 
     def __iter__(self) -> Watch:
         return self

@@ -67,16 +67,18 @@ impl RawClient {
         }
     }
 
-    /// Like [`RawClient::follow`], for the keys with a prefix.
+    /// Like [`RawClient::follow`], for one key, or for the keys with a prefix.
     pub fn watch(&self, request: WatchRequest) -> Changes {
         let WatchRequest {
             prefix,
+            key,
             position,
             batch_size,
         } = request;
         let request = FollowRequest {
             start: Some(Start::Position(position)),
             prefix,
+            key,
             batch_size,
             ..Default::default()
         };
@@ -126,6 +128,7 @@ impl Changes {
         let FollowRequest {
             start,
             prefix,
+            key,
             batch_size,
             ..
         } = self.request.clone();
@@ -133,6 +136,7 @@ impl Changes {
             Some(Start::Position(position)) if self.is_watch => {
                 let request = WatchRequest {
                     prefix,
+                    key,
                     position,
                     batch_size,
                 };

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_platform::retry::RetryBudget;
-use cirrus_proto::v1::ScanRequest;
+use cirrus_proto::v1::{GetResponse, ScanRequest};
 use cirrus_proto::{Reason, ShardMap};
 use http::HeaderValue;
 use tokio::time::Instant;
@@ -379,6 +379,16 @@ impl RawClient {
         // An attempt just before the deadline would only add work whose answer comes too late.
         let until = Instant::now() + retry.time_left() / 2;
         self.shared.retry_budget.acquire(until).await
+    }
+}
+
+/// Unwraps the field `previous` in the response to a write with `return_previous`. Fails if the
+/// node has ignored that request.
+pub fn previous_value(previous: Option<Box<GetResponse>>) -> Result<GetResponse, ClientError> {
+    let problem = "lacks the previous value, which needs version 0.4: see `cirrus upgrade status`";
+    match previous {
+        Some(previous) => Ok(*previous),
+        None => Err(ClientError::malformed_answer(problem)),
     }
 }
 

@@ -5,14 +5,15 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use bytes::{BufMut as _, BytesMut};
 use cirrus_proto::v1::{KeyValuePair, ScanRequest, ScanResponse};
+use cirrus_proto::{Failure, Reason};
 use futures::Stream;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Streaming};
 
 use crate::ClientError;
+use crate::range::{apply_cursor, continue_after};
 use crate::raw::RawClient;
 use crate::raw::Retry;
 use crate::transport::attempt::{next_message, open_stream};
@@ -22,21 +23,50 @@ use crate::transport::request::Route;
 
 const SCAN: &str = "/cirrus.v1.KeyValue/Scan";
 
-/// A stream of pairs in key order. It ends after an error.
+/// Maximum number of keys that one request counts, so that each request ends within the timeout.
+const COUNT_STEP: u64 = 10_000;
+
+impl RawClient {
+    /// Counts the keys that a scan would return. The client's timeout applies to each step.
+    pub async fn count(&self, mut request: ScanRequest) -> Result<u64, ClientError> {
+        let limit = match request.limit {
+            0 => u64::MAX,
+            limit => limit,
+        };
+        request.count_only = true;
+        request.keys_only = true;
+
+        let mut count = 0;
+        loop {
+            request.limit = COUNT_STEP.min(limit - count);
+            let response = Progress::new(self.clone(), request.clone())
+                .read_page()
+                .await?;
+            // A node that ignores `count_only` sends pairs, or no response at all.
+            let Some(response) = response.filter(|response| response.pairs.is_empty()) else {
+                let problem = "a node of version 0.3 cannot count: see `cirrus upgrade status`";
+                return Err(Failure::new(Reason::ChangeRefused, problem).into());
+            };
+
+            count += response.count;
+            if response.cursor.is_empty() || count >= limit {
+                return Ok(count);
+            }
+            request.cursor = response.cursor;
+        }
+    }
+}
+
+/// A stream of pairs in the scan's order. It ends after an error.
 pub struct Pairs {
     pages: BoxStream<'static, Result<Vec<KeyValuePair>, ClientError>>,
     page: std::vec::IntoIter<KeyValuePair>,
 }
 
 impl Pairs {
-    pub(super) fn new(client: RawClient, request: ScanRequest) -> Self {
-        let progress = Progress {
-            limited: request.limit > 0,
-            client,
-            request,
-            open: None,
-            ended: false,
-        };
+    pub(super) fn new(client: RawClient, mut request: ScanRequest) -> Self {
+        apply_cursor(&mut request);
+        let progress = Progress::new(client, request);
         Pairs {
             pages: stream::unfold(progress, next_page).boxed(),
             page: Vec::new().into_iter(),
@@ -90,8 +120,8 @@ async fn next_page(
     }
     match progress.read_page().await {
         Ok(Some(page)) => {
-            progress.advance(&page);
-            Some((Ok(page), progress))
+            progress.advance(&page.pairs);
+            Some((Ok(page.pairs), progress))
         }
         Ok(None) => None,
         Err(error) => {
@@ -102,8 +132,18 @@ async fn next_page(
 }
 
 impl Progress {
+    fn new(client: RawClient, request: ScanRequest) -> Progress {
+        Progress {
+            limited: request.limit > 0,
+            client,
+            request,
+            open: None,
+            ended: false,
+        }
+    }
+
     /// Reads the next page, on another node if necessary. Returns `None` after the last one.
-    async fn read_page(&mut self) -> Result<Option<Vec<KeyValuePair>>, ClientError> {
+    async fn read_page(&mut self) -> Result<Option<ScanResponse>, ClientError> {
         let mut retry = self.client.retry_for_read();
         let mut node = match &self.open {
             Some((node, _)) => Arc::clone(node),
@@ -111,7 +151,7 @@ impl Progress {
         };
         loop {
             match self.try_page(&node, &retry).await {
-                Ok(page) => return Ok(page.map(|page| page.pairs)),
+                Ok(page) => return Ok(page),
                 Err(cause) => {
                     self.open = None;
                     node = self
@@ -151,11 +191,7 @@ impl Progress {
     /// Makes the request ask only for the pairs after this page, in case it is sent again.
     fn advance(&mut self, page: &[KeyValuePair]) {
         let Some(last) = page.last() else { return };
-        // Continue with the first possible key after the last one.
-        let mut start = BytesMut::with_capacity(last.key.len() + 1);
-        start.put_slice(&last.key);
-        start.put_u8(0);
-        self.request.start = start.freeze();
+        continue_after(&mut self.request, &last.key);
         if self.limited {
             self.request.limit = self.request.limit.saturating_sub(page.len() as u64);
             self.ended = self.request.limit == 0;

@@ -131,6 +131,10 @@ unary!(write DeleteRequest => DeleteResponse,
     "/cirrus.v1.KeyValue/Delete", |request| Route::Key(&request.key));
 unary!(write IncrementRequest => IncrementResponse,
     "/cirrus.v1.KeyValue/Increment", |request| Route::Key(&request.key));
+unary!(write v1::ExpireRequest => v1::ExpireResponse,
+    "/cirrus.v1.KeyValue/Expire", |request| Route::Key(&request.key));
+unary!(write v1::DeleteRangeRequest => v1::DeleteRangeResponse,
+    "/cirrus.v1.KeyValue/DeleteRange", |_| Route::Any);
 unary!(write BatchRequest => BatchResponse, "/cirrus.v1.KeyValue/Batch", batch_route);
 unary!(write TransactRequest => TransactResponse,
     "/cirrus.v1.KeyValue/Transact", |request| first_key(transact_key(request)));
@@ -326,6 +330,7 @@ fn batch_route(request: &BatchRequest) -> Route<'_> {
         Some(Operation::Put(put)) => Route::Key(&put.key),
         Some(Operation::Delete(delete)) => Route::Key(&delete.key),
         Some(Operation::Increment(increment)) => Route::Key(&increment.key),
+        Some(Operation::Expire(expire)) => Route::Key(&expire.key),
         Some(Operation::Sql(sql)) => user(sql.database.as_ref()),
         None => Route::Any,
     }
@@ -343,5 +348,6 @@ fn transact_key(request: &TransactRequest) -> Option<&Bytes> {
         Operation::Put(put) => &put.key,
         Operation::Delete(delete) => &delete.key,
         Operation::Increment(increment) => &increment.key,
+        Operation::Expire(expire) => &expire.key,
     })
 }

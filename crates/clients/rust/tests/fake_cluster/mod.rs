@@ -41,6 +41,7 @@ pub(crate) struct Script {
     pub(crate) steps: VecDeque<Step>,
     pub(crate) puts: Vec<PutRequest>,
     pub(crate) gets: usize,
+    pub(crate) range_deletions: Vec<v1::DeleteRangeRequest>,
     pub(crate) scans: Vec<ScanRequest>,
     /// The `grpc-timeout` of each put that arrived.
     pub(crate) deadlines: Vec<String>,
@@ -236,12 +237,31 @@ impl KeyValue for Service {
         self.play(PutResponse {
             applied: true,
             version,
+            previous: None,
         })
         .await
     }
 
     async fn delete(&self, _: Request<DeleteRequest>) -> Result<Response<DeleteResponse>, Status> {
         self.play(DeleteResponse::default()).await
+    }
+
+    /// Each step deletes 500 keys, and adds a byte to the cursor. The range never ends.
+    async fn delete_range(
+        &self,
+        request: Request<v1::DeleteRangeRequest>,
+    ) -> Answer<v1::DeleteRangeResponse> {
+        let request = request.into_inner();
+        let response = v1::DeleteRangeResponse {
+            deleted: 500,
+            cursor: [&request.cursor[..], b"+"].concat().into(),
+        };
+        self.script.lock().range_deletions.push(request);
+        self.play(response).await
+    }
+
+    async fn expire(&self, _: Request<v1::ExpireRequest>) -> Answer<v1::ExpireResponse> {
+        self.play(v1::ExpireResponse::default()).await
     }
 
     async fn increment(

@@ -2,9 +2,9 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { KeyValue } from "cirrus-db/v1/key_value";
 import { Procedures } from "cirrus-db/v1/procedures";
-import { FakeNetwork, UNAUTHENTICATED } from "./network.js";
+import { FAILED_PRECONDITION, FakeNetwork, UNAUTHENTICATED } from "./network.js";
 
-const { scan, watch } = KeyValue.method;
+const { deleteRange, scan, watch } = KeyValue.method;
 const pair = (key: string) => ({ key: new TextEncoder().encode(key) });
 const change = (key: string) => ({ keys: [{ pair: pair(key) }] });
 
@@ -21,6 +21,45 @@ test("a scan goes on after its last key, with the rest of its limit", async () =
   assert.equal((await c).value?.keyText, "c");
   assert.ok((await entries.next()).done);
   assert.ok(second.isAborted);
+});
+
+test("a reverse scan continues below its last key", async () => {
+  const network = new FakeNetwork();
+  const page = network.db.scanPage({ start: "a", cursor: "d", reverse: true, limit: 2 });
+  (await network.next(scan)).send({ pairs: [pair("d")] }).cut();
+  const second = (await network.next(scan)).send({ pairs: [pair("c"), pair("b")] });
+  assert.deepEqual([second.message.start, second.message.end], [pair("a").key, pair("d").key]);
+  assert.deepEqual((await page).cursor, pair("b").key);
+});
+
+test("a count adds up its steps, each once, and refuses an old node's answer", async () => {
+  const network = new FakeNetwork();
+  const total = network.db.count();
+  const step = { count: 10_000n, cursor: pair("k").key };
+  (await network.next(scan)).send(step).cut();
+  (await network.next(scan)).answer(step);
+  const last = await network.next(scan);
+  last.answer({ count: 7n });
+  assert.deepEqual([await total, last.message.cursor], [10_007, step.cursor]);
+
+  for (const responses of [[], [{ pairs: [pair("a")] }]]) {
+    const refused = network.db.count();
+    (await network.next(scan)).send(...responses).end();
+    await assert.rejects(refused, { reason: "CHANGE_REFUSED" });
+  }
+});
+
+test("a range deletion that fails says how many keys are gone", async () => {
+  const network = new FakeNetwork();
+  const totals: number[] = [];
+  const deletion = network.db.deleteRange({ prefix: "tmp/", progress: (deleted) => totals.push(deleted) });
+  const first = await network.next(deleteRange);
+  first.answer({ deleted: 500n, cursor: Uint8Array.of(1) });
+  const second = await network.next(deleteRange);
+  second.refuse({ code: FAILED_PRECONDITION, reason: "CHANGE_REFUSED" });
+  await assert.rejects(deletion, { reason: "CHANGE_REFUSED", message: /deleted 500 keys/ });
+  assert.deepEqual([totals, second.message.cursor], [[500], Uint8Array.of(1)]);
+  assert.notEqual(second.message.requestId?.sequence, first.message.requestId?.sequence);
 });
 
 test("a watch goes on at its position, after a lost node and with a new token", async () => {

@@ -175,6 +175,16 @@ test("a watch has puts and deletes, and another one continues at its position", 
   }
 });
 
+test("a watch of one key ignores longer keys", async () => {
+  const watch = await db.watchKey("exact");
+  await db.put("exactly", "other");
+  await db.put("exact", "mine");
+  for await (const [event] of watch) {
+    assert.equal(event?.type === "put" && event.entry.valueText, "mine");
+    break;
+  }
+});
+
 test("live queries follow their data, and one that fails recovers", async (context) => {
   const notes = db.database("live", "notes");
   await notes.execute("CREATE TABLE other (id)");

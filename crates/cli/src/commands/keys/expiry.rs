@@ -1,0 +1,46 @@
+//! `cirrus expire` and `cirrus persist`: change a key's TTL.
+
+use std::process::ExitCode;
+
+use cirrus_client::v1::expire_request::Expiry;
+use cirrus_client::v1::{ExpireRequest, WriteCondition, write_condition};
+use serde_json::json;
+
+use super::put::condition_failed;
+use crate::arguments::{ExpiryArgs, Format, Global};
+use crate::failure::Outcome;
+use crate::output::{self, argument_bytes};
+
+pub(crate) async fn expire(global: &Global, arguments: ExpiryArgs, ttl_ms: u64) -> Outcome {
+    set_expiry(global, arguments, Expiry::TtlMs(ttl_ms)).await
+}
+
+pub(crate) async fn persist(global: &Global, arguments: ExpiryArgs) -> Outcome {
+    set_expiry(global, arguments, Expiry::Persist(true)).await
+}
+
+async fn set_expiry(global: &Global, arguments: ExpiryArgs, expiry: Expiry) -> Outcome {
+    let condition = arguments.if_version.map(|version| WriteCondition {
+        kind: Some(write_condition::Kind::IfVersion(version)),
+    });
+    let request = ExpireRequest {
+        key: argument_bytes(arguments.key),
+        expiry: Some(expiry),
+        condition,
+        request_id: None,
+    };
+    let answer = global.client().await?.raw().send(request).await?;
+
+    match global.output {
+        Format::Json => {
+            output::json(&json!({ "applied": answer.applied, "version": answer.version }))?
+        }
+        Format::Table if answer.applied => output::line(format!("version {}", answer.version))?,
+        Format::Table => return Err(condition_failed(answer.version)),
+    }
+    Ok(if answer.applied {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
+}
