@@ -9,6 +9,7 @@ use std::time::Duration;
 use cirrus_tests::cluster::TestCluster;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::python::{program, run, with_cirrus, with_grpc};
+use cirrus_tests::wait::PATIENCE;
 use tokio::process::Command;
 
 use super::a_python_program_counts_through_a_failover::counts_through_a_failover;
@@ -31,6 +32,43 @@ async fn the_page_for_python_runs() -> TestResult {
         said.contains("b'user:ada' b'Ada'") && said.contains("ran 8 blocks"),
         "{said}"
     );
+    Ok(())
+}
+
+/// These pages are one session for the package, and another for generated gRPC stubs.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_pages_about_keys_run() -> TestResult {
+    let (cluster, client) = TestCluster::with_shape(1, 4).await?;
+
+    let mut text = String::new();
+    for name in [
+        "basics",
+        "ttl",
+        "compare-and-swap",
+        "scans",
+        "transactions",
+        "watches",
+        "consistency",
+    ] {
+        text += &std::fs::read_to_string(page(&format!("../keys/{name}.md")))?;
+    }
+    let text = text.replace("\"127.0.0.1:7101\"", &format!("{:?}", cluster.endpoint(1)?));
+    let session = cluster.directory()?.join("keys.md");
+
+    for (python, skipped_blocks) in [
+        (with_cirrus().await?, "```python"),
+        (with_grpc().await?, "```pycon"),
+    ] {
+        std::fs::write(&session, text.replace(skipped_blocks, "```text"))?;
+        let mut command = Command::new(python);
+        command
+            .arg(program("page.py"))
+            .arg(&session)
+            .current_dir(program("../.."))
+            .env("CIRRUS_ENDPOINTS", cluster.endpoint(1)?);
+        run(&mut command, PATIENCE).await?;
+        client.delete_prefix("").all().run().await?;
+    }
     Ok(())
 }
 

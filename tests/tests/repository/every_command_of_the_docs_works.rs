@@ -118,6 +118,39 @@ const HTTP: Page = Page {
     untyped: &[],
     varying: &[],
 };
+const KEY_BASICS: Page = Page {
+    name: "docs/keys/basics.md",
+    ..HTTP
+};
+/// The reader follows these pages in order, on one cluster.
+const KEYS: &[Page] = &[
+    KEY_BASICS,
+    Page {
+        name: "docs/keys/ttl.md",
+        ..KEY_BASICS
+    },
+    Page {
+        name: "docs/keys/compare-and-swap.md",
+        ..KEY_BASICS
+    },
+    Page {
+        name: "docs/keys/scans.md",
+        ..KEY_BASICS
+    },
+    Page {
+        name: "docs/keys/transactions.md",
+        ..KEY_BASICS
+    },
+    Page {
+        name: "docs/keys/watches.md",
+        varying: &["cirrus watch stock."],
+        ..KEY_BASICS
+    },
+    Page {
+        name: "docs/keys/consistency.md",
+        ..KEY_BASICS
+    },
+];
 const PYTHON: Page = Page {
     name: "docs/clients/python.md",
     nodes: 0,
@@ -188,12 +221,7 @@ const HISTORY: Page = Page {
     nodes: 0,
     shards: 0,
     untyped: &[],
-    varying: &[
-        "cirrus backup",
-        "cirrus history",
-        "cirrus put",
-        "cirrus watch",
-    ],
+    varying: &["cirrus backup", "cirrus history"],
 };
 
 const SECURITY: Page = Page {
@@ -301,6 +329,11 @@ impl Page {
 
     /// Runs the page's commands in a new directory, on a new cluster.
     async fn type_all(&self) -> Result<()> {
+        self.type_on_own_cluster(std::slice::from_ref(self)).await
+    }
+
+    /// Starts the cluster that this page needs, and runs the commands of `pages` on it.
+    async fn type_on_own_cluster(&self, pages: &[Page]) -> Result<()> {
         let secure = [SECURITY.name, SHARED_DATA.name].contains(&self.name);
         let options = ClusterOptions {
             nodes: self.nodes,
@@ -325,7 +358,10 @@ impl Page {
             ("old:7100", endpoints.clone()),
             ("new:7100", endpoints),
         ];
-        self.type_into(&mut reader, &replacements).await
+        for page in pages {
+            page.type_into(&mut reader, &replacements).await?;
+        }
+        Ok(())
     }
 
     /// Types the page's commands, with each text in `replacements` replaced by its partner.
@@ -497,6 +533,12 @@ async fn about_sql_and_http() -> TestResult {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn about_keys() -> TestResult {
+    KEY_BASICS.type_on_own_cluster(KEYS).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn in_the_recipes() -> TestResult {
     RECIPES.type_all().await?;
     Ok(())
@@ -540,7 +582,7 @@ fn no_page_is_left_out() -> TestResult {
                 Step::Write { .. } => None,
             })
             .collect();
-        let Some(page) = PAGES.iter().find(|page| page.name == name) else {
+        let Some(page) = PAGES.iter().chain(KEYS).find(|page| page.name == name) else {
             assert!(commands.is_empty(), "no test types the commands of {name}");
             continue;
         };
