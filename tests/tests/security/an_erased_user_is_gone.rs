@@ -343,6 +343,7 @@ async fn no_shard_keeps_the_names_after_splits() -> TestResult {
                     start,
                     users: vec![user.into()],
                     with_pages: true,
+                    may_seek: false,
                 };
                 let request = HistoryRequest {
                     kind: Some(history_request::Kind::ReadState(read)),

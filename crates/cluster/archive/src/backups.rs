@@ -224,6 +224,11 @@ impl Archive {
         !ends_before && !begins_after
     }
 
+    /// Whether a chunk may have this key.
+    pub fn may_have_key(chunk: &Chunk, key: &[u8]) -> bool {
+        &chunk.first_key[..] <= key && Archive::may_have_prefix(chunk, key)
+    }
+
     /// Describes a backup for clients.
     pub fn summary(&self, manifest: &Manifest) -> Backup {
         let Manifest {

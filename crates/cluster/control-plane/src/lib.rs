@@ -76,6 +76,7 @@ pub use replicas::expiry::ExpirySweep;
 pub use replicas::leftovers::LeftoverSweep;
 pub use replicas::removal::ReplicaRemoval;
 pub use replicas::split_reasons::SplitReasons;
+pub use replicas::tag_index::TagIndexBackfill;
 pub use replicas::trends::{TrendSampler, Trends};
 pub use rollouts::Rollouts;
 pub use rollouts::runner::RolloutRunner;

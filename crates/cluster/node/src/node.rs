@@ -8,8 +8,8 @@ use cirrus_control_plane::{
     ForwardedCommands, HealthSource, LayoutEditor, LeftoverSweep, LocalStatus, Membership,
     Placement, Planner, QuarantineFile, Reconciler, Reconciliation, Recovery, RecoveryPeers,
     Registrar, ReplicaCreator, ReplicaRemoval, RestoreLock, RolloutRunner, Rollouts,
-    ScheduleRunner, SchemaCatchUp, SplitReasons, StatusMetrics, Surveyor, TimerMonitor,
-    TimerRunner, TimerUpkeep, Timers, TrendSampler, Trends, Verifier,
+    ScheduleRunner, SchemaCatchUp, SplitReasons, StatusMetrics, Surveyor, TagIndexBackfill,
+    TimerMonitor, TimerRunner, TimerUpkeep, Timers, TrendSampler, Trends, Verifier,
 };
 use cirrus_evaluator::Evaluators;
 use cirrus_history::{
@@ -258,6 +258,7 @@ impl ClusterNode {
         tasks.start(TrendSampler(trends));
         tasks.start(LeftoverSweep::new(&cluster, &router, &replication));
         tasks.start(ExpirySweep::new(&cluster, &replication));
+        tasks.start(TagIndexBackfill::new(&replication));
         tasks.start(Resolver::new(&router, &replication));
         tasks.start(StatusMetrics::new(&cluster, &router, &replication));
         tasks.start(ScheduleRunner::new(&cluster, &router, &replication));

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_kv::effect;
 use cirrus_kv::tables::user_of_entry;
+use cirrus_kv::users::UserView;
+use cirrus_kv::{ShardHead, View as _, effect};
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::history_request::Kind;
 use cirrus_proto::internal::v1::{
@@ -16,7 +17,7 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, SHARDS_MAX};
-use cirrus_replication::{LogTail, Node, Recipient, Replication, Shard};
+use cirrus_replication::{LogTail, Node, Recipient, Replication, SealedView, Shard};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -254,6 +255,20 @@ impl ReplicaReader {
         Ok(answer.page.unwrap_or_default())
     }
 
+    /// Reads a shard's stored head from its leader.
+    pub async fn read_head(&self, shard_id: u32) -> Result<ShardHead, Failure> {
+        let request = ReadState {
+            table: Table::Meta.into(),
+            start: ShardHead::KEY.into(),
+            ..ReadState::default()
+        };
+        let page = self.read_state(shard_id, request).await?;
+        match page.pairs.first() {
+            Some(pair) => Ok(ShardHead::stored_by(pair)?.unwrap_or_default()),
+            None => Ok(ShardHead::default()),
+        }
+    }
+
     /// Asks this node's replica, the leader and the other voters in turn, until one can answer.
     pub async fn ask_replicas(&self, shard_id: u32, kind: Kind) -> Result<HistoryAnswer, Failure> {
         let ask = |node: Recipient| {
@@ -431,17 +446,24 @@ pub async fn read_page(
     let pinned = shard.state().pin();
     let reading = threads::spawn_blocking(move || {
         let snapshot = pinned.snapshot();
-        let applied_index = snapshot.applied()?.log_id.map_or(0, |id| id.index);
+        let applied = snapshot.applied().map_err(Failure::internal)?;
+        let mut builder = PageBuilder::new(&request, applied.log_id.map_or(0, |id| id.index));
+        let mut visit = |key: &[u8], value: &[u8]| builder.visit(key, value);
 
-        let mut builder = PageBuilder::new(&request, applied_index);
-        snapshot.scan_once(request.table(), &request.start, &mut |key, value| {
-            builder.visit(key, value)
-        })?;
-        Ok::<_, cirrus_storage::StorageError>((builder.page, builder.scanned_bytes))
+        let view = SealedView(&snapshot);
+        let head = ShardHead::load(&view)?;
+        let table = request.table();
+        match &request.users[..] {
+            [user] if request.may_seek && head.has_tag_index() => {
+                UserView::new(&view, &head, user).scan(table, &request.start, None, &mut visit)?;
+            }
+            _ => snapshot
+                .scan_once(table, &request.start, &mut visit)
+                .map_err(Failure::internal)?,
+        }
+        Ok((builder.page, builder.scanned_bytes))
     });
-
-    let result = reading.await.map_err(Failure::internal)?;
-    result.map_err(Failure::internal)
+    reading.await.map_err(Failure::internal)?
 }
 
 /// Collects the entries of a scan that a request asks for.

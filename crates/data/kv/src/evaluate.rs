@@ -8,6 +8,7 @@ use cirrus_proto::v1::{SqlExecuteRequest, SqlExecuteResponse};
 use crate::commands::batch::evaluate_batch;
 use crate::commands::{item, single_key, transact};
 use crate::transactions::commits;
+use crate::users::tag_index;
 use crate::{Transaction, archiving, split, sweep, timers};
 
 /// Runs a key-value command, or a sweep, which removes expired data. Adds the command's writes to
@@ -58,6 +59,9 @@ fn run(command: &Command, transaction: &mut Transaction<'_>) -> Result<reply::Ki
             reply::Kind::Sweep(change_timers(command, transaction)?)
         }
         Some(Kind::SplitShard(request)) => reply::Kind::Done(split::split(request, transaction)?),
+        Some(Kind::BackfillTagIndex(request)) => {
+            reply::Kind::Done(tag_index::backfill(request, transaction)?)
+        }
         Some(Kind::NoteArchive(request)) => {
             reply::Kind::Done(archiving::note(request, transaction)?)
         }

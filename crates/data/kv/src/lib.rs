@@ -67,6 +67,7 @@ mod sweep;
 pub mod tables;
 pub mod timers;
 pub mod transactions;
+pub mod users;
 mod validate;
 
 pub use commands::batch::{RunSql, evaluate_batch, has_sql};

@@ -146,6 +146,9 @@ pub fn slots_of_query(query: &Query) -> Option<SlotRange> {
 /// notices locks by itself, as a call does.
 pub fn footprint_of_query(query: &Query) -> Option<Footprint> {
     if let Some(Kind::Scan(scan)) = &query.kind {
+        if !scan.user.is_empty() {
+            return Some(Footprint::of_key(&scan.user));
+        }
         // An empty end stands for no end.
         let end = (!scan.end.is_empty()).then_some(&scan.end[..]);
         return Some(Footprint::of_scan(&scan.start, end));

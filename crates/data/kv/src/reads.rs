@@ -16,6 +16,7 @@ use cirrus_proto::v1::{GetRequest, GetResponse, KeyValuePair, ValueType};
 use crate::commands::single_key::get_response;
 use crate::state::bounds::check_key;
 use crate::state::encoding::{ValueHeader, decode_borrowed, decode_value, is_expired};
+use crate::users::UserView;
 use crate::{ExpiryCheck, ShardHead, Value, View};
 
 /// Maximum number of keys that one page skips because they have expired or belong to other slots.
@@ -95,11 +96,13 @@ pub fn shard_scan(
     limits: &Limits,
 ) -> Result<ShardScanResult, Failure> {
     let direction = Direction::from_reverse(request.reverse);
+    let head = ShardHead::load(view)?;
+    let view = UserView::new(view, &head, &request.user);
     let mut page = Page {
         direction,
         request,
         expiry,
-        stored_clock_ms: ShardHead::load(view)?.clock_ms,
+        stored_clock_ms: head.clock_ms,
         pairs: Vec::new(),
         contents: Vec::new(),
         next_start: Bytes::new(),

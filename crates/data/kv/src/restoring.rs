@@ -89,6 +89,11 @@ pub fn remove_erased(
     transaction: &mut Transaction<'_>,
 ) -> Result<bool, Failure> {
     split::forget_position_at(key, transaction)?;
+    if table == Table::Data
+        && let Some(index_key) = tables::tag_keys::index_key(key)
+    {
+        split::forget_position_at(&index_key, transaction)?;
+    }
 
     if table == Table::Expiry {
         remove_stale_expiry(key, transaction)?;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use cirrus_control_plane::{SecurityRecovery, Timers};
 use cirrus_evaluator::Evaluators;
 use cirrus_kv::tables::{self, UserData, user_of_entry};
-use cirrus_kv::{ShardHead, effect, erasures};
+use cirrus_kv::{effect, erasures};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
     Command, Effect, ReadState, RemoveErased, StoredEncryption, Table, reply,
@@ -151,6 +151,7 @@ impl Erasure {
                     start,
                     users: vec![user.clone()],
                     with_pages: false,
+                    may_seek: true,
                 };
                 let page = self.reader.read_state(end.shard_id, request).await?;
                 if !page.pairs.is_empty() {
@@ -232,18 +233,7 @@ impl Erasure {
 
     /// Asks a shard's leader whether it still has data of other shards.
     async fn has_leftovers(&self, shard_id: u32) -> Result<bool, Failure> {
-        let request = ReadState {
-            table: Table::Meta.into(),
-            start: ShardHead::KEY.into(),
-            ..ReadState::default()
-        };
-        let page = self.reader.read_state(shard_id, request).await?;
-        let Some(pair) = page.pairs.first() else {
-            return Ok(false);
-        };
-        let Some(head) = ShardHead::stored_by(pair)? else {
-            return Ok(false);
-        };
+        let head = self.reader.read_head(shard_id).await?;
         Ok(head.own_slots.is_some_and(|slots| slots.has_leftovers))
     }
 
@@ -285,6 +275,8 @@ impl Erasure {
                     start,
                     users: users.to_vec(),
                     with_pages: true,
+                    // Erased values no longer say where the indexes by time have their names.
+                    may_seek: false,
                 };
                 let page = self.reader.read_state(shard_id, request).await?;
                 let mut by_user: BTreeMap<Vec<u8>, Vec<Effect>> = BTreeMap::new();

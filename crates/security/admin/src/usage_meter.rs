@@ -9,10 +9,10 @@ use bytes::Bytes;
 use cirrus_evaluator::Evaluators;
 use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_platform::threads;
+use cirrus_proto::Failure;
 use cirrus_proto::routing::key_of_user;
 use cirrus_proto::v1::Usage;
-use cirrus_proto::{CATALOG_SHARD, Failure};
-use cirrus_replication::Replication;
+use cirrus_replication::{Replication, Shard};
 use cirrus_routing::Router;
 use tokio::time::Instant;
 
@@ -31,6 +31,8 @@ struct Measured {
     version: u64,
     at: Instant,
     took: Duration,
+    /// False if only the users with quotas were measured.
+    has_all_users: bool,
 }
 
 /// Keeps the largest, the busiest, and the most refused users.
@@ -92,7 +94,9 @@ impl UsageMeter {
     async fn measure_shards(&self, is_asked: bool) -> Result<(), Failure> {
         let mut measured = self.measured.lock().await;
         let mut shards = self.replication.shards();
-        shards.retain(|shard_id, shard| *shard_id != CATALOG_SHARD && shard.leads());
+        // The users of a new shard are not known until the map has its split.
+        let shard_ids = 1..=self.router.shard_count();
+        shards.retain(|shard_id, shard| shard_ids.contains(shard_id) && shard.leads());
         self.evaluators
             .stored()
             .retain(|shard_id| shards.contains_key(&shard_id));
@@ -101,7 +105,8 @@ impl UsageMeter {
                 .get(shard_id)
                 .is_some_and(|shard| shard.term() == last.term)
         });
-        let version = self.evaluators.rights().policy().stored().version;
+        let policy = Arc::clone(&self.evaluators.rights().policy());
+        let version = policy.stored().version;
         for (shard_id, shard) in shards {
             let is_recent = |last: &Measured| {
                 let pause = if is_asked || last.version != version {
@@ -109,15 +114,20 @@ impl UsageMeter {
                 } else {
                     (last.took * ROUTINE_PAUSE_FACTOR).max(ROUTINE_PAUSE_MIN)
                 };
-                last.at.elapsed() < pause
+                last.at.elapsed() < pause && (last.has_all_users || !is_asked)
             };
             if !measured.get(&shard_id).is_some_and(is_recent) {
-                let evaluators = self.evaluators.clone();
+                let only_users = if is_asked {
+                    None
+                } else {
+                    policy.users_with_byte_quotas()
+                };
                 let term = shard.term();
                 let began = Instant::now();
-                threads::spawn_blocking(move || evaluators.stored().measure(&shard))
-                    .await
-                    .map_err(Failure::internal)??;
+                match &only_users {
+                    Some(users) => self.measure_users(shard, users.clone()).await?,
+                    None => self.measure_all_users(shard).await?,
+                }
                 measured.insert(
                     shard_id,
                     Measured {
@@ -125,6 +135,7 @@ impl UsageMeter {
                         version,
                         at: Instant::now(),
                         took: began.elapsed(),
+                        has_all_users: only_users.is_none(),
                     },
                 );
             }
@@ -132,10 +143,56 @@ impl UsageMeter {
         Ok(())
     }
 
+    async fn measure_all_users(&self, shard: Arc<Shard>) -> Result<(), Failure> {
+        let evaluators = self.evaluators.clone();
+        let measuring = threads::spawn_blocking(move || evaluators.stored().measure(&shard));
+        measuring.await.map_err(Failure::internal)?
+    }
+
+    /// Measures those of the users who may have data in the shard.
+    async fn measure_users(&self, shard: Arc<Shard>, mut users: Vec<Bytes>) -> Result<(), Failure> {
+        let map = self.router.shard_map()?;
+        // A name with a closing brace has its key in one slot, and its databases in another.
+        users.retain(|user| {
+            map.shard_of(user) == shard.id() || map.shard_of(&key_of_user(user)) == shard.id()
+        });
+        if users.is_empty() {
+            return Ok(());
+        }
+
+        let evaluators = self.evaluators.clone();
+        let measuring =
+            threads::spawn_blocking(move || evaluators.stored().measure_users(&shard, &users));
+        measuring.await.map_err(Failure::internal)?
+    }
+
+    /// Measures a user, if this node leads its shard.
+    async fn measure_one_user(&self, user: &[u8]) -> Result<(), Failure> {
+        let _one_at_a_time = self.measured.lock().await;
+        let shard_id = self.router.shard_of_user(user)?;
+        match self.replication.shard(shard_id) {
+            Some(shard) if shard.leads() => {
+                self.measure_users(shard, vec![Bytes::copy_from_slice(user)])
+                    .await
+            }
+            // Only the leader may report the user's bytes.
+            _ => {
+                self.evaluators
+                    .stored()
+                    .retain(|other_id| other_id != shard_id);
+                Ok(())
+            }
+        }
+    }
+
     /// Returns one user's resource usage on this node, or that of the top users if `only_user` is
     /// empty.
     pub(crate) async fn local_usage(&self, only_user: &[u8]) -> Result<Vec<Usage>, Failure> {
-        self.measure_shards(true).await?;
+        if only_user.is_empty() {
+            self.measure_shards(true).await?;
+        } else {
+            self.measure_one_user(only_user).await?;
+        }
         let map = self.router.shard_map()?;
         let is_wanted = |user: &[u8]| only_user.is_empty() || user == only_user;
 

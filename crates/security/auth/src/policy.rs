@@ -168,6 +168,14 @@ impl Policy {
         self.has_byte_quotas
     }
 
+    /// Returns the users whose stored bytes are limited; `None` if the default quota limits them.
+    pub fn users_with_byte_quotas(&self) -> Option<Vec<Bytes>> {
+        let limiting = self.quotas.values().filter(|quota| quota.stored_bytes > 0);
+        let users: Vec<Bytes> = limiting.map(|quota| quota.user.clone()).collect();
+        let has_default = users.iter().any(Bytes::is_empty);
+        (!has_default).then_some(users)
+    }
+
     /// Returns an account.
     pub fn account(&self, name: &[u8]) -> Option<&StoredAccount> {
         self.stored.accounts.get(str::from_utf8(name).ok()?)

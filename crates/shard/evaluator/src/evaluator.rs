@@ -261,6 +261,7 @@ impl ShardEvaluator {
             | Kind::SweepExpired(_)
             | Kind::ChangeTimers(_)
             | Kind::SplitShard(_)
+            | Kind::BackfillTagIndex(_)
             | Kind::Resolve(_)
             | Kind::ForgetCommit(_)
             | Kind::NoteArchive(_) => {

@@ -65,7 +65,7 @@ pub use shard::scheduler::LocalLock;
 pub use shard::transactions::{Contention, ContentionMeter, Handover, OpenTransaction, RunOutcome};
 pub use shard::{ArrivalMark, Quiesced, Quiescence, TransactionPermit};
 pub use shard::{LeaderView, LockOutcome, LogTail, Shard, ShardReport, Submitted};
-pub use state_view::{BriefView, MemoryView, OwnedSnapshot, SnapshotView, StateView};
+pub use state_view::{BriefView, MemoryView, OwnedSnapshot, SealedView, SnapshotView, StateView};
 pub use timing::Timing;
 pub use transport::channel::{Windows, channel};
 pub use transport::node_channels::{Destination, NodeChannel, NodeChannels, Recipient};

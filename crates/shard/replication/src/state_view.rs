@@ -280,6 +280,28 @@ impl View for SnapshotView<'_> {
     }
 }
 
+/// A snapshot whose values stay sealed. It includes the entries of erased users.
+pub struct SealedView<'a>(pub &'a StateSnapshot<'a>);
+
+impl View for SealedView<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        self.0.get(table, key).map_err(view_error)
+    }
+
+    fn scan_in(
+        &self,
+        direction: Direction,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<(), ViewError> {
+        self.0
+            .scan(direction, table, start, end, visit)
+            .map_err(view_error)
+    }
+}
+
 self_cell::self_cell!(
     struct SnapshotCell {
         owner: (PinnedState, Arc<ShardState>),

@@ -8,11 +8,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_kv::tables;
+use cirrus_kv::{ShardHead, tables};
 use cirrus_platform::tasks::{Cadence, Next, Task};
+use cirrus_platform::threads;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::note_archive::Note;
-use cirrus_proto::internal::v1::{ArchivedLogProgress, BackupTarget, Base, ReadState, Table};
+use cirrus_proto::internal::v1::{
+    ArchivedLogProgress, BackupTarget, Base, ReadState, Table, TagIndexState,
+};
 use cirrus_proto::settings::BACKUP_MIB_PER_SECOND;
 use cirrus_replication::Shard;
 use cirrus_routing::{ClusterView, read_page};
@@ -97,7 +100,7 @@ impl BaseCopy {
         let mut base = match continued_by(base, &log) {
             Some(base) if serves(&base, &log, target) => return Ok(()),
             Some(unfinished) if unfinished.backup_number == target.last_number => unfinished,
-            _ => self.new_base(target, shard, &log),
+            _ => self.new_base(target, shard, &log).await?,
         };
         while !is_complete(&base) {
             let began = Instant::now();
@@ -119,15 +122,25 @@ impl BaseCopy {
     }
 
     /// Returns a base without chunks, which begins at a shard's present position.
-    fn new_base(&self, target: &BackupTarget, shard: &Shard, log: &ArchivedLogProgress) -> Base {
+    async fn new_base(
+        &self,
+        target: &BackupTarget,
+        shard: &Arc<Shard>,
+        log: &ArchivedLogProgress,
+    ) -> Result<Base, Failure> {
+        let replica = shard.clone();
+        let reading = threads::spawn_blocking(move || ShardHead::load(&replica.view()));
+        let head = reading.await.map_err(Failure::internal)??;
+
         let first_table = tables::backed_up().next().unwrap_or(Table::Unspecified);
-        Base {
+        Ok(Base {
             backup_number: target.last_number,
             start: Some(self.cluster.with_slots(shard.position())),
             next_table: first_table.into(),
             log_bytes_before: log.bytes,
+            has_tag_index: head.tag_index == TagIndexState::Complete,
             ..Base::default()
-        }
+        })
     }
 
     /// Writes the next page of a shard's state as a chunk, and moves the base past it. Returns how

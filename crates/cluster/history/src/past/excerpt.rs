@@ -9,8 +9,8 @@ use std::collections::{HashMap, HashSet};
 use bytes::Bytes;
 use cirrus_archive::Archive;
 use cirrus_encryption::Keys;
+use cirrus_kv::tables::owner_of;
 use cirrus_kv::tables::timer_keys::{RECORDS, is_timer_entry};
-use cirrus_kv::tables::{self, owner_of};
 use cirrus_kv::{MemoryView, Value, effect, restoring};
 use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::{Chunk, Effect, LogCursor, Table};
@@ -32,7 +32,7 @@ const PAIR_BYTES: usize = 128;
 /// user of databases.
 pub(crate) struct Excerpt {
     /// If set, only these keys.
-    only: Option<Selection>,
+    pub(super) only: Option<Selection>,
     pub(crate) with_pages: bool,
     owners: HashMap<Bytes, Owner>,
     bytes: usize,
@@ -52,7 +52,7 @@ impl Selection {
         effect.table() == self.table && prefixes.any(|prefix| effect.key.starts_with(prefix))
     }
 
-    fn may_be_in(&self, chunk: &Chunk) -> bool {
+    pub(super) fn may_be_in(&self, chunk: &Chunk) -> bool {
         let mut prefixes = self.prefixes.iter();
         chunk.table() == self.table
             && prefixes.any(|prefix| Archive::may_have_prefix(chunk, prefix))
@@ -209,13 +209,6 @@ impl Excerpt {
             .map(|owner| owner.moment.at_ms)
             .max()
             .unwrap_or(0)
-    }
-
-    pub(crate) fn may_need(&self, chunk: &Chunk) -> bool {
-        match &self.only {
-            Some(selection) => selection.may_be_in(chunk),
-            None => tables::user_data(chunk.table()).is_some(),
-        }
     }
 
     /// Whether a command is after the moments of all owners.

@@ -1,6 +1,7 @@
 //! Fills excerpts, from a backup for the past and from the shards' leaders for the present, and
 //! answers reads of the past.
 
+mod chunk_filter;
 pub(crate) mod excerpt;
 
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use cirrus_proto::{Failure, Reason, time_with_ms};
 use cirrus_routing::{ClusterView, ReplicaReader};
 use cirrus_sql::{Databases, Request};
 
+use self::chunk_filter::ChunkFilter;
 use self::excerpt::{Excerpt, Selection, live_value};
 use crate::backup::archiver::Archivers;
 use crate::changes::filter::pair_of;
@@ -33,6 +35,8 @@ use crate::transactions::releases::await_releases;
 const FUTURE_MS_MAX: u64 = 2000;
 /// Other tasks get the thread after this many pairs.
 const PAIRS_PER_YIELD: usize = 1000;
+/// Up to this many users of a shard are read one by one. More of them share one walk of the shard.
+const SOUGHT_USERS_MAX: usize = 100;
 
 /// A place in a shard's log, with the locks that are held there.
 struct ShardReplay {
@@ -240,14 +244,21 @@ impl Past {
         start: &LogCursor,
     ) -> Result<Ledger, Failure> {
         let mut ledger = Ledger::default();
-        for chunk in &base.chunks {
-            let is_needed = excerpt.may_need(chunk) || Ledger::may_have_locks(chunk);
+        let mut filter = ChunkFilter::new(base, excerpt.owners_in(start.slots));
+        // Backwards, so that the tag index comes before the keys that it names.
+        for chunk in base.chunks.iter().rev() {
+            let has_data = match &excerpt.only {
+                Some(selection) => selection.may_be_in(chunk),
+                None => filter.may_need(chunk),
+            };
+            let is_needed = has_data || Ledger::may_have_locks(chunk);
             if !is_needed {
                 continue;
             }
 
             let pairs = archive.read_chunk(base, chunk).await?;
             ledger.apply(&pairs)?;
+            filter.follow_index(&pairs);
             for batch in pairs.chunks(PAIRS_PER_YIELD) {
                 excerpt.apply(batch, None, start, &self.keys, self.cluster.sql_limits())?;
                 tokio::task::yield_now().await;
@@ -269,33 +280,54 @@ impl Past {
             .log_ends(|slots| excerpt.has_owner_in(slots))
             .await?;
 
-        let tables: Vec<Table> = cirrus_kv::tables::with_user_data().collect();
         for start in &starts {
-            for table in &tables {
-                let request = ReadState {
-                    table: (*table).into(),
-                    with_pages: excerpt.with_pages,
-                    ..ReadState::default()
-                };
-                self.read_present_range(excerpt, start, request, &[])
-                    .await?;
-            }
-
-            // A read without pages ends before them, and so before the timers.
-            if !excerpt.with_pages {
-                let request = ReadState {
-                    table: Table::Objects.into(),
-                    start: Bytes::from_static(&[RECORDS]),
-                    with_pages: true,
-                    ..ReadState::default()
-                };
-                self.read_present_range(excerpt, start, request, &[RECORDS])
-                    .await?;
+            let users = excerpt.owners_in(start.slots);
+            let are_few = (2..=SOUGHT_USERS_MAX).contains(&users.len());
+            if are_few && self.reader.read_head(start.shard_id).await?.has_tag_index() {
+                for user in users {
+                    self.read_present_users(excerpt, start, vec![user]).await?;
+                }
+            } else {
+                self.read_present_users(excerpt, start, users).await?;
             }
         }
 
         // The pages were read at different moments. The log since `starts` makes them one state.
         self.replay(excerpt, starts).await
+    }
+
+    /// Applies the pairs of some owners in the cursor's shard.
+    async fn read_present_users(
+        &self,
+        excerpt: &mut Excerpt,
+        start: &LogCursor,
+        users: Vec<Bytes>,
+    ) -> Result<(), Failure> {
+        let mut request = ReadState {
+            users,
+            with_pages: excerpt.with_pages,
+            may_seek: true,
+            ..ReadState::default()
+        };
+        let tables: Vec<Table> = cirrus_kv::tables::with_user_data().collect();
+        for table in tables {
+            request.set_table(table);
+            self.read_present_range(excerpt, start, request.clone(), &[])
+                .await?;
+        }
+
+        // A read without pages ends before them, and so before the timers.
+        if !excerpt.with_pages {
+            let request = ReadState {
+                table: Table::Objects.into(),
+                start: Bytes::from_static(&[RECORDS]),
+                with_pages: true,
+                ..request
+            };
+            self.read_present_range(excerpt, start, request, &[RECORDS])
+                .await?;
+        }
+        Ok(())
     }
 
     /// Applies the owners' pairs from the request's start on, as the leader of the cursor's shard
@@ -307,12 +339,10 @@ impl Past {
         first_request: ReadState,
         prefix: &[u8],
     ) -> Result<(), Failure> {
-        let users = excerpt.owners_in(start.slots);
         let mut next_key = Some(first_request.start.clone());
         while let Some(key) = next_key.filter(|key| key.starts_with(prefix)) {
             let request = ReadState {
                 start: key,
-                users: users.clone(),
                 ..first_request.clone()
             };
             let answer = self

@@ -26,6 +26,7 @@ use cirrus_auth::Policy;
 use cirrus_catalog as catalog;
 use cirrus_control_plane::{NO_TOKEN, RestoreLock};
 use cirrus_encryption::Keys;
+use cirrus_kv::tables::tag_keys::is_tag_entry;
 use cirrus_kv::tables::{self, Restore, UserData, is_definition};
 use cirrus_kv::{MemoryView, ShardHead, effect, restoring, revisions, schedules, sessions};
 use cirrus_proto::history::LoggedCommand;
@@ -736,6 +737,8 @@ impl OldShard {
             || effect.key == SecurityRecord::Encryption.key();
 
         Ok(match description.restore {
+            // The new shards index the keys that they load.
+            Restore::BySlot if is_tag_entry(effect.table(), &effect.key) => Destination::Nowhere,
             Restore::BySlot => match tables::slot_of(effect.table(), &effect.key) {
                 Some(slot) if self.cursor.follows(slot) => Destination::Slot(slot),
                 // After a split, a shard has leftovers in slots that are no longer its own.

@@ -7,6 +7,7 @@ use cirrus_evaluator::databases::{database_id, database_message};
 use cirrus_kv::collections::{OWNER_PAGE, staged_id};
 use cirrus_kv::page_sets::PART_BYTES;
 use cirrus_kv::tables::collection_keys::{PageSet, is_collection_entry};
+use cirrus_kv::tables::tag_keys;
 use cirrus_kv::tables::timer_keys::is_timer_entry;
 use cirrus_kv::{MemoryView, Value, View, effect, restoring};
 use cirrus_proto::internal::v1::StagedCollections;
@@ -384,6 +385,7 @@ impl DesiredState {
             if differs {
                 *index_bytes += expiry_index_bytes(key, present_value.as_ref());
                 *index_bytes += expiry_index_bytes(key, desired_value.as_ref());
+                *index_bytes += tag_keys::index_key(key).map_or(0, |entry| entry.len());
                 *undo_bytes += pair_bytes(key, present_keys.get(key));
                 difference.key_count += 1;
                 if difference.keys.len() < KEYS_SHOWN {

@@ -1,8 +1,8 @@
 //! Gives users their data, one after the other
 //! ([decision 48](../../../../../docs/decisions/0048-a-user-is-restored-by-one-entry.md)).
 //!
-//! Nothing lists a user's keys, so this node finds them by scanning the shard, and keeps its list
-//! current from the log. For each user, it
+//! This node reads the users' present data from their shard, and keeps that copy current from the
+//! log. For each user, it
 //! 1. stages the pages of the databases and collections that differ,
 //! 2. asks the leader to notice changes to the user (the guard), and reads the log up to there,
 //! 3. publishes the keys, timers and messages and switches the databases, in one log entry. If the

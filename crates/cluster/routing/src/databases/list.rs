@@ -100,6 +100,7 @@ impl Databases {
                 request: Some(request.clone()),
                 after: after.clone(),
                 count_max: (page_size - databases.len()) as u32,
+                user: user.clone(),
                 slots: Some(slots),
             };
             let query = Query::new(principal, query::Kind::SqlList(list), request.consistency);

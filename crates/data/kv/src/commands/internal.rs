@@ -3,9 +3,9 @@
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
-    ChangeBackups, ChangeLayout, CreateCluster, FenceUsers, Load, NoteArchive, RegisterNode,
-    RemoveErased, ReplaceRecord, RequireCatalog, RestoreUser, RunSchedule, SecurityRecord,
-    SplitShard, SqlAdvanceRollout, SqlUpgrade, SweepExpired,
+    BackfillTagIndex, ChangeBackups, ChangeLayout, CreateCluster, FenceUsers, Load, NoteArchive,
+    RegisterNode, RemoveErased, ReplaceRecord, RequireCatalog, RestoreUser, RunSchedule,
+    SecurityRecord, SplitShard, SqlAdvanceRollout, SqlUpgrade, SweepExpired,
 };
 use cirrus_proto::limits::Limits;
 use cirrus_proto::name::check_name;
@@ -258,6 +258,16 @@ impl Internal for SweepLeftovers {
             Space::NotNeeded,
         )
         .leaders_own()
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard
+    }
+}
+
+impl Internal for BackfillTagIndex {
+    fn properties(&self) -> Properties {
+        Properties::new(Cause::Maintenance, Shards::Data, Cost::Long, Space::Needed).leaders_own()
     }
 
     fn scope(&self) -> Scope<'_> {

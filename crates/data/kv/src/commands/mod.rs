@@ -89,6 +89,7 @@ pub fn describe(command: &Command) -> &dyn Description {
         Some(Kind::ChangeLayout(command)) => command,
         Some(Kind::SplitShard(command)) => command,
         Some(Kind::SweepLeftovers(_)) => &internal::SweepLeftovers,
+        Some(Kind::BackfillTagIndex(command)) => command,
         Some(Kind::NoteArchive(command)) => command,
         Some(Kind::Load(command)) => command,
         Some(Kind::RestoreUser(command)) => &**command,

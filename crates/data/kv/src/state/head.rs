@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{Effect, OwnSlots, StoredHead, Table};
+use cirrus_proto::internal::v1::{Effect, OwnSlots, StoredHead, Table, TagIndexState};
 use prost::Message;
 
 use crate::{View, effect};
@@ -52,6 +52,8 @@ pub struct ShardHead {
     pub commit_records: u32,
     /// Whether a [collection](crate::collections) has ever had pages here.
     pub has_page_sets: bool,
+    /// How far the [tag index](crate::users::tag_index) is built.
+    pub tag_index: TagIndexState,
     /// The user who is being restored. This is not stored, so it is lost together with the
     /// leadership.
     pub guard: Option<Guard>,
@@ -107,6 +109,7 @@ impl ShardHead {
             lock_buckets: stored.lock_buckets,
             commit_records: stored.commit_records,
             has_page_sets: stored.has_page_sets,
+            tag_index: stored.tag_index(),
             guard: None,
         })
     }
@@ -127,6 +130,7 @@ impl ShardHead {
             lock_buckets: self.lock_buckets,
             commit_records: self.commit_records,
             has_page_sets: self.has_page_sets,
+            tag_index: self.tag_index.into(),
         };
         effect::put(
             Table::Meta,
@@ -140,6 +144,11 @@ impl ShardHead {
     #[inline]
     pub(crate) fn has_dependent_entries(&self) -> bool {
         self.expiring_values > 0 || self.has_page_sets
+    }
+
+    /// Whether the tag index lacks no key. That also holds if the shard has never had a key.
+    pub fn has_tag_index(&self) -> bool {
+        self.tag_index == TagIndexState::Complete || self.revision == 0
     }
 
     /// Advances the shard's clock, which never goes backwards.

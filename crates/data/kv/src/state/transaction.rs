@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use cirrus_platform::chance::{Generator, Seed, Source};
-use cirrus_proto::internal::v1::{Effect, Table};
+use cirrus_proto::internal::v1::{Effect, Table, TagIndexState};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::merge::Direction;
 use cirrus_proto::{Failure, Reason, routing};
@@ -19,6 +19,7 @@ use crate::state::scheduling::{Scheduling, Unscheduled, deferred};
 use crate::state::view::WithErased;
 use crate::state::write_set::{TooLarge, WriteSet};
 use crate::tables::collection_keys::PageSet;
+use crate::tables::tag_keys;
 use crate::tables::timer_keys::{NOT_DUE, due_time};
 use crate::timers::Fullness;
 use crate::transactions::RemoteData;
@@ -37,7 +38,7 @@ const MEASURED_US_MAX: u64 = 900;
 /// Its methods work on two levels: raw tables ([`read`](Self::read), [`write`](Self::write),
 /// [`remove`](Self::remove), [`scan_table`](Self::scan_table)), and values ([`get`](Self::get),
 /// [`put`](Self::put), [`delete`](Self::delete), [`scan`](Self::scan)). The second level hides
-/// expired values, assigns versions and maintains the expiry index, so always use it to write
+/// expired values, assigns versions and maintains the indexes, so always use it to write
 /// `TABLE_DATA` and `TABLE_EXPIRY`.
 ///
 /// A write that would exceed a limit fails and changes nothing, so the transaction can continue.
@@ -699,6 +700,9 @@ impl<'v> Transaction<'v> {
         // Nothing can fail from here on, so a refused write uses up no revision.
         self.head.revision = version;
         self.move_dependent_entries(&key, replaced, expires_at_ms, page_set);
+        if replaced.is_none() {
+            self.write_tag_entry(&key, Some(Bytes::new()));
+        }
         Ok(version)
     }
 
@@ -707,6 +711,7 @@ impl<'v> Transaction<'v> {
         self.note_change(&key)?;
         self.remove(Table::Data, key.clone())?;
         self.move_dependent_entries(&key, Some(stored), 0, 0);
+        self.write_tag_entry(&key, None);
         Ok(())
     }
 
@@ -729,11 +734,28 @@ impl<'v> Transaction<'v> {
             self.note_due_time(due_at_ms);
         }
 
+        if table == Table::Data {
+            let entry = value.is_some().then(Bytes::new);
+            self.write_tag_entry(&key, entry);
+        }
+
         let written = self.writes.write(table, key, value, usize::MAX);
         debug_assert!(
             written.is_ok(),
             "no write set holds more than usize::MAX bytes"
         );
+    }
+
+    /// Stores or removes a key's entry in the tag index, if the key needs one. Another shard keeps
+    /// its own index.
+    #[inline]
+    pub(crate) fn write_tag_entry(&mut self, key: &[u8], entry: Option<Bytes>) {
+        if self.head.tag_index != TagIndexState::Unspecified
+            && let Some(index_key) = tag_keys::index_key(key)
+            && !self.is_remote(key)
+        {
+            self.write_unlimited(Table::Objects, index_key, entry);
+        }
     }
 
     /// Lowers the head's time of the next timer for a new entry of the due index, or notes a new

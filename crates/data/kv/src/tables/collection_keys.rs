@@ -29,6 +29,15 @@ pub fn is_collection_entry(table: Table, key: &[u8]) -> bool {
     table == Table::Objects && matches!(key.first(), Some(&(PAGES | RECORDS)))
 }
 
+/// Returns the prefixes of a user's pages and records, in ascending order.
+pub(super) fn user_prefixes(user: &[u8]) -> [Vec<u8>; 2] {
+    [PAGES, RECORDS].map(|kind| {
+        let mut prefix = vec![kind];
+        push_string(&mut prefix, user);
+        prefix
+    })
+}
+
 /// The name of one collection's pages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PageSet<'u> {

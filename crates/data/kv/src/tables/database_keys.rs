@@ -100,6 +100,24 @@ pub fn entries_prefix(dbfile: Option<u32>, user_prefix: &[u8]) -> Vec<u8> {
     prefix
 }
 
+/// Returns prefixes of a user's keys in ascending order. A user may have any dbfile, so these are
+/// only the prefixes that can be the next one from the key `from` on.
+pub(super) fn user_prefixes_near(user: &[u8], from: &[u8]) -> impl Iterator<Item = Vec<u8>> {
+    let dbfile_bytes =
+        std::array::from_fn(|index| from.get(KIND_BYTES + index).copied().unwrap_or(0));
+    let current_dbfile = u32::from_be_bytes(dbfile_bytes);
+    let dbfiles = [0, current_dbfile, current_dbfile.saturating_add(1)];
+
+    (ENTRIES..=UNUSED_SETS).flat_map(move |kind| {
+        dbfiles.map(|dbfile| {
+            let mut prefix = vec![kind];
+            prefix.extend(dbfile.to_be_bytes());
+            push_string(&mut prefix, user);
+            prefix
+        })
+    })
+}
+
 /// Returns the database whose entry has this key; `None` if this is not the key of an entry.
 pub fn database_of_entry(key: &[u8]) -> Option<DatabaseId> {
     let (id, after_name) = parse(key.strip_prefix(&[ENTRIES])?)?;

@@ -7,6 +7,7 @@ pub mod collection_keys;
 mod database_id;
 pub mod database_keys;
 pub mod stash_keys;
+pub mod tag_keys;
 pub mod timer_keys;
 
 use std::borrow::Cow;
@@ -53,8 +54,8 @@ pub enum Ownership {
 pub enum UserData {
     /// Keys with their values.
     Keys,
-    /// The entries and pages of databases, and behind them timers, messages and the pages of
-    /// collections.
+    /// The entries and pages of databases, and behind them timers, messages, the pages of
+    /// collections and the tag index.
     Databases,
 }
 
@@ -261,6 +262,9 @@ pub fn user_of_entry(table: Table, key: &[u8], with_pages: bool) -> Option<Cow<'
 pub fn slot_of(table: Table, key: &[u8]) -> Option<SlotRange> {
     match user_data(table)? {
         UserData::Keys => Some(SlotRange::of_key(key)),
+        UserData::Databases if tag_keys::is_tag_entry(table, key) => {
+            tag_keys::indexed_key(key).map(SlotRange::of_key)
+        }
         UserData::Databases if timer_keys::is_timer_entry(table, key) => {
             timer_keys::user_of_key(key).map(|user| SlotRange::of_key(&user))
         }
@@ -269,6 +273,15 @@ pub fn slot_of(table: Table, key: &[u8]) -> Option<SlotRange> {
         }
         UserData::Databases => database_keys::slot_of_key(key),
     }
+}
+
+/// Returns the first prefix of a user's objects that has keys at or after `from`. The indexes in
+/// `TABLE_OBJECTS` do not count.
+pub fn next_object_prefix(user: &[u8], from: &[u8]) -> Option<Vec<u8>> {
+    database_keys::user_prefixes_near(user, from)
+        .chain([timer_keys::user_prefix(user)])
+        .chain(collection_keys::user_prefixes(user))
+        .find(|prefix| &prefix[..] >= from || from.starts_with(prefix))
 }
 
 /// Returns the user with whose key a command's effect is sealed, if it is sealed at all. The empty
@@ -295,6 +308,7 @@ pub fn may_load(table: Table, key: &[u8], slots: Option<SlotRange>) -> bool {
     let is_catalog = slots.is_none();
     match description.restore {
         Restore::Rebuilt => false,
+        Restore::BySlot if tag_keys::is_tag_entry(table, key) => false,
         Restore::BySlot => match (slots, slot_of(table, key)) {
             (Some(slots), Some(slot)) => slots.covers(slot),
             _ => false,

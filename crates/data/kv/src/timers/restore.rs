@@ -225,7 +225,10 @@ fn desired_entries(
 }
 
 /// Returns what the indexes have for an entry. Only timers, messages and marks are in them.
-fn index_entries(key: &[u8], stored: Option<&Bytes>) -> Result<Vec<(Bytes, Bytes)>, Failure> {
+///
+/// # Errors
+/// INTERNAL if the record is unreadable.
+pub fn index_entries(key: &[u8], stored: Option<&Bytes>) -> Result<Vec<(Bytes, Bytes)>, Failure> {
     let Some(stored) = stored else {
         return Ok(Vec::new());
     };

@@ -408,6 +408,7 @@ impl PageSource for ShardPages {
             keys_only: self.keys_only,
             slots,
             is_long: request.is_long_scan,
+            user: self.user.clone(),
         };
         let context = RequestContext {
             started: Instant::now(),

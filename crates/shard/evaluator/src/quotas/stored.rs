@@ -10,18 +10,18 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use cirrus_auth::Policy;
 use cirrus_encryption::plain_bytes;
-use cirrus_kv::{Savepoint, Transaction};
+use cirrus_kv::users::UserView;
+use cirrus_kv::{Savepoint, ShardHead, Transaction, View, timers};
 use cirrus_proto::cipher::is_sealed;
-use cirrus_proto::merge::Direction;
 use cirrus_proto::{Failure, Reason};
-use cirrus_replication::Shard;
+use cirrus_replication::{SealedView, Shard, SnapshotView};
 use parking_lot::{Mutex, MutexGuard};
 
 use cirrus_kv::tables::collection_keys::{PageSet, RECORDS};
 use cirrus_kv::tables::database_keys::{
     UNUSED_SETS, database_of_entry, page_prefix, set_of_record,
 };
-use cirrus_kv::tables::{self, owner_of};
+use cirrus_kv::tables::{self, owner_of, timer_keys};
 use cirrus_proto::internal::v1::{StoredDatabase, Table};
 
 /// Maximum number of users whose sums are kept for one shard. Above it, the smaller half is
@@ -72,6 +72,65 @@ fn is_page_of(prefixes: &HashSet<Vec<u8>>, table: Table, key: &[u8]) -> bool {
     }
 }
 
+/// Returns the prefixes of databases' pages that are being staged, or that wait for their deletion.
+/// These must not take a user above its quota.
+fn unused_page_prefixes(view: &dyn View) -> Result<HashSet<Vec<u8>>, Failure> {
+    let mut prefixes = HashSet::new();
+    let mut note_unused_set = |key: &[u8], _: &[u8]| {
+        if let Some((id, set)) = set_of_record(key) {
+            prefixes.insert(page_prefix(&id, set));
+        }
+        ControlFlow::Continue(())
+    };
+    view.scan(
+        Table::Objects,
+        &[UNUSED_SETS],
+        Some(&[UNUSED_SETS + 1]),
+        &mut note_unused_set,
+    )?;
+    Ok(prefixes)
+}
+
+/// Returns the same sum for one user as [`StoredBytes::measure`] does.
+fn bytes_of_user(view: &dyn View, head: &ShardHead, user: &[u8]) -> Result<u64, Failure> {
+    let view = UserView::new(view, head, user);
+    let unused_prefixes = unused_page_prefixes(&view)?;
+
+    let mut sum = 0;
+    let mut outcome = Ok(());
+    for table in tables::with_user_data() {
+        view.scan(table, &[], None, &mut |key, stored| {
+            let is_own = owner_of(table, key, true).as_deref() == Some(user);
+            if is_own && !is_page_of(&unused_prefixes, table, key) {
+                match bytes_with_indexes(table, key, stored) {
+                    Ok(bytes) => sum += bytes as u64,
+                    Err(failure) => outcome = Err(failure),
+                }
+            }
+            ControlFlow::Continue(())
+        })?;
+    }
+    outcome.map(|()| sum)
+}
+
+/// Returns an entry's size. The indexes of timers are not sorted by users, so their entries count
+/// together with the timers.
+fn bytes_with_indexes(table: Table, key: &[u8], stored: &[u8]) -> Result<usize, Failure> {
+    let mut bytes = key.len() + stored.len();
+    if !timer_keys::is_timer_entry(table, key) {
+        return Ok(bytes);
+    }
+    if !key.starts_with(&[timer_keys::RECORDS]) {
+        return Ok(0);
+    }
+
+    let record = Bytes::copy_from_slice(stored);
+    for (index_key, summary) in timers::restore::index_entries(key, Some(&record))? {
+        bytes += index_key.len() + summary.len();
+    }
+    Ok(bytes)
+}
+
 impl StoredBytes {
     /// Locks the partition that has a shard's sums.
     fn lock(&self, shard_id: u32) -> MutexGuard<'_, HashMap<u32, Sums>> {
@@ -89,24 +148,7 @@ impl StoredBytes {
         let cipher = shard.state().cipher();
         let sealer = cipher.and_then(|cipher| cipher.sealer());
 
-        // Pages that are being staged, or that wait for their deletion, must not take a user above
-        // its quota.
-        let mut unused_prefixes = HashSet::new();
-        let mut note_unused_set = |key: &[u8], _: &[u8]| {
-            if let Some((id, set)) = set_of_record(key) {
-                unused_prefixes.insert(page_prefix(&id, set));
-            }
-            ControlFlow::Continue(())
-        };
-        snapshot
-            .scan(
-                Direction::Ascending,
-                Table::Objects,
-                &[UNUSED_SETS],
-                Some(&[UNUSED_SETS + 1]),
-                &mut note_unused_set,
-            )
-            .map_err(Failure::internal)?;
+        let unused_prefixes = unused_page_prefixes(&SealedView(&snapshot))?;
 
         // An interrupted erasure leaves entries behind. They must not count for a new user with the
         // same name, who can neither see nor delete them.
@@ -134,6 +176,29 @@ impl StoredBytes {
         }
 
         self.lock(shard.id()).insert(shard.id(), sums);
+        Ok(())
+    }
+
+    /// Like [`Self::measure`], but reads only these users' data, if the shard has its tag index.
+    ///
+    /// # Errors
+    /// INTERNAL if the state is unreadable.
+    pub fn measure_users(&self, shard: &Shard, users: &[Bytes]) -> Result<(), Failure> {
+        let head = ShardHead::load(&shard.view())?;
+        if !head.has_tag_index() {
+            return self.measure(shard);
+        }
+
+        let pinned = shard.state().pin();
+        for user in users {
+            let view = SnapshotView(pinned.snapshot(), shard.state().cipher());
+            let bytes = bytes_of_user(&view, &head, user)?;
+
+            let mut shards = self.lock(shard.id());
+            let sums = shards.entry(shard.id()).or_default();
+            sums.remove(user);
+            add(sums, user, bytes as i64);
+        }
         Ok(())
     }
 

@@ -11,7 +11,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use cirrus_catalog::{CATALOG_WAIT, CatalogHandle};
-use cirrus_kv::{View, named_database};
+use cirrus_kv::users::UserView;
+use cirrus_kv::{ShardHead, View, named_database};
 use cirrus_proto::internal::v1::{
     Query, SqlShardList, SqlShardListResult, SqlTryUpgrade, query, query_result,
 };
@@ -374,8 +375,9 @@ fn list(
     };
 
     let after = list.after.as_ref().map(database_id);
+    let view = UserView::new(view, &ShardHead::load(view)?, &list.user);
     let page = cirrus_sql::list(
-        view,
+        &view,
         &filter,
         after.as_ref(),
         list.count_max as usize,

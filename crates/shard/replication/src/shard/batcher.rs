@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use cirrus_kv::sessions::{OpenSessions, Remembered, SmallReplies};
 use cirrus_kv::transactions::{Blocked, Footprint, Interruption, Isolation, locks};
+use cirrus_kv::users::tag_index;
 use cirrus_kv::{Scheduling, ShardHead, Transaction, View, describe, record_of, split};
 use cirrus_platform::threads;
 use cirrus_proto::cipher::Sealer;
@@ -50,6 +51,7 @@ use crate::shard::sealing::{Sealed, seal};
 use crate::shard::term::Leadership;
 use crate::shard::transactions::run::OpenIds;
 use crate::state_view::{MemoryView, StateView};
+use crate::transport::peers::Peers;
 
 /// Maximum number of commands in one proposal.
 const BATCH_COMMANDS_MAX: usize = 512;
@@ -113,6 +115,8 @@ pub(super) struct Batcher {
     pub(super) state: Arc<ShardState>,
     pub(super) clock: Arc<ShardClock>,
     pub(super) limits: CurrentLimits,
+    /// Knows the cluster's feature level.
+    pub(super) peers: Arc<Peers>,
     pub(super) open: OpenIds,
     /// Whether the last batch ended at a command that needs the shard's thread.
     pub(super) needs_own_thread: bool,
@@ -242,6 +246,7 @@ impl Batcher {
         // The clock is read only once, so all commands of a batch see the same time.
         leading.head.advance_to(self.clock.now());
         scheduler.set_clock(leading.head.clock_ms);
+        tag_index::begin_if_empty(&mut leading.head, || self.peers.feature_level());
         let head_before = leading.head;
 
         let started = Instant::now();
@@ -736,6 +741,7 @@ impl Batch {
             || head.security_index != before.security_index
             || head.next_timer_ms != before.next_timer_ms
             || head.shown_time_us != before.shown_time_us
+            || head.tag_index != before.tag_index
             || head.timer_holds != before.timer_holds;
         let relies_on_clock = self.expiry_ms > leading.stored_clock_ms;
 

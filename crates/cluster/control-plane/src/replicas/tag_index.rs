@@ -1,0 +1,118 @@
+//! Builds the tag index of shards that have keys from before feature level 4
+//! (docs/decisions/0140).
+//!
+//! The leader reads its keys beside the executor, and proposes only those that need an entry. A new
+//! leader begins again: a stored position would be a key, whose name could outlive an erasure.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_kv::revisions::head_for_leader;
+use cirrus_kv::tables::tag_keys;
+use cirrus_platform::tasks::{Cadence, Next, Task, log_failure, throttle};
+use cirrus_platform::threads;
+use cirrus_proto::feature_level::KEYS_AND_CALLS;
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{BackfillTagIndex, Command, ReadState, Table};
+use cirrus_proto::{CATALOG_SHARD, Failure};
+use cirrus_replication::{Replication, Shard};
+use cirrus_routing::{REQUEST_TIMEOUT, read_page};
+use tokio::time::Instant;
+
+/// Maximum number of keys in one command, so that it never blocks a shard for long.
+const COMMAND_KEYS: usize = 250;
+/// The longest pause between two pages.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// The task that backfills the shards that this node leads, one at a time.
+pub struct TagIndexBackfill {
+    replication: Arc<Replication>,
+}
+
+impl TagIndexBackfill {
+    /// Creates the task. It does nothing until it is started.
+    pub fn new(replication: &Arc<Replication>) -> Self {
+        TagIndexBackfill {
+            replication: replication.clone(),
+        }
+    }
+}
+
+impl Task for TagIndexBackfill {
+    const NAME: &str = "building the tag index";
+    const CADENCE: Cadence = Cadence::every_ms(2000);
+
+    async fn run(&mut self) -> Result<Next, Failure> {
+        if !self.replication.feature_level().has_reached(KEYS_AND_CALLS) {
+            return Ok(Next::Period);
+        }
+
+        let mut shards = self.replication.shards();
+        shards.retain(|shard_id, shard| *shard_id != CATALOG_SHARD && shard.leads());
+        // A shard whose head is unreadable is kept, so that its backfill reports the failure.
+        let checking = threads::spawn_blocking(move || {
+            shards.retain(|_, shard| {
+                !head_for_leader(&shard.view()).is_ok_and(|head| head.has_tag_index())
+            });
+            shards
+        });
+        let due_shards = checking.await.map_err(Failure::internal)?;
+
+        for (shard_id, shard) in due_shards {
+            match backfill(&shard).await {
+                Ok(()) => tracing::info!(shard = shard_id, "the tag index is complete"),
+                Err(failure) => log_failure(shard_id, Self::NAME, &failure),
+            }
+        }
+        Ok(Next::Period)
+    }
+}
+
+async fn backfill(shard: &Arc<Shard>) -> Result<(), Failure> {
+    // From here on, writes maintain the index. So the pages need not show one moment.
+    propose(shard, BackfillTagIndex::default()).await?;
+
+    let mut next_key = Some(Bytes::new());
+    while let Some(start) = next_key {
+        let began = Instant::now();
+        next_key = index_page(shard, start).await?;
+        throttle(began, PAUSE_MAX).await;
+    }
+
+    let last = BackfillTagIndex {
+        keys: Vec::new(),
+        is_last: true,
+    };
+    propose(shard, last).await
+}
+
+/// Indexes one page of keys, and returns where the next page begins.
+async fn index_page(shard: &Arc<Shard>, start: Bytes) -> Result<Option<Bytes>, Failure> {
+    shard.read_barrier(Instant::now() + REQUEST_TIMEOUT).await?;
+    let request = ReadState {
+        table: Table::Data.into(),
+        start,
+        ..ReadState::default()
+    };
+    let (mut page, _) = read_page(shard.clone(), request).await?;
+    page.pairs
+        .retain(|pair| tag_keys::index_key(&pair.key).is_some());
+
+    for pairs in page.pairs.chunks(COMMAND_KEYS) {
+        let step = BackfillTagIndex {
+            keys: pairs.iter().map(|pair| pair.key.clone()).collect(),
+            is_last: false,
+        };
+        propose(shard, step).await?;
+    }
+    Ok(page.next_key)
+}
+
+async fn propose(shard: &Shard, step: BackfillTagIndex) -> Result<(), Failure> {
+    let command = Command::own(Kind::BackfillTagIndex(step));
+    shard
+        .execute(command, Instant::now() + REQUEST_TIMEOUT)
+        .await?;
+    Ok(())
+}

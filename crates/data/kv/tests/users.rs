@@ -1,0 +1,294 @@
+//! Compares the work on one user with a walk of the whole shard, after random histories.
+
+#![allow(clippy::unwrap_used)]
+
+mod shard;
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use cirrus_kv::tables::collection_keys::PageSet;
+use cirrus_kv::tables::database_keys::{entry_key, page_key, page_prefix};
+use cirrus_kv::tables::{DatabaseId, owner_of, tag_keys, timer_keys};
+use cirrus_kv::timers::{self, HandlerCall};
+use cirrus_kv::users::{UserView, tag_index};
+use cirrus_kv::{KeyRange, MemoryShard, Transaction, View, effect, evaluate, restoring, split};
+use cirrus_proto::Failure;
+use cirrus_proto::feature_level::{ClusterLevel, KEYS_AND_CALLS};
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{
+    BackfillTagIndex, Command, SplitShard, StoredValue, SweepExpired, Table,
+};
+use cirrus_proto::merge::Direction;
+use cirrus_proto::v1::SlotRange;
+use proptest::prelude::*;
+use proptest::sample::select;
+use prost::Message as _;
+use shard::bytes;
+
+/// These sort differently as names, as hash tags and as escaped strings.
+const USERS: &[&str] = &["a", "a\0", "ab", "abc", "a~", "b", "{", "{a", "~"];
+const KEY_PATTERNS: &[&str] = &[
+    "U", "{U}", "{U}x", "A{U}", "o/{U}", "o/{U}{b}", "~~{U}", "{}{U}", "{U", "U}",
+];
+
+#[derive(Clone, Debug)]
+enum Change {
+    Put(Bytes),
+    PutExpiring(Bytes),
+    Delete(Bytes),
+    /// As a restore or another shard's transaction writes.
+    Load(Bytes),
+    Unload(Bytes),
+    RolledBackPut(Bytes),
+    Sweep,
+    Database(DatabaseId),
+    Page(Bytes),
+    Timer(Bytes),
+    Message(Bytes),
+}
+
+fn any_user() -> impl Strategy<Value = Bytes> {
+    select(USERS).prop_map(bytes)
+}
+
+fn any_key() -> impl Strategy<Value = Bytes> {
+    (select(KEY_PATTERNS), select(USERS))
+        .prop_map(|(pattern, user)| pattern.replace('U', user).into())
+}
+
+fn any_changes() -> impl Strategy<Value = Vec<Change>> {
+    let database = (select(vec![0, 1, 256, u32::MAX]), any_user())
+        .prop_map(|(dbfile, user)| DatabaseId::new(dbfile, user, "notes"));
+    let change = prop_oneof![
+        6 => any_key().prop_map(Change::Put),
+        2 => any_key().prop_map(Change::PutExpiring),
+        3 => any_key().prop_map(Change::Delete),
+        2 => any_key().prop_map(Change::Load),
+        2 => any_key().prop_map(Change::Unload),
+        1 => any_key().prop_map(Change::RolledBackPut),
+        1 => Just(Change::Sweep),
+        2 => database.prop_map(Change::Database),
+        1 => any_user().prop_map(Change::Page),
+        1 => any_user().prop_map(Change::Timer),
+        1 => any_user().prop_map(Change::Message),
+    ];
+    prop::collection::vec(change, 0..60)
+}
+
+fn handler_call(key: Bytes) -> HandlerCall {
+    HandlerCall {
+        procedure: "post.deliver".to_owned(),
+        key,
+        value: Default::default(),
+        spared_by: Vec::new(),
+    }
+}
+
+impl Change {
+    fn write(self, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
+        let soon_ms = transaction.now_ms() + 5;
+        match self {
+            Change::Put(key) => transaction.put(key, Bytes::new(), 0, 0).map(drop),
+            Change::PutExpiring(key) => transaction.put(key, Bytes::new(), soon_ms, 0).map(drop),
+            Change::Delete(key) => transaction.delete(&key).map(drop),
+            Change::Load(key) => {
+                let value = StoredValue {
+                    version: 1,
+                    ..StoredValue::default()
+                };
+                restoring::load(
+                    &effect::put(Table::Data, key, value.encode_to_vec().into()),
+                    transaction,
+                )
+            }
+            Change::Unload(key) => restoring::load(&effect::delete(Table::Data, key), transaction),
+            Change::RolledBackPut(key) => {
+                let savepoint = transaction.savepoint();
+                Change::Put(key).write(transaction)?;
+                transaction.rollback_to(savepoint);
+                Ok(())
+            }
+            Change::Sweep => {
+                let sweep = Kind::SweepExpired(SweepExpired { limit: 100 });
+                evaluate(&Command::own(sweep), transaction).map(drop)
+            }
+            Change::Database(id) => {
+                transaction.write(Table::Objects, entry_key(&id).into(), Bytes::new())?;
+                transaction.write(
+                    Table::Objects,
+                    page_key(&page_prefix(&id, 0), 1),
+                    Bytes::new(),
+                )
+            }
+            Change::Page(user) => transaction.write(
+                Table::Objects,
+                PageSet::new(&user, 1).page_key(1),
+                Bytes::new(),
+            ),
+            Change::Timer(user) => {
+                timers::set(transaction, bytes("name"), soon_ms, handler_call(user))
+            }
+            Change::Message(sender) => timers::send(transaction, &sender, handler_call(bytes("b"))),
+        }
+    }
+}
+
+fn apply(shard: &mut MemoryShard, changes: impl IntoIterator<Item = Change>) {
+    for change in changes {
+        shard.advance_to(shard.head.clock_ms + 1);
+        shard
+            .try_run(|transaction| change.write(transaction))
+            .unwrap();
+    }
+}
+
+fn run(shard: &mut MemoryShard, kind: Kind) {
+    shard
+        .try_run(|transaction| evaluate(&Command::own(kind), transaction))
+        .unwrap();
+}
+
+fn shard_at_level(level: u32, changes: impl IntoIterator<Item = Change>) -> MemoryShard {
+    let mut shard = MemoryShard::default();
+    tag_index::begin_if_empty(&mut shard.head, || ClusterLevel::Known(level));
+    apply(&mut shard, changes);
+    shard
+}
+
+fn keys(shard: &MemoryShard, table: Table) -> Vec<Bytes> {
+    shard.view.table(table).keys().cloned().collect()
+}
+
+fn index_entries(shard: &MemoryShard) -> BTreeSet<Bytes> {
+    let objects = keys(shard, Table::Objects).into_iter();
+    objects
+        .filter(|key| tag_keys::is_tag_entry(Table::Objects, key))
+        .collect()
+}
+
+fn check_index(shard: &MemoryShard) {
+    let keys = keys(shard, Table::Data);
+    let expected = keys.iter().filter_map(|key| tag_keys::index_key(key));
+    assert_eq!(index_entries(shard), expected.collect());
+}
+
+fn visited(view: &dyn View, direction: Direction, table: Table, range: &KeyRange) -> Vec<Bytes> {
+    let mut keys = Vec::new();
+    let mut collect = |key: &[u8], _: &[u8]| {
+        keys.push(Bytes::copy_from_slice(key));
+        ControlFlow::Continue(())
+    };
+    view.scan_in(direction, table, &range.start, range.end(), &mut collect)
+        .unwrap();
+    keys
+}
+
+fn belongs_to(user: &[u8], table: Table, key: &[u8]) -> bool {
+    owner_of(table, key, true).as_deref() == Some(user)
+}
+
+fn check_scans(shard: &MemoryShard, user: &[u8], table: Table, range: &KeyRange) {
+    let user_view = UserView::new(&shard.view, &shard.head, user);
+    for direction in [Direction::Ascending, Direction::Descending] {
+        let own_entries = |view: &dyn View| {
+            let mut keys = visited(view, direction, table, range);
+            keys.retain(|key| belongs_to(user, table, key) && key[0] != timer_keys::DUE);
+            keys
+        };
+        assert_eq!(own_entries(&user_view), own_entries(&shard.view));
+    }
+}
+
+proptest! {
+    #[test]
+    fn a_users_scan_finds_what_a_walk_finds(
+        changes in any_changes(),
+        user in prop_oneof![4 => any_user(), 1 => any_key()],
+        start in any_key(),
+        end in any_key(),
+    ) {
+        let shard = shard_at_level(KEYS_AND_CALLS, changes);
+        check_index(&shard);
+        check_scans(&shard, &user, Table::Data, &KeyRange::default());
+        check_scans(&shard, &user, Table::Data, &KeyRange { start, end });
+        for start in keys(&shard, Table::Objects) {
+            check_scans(&shard, &user, Table::Objects, &KeyRange::between(&start, None));
+        }
+    }
+
+    #[test]
+    fn a_backfill_misses_no_concurrent_write(
+        before in any_changes(),
+        during in any_changes(),
+        user in any_user(),
+    ) {
+        let mut shard = shard_at_level(KEYS_AND_CALLS - 1, before);
+        prop_assert!(index_entries(&shard).is_empty(), "version 0.3 would misread them");
+
+        run(&mut shard, Kind::BackfillTagIndex(BackfillTagIndex::default()));
+        let keys = keys(&shard, Table::Data);
+        apply(&mut shard, during);
+        check_scans(&shard, &user, Table::Data, &KeyRange::default());
+
+        run(&mut shard, Kind::BackfillTagIndex(BackfillTagIndex { keys, is_last: true }));
+        prop_assert!(shard.head.has_tag_index());
+        check_index(&shard);
+    }
+
+    #[test]
+    fn index_entries_follow_their_keys_in_a_split(changes in any_changes()) {
+        let mut shard = shard_at_level(KEYS_AND_CALLS, changes);
+        let request = SplitShard { new_shard_id: 2, slots: Some(SlotRange::ALL) };
+        run(&mut shard, Kind::SplitShard(request));
+        while shard.try_run(split::sweep_leftovers).unwrap().more {}
+        check_index(&shard);
+    }
+}
+
+/// Returns a shard in which the users `a`, `ab` and `b` have this many entries of each kind.
+fn crowded_shard(count: usize) -> MemoryShard {
+    let mut changes = Vec::new();
+    for user in ["a", "ab", "b"] {
+        for number in 0..count {
+            changes.push(Change::Put(format!("{{{user}}}{number}").into()));
+            changes.push(Change::Put(format!("orders/{number}/{{{user}}}").into()));
+            changes.push(Change::Database(DatabaseId::new(
+                7,
+                user,
+                number.to_string(),
+            )));
+            changes.push(Change::Message(bytes(user)));
+        }
+    }
+    shard_at_level(KEYS_AND_CALLS, changes)
+}
+
+#[test]
+fn a_users_scan_passes_over_the_other_users() {
+    let shard = crowded_shard(300);
+    let view = UserView::new(&shard.view, &shard.head, b"ab");
+    for table in [Table::Data, Table::Objects] {
+        check_scans(&shard, b"ab", table, &KeyRange::default());
+
+        let mut others = visited(&view, Direction::Ascending, table, &KeyRange::default());
+        others.retain(|key| !belongs_to(b"ab", table, key));
+        assert!(others.len() < 10, "{others:?}");
+    }
+}
+
+#[test]
+fn an_erasure_leaves_no_name_in_the_index() {
+    let key = bytes("orders/{a}");
+    let mut shard = shard_at_level(KEYS_AND_CALLS, [Change::Put(key.clone())]);
+    // To a transaction, an erased value looks like a missing one.
+    shard
+        .view
+        .apply(&[effect::delete(Table::Data, key.clone())]);
+
+    shard
+        .try_run(|transaction| restoring::remove_erased(Table::Data, &key, transaction))
+        .unwrap();
+    assert_eq!(shard.view.count(Table::Objects), 0);
+}
