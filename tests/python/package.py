@@ -243,6 +243,9 @@ async def check_async():
     assert await watch.__anext__() == [(b"async", None, 0)]
     totals = []
     assert await db.delete_range("{scan}", progress=totals.append) == totals[-1] == 1100 and len(totals) > 1
+    await db.put("orders/{leaver}", "1")
+    assert b"leaver" in [user async for user in db.list_users()]
+    assert await db.delete_user("leaver") == cirrus.DeletedUser(keys=1, databases=0, timers=0)
     return db
 
 

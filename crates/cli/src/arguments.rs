@@ -307,6 +307,16 @@ pub(crate) enum Command {
     Scan(ScanArgs),
     /// Count the keys with a prefix, or in a range.
     Count(RangeArgs),
+    /// List the users who have a key with a hash tag, a database, a timer or a message.
+    ListUsers,
+    /// Delete a user's keys, databases, timers and messages. Backups and the history keep them.
+    DeleteUser {
+        /// The user, without braces.
+        user: OsString,
+        /// Do not ask. Scripts need this.
+        #[arg(long)]
+        yes: bool,
+    },
     /// Print the changes of keys as they happen, until you press Ctrl-C.
     Watch(WatchArgs),
     /// Print all keys, databases, libraries, schemas, timers, messages and schedules as JSON lines,

@@ -49,6 +49,7 @@ async fn the_pages_about_keys_run() -> TestResult {
         "transactions",
         "watches",
         "consistency",
+        "users",
     ] {
         text += &std::fs::read_to_string(page(&format!("../keys/{name}.md")))?;
     }

@@ -1,11 +1,14 @@
 //! Commands on one user find all kinds of its data, and nobody else's.
 
 use anyhow::{Result, ensure};
-use cirrus_client::Client;
+use cirrus_client::{Client, DeletedUser, Event};
+use cirrus_proto::Reason;
 use cirrus_proto::v1::{GetUsageRequest, ScanRequest};
 use cirrus_tests::backups::moment;
-use cirrus_tests::cluster::{ClusterOptions, TestCluster};
+use cirrus_tests::cluster::{ClusterOptions, TestCluster, cirrus_binary};
+use cirrus_tests::http::http_get;
 use cirrus_tests::outcome::TestResult;
+use cirrus_tests::wait::eventually;
 use futures::TryStreamExt as _;
 
 const LIBRARY: &str = "
@@ -89,5 +92,108 @@ async fn a_user_is_measured_copied_and_restored_through_the_index() -> TestResul
     for user in ["ada", "adam", "copy"] {
         check_whole(&client, user).await?;
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deletion_reaches_watchers_and_can_be_undone() -> TestResult {
+    let (cluster, client) = shop().await?;
+    cluster.begin_archive().await?;
+    let at = moment().await?.to_string();
+    let mut watch = client.watch("orders/").await?;
+    let notes = client.database("ada", "notes").in_dbfile(7);
+    let mut tables = notes.live("SELECT name FROM sqlite_schema", ());
+    assert_eq!(tables.next().await?.len(), 1);
+
+    let cirrus = cluster.command_line();
+    assert!(
+        cirrus
+            .fails(&["delete-user", "ada"])
+            .await?
+            .contains("--yes")
+    );
+    assert_eq!(
+        cirrus.reason(&["delete-user", "{ada}", "--yes"]).await?,
+        "INVALID_FIELD"
+    );
+    let deleted = client.delete_user("ada").await?;
+    assert_eq!(
+        deleted,
+        DeletedUser {
+            keys: 4,
+            databases: 1,
+            timers: 1
+        }
+    );
+
+    assert_eq!(watch.next().await?, [Event::Delete("orders/{ada}".into())]);
+    assert_eq!(
+        tables.next().await.unwrap_err().reason(),
+        Some(Reason::DatabaseNotFound)
+    );
+    let (_, page) = http_get(cluster.http_address(1)?, "/v1/users").await?;
+    assert_eq!(page.trim(), r#"{"users":[{"user":"adam"}]}"#);
+
+    cirrus
+        .succeeds(&["restore-user", "ada", "--at", &at])
+        .await?;
+    check_whole(&client, "ada").await?;
+    check_whole(&client, "adam").await?;
+
+    cirrus.succeeds(&["erase-user", "adam", "--yes"]).await?;
+    assert_eq!(cirrus.succeeds(&["list-users"]).await?.trim(), "ada");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deletion_frees_the_users_quota() -> TestResult {
+    let cluster = TestCluster::secure(1, 1, "").await?;
+    let cirrus = cluster.command_line();
+    let create = "CREATE TABLE notes AS SELECT randomblob(300000)";
+    cirrus.json(&["sql", "exec", "ada/old", create]).await?;
+    cirrus
+        .succeeds(&["quota", "set", "ada", "--bytes", "100KB"])
+        .await?;
+
+    eventually("the database counts", async || {
+        cirrus.run(&["delete", "ada"]).await?;
+        let put = cirrus.run(&["put", "ada", "value"]).await?;
+        ensure!(put.errors.contains("STORAGE_QUOTA_EXCEEDED"), "{put:?}");
+        Ok(())
+    })
+    .await?;
+    cirrus.succeeds(&["delete-user", "ada", "--yes"]).await?;
+    cirrus.succeeds(&["put", "ada", "value"]).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upgrade_and_the_restore_of_a_cluster_index_the_old_keys() -> TestResult {
+    let mut cluster = TestCluster::prepare(ClusterOptions {
+        nodes: 1,
+        shards: 1,
+        ..Default::default()
+    })?;
+    cluster.set_program(1, &cirrus_binary()?, &["--preserve-downgrade"])?;
+    cluster.start_all().await?;
+    let cirrus = cluster.command_line();
+    cirrus.succeeds(&["put", "orders/{ada}", "3"]).await?;
+    assert_eq!(
+        cirrus.reason(&["delete-user", "ada", "--yes"]).await?,
+        "CHANGE_REFUSED"
+    );
+
+    cirrus.succeeds(&["upgrade", "finalize"]).await?;
+    let client = cluster.client(true).await?;
+    let users: Vec<_> = eventually("the index is complete", async || {
+        Ok(client.list_users().try_collect().await?)
+    })
+    .await?;
+    assert_eq!(users, ["ada"]);
+
+    let url = cluster.begin_archive().await?;
+    let (restored, client) = TestCluster::with_shape(1, 2).await?;
+    restored.command_line().json(&["restore", &url]).await?;
+    assert_eq!(client.delete_user("ada").await?.keys, 1);
     Ok(())
 }

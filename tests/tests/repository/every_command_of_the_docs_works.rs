@@ -150,6 +150,10 @@ const KEYS: &[Page] = &[
         name: "docs/keys/consistency.md",
         ..KEY_BASICS
     },
+    Page {
+        name: "docs/keys/users.md",
+        ..KEY_BASICS
+    },
 ];
 const PYTHON: Page = Page {
     name: "docs/clients/python.md",

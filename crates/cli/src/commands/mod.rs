@@ -69,6 +69,8 @@ pub(crate) fn run(cli: Cli) -> Outcome {
         Command::Incr(arguments) => on_one_thread(keys::increment::run(&global, arguments)),
         Command::Scan(arguments) => on_one_thread(keys::scan::run(&global, arguments)),
         Command::Count(range) => on_one_thread(keys::scan::count(&global, range)),
+        Command::ListUsers => on_one_thread(keys::users::list(&global)),
+        Command::DeleteUser { user, yes } => on_one_thread(keys::users::delete(&global, user, yes)),
         Command::GetMany { keys } => on_one_thread(keys::get::many(&global, keys)),
         Command::Expire { target, ttl_ms } => {
             on_one_thread(keys::expiry::expire(&global, target, ttl_ms))

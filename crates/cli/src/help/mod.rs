@@ -11,8 +11,18 @@ const GROUPS: [(&str, &[&str]); 8] = [
     (
         "Keys",
         &[
-            "get", "get-many", "put", "delete", "incr", "expire", "persist", "scan", "count",
+            "get",
+            "get-many",
+            "put",
+            "delete",
+            "incr",
+            "expire",
+            "persist",
+            "scan",
+            "count",
             "watch",
+            "list-users",
+            "delete-user",
         ],
     ),
     (

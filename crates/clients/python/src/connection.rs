@@ -3,14 +3,14 @@
 
 use cirrus_client::v1::live_query::Query;
 use cirrus_client::v1::{
-    BatchRequest, CallRequest, DeleteRangeRequest, GetRequest, ScanRequest, SqlDatabase,
-    SqlExecuteRequest, SqlQueryRequest, TransactRequest,
+    BatchRequest, CallRequest, DeleteRangeRequest, GetRequest, ListUsersRequest, ScanRequest,
+    SqlDatabase, SqlExecuteRequest, SqlQueryRequest, TransactRequest,
 };
 use cirrus_client::{Client, ClientConfig, Credentials};
 use pyo3::IntoPyObjectExt as _;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
-use pyo3::types::PyTuple;
+use pyo3::types::{PyBytes, PyTuple};
 
 use crate::operations::{
     Compare, Operation, answer_of_write, entry, result, result_list, send_alone,
@@ -200,6 +200,33 @@ impl Connection {
         };
         let work = async move { client.raw().count(request).await };
         Ok(Request::new(work, |py, count| count.into_py_any(py)))
+    }
+
+    /// Returns a page's users and its cursor.
+    fn list_users(&self, cursor: Raw) -> PyResult<Request> {
+        let client = self.client()?;
+        let request = ListUsersRequest {
+            cursor: cursor.0,
+            ..Default::default()
+        };
+        let work = async move { client.raw().send(request).await };
+        Ok(Request::new(work, |py, page| {
+            let users: Vec<_> = page
+                .users
+                .iter()
+                .map(|user| PyBytes::new(py, user))
+                .collect();
+            (users, PyBytes::new(py, &page.cursor)).into_py_any(py)
+        }))
+    }
+
+    /// Returns the arguments of `cirrus.DeletedUser`.
+    fn delete_user(&self, user: Raw) -> PyResult<Request> {
+        let client = self.client()?;
+        let work = async move { client.delete_user(user.0).await };
+        Ok(Request::new(work, |py, deleted| {
+            (deleted.keys, deleted.databases, deleted.timers).into_py_any(py)
+        }))
     }
 
     fn delete_range(&self, prefix: Raw, start: Raw, end: Raw, all: bool) -> PyResult<DeleteRange> {

@@ -58,6 +58,7 @@ mod scan;
 pub mod sql;
 mod transaction;
 mod transport;
+mod users;
 mod watch;
 
 pub use batch::{Batch, BatchResult};
@@ -74,6 +75,7 @@ pub use options::{Condition, Consistency, PutOptions};
 pub use params::Params;
 pub use scan::{Page, Scan};
 pub use transaction::{Compare, Operation, OperationResult, Transaction, TransactionOutcome};
+pub use users::DeletedUser;
 pub use watch::{Event, Watch};
 
 pub use bytes::Bytes;

@@ -17,6 +17,7 @@ import { count, type KeyRange, type Page, scan, type ScanOptions, scanPage } fro
 import { Database } from "./sql/database.js";
 import { type Branch, encodeBranch, type Transaction, type TransactionOutcome } from "./transaction.js";
 import { Nodes } from "./transport/nodes.js";
+import { type DeletedUser, deleteUser, listUsers } from "./users.js";
 import { decodeValue } from "./value.js";
 import { Watch, type WatchOptions } from "./watch.js";
 import * as writes from "./writes.js";
@@ -132,6 +133,16 @@ export class Cirrus<Procedures extends Record<keyof Procedures, Signature> = Any
    */
   deleteRange(options: DeleteRangeOptions): Promise<number> {
     return deleteRange(this.raw, options);
+  }
+
+  /** Yields the users who have a key with a hash tag, a database, a timer or a message, in byte order. UTF-8 names are strings. */
+  listUsers(options: RequestOptions = {}): AsyncGenerator<Bytes, void, undefined> {
+    return listUsers(this.raw, options);
+  }
+
+  /** Deletes a user's keys, databases, timers and messages. Each step is atomic, and has its own timeout. */
+  deleteUser(user: Bytes, options: RequestOptions = {}): Promise<DeletedUser> {
+    return deleteUser(this.raw, user, options);
   }
 
   /**

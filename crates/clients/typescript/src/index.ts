@@ -14,6 +14,7 @@ export type { Connection } from "./sql/connection.js";
 export type { Database } from "./sql/database.js";
 export { type Cell, decodeCell, type Params, type Row, type Statement, type StatementResult } from "./sql/statement.js";
 export { Compare, type Transaction, type TransactionOutcome } from "./transaction.js";
+export type { DeletedUser } from "./users.js";
 export { decodeValue, encodeValue, type Value } from "./value.js";
 export type { Watch, WatchEvent, WatchOptions } from "./watch.js";
 export type { Condition, DeleteOptions, ExpireOptions, IncrementOptions, PutOptions, ReturnPrevious } from "./writes.js";

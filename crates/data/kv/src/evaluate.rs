@@ -117,6 +117,7 @@ fn run(command: &Command, transaction: &mut Transaction<'_>) -> Result<reply::Ki
             | Kind::SweepPages(_)
             | Kind::Load(_)
             | Kind::RestoreUser(_)
+            | Kind::DeleteUser(_)
             | Kind::FenceUsers(_)
             | Kind::RequireCatalog(_),
         ) => {

@@ -59,6 +59,11 @@ pub fn describe_query(query: &Query) -> QueryDescription<'_> {
             right: Right::ReadPrefix(&count.prefix),
             source: Source::KeyCounts(count),
         },
+        Some(Kind::ListUsers(list)) => QueryDescription {
+            scope: Scope::Slots(list.slots),
+            right: Right::ListUsers,
+            source: Source::State,
+        },
         // A call's other keys are checked while it runs.
         Some(Kind::Call(request)) => QueryDescription {
             scope: Scope::Keys(&request.key, &[]),
@@ -152,6 +157,10 @@ pub fn footprint_of_query(query: &Query) -> Option<Footprint> {
         // An empty end stands for no end.
         let end = (!scan.end.is_empty()).then_some(&scan.end[..]);
         return Some(Footprint::of_scan(&scan.start, end));
+    }
+
+    if matches!(query.kind, Some(Kind::ListUsers(_))) {
+        return Some(Footprint::everything());
     }
 
     let description = describe_query(query);

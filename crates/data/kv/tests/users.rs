@@ -9,19 +9,22 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use cirrus_kv::tables::collection_keys::PageSet;
-use cirrus_kv::tables::database_keys::{entry_key, page_key, page_prefix};
+use cirrus_kv::tables::database_keys::{
+    database_of_entry, entry_key, page_key, page_prefix, set_record_key,
+};
 use cirrus_kv::tables::{DatabaseId, owner_of, tag_keys, timer_keys};
 use cirrus_kv::timers::{self, HandlerCall};
-use cirrus_kv::users::{UserView, tag_index};
+use cirrus_kv::users::{self, UserView, tag_index};
 use cirrus_kv::{KeyRange, MemoryShard, Transaction, View, effect, evaluate, restoring, split};
-use cirrus_proto::Failure;
 use cirrus_proto::feature_level::{ClusterLevel, KEYS_AND_CALLS};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
-    BackfillTagIndex, Command, SplitShard, StoredValue, SweepExpired, Table,
+    BackfillTagIndex, Command, ShardUsers, SplitShard, StoredValue, SweepExpired, Table,
 };
 use cirrus_proto::merge::Direction;
-use cirrus_proto::v1::SlotRange;
+use cirrus_proto::routing::routing_key;
+use cirrus_proto::v1::{DeleteUserResponse, SlotRange};
+use cirrus_proto::{Failure, Reason};
 use proptest::prelude::*;
 use proptest::sample::select;
 use prost::Message as _;
@@ -291,4 +294,122 @@ fn an_erasure_leaves_no_name_in_the_index() {
         .try_run(|transaction| restoring::remove_erased(Table::Data, &key, transaction))
         .unwrap();
     assert_eq!(shard.view.count(Table::Objects), 0);
+}
+
+/// Lists all users, as if each half of the slots were a shard with the other half's leftovers.
+fn listed_users(shard: &mut MemoryShard, limit: u32) -> Vec<Bytes> {
+    shard.view.apply(&[shard.head.effect()]);
+    let mut listed = Vec::new();
+    let mut cursor = Bytes::new();
+    loop {
+        let parts = SlotRange::ALL.halves().unwrap().map(|slots| {
+            let query = ShardUsers {
+                limit,
+                cursor: cursor.clone(),
+                slots: Some(slots),
+            };
+            let part = users::list(&shard.view, &query).unwrap();
+            assert!(part.users.iter().all(|user| slots.has_key(user)));
+            part
+        });
+        let page = users::merge_pages(parts, limit as usize);
+        assert!(page.users.len() <= limit as usize);
+
+        listed.extend(page.users);
+        if page.cursor.is_empty() {
+            return listed;
+        }
+        assert!(page.cursor > cursor);
+        cursor = page.cursor;
+    }
+}
+
+fn users_by_walk(shard: &MemoryShard) -> Vec<Bytes> {
+    let mut users = BTreeSet::new();
+    for key in keys(shard, Table::Data) {
+        if routing_key(&key) != key {
+            users.insert(key.slice_ref(routing_key(&key)));
+        }
+    }
+    for key in keys(shard, Table::Objects) {
+        users.extend(database_of_entry(&key).map(|id| id.user));
+        users.extend(timer_keys::id_of_record(&key).map(|id| id.user));
+    }
+    users.into_iter().collect()
+}
+
+fn delete_step(shard: &mut MemoryShard, user: &Bytes) -> Result<DeleteUserResponse, Failure> {
+    shard.try_run(|transaction| users::delete_step(user, transaction))
+}
+
+/// Returns the objects that a user's deletion should leave, apart from the tag index.
+fn objects_without(shard: &MemoryShard, user: &[u8]) -> BTreeSet<Bytes> {
+    let mut objects = BTreeSet::new();
+    for key in keys(shard, Table::Objects) {
+        let is_own = belongs_to(user, Table::Objects, &key);
+        if is_own && let Some(id) = database_of_entry(&key) {
+            objects.insert(set_record_key(&id, 0));
+        } else if !is_own || !timer_keys::is_timer_entry(Table::Objects, &key) {
+            objects.insert(key);
+        }
+    }
+    &objects - &index_entries(shard)
+}
+
+proptest! {
+    #[test]
+    fn pages_list_each_user_once_in_byte_order(changes in any_changes(), limit in 1..5u32) {
+        let mut shard = shard_at_level(KEYS_AND_CALLS, changes);
+        prop_assert_eq!(listed_users(&mut shard, limit), users_by_walk(&shard));
+    }
+
+    #[test]
+    fn a_deletion_takes_all_of_one_user_and_nothing_else(
+        changes in any_changes(),
+        user in any_user(),
+    ) {
+        let mut shard = shard_at_level(KEYS_AND_CALLS, changes);
+        let expected_objects = objects_without(&shard, &user);
+        let mut expected_keys = keys(&shard, Table::Data);
+        let own_keys = expected_keys.extract_if(.., |key| routing_key(key) == user);
+        let live_count = own_keys.filter_map(|key| shard.begin().get(&key).unwrap()).count();
+
+        let response = delete_step(&mut shard, &user).unwrap();
+        prop_assert!(!response.more);
+        prop_assert_eq!(response.keys, live_count as u64);
+        prop_assert_eq!(keys(&shard, Table::Data), expected_keys);
+        prop_assert_eq!(objects_without(&shard, b"nobody"), expected_objects);
+        check_index(&shard);
+    }
+}
+
+#[test]
+fn a_large_user_is_deleted_in_bounded_steps_and_timers_first() {
+    let mut shard = crowded_shard(300);
+    for (expected, more) in [
+        ([300, 200, 0], true),
+        ([0, 400, 100], true),
+        ([0, 0, 200], false),
+        ([0, 0, 0], false),
+    ] {
+        let step = delete_step(&mut shard, &bytes("ab")).unwrap();
+        assert_eq!([step.timers, step.keys, step.databases], expected);
+        assert_eq!(step.more, more);
+    }
+    assert_eq!(listed_users(&mut shard, 10), ["a", "b"]);
+}
+
+#[test]
+fn lists_and_deletions_wait_for_the_backfill() {
+    let mut shard = shard_at_level(KEYS_AND_CALLS - 1, [Change::Put(bytes("orders/{a}"))]);
+    run(
+        &mut shard,
+        Kind::BackfillTagIndex(BackfillTagIndex::default()),
+    );
+    shard.view.apply(&[shard.head.effect()]);
+
+    let list = users::list(&shard.view, &ShardUsers::default());
+    assert_eq!(list.unwrap_err().reason, Reason::NotReady);
+    let deletion = delete_step(&mut shard, &bytes("a"));
+    assert_eq!(deletion.unwrap_err().reason, Reason::NotReady);
 }

@@ -73,7 +73,7 @@ pub(super) fn all() -> HashMap<String, Method> {
         unary:
             // KeyValue
             GetRequest, PutRequest, DeleteRequest, IncrementRequest, BatchRequest, TransactRequest,
-            ExpireRequest, DeleteRangeRequest,
+            ExpireRequest, DeleteRangeRequest, ListUsersRequest, DeleteUserRequest,
             // Redis
             RedisExecuteRequest,
             // Procedures

@@ -8,6 +8,7 @@
 //! | `/v1/keys/{key}` | `keys` |
 //! | `/v1/keys`, `/v1/count`, `/v1/delete_range` | `key_ranges` |
 //! | `/v1/batch`, `/v1/transact`, `/v1/get_many` | `transactions` |
+//! | `/v1/users`, `/v1/users/{user}` | `users` |
 //! | `/v1/call/{procedure}` | `calls` |
 //! | `/v1/sql/{user}/{dbname}/…` | `sql` |
 //! | `/v1/watch` | `events` |
@@ -33,7 +34,7 @@ use super::openapi::{self, Content, Operation, Parameter};
 use super::problem::Problem;
 use super::request::ApiRequest;
 use super::routes::Routes;
-use super::{calls, events, key_ranges, keys, live, sql, transactions};
+use super::{calls, events, key_ranges, keys, live, sql, transactions, users};
 
 const CONSISTENCY: Parameter = (
     "consistency",
@@ -102,7 +103,7 @@ const LIVE_EVENTS: &str = "Each event's data is a whole result. An event named `
 pub fn routes() -> Routes<Arc<Ingress>> {
     let routes = with_procedures(with_sql(with_keys(Routes::default())));
     let routes = with_transactions(with_key_ranges(with_expiry(routes)));
-    routes
+    with_users(routes)
         .get_untagged("/v1/watch", events::watch)
         .is(
             Operation::new("watch", "Streams the changes of keys and databases")
@@ -318,6 +319,31 @@ fn with_transactions(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
                     200,
                     Content::JSON,
                     "`results` has an object for each key, or null if the key has no value.",
+                ),
+        )
+}
+
+fn with_users(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
+    routes
+        .get_untagged("/v1/users", users::list)
+        .is(Operation::new("listUsers", "Returns a page of users")
+            .query(&[
+                ("limit", "integer", "At most this many users. 0: 1,000."),
+                CURSOR,
+            ])
+            .answer(
+                200,
+                Content::JSON,
+                "`users`, with `cursor` or `cursor_base64` if more may follow.",
+            ))
+        .delete("/v1/users/{user}", users::delete)
+        .is(
+            Operation::new("deleteUser", "Deletes the next data of a user")
+                .headers(&[IDEMPOTENCY_KEY])
+                .answer(
+                    200,
+                    Content::JSON,
+                    "This step's `keys`, `databases` and `timers`. Repeat while `more` is true.",
                 ),
         )
 }

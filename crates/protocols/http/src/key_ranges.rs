@@ -118,7 +118,7 @@ fn scan_request(parameters: &mut Parameters) -> Result<ScanRequest, Failure> {
 }
 
 /// Returns an object with a scan's cursor, or an empty object if no keys follow.
-fn cursor_object(cursor: &[u8]) -> Value {
+pub(super) fn cursor_object(cursor: &[u8]) -> Value {
     let mut object = Map::new();
     if !cursor.is_empty() {
         insert_bytes(&mut object, "cursor", cursor);

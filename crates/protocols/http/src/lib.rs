@@ -40,6 +40,7 @@ mod routes;
 pub mod sphivedb;
 mod sql;
 mod transactions;
+mod users;
 mod whole_bodies;
 
 use std::pin::{Pin, pin};

@@ -67,6 +67,14 @@ fn of_right(right: Right<'_>, check: Check<'_>) -> Result<(), Failure> {
             Ok(())
         }
         Right::ChangeTables(named) => check(Action::Ddl, database(named)?),
+        Right::ListUsers => check(Action::Read, Resource::AllData(None)),
+        Right::DeleteUser(user) => {
+            let resource = Resource::AllData(Some(user));
+            check(Action::Write, resource)?;
+            // As for the removal of a database. The reply shows what the user had.
+            check(Action::Read, resource)?;
+            check(Action::Ddl, resource)
+        }
         Right::Call { request, read_only } => of_call(request, read_only, check),
         Right::Internal(what) => check(Action::Access, Resource::Request(what)),
     }

@@ -543,7 +543,9 @@ fn refuse_caller(caller: &Caller, problem: &str) -> Failure {
 /// the code that others run, and so needs the right to send scripts.
 fn stored_code<'a>(action: Action, resource: &Resource<'a>) -> Option<Resource<'a>> {
     match (action, resource) {
-        (Action::Write, Resource::Key(key)) if key.starts_with(FUNCTIONS_PREFIX) => {
+        (Action::Write, Resource::Key(key) | Resource::AllData(Some(key)))
+            if key.starts_with(FUNCTIONS_PREFIX) =>
+        {
             Some(Resource::Script(key))
         }
         _ => None,

@@ -111,6 +111,8 @@ pub enum Resource<'a> {
     Prefix(&'a [u8]),
     /// A user's keys and databases. The same holds here.
     User(&'a [u8]),
+    /// All data of one user, or of all users. A rule that may deny any part of it denies the whole.
+    AllData(Option<&'a [u8]>),
     /// One database, by its user and its dbname.
     Database(&'a [u8], &'a str),
     /// The databases of all users, with one dbname or with any.
@@ -155,6 +157,8 @@ impl fmt::Display for Resource<'_> {
             Resource::Prefix([]) => f.write_str("all keys"),
             Resource::Prefix(prefix) => write!(f, "prefix {}", shown_key(prefix)),
             Resource::User(user) => write!(f, "user {}", shown(user)),
+            Resource::AllData(Some(user)) => write!(f, "all data of user {}", shown(user)),
+            Resource::AllData(None) => f.write_str("all data"),
             Resource::Database(user, dbname) => {
                 write!(f, "database {}/{}", shown(user), shown(dbname.as_bytes()))
             }
@@ -187,6 +191,7 @@ impl<'a> Resource<'a> {
                 Some(routing_key(prefix)).filter(|tag| tag.len() < prefix.len())
             }
             Resource::User(user) | Resource::Database(user, _) => Some(user),
+            Resource::AllData(user) => user,
             Resource::Databases(_) | Resource::Request(_) => None,
         }
     }
@@ -419,7 +424,15 @@ impl Rule {
         };
         let fits = match *resource {
             Resource::Key(key) | Resource::Prefix(key) => has_key(key),
-            Resource::User(_) => self.prefix.is_none() && self.dbname.is_none(),
+            Resource::AllData(None) if self.denies => return true,
+            // Any user may have keys with a prefix, unless that has another user's hash tag.
+            Resource::AllData(Some(user)) if self.denies => {
+                let prefix = Resource::Prefix(self.prefix.as_deref().unwrap_or_default());
+                prefix.user().is_none_or(|tagged| tagged == user)
+            }
+            Resource::User(_) | Resource::AllData(_) => {
+                self.prefix.is_none() && self.dbname.is_none()
+            }
             Resource::Database(_, dbname) => self.prefix.is_none() && has_dbname(dbname),
             // A list of databases is not filtered, so a rule that denies one of them denies the
             // list.

@@ -99,3 +99,28 @@ fn a_key_that_is_cut_in_messages_still_names_its_user() {
             .ends_with("p… of user victim")
     );
 }
+
+#[test]
+fn all_of_a_users_data_is_denied_if_any_part_may_be() {
+    let of_ada = Resource::AllData(Some(b"ada"));
+    assert!(allows(&["allow all user=ada"], Write, of_ada));
+    for partial in ["user=bob", "prefix={ada}", "user=ada dbname=notes"] {
+        let rule = format!("allow read,write {partial}");
+        assert!(!allows(&[&rule], Write, of_ada), "{rule}");
+        assert!(!allows(&[&rule], Read, Resource::AllData(None)), "{rule}");
+    }
+
+    for (condition, spares_ada) in [
+        ("user=bob", true),
+        ("prefix=bills/{bob}", true),
+        ("user=ada", false),
+        ("prefix={ada}.plan", false),
+        ("prefix=bills/", false),
+        ("dbname=bills", false),
+    ] {
+        let denial = format!("deny read,write {condition}");
+        let rules = ["allow all", &denial];
+        assert_eq!(allows(&rules, Write, of_ada), spares_ada, "{denial}");
+        assert!(!allows(&rules, Read, Resource::AllData(None)), "{denial}");
+    }
+}

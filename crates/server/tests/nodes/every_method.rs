@@ -54,7 +54,8 @@ const FOR_NO_SINGLE_USER: &str = "Sql/List,Access/GetAccess,Access/ChangeAccess,
      Security/RotateClusterKeys,Security/ForgetClusterKey,Security/EraseUsers,Sql/PutSchema,Sql/\
      GetSchema,Sql/ListSchemas,Sql/SchemaStatus,Sql/MigrateDatabases,Sql/PutSphivedbSettings,Sql/\
      QueryAll,Sql/TrySchema,Sql/ChangeRollout,Sql/WithdrawSchema,Projects/Deploy,\
-     Projects/Rollback,Projects/ListReleases,Projects/GetShadow,Projects/StopShadow";
+     Projects/Rollback,Projects/ListReleases,Projects/GetShadow,Projects/StopShadow,\
+     KeyValue/ListUsers,GET /v1/users";
 
 fn is_in(list: &str, method: &str) -> bool {
     list.split(',').any(|listed| listed == method)
@@ -130,6 +131,12 @@ fn request(method: &str, user: &str) -> Option<Request> {
             ..Default::default()
         }
         .encode_to_vec(),
+        "KeyValue/DeleteUser" => v1::DeleteUserRequest {
+            user: user.to_owned().into(),
+            request_id: None,
+        }
+        .encode_to_vec(),
+        "DELETE /v1/users/{user}" => return http(method.replace("{user}", user), ""),
         "KeyValue/Batch" => batch.encode_to_vec(),
         "KeyValue/Transact" => transact.encode_to_vec(),
         "KeyValue/Pipeline#get" => pipelined(Pipelined::Get(get)),

@@ -315,6 +315,9 @@ impl ShardEvaluator {
             Kind::SweepPages(_) => self.sweep_pages(transaction)?,
             Kind::Load(request) => restores::load(request, transaction)?,
             Kind::RestoreUser(request) => self.restore_user(request, transaction)?,
+            Kind::DeleteUser(request) => {
+                reply::Kind::DeleteUser(self.sql.delete_user(&request.user, transaction)?)
+            }
             Kind::FenceUsers(request) => self.fences.replace(request)?,
             Kind::RemoveErased(request) => {
                 self.forget_erased(&request.user);

@@ -344,3 +344,8 @@ fn a_leader_with_a_lagging_catalog_runs_no_old_library_on_a_migrated_database() 
 fn large_redis_units_stay_atomic_through_crashes_hand_overs_and_a_split() {
     holds("large-units");
 }
+
+#[test]
+fn users_are_deleted_whole_during_failovers_and_splits() {
+    holds_under_load("users");
+}

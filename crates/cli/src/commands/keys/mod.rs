@@ -7,3 +7,4 @@ pub(super) mod get;
 pub(super) mod increment;
 pub(super) mod put;
 pub(super) mod scan;
+pub(super) mod users;

@@ -6,8 +6,8 @@ use std::process::ExitCode;
 use cirrus_client::Result;
 use cirrus_client::json::pair_to_json;
 use cirrus_client::v1::{KeyValuePair, ScanRequest, ValueType};
-use futures::{Stream, StreamExt as _};
-use serde_json::{Map, json};
+use futures::{Stream, StreamExt as _, TryStreamExt as _};
+use serde_json::{Map, Value, json};
 
 use crate::arguments::{Format, Global, RangeArgs, ScanArgs};
 use crate::failure::Outcome;
@@ -32,7 +32,9 @@ pub(crate) async fn run(global: &Global, arguments: ScanArgs) -> Outcome {
     let page = pairs.by_ref().take(limit);
     let exit_code = match global.output {
         Format::Table => print_tables(page, arguments.keys_only).await?,
-        Format::Json => print_array(page, arguments.keys_only).await?,
+        Format::Json => {
+            print_array(page.map_ok(|pair| pair_to_json(&pair, arguments.keys_only))).await?
+        }
     };
 
     if let Some(next) = pairs.next().await.transpose()? {
@@ -126,16 +128,14 @@ fn row(pair: &KeyValuePair, keys_only: bool) -> Vec<String> {
     cells
 }
 
-/// Prints the pairs as one JSON array, one element per line, as they arrive. After an error, the
+/// Prints values as one JSON array, one element per line, as they arrive. After an error, the
 /// array is incomplete.
-async fn print_array(
-    mut pairs: impl Stream<Item = Result<KeyValuePair>> + Unpin,
-    keys_only: bool,
+pub(super) async fn print_array(
+    mut elements: impl Stream<Item = Result<Value>> + Unpin,
 ) -> Outcome {
     let mut stdout = io::BufWriter::new(io::stdout());
     let mut is_empty = true;
-    while let Some(pair) = pairs.next().await {
-        let element = pair_to_json(&pair?, keys_only);
+    while let Some(element) = elements.try_next().await? {
         let separator = if is_empty { "[\n" } else { ",\n" };
         write!(stdout, "{separator}{element}")?;
         is_empty = false;

@@ -8,7 +8,7 @@
 b'hello'
 """
 
-from ._answers import Change, Entry, Page, Rows, TransactionOutcome
+from ._answers import Change, DeletedUser, Entry, Page, Rows, TransactionOutcome
 from ._arguments import RequestId
 from ._async_client import AsyncClient, AsyncConnection, AsyncDatabase, connect_async
 from ._client import Client, Connection, Database, connect
@@ -30,6 +30,7 @@ __all__ = [
     "ConditionFailed",
     "Connection",
     "Database",
+    "DeletedUser",
     "Entry",
     "Live",
     "NotFound",

@@ -18,6 +18,14 @@ class Entry(NamedTuple):
     """A number that is stored with the value."""
 
 
+class DeletedUser(NamedTuple):
+    """What `delete_user` has deleted. `timers` includes undelivered messages."""
+
+    keys: int
+    databases: int
+    timers: int
+
+
 class Page(NamedTuple):
     """A part of a scan."""
 

@@ -11,7 +11,7 @@ from typing import Any, Literal, TypeVar, overload
 from weakref import WeakKeyDictionary
 
 from . import _arguments, _native
-from ._answers import Entry, Page, Rows, TransactionOutcome, page_of
+from ._answers import DeletedUser, Entry, Page, Rows, TransactionOutcome, page_of
 from ._arguments import Parameters, RequestId, Statement, Text
 from ._compare import Compare
 from ._errors import CirrusError
@@ -236,6 +236,20 @@ class AsyncClient:
             if progress is not None:
                 progress(deleted)
         return deleted
+
+    async def list_users(self) -> AsyncIterator[bytes]:
+        """Like `Client.list_users`, but for `async for`."""
+        cursor = b""
+        while True:
+            users, cursor = await _answer(self._connection.list_users(cursor))
+            for user in users:
+                yield user
+            if not cursor:
+                return
+
+    async def delete_user(self, user: Text) -> DeletedUser:
+        """Like `Client.delete_user`."""
+        return DeletedUser(*await _answer(self._connection.delete_user(user)))
 
     async def call(
         self,

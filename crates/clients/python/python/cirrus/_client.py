@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, Literal, overload
 
 from . import _arguments, _native
-from ._answers import Entry, Page, Rows, TransactionOutcome, page_of
+from ._answers import DeletedUser, Entry, Page, Rows, TransactionOutcome, page_of
 from ._arguments import Parameters, RequestId, Statement, Text
 from ._compare import Compare
 from ._errors import CirrusError
@@ -223,6 +223,19 @@ class Client:
             if progress is not None:
                 progress(deleted)
         return deleted
+
+    def list_users(self) -> Iterator[bytes]:
+        """The users who have a key with a hash tag, a database, a timer or a message, in byte order. They are fetched page by page."""
+        cursor = b""
+        while True:
+            users, cursor = self._connection.list_users(cursor).wait()
+            yield from users
+            if not cursor:
+                return
+
+    def delete_user(self, user: Text) -> DeletedUser:
+        """Deletes a user's keys, databases, timers and messages, in atomic steps. After an error, call this again to delete the rest."""
+        return DeletedUser(*self._connection.delete_user(user).wait())
 
     def call(
         self,

@@ -135,6 +135,10 @@ unary!(write v1::ExpireRequest => v1::ExpireResponse,
     "/cirrus.v1.KeyValue/Expire", |request| Route::Key(&request.key));
 unary!(write v1::DeleteRangeRequest => v1::DeleteRangeResponse,
     "/cirrus.v1.KeyValue/DeleteRange", |_| Route::Any);
+unary!(read v1::ListUsersRequest => v1::ListUsersResponse,
+    "/cirrus.v1.KeyValue/ListUsers", |_| Route::Any);
+unary!(write v1::DeleteUserRequest => v1::DeleteUserResponse,
+    "/cirrus.v1.KeyValue/DeleteUser", |request| Route::Key(&request.user));
 unary!(write BatchRequest => BatchResponse, "/cirrus.v1.KeyValue/Batch", batch_route);
 unary!(write TransactRequest => TransactResponse,
     "/cirrus.v1.KeyValue/Transact", |request| first_key(transact_key(request)));

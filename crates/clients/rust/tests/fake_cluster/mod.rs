@@ -264,6 +264,17 @@ impl KeyValue for Service {
         self.play(v1::ExpireResponse::default()).await
     }
 
+    async fn list_users(&self, _: Request<v1::ListUsersRequest>) -> Answer<v1::ListUsersResponse> {
+        self.play(v1::ListUsersResponse::default()).await
+    }
+
+    async fn delete_user(
+        &self,
+        _: Request<v1::DeleteUserRequest>,
+    ) -> Answer<v1::DeleteUserResponse> {
+        self.play(v1::DeleteUserResponse::default()).await
+    }
+
     async fn increment(
         &self,
         _: Request<IncrementRequest>,

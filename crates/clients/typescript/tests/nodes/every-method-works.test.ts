@@ -213,3 +213,11 @@ test("any other method can be sent", async () => {
   for await (const { chunk } of db.raw.stream(Sql.method.export, { database: exported.name })) chunks.push(chunk);
   assert.match(Buffer.concat(chunks).toString(), /^SQLite format 3/);
 });
+
+test("a user is listed, and deleted in several steps", async () => {
+  await db.batch(Array.from({ length: 600 }, (_, number) => Operation.put(`orders/${number}/{leaver}`, "")));
+  const users = [];
+  for await (const user of db.listUsers()) users.push(user);
+  assert.ok(users.includes("leaver"));
+  assert.deepEqual(await db.deleteUser("leaver"), { keys: 600, databases: 0, timers: 0 });
+});

@@ -61,7 +61,7 @@ macro_rules! has_request_id {
         }
     };
 }
-pub(super) use has_request_id;
+pub(crate) use has_request_id;
 
 /// How a command is routed, scheduled and recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,7 +94,7 @@ pub struct Properties {
 impl Properties {
     /// Returns the usual properties of a command. Those of data shards are isolated, unless they
     /// are the cluster's maintenance.
-    pub(super) const fn new(cause: Cause, shards: Shards, cost: Cost, space: Space) -> Self {
+    pub(crate) const fn new(cause: Cause, shards: Shards, cost: Cost, space: Space) -> Self {
         let is_maintenance = matches!(cause, Cause::Maintenance | Cause::Expiry);
         Properties {
             cause,
@@ -225,6 +225,10 @@ pub enum Right<'a> {
     },
     /// To create, alter or drop a database's tables and other objects.
     ChangeTables(Option<&'a SqlDatabase>),
+    /// To list all users.
+    ListUsers,
+    /// To delete all of a user's data.
+    DeleteUser(&'a [u8]),
     /// To make a call.
     Call {
         /// The call.

@@ -47,6 +47,7 @@ pub fn describe(command: &Command) -> &dyn Description {
         Some(Kind::Increment(command)) => command,
         Some(Kind::Expire(command)) => command,
         Some(Kind::DeleteRange(command)) => &**command,
+        Some(Kind::DeleteUser(command)) => command,
         Some(Kind::Redis(command)) => command,
         Some(Kind::RedisCommit(command)) => &**command,
         Some(Kind::ChangeItem(command)) => &**command,

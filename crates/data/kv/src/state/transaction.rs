@@ -271,6 +271,11 @@ impl<'v> Transaction<'v> {
         self.isolation?.remote_stored_bytes(table, key, owner)
     }
 
+    /// Returns the state without the transaction's own writes. Its reads still respect locks.
+    pub(crate) fn base_view(&self) -> &'v dyn View {
+        self.view
+    }
+
     /// Returns the view through which an [isolated](Self::isolated) command sees the cluster.
     #[inline]
     pub(crate) fn isolation(&self) -> Option<&'v dyn IsolatedView> {

@@ -189,7 +189,7 @@ fn key(kind: u8, id: &DatabaseId) -> Vec<u8> {
 }
 
 /// Appends a string to a key, with the mark at its end.
-pub(super) fn push_string(key: &mut Vec<u8>, text: &[u8]) {
+pub(crate) fn push_string(key: &mut Vec<u8>, text: &[u8]) {
     escape(key, text);
     key.extend([0, END]);
 }
@@ -218,7 +218,7 @@ pub(super) fn unescape_borrowed(bytes: &[u8]) -> Option<(Cow<'_, [u8]>, &[u8])> 
 
 /// Decodes the string with which `bytes` begins, and also returns the bytes after it. Returns
 /// `None` if it is malformed or has no end.
-pub(super) fn unescape(bytes: &[u8]) -> Option<(Vec<u8>, &[u8])> {
+pub(crate) fn unescape(bytes: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     let mut text = Vec::new();
     let mut rest = bytes;
     loop {

@@ -30,7 +30,7 @@ pub(super) fn add(transaction: &mut Transaction<'_>, mark_key: Bytes) {
 }
 
 /// Returns the key in the index for one of a user's entries; `None` unless that is a mark.
-pub(super) fn index_key_of(key: &[u8], stored: &[u8]) -> Result<Option<Bytes>, Failure> {
+pub(crate) fn index_key_of(key: &[u8], stored: &[u8]) -> Result<Option<Bytes>, Failure> {
     if !is_import_mark(key) {
         return Ok(None);
     }

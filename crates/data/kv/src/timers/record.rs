@@ -79,7 +79,7 @@ impl Timer {
         Ok(Some(timer))
     }
 
-    pub(super) fn load(
+    pub(crate) fn load(
         transaction: &Transaction<'_>,
         id: TimerId,
     ) -> Result<Option<Timer>, Failure> {

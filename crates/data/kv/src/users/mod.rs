@@ -1,6 +1,10 @@
 //! Works on one user at the cost of that user's size (docs/decisions/0140).
 
+mod deletion;
+mod listing;
 pub mod tag_index;
 mod view;
 
+pub use self::deletion::delete_step;
+pub use self::listing::{list, merge_pages, page_size};
 pub use self::view::UserView;

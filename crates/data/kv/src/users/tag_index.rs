@@ -8,9 +8,9 @@
 //! - A shard has no index before feature level 4, since version 0.3 would not maintain it.
 
 use bytes::Bytes;
-use cirrus_proto::Failure;
 use cirrus_proto::feature_level::{ClusterLevel, KEYS_AND_CALLS};
 use cirrus_proto::internal::v1::{BackfillTagIndex, Done, Table, TagIndexState};
+use cirrus_proto::{Failure, Reason};
 
 use crate::{ShardHead, Transaction};
 
@@ -20,6 +20,15 @@ pub fn begin_if_empty(head: &mut ShardHead, level: impl FnOnce() -> ClusterLevel
     if head.revision == 0 && level().has_reached(KEYS_AND_CALLS) {
         head.tag_index = TagIndexState::Complete;
     }
+}
+
+/// Fails with NOT_READY unless the index lacks no key.
+pub(super) fn require(head: &ShardHead) -> Result<(), Failure> {
+    if head.has_tag_index() {
+        return Ok(());
+    }
+    let message = "the shard is still indexing its users' keys after the upgrade; retry later";
+    Err(Failure::new(Reason::NotReady, message))
 }
 
 /// Takes one step of the backfill.

@@ -178,6 +178,7 @@ mod security;
 pub(crate) mod sql;
 mod timers;
 mod top;
+mod users;
 
 /// Returns the methods of all tables.
 pub(crate) fn methods() -> impl Iterator<Item = &'static Method> {
@@ -195,6 +196,7 @@ pub(crate) fn methods() -> impl Iterator<Item = &'static Method> {
         sql::METHODS,
         timers::METHODS,
         top::METHODS,
+        users::METHODS,
     ];
     tables.into_iter().flatten().map(|method| method())
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use bytes::Bytes;
 use cirrus_catalog::releases::ReleaseEpoch;
 use cirrus_catalog::{ANY_INDEX, CATALOG_WAIT, CatalogHandle};
 use cirrus_kv::{Transaction, evaluate_batch, named_database};
@@ -12,7 +13,8 @@ use cirrus_proto::internal::v1::sql_commit::Step;
 use cirrus_proto::internal::v1::{self as pb, reply};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{
-    BatchRequest, SqlConnection, SqlDatabase, SqlExecuteResponse, SqlResult, SqlStatement,
+    BatchRequest, DeleteUserResponse, SqlConnection, SqlDatabase, SqlExecuteResponse, SqlResult,
+    SqlStatement,
 };
 use cirrus_proto::{Failure, Reason};
 use cirrus_quarantine::Leak;
@@ -516,6 +518,25 @@ impl SqlCommands {
                 more: removal == Removal::More,
             }))
         })
+    }
+
+    /// Takes one step of a user's deletion, which waits for the SQL transactions on its databases.
+    pub(crate) fn delete_user(
+        &mut self,
+        user: &Bytes,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<DeleteUserResponse, Failure> {
+        let before = transaction.savepoint();
+        let response = cirrus_kv::users::delete_step(user, transaction)?;
+
+        let deleted: Vec<DatabaseId> = transaction
+            .written_after(before, pb::Table::Objects)
+            .filter_map(|(key, _)| cirrus_sql::database_of_entry(key))
+            .collect();
+        for id in &deleted {
+            self.check_write(id, WaitLimit::Deadline, transaction)?;
+        }
+        Ok(response)
     }
 
     pub(crate) fn import(

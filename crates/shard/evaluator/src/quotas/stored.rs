@@ -19,7 +19,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use cirrus_kv::tables::collection_keys::{PageSet, RECORDS};
 use cirrus_kv::tables::database_keys::{
-    UNUSED_SETS, database_of_entry, page_prefix, set_of_record,
+    UNUSED_SETS, database_of_entry, page_prefix, set_of_record, set_record_key,
 };
 use cirrus_kv::tables::{self, owner_of, timer_keys};
 use cirrus_proto::internal::v1::{StoredDatabase, Table};
@@ -405,7 +405,13 @@ fn changes(
             };
 
             let before = transaction.read_before(table, key)?;
-            let growth = growth_by_write(table, key, before.as_ref(), stored)?;
+            let mut growth = growth_by_write(table, key, before.as_ref(), stored)?;
+            if table == Table::Objects
+                && stored.is_none()
+                && let Some(removed) = &before
+            {
+                growth -= retired_bytes(key, removed, transaction)?;
+            }
 
             let stored_elsewhere = transaction.remote_stored_bytes(table, key, &user);
             let unchanged = Change {
@@ -454,11 +460,29 @@ fn growth_by_switch(
     let old_entry = cirrus_sql::decode_entry(before.map_or(&[], |stored| stored))?;
     let new_entry = cirrus_sql::decode_entry(after)?;
 
-    // The length of the entry's key stands in for that of each page's key.
-    let size = |entry: &StoredDatabase| {
-        entry.stored_bytes as i64 + i64::from(entry.page_count) * key.len() as i64
-    };
-    let growth = size(&new_entry) - size(&old_entry);
+    let growth = pages_bytes(key, &new_entry) - pages_bytes(key, &old_entry);
     let has_switched = old_entry.page_set != new_entry.page_set;
     Ok(has_switched.then_some(growth))
+}
+
+/// If a removed object is a database's entry, returns the size of the pages that are left to the
+/// sweep.
+fn retired_bytes(
+    key: &[u8],
+    removed: &[u8],
+    transaction: &Transaction<'_>,
+) -> Result<i64, Failure> {
+    let Some(id) = database_of_entry(key) else {
+        return Ok(0);
+    };
+    let entry = cirrus_sql::decode_entry(removed)?;
+    if !transaction.has_written(Table::Objects, &set_record_key(&id, entry.page_set)) {
+        return Ok(0);
+    }
+    Ok(pages_bytes(key, &entry))
+}
+
+/// Returns the size of a database's pages. The entry's key stands in for that of each page.
+fn pages_bytes(entry_key: &[u8], entry: &StoredDatabase) -> i64 {
+    entry.stored_bytes as i64 + i64::from(entry.page_count) * entry_key.len() as i64
 }

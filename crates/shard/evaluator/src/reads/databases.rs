@@ -341,6 +341,7 @@ fn answer(
         | query::Kind::Fetch(_)
         | query::Kind::Validate(_)
         | query::Kind::CountKeys(_)
+        | query::Kind::ListUsers(_)
         | query::Kind::Scan(_)
         | query::Kind::ListLibraries(_)
         | query::Kind::GetLibrary(_)

@@ -266,7 +266,7 @@ impl Reader {
             .await;
         }
 
-        let is_scan = matches!(query.kind, Some(Kind::Scan(_)));
+        let is_scan = matches!(query.kind, Some(Kind::Scan(_) | Kind::ListUsers(_)));
         let shares = is_scan.then(|| self.shares.clone());
         let on_snapshot = move |(): &mut (), view: &SnapshotView<'_>| {
             let read = || read_timed(shard_id, view, &query, &limits);
@@ -353,6 +353,9 @@ fn query_state(
                 }
             }
             query_result::Kind::ScheduleProgress(result)
+        }
+        Some(Kind::ListUsers(request)) => {
+            query_result::Kind::ListUsers(cirrus_kv::users::list(view, request)?)
         }
         Some(Kind::Timers(request)) => {
             query_result::Kind::Timers(cirrus_kv::timers::list(view, request)?)

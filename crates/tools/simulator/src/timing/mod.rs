@@ -26,6 +26,7 @@ mod same_answers;
 mod slow_elections;
 mod slow_nodes;
 mod top;
+mod users;
 
 use std::time::Duration;
 
@@ -84,6 +85,8 @@ pub(crate) enum Scenario {
     Disconnects,
     /// Refused requests arrive again after the data has changed, a failover, and a split.
     Refusals,
+    /// Users are listed and deleted while leaders die, and one shard is split into four.
+    Users,
     /// A leader stops and returns, and its shard is split, while SQL transactions run.
     PlannedChanges,
     /// The only shard outgrows the limit on size.
@@ -204,6 +207,7 @@ impl Scenario {
             Scenario::SameAnswers
                 | Scenario::OtherSeeds
                 | Scenario::LaggingCatalog
+                | Scenario::Users
                 | Scenario::Disconnects
         ) {
             settings.shards = 1;
@@ -273,6 +277,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::Readiness => readiness::run(cluster),
             Scenario::Disconnects => disconnects::run(cluster),
             Scenario::Refusals => refusals::run(cluster),
+            Scenario::Users => users::run(cluster),
             Scenario::Drain => drain::run(cluster),
             Scenario::StopAll => stop_all(cluster),
             Scenario::StopLast => stop_last(cluster),

@@ -210,6 +210,20 @@ pub(super) fn split(cluster: &mut Cluster, client: &Client) -> Result<()> {
     while_ready(cluster, &NODES, "the split is complete", is_complete)
 }
 
+/// Splits shards until the client sees this many.
+pub(super) async fn split_into(client: Client, shard_count: u32) -> Result<()> {
+    let request = SplitShardsRequest {
+        shard_count,
+        ..Default::default()
+    };
+    client.admin().split_shards(request).await?;
+    while client.raw().shard_count() < shard_count {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        client.raw().refresh().await?;
+    }
+    Ok(())
+}
+
 /// Checks that no request has failed, and that the wait for transactions has held up no put.
 fn check_unnoticed(cluster: &mut Cluster, tally: &Tally, change: &str) -> Result<()> {
     cluster.run_for(SETTLE_TIME)?;

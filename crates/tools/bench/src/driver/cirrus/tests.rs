@@ -181,6 +181,17 @@ impl KeyValue for FakeNode {
         unused()
     }
 
+    async fn list_users(&self, _: Request<v1::ListUsersRequest>) -> Answer<v1::ListUsersResponse> {
+        unused()
+    }
+
+    async fn delete_user(
+        &self,
+        _: Request<v1::DeleteUserRequest>,
+    ) -> Answer<v1::DeleteUserResponse> {
+        unused()
+    }
+
     async fn increment(&self, _: Request<v1::IncrementRequest>) -> Answer<v1::IncrementResponse> {
         unused()
     }

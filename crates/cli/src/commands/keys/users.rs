@@ -1,0 +1,54 @@
+//! `cirrus list-users` and `cirrus delete-user`.
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+use cirrus_proto::counted;
+use futures::TryStreamExt as _;
+use serde_json::{Map, json};
+
+use crate::arguments::{Format, Global};
+use crate::confirmation::confirm;
+use crate::failure::Outcome;
+use crate::output::{self, argument_bytes, insert_bytes, shell_cell};
+
+/// Prints one name in each line, or a JSON array.
+pub(crate) async fn list(global: &Global) -> Outcome {
+    let mut users = global.client().await?.list_users();
+    if global.output == Format::Json {
+        let elements = users.map_ok(|user| {
+            let mut object = Map::new();
+            insert_bytes(&mut object, "user", &user);
+            object.into()
+        });
+        return super::scan::print_array(elements).await;
+    }
+
+    while let Some(user) = users.try_next().await? {
+        output::line(shell_cell(&user))?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) async fn delete(global: &Global, user: OsString, is_confirmed: bool) -> Outcome {
+    let user = argument_bytes(user);
+    if !is_confirmed {
+        confirm(&format!("deletes all data of {}", shell_cell(&user)))?;
+    }
+
+    let deleted = global.client().await?.delete_user(user).await?;
+    match global.output {
+        Format::Table => output::line(format!(
+            "deleted {}, {} and {}",
+            counted(deleted.keys, "key"),
+            counted(deleted.databases, "database"),
+            counted(deleted.timers, "timer")
+        ))?,
+        Format::Json => output::json(&json!({
+            "keys": deleted.keys,
+            "databases": deleted.databases,
+            "timers": deleted.timers,
+        }))?,
+    }
+    Ok(ExitCode::SUCCESS)
+}

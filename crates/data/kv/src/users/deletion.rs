@@ -1,0 +1,213 @@
+//! Deletes a user, one bounded step at a time.
+//!
+//! Each step begins at the user's first entry. So there is no cursor, and the last step proves that
+//! the user had no data at that moment. The pages of collections and databases are left to the
+//! sweep of [`page_sets`].
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use cirrus_proto::internal::v1::{StoredDatabase, Table};
+use cirrus_proto::limits::Limits;
+use cirrus_proto::routing::routing_key;
+use cirrus_proto::v1::{Cause, DeleteUserRequest, DeleteUserResponse, TimerId};
+use cirrus_proto::{Failure, Reason, feature_level};
+use prost::Message as _;
+
+use super::{UserView, tag_index};
+use crate::commands::description::has_request_id;
+use crate::state::encoding::decode_value;
+use crate::tables::database_keys::{database_of_entry, entries_prefix, past, set_record_key};
+use crate::tables::{DatabaseId, timer_keys};
+use crate::timers::{Timer, import_marks};
+use crate::{
+    Cost, Description, Properties, Require, Right, Scope, Shards, Space, Transaction, View,
+    ViewError, page_sets,
+};
+
+/// A step ends once it has this many entries or bytes, so that it never holds up its shard for
+/// long.
+const STEP_ENTRIES: usize = 500;
+const STEP_BYTES: usize = 1 << 20;
+
+impl Description for DeleteUserRequest {
+    has_request_id!(DeleteUser);
+
+    fn properties(&self) -> Properties {
+        // Each entry is read, and then deleted.
+        let cost = Cost::Values(2 * STEP_ENTRIES);
+        Properties::new(Cause::Delete, Shards::Data, cost, Space::NotNeeded)
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Keys(&self.user, &[])
+    }
+
+    fn validate(&self, limits: &Limits) -> Result<(), Failure> {
+        check_name(&self.user, limits)
+    }
+
+    fn feature_level(&self) -> Option<u32> {
+        Some(feature_level::KEYS_AND_CALLS)
+    }
+
+    fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
+        require(Right::DeleteUser(&self.user))
+    }
+}
+
+/// Checks that a name can be a hash tag. Only then is all of its data in one slot.
+fn check_name(user: &[u8], limits: &Limits) -> Result<(), Failure> {
+    if user.is_empty() {
+        return Err(Failure::invalid_field("user", "must not be empty"));
+    }
+    if user.contains(&b'}') {
+        let problem = "must not contain \"}\"; write the hash tag without its braces";
+        return Err(Failure::invalid_field("user", problem));
+    }
+    Failure::check_size(Reason::InvalidField, "user", user.len(), limits.key_bytes)
+}
+
+/// An entry that a step deletes, together with the entries that depend on it.
+struct Entry {
+    kind: EntryKind,
+    key: Bytes,
+    stored: Bytes,
+}
+
+enum EntryKind {
+    Timer(TimerId),
+    ImportMark,
+    Key,
+    Database(DatabaseId),
+}
+
+impl EntryKind {
+    /// Returns `None` for other users' entries, for dependent ones, and for the stash, which all
+    /// users share.
+    fn of(user: &[u8], table: Table, key: &[u8]) -> Option<EntryKind> {
+        if table == Table::Data {
+            return (routing_key(key) == user).then_some(EntryKind::Key);
+        }
+        if let Some(id) = database_of_entry(key) {
+            return (id.user == user).then_some(EntryKind::Database(id));
+        }
+
+        // The remaining entries come from the prefix of the user's timers.
+        match timer_keys::id_of_record(key) {
+            Some(id) => Some(EntryKind::Timer(id)),
+            None => timer_keys::is_import_mark(key).then_some(EntryKind::ImportMark),
+        }
+    }
+}
+
+#[derive(Default)]
+struct Step {
+    entries: Vec<Entry>,
+    bytes: usize,
+    has_more: bool,
+}
+
+impl Step {
+    /// Adds the user's entries with a prefix, as far as there is room.
+    fn collect(
+        &mut self,
+        view: &UserView<'_>,
+        user: &[u8],
+        table: Table,
+        prefix: &[u8],
+    ) -> Result<(), ViewError> {
+        if self.has_more {
+            return Ok(());
+        }
+
+        let end = (!prefix.is_empty()).then(|| past(prefix));
+        view.scan(table, prefix, end.as_deref(), &mut |key, stored| {
+            let Some(kind) = EntryKind::of(user, table, key) else {
+                return ControlFlow::Continue(());
+            };
+            if self.entries.len() == STEP_ENTRIES || self.bytes >= STEP_BYTES {
+                self.has_more = true;
+                return ControlFlow::Break(());
+            }
+
+            self.bytes += key.len() + stored.len();
+            self.entries.push(Entry {
+                kind,
+                key: Bytes::copy_from_slice(key),
+                stored: Bytes::copy_from_slice(stored),
+            });
+            ControlFlow::Continue(())
+        })
+    }
+}
+
+/// Deletes the next entries of a user of this shard. The caller must check that no SQL transaction
+/// holds a deleted database, and roll the transaction back after a failure.
+///
+/// # Errors
+/// NOT_READY while the tag index is incomplete; INTERNAL if the state is unreadable.
+pub fn delete_step(
+    user: &Bytes,
+    transaction: &mut Transaction<'_>,
+) -> Result<DeleteUserResponse, Failure> {
+    tag_index::require(transaction.head())?;
+    let view = UserView::new(transaction.base_view(), transaction.head(), user);
+
+    // Timers go first, since their handlers could write new data.
+    let mut step = Step::default();
+    step.collect(&view, user, Table::Objects, &timer_keys::user_prefix(user))?;
+    step.collect(&view, user, Table::Data, &[])?;
+    step.collect(&view, user, Table::Objects, &entries_prefix(None, &[]))?;
+
+    // The step has a bound of its own, and no setting must make a user undeletable.
+    transaction.raise_limits(usize::MAX);
+    let mut response = DeleteUserResponse {
+        more: step.has_more,
+        ..DeleteUserResponse::default()
+    };
+    for entry in step.entries {
+        delete_entry(entry, &mut response, transaction)?;
+    }
+    Ok(response)
+}
+
+fn delete_entry(
+    entry: Entry,
+    counts: &mut DeleteUserResponse,
+    transaction: &mut Transaction<'_>,
+) -> Result<(), Failure> {
+    let Entry { kind, key, stored } = entry;
+    match kind {
+        EntryKind::Timer(id) => {
+            // Removing the previous message of its queue has changed the record.
+            if let Some(timer) = Timer::load(transaction, id)? {
+                timer.remove(transaction)?;
+                counts.timers += 1;
+            }
+        }
+        EntryKind::ImportMark => {
+            if let Some(index_key) = import_marks::index_key_of(&key, &stored)? {
+                transaction.remove(Table::Objects, index_key)?;
+            }
+            transaction.remove(Table::Objects, key)?;
+        }
+        EntryKind::Key => {
+            let value = decode_value(stored)?;
+            transaction.remove_value(key, &value)?;
+            counts.keys += u64::from(transaction.is_live(&value));
+        }
+        EntryKind::Database(id) => {
+            let database = StoredDatabase::decode(stored).map_err(Failure::internal)?;
+            let retired = Bytes::from_static(page_sets::RETIRED);
+            transaction.remove(Table::Objects, key)?;
+            transaction.write(
+                Table::Objects,
+                set_record_key(&id, database.page_set),
+                retired,
+            )?;
+            counts.databases += 1;
+        }
+    }
+    Ok(())
+}
