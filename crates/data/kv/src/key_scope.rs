@@ -41,6 +41,13 @@ pub trait KeyScope {
         Ok(())
     }
 
+    /// Fails unless the call may read and change all of a user's data.
+    fn check_whole_user(&self, user: &[u8]) -> Result<(), Failure> {
+        let key = key_of_user(user);
+        self.check(&key)?;
+        self.check_write(&key)
+    }
+
     /// Like [`KeyScope::check`], but for a database.
     fn check_database(&self, database: &SqlDatabase, _writes: bool) -> Result<(), Failure> {
         self.check(&key_of_user(&database.user))

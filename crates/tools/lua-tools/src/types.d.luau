@@ -105,6 +105,8 @@ declare kv: {
     ttl: (key: Text) -> Exact?,
     --- Removes the value. Returns whether there was one.
     delete: (key: Text, options: { return_previous: boolean? }?) -> (boolean, string?),
+    --- Has all of a user's keys, databases, timers and messages deleted, soon after this call has committed.
+    delete_user: (user: Text) -> (),
     --- Adds to the value, and returns the sum, exact in 64 bits. `ttl_ms` applies if there was no value.
     incr: (key: Text, delta: Exact?, options: { ttl_ms: number? }?) -> Exact,
     --- Returns pairs in the byte order of their keys, and the key to pass as `from` to continue, or nil at the end.

@@ -15,6 +15,8 @@ function set(key, ...) timer.set(...) end
 function post(key, ...) send(...) end
 ---@procedure undone
 function undone(key) timer.set('t', 0, 'later.note', 'x') error('no') end
+---@procedure leave
+function leave(key, user, commits) kv.delete_user(user) assert(commits) end
 ---@procedure again
 function again(key) timer.set('t', 0, 'later.again') end
 ---@procedure note
@@ -126,5 +128,19 @@ fn a_timer_that_is_always_due_ends_its_test() {
             .as_ref()
             .is_some_and(|failure| failure.message.contains("CPU time")),
         "{report:?}"
+    );
+}
+
+#[test]
+fn a_requested_deletion_runs_to_its_end_if_the_call_commits() {
+    passes(
+        "for number = 1, 600 do kv.put(number .. '/{ada}', 'x') end kv.put('{bob}', 'x')
+         call('later.set', 'ada', 't', now() + 50, 'later.note', 'x')
+         expect.error('PROCEDURE_FAILED', call, 'later.leave', 'ada', 'ada', false)
+         expect.error('INVALID_FIELD', call, 'later.leave', 'ada', '{ada}', true)
+         expect.error('INVALID_FIELD', call, 'later.set', 'ada', 't', 0, '$cirrus.delete_user')
+         advance(1) call('later.leave', 'ada', 'ada', true) expect.equal((kv.count('')), 601)
+         advance(100) expect.equal((kv.count('')), 1)
+         kv.put('ada', 'new') advance(100) expect.equal(kv.get('ada'), 'new')",
     );
 }

@@ -7,10 +7,10 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use cirrus_proto::internal::v1::{StoredDatabase, Table};
+use cirrus_proto::internal::v1::{StoredDatabase, Table, TagIndexState};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::routing::routing_key;
-use cirrus_proto::v1::{Cause, DeleteUserRequest, DeleteUserResponse, TimerId};
+use cirrus_proto::v1::{Cause, DeleteUserRequest, DeleteUserResponse, LuaValue, TimerId};
 use cirrus_proto::{Failure, Reason, feature_level};
 use prost::Message as _;
 
@@ -19,7 +19,7 @@ use crate::commands::description::has_request_id;
 use crate::state::encoding::decode_value;
 use crate::tables::database_keys::{database_of_entry, entries_prefix, past, set_record_key};
 use crate::tables::{DatabaseId, timer_keys};
-use crate::timers::{Timer, import_marks};
+use crate::timers::{self, HandlerCall, Timer, import_marks};
 use crate::{
     Cost, Description, Properties, Require, Right, Scope, Shards, Space, Transaction, View,
     ViewError, page_sets,
@@ -29,6 +29,10 @@ use crate::{
 /// long.
 const STEP_ENTRIES: usize = 500;
 const STEP_BYTES: usize = 1 << 20;
+
+/// The name and the handler of the timer that stands for a requested deletion. No library can have
+/// this name, so no procedure can name this handler.
+const DELETION_TIMER: &str = "$cirrus.delete_user";
 
 impl Description for DeleteUserRequest {
     has_request_id!(DeleteUser);
@@ -68,6 +72,39 @@ fn check_name(user: &[u8], limits: &Limits) -> Result<(), Failure> {
     Failure::check_size(Reason::InvalidField, "user", user.len(), limits.key_bytes)
 }
 
+/// Has a user of any shard deleted soon after this transaction, by a timer of that user. The timer
+/// stays due until the last [step](delete_step). `spared_by` is as in [`HandlerCall`].
+///
+/// # Errors
+/// INVALID_FIELD; CHANGE_REFUSED before feature level 4; those of [`timers::set`].
+pub fn request_deletion(
+    user: Bytes,
+    spared_by: Vec<u64>,
+    transaction: &mut Transaction<'_>,
+) -> Result<(), Failure> {
+    check_name(&user, transaction.limits())?;
+    // A tag index proves that no node of version 0.3 is left, which would not know the handler.
+    if transaction.head().tag_index == TagIndexState::Unspecified {
+        let message = "deleting a user needs feature level 4, and the index that each shard then \
+                       builds: see `cirrus upgrade status`";
+        return Err(Failure::new(Reason::ChangeRefused, message));
+    }
+
+    let call = HandlerCall {
+        procedure: DELETION_TIMER.to_owned(),
+        key: user,
+        value: LuaValue::default(),
+        spared_by,
+    };
+    let now_ms = transaction.now_ms();
+    timers::set(transaction, DELETION_TIMER.into(), now_ms, call)
+}
+
+/// Whether a timer's handler is [`delete_step`] instead of a procedure.
+pub fn is_deletion_request(timer: &Timer) -> bool {
+    timer.id.name == DELETION_TIMER && timer.stored.procedure == DELETION_TIMER
+}
+
 /// An entry that a step deletes, together with the entries that depend on it.
 struct Entry {
     kind: EntryKind,
@@ -95,6 +132,8 @@ impl EntryKind {
 
         // The remaining entries come from the prefix of the user's timers.
         match timer_keys::id_of_record(key) {
+            // The last step deletes this timer.
+            Some(id) if id.name == DELETION_TIMER => None,
             Some(id) => Some(EntryKind::Timer(id)),
             None => timer_keys::is_import_mark(key).then_some(EntryKind::ImportMark),
         }
@@ -168,6 +207,9 @@ pub fn delete_step(
     };
     for entry in step.entries {
         delete_entry(entry, &mut response, transaction)?;
+    }
+    if !response.more && timers::cancel(transaction, user, DELETION_TIMER.into())? {
+        response.timers += 1;
     }
     Ok(response)
 }

@@ -6,10 +6,11 @@
 //! | `timer.set(name, at_ms, procedure[, value])` | nothing. At that time, `procedure(key, value, name)` runs with this call's key |
 //! | `timer.cancel(name)` | whether the call's user had such a timer |
 //! | `send(key, procedure[, value])` | nothing. `procedure(key, value, sender)` runs soon; the sender is the user of this call's key |
+//! | `kv.delete_user(user)` | nothing. A timer deletes all of that user's data soon |
 
 use bytes::Bytes;
-use cirrus_kv::check_key;
 use cirrus_kv::timers::{self, HandlerCall, VALUE_BYTES_MAX};
+use cirrus_kv::{check_key, users};
 use cirrus_proto::name::{ProcedureName, is_name};
 use cirrus_proto::v1::Trigger;
 use cirrus_proto::{Failure, Reason};
@@ -45,6 +46,13 @@ pub(super) const OPERATIONS: &[Operation] = &[
         run: cancel,
     },
     Operation::global("send", 2..=3, send),
+    Operation {
+        table: Some("kv"),
+        name: "delete_user",
+        arguments: 1..=1,
+        returns: 1,
+        run: delete_user,
+    },
 ];
 
 /// What a call needs to set timers and to send messages.
@@ -86,6 +94,19 @@ fn send(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let call = handler_call(caller, Trigger::Message, key, lua, &arguments[1..])?;
 
     timers::send(access.transaction, caller.key, call)?;
+    one(None)
+}
+
+/// `kv.delete_user(user)`: has the user deleted soon after this call has committed.
+fn delete_user(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
+    let user = expect_text(lua, "user", &arguments[0])?;
+    access.scope.check_whole_user(&user)?;
+    let spared_by = match access.timers {
+        Some(caller) => caller.handlers.running_drops()?,
+        None => Vec::new(),
+    };
+
+    users::request_deletion(user, spared_by, access.transaction)?;
     one(None)
 }
 

@@ -144,6 +144,12 @@ impl KeyScope for LibraryScope<'_> {
         }
     }
 
+    fn check_whole_user(&self, user: &[u8]) -> Result<(), Failure> {
+        let resource = Resource::AllData(Some(user));
+        self.require(Action::Read, &resource)?;
+        self.require(Action::Write, &resource)
+    }
+
     /// The stash belongs to no user, so it takes the rights to read and write all keys.
     fn check_stash(&self) -> Result<(), Failure> {
         let all_keys = Resource::Prefix(b"");
@@ -172,6 +178,8 @@ mod tests {
         };
         assert!(scope.shows(b"{ada}.notes"));
         assert!(!scope.shows(b"{bob}.notes"));
+        assert!(scope.check_whole_user(b"ada").is_ok());
+        assert!(scope.check_whole_user(b"bob").is_err());
 
         assert!(scope.check_scan(b"", None).is_err());
     }

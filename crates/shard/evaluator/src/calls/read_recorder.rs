@@ -129,6 +129,10 @@ pub(super) struct ReadRecorder<'a> {
 }
 
 impl KeyScope for ReadRecorder<'_> {
+    fn check_whole_user(&self, user: &[u8]) -> Result<(), Failure> {
+        self.scope.check_whole_user(user)
+    }
+
     fn check(&self, key: &[u8]) -> Result<(), Failure> {
         self.scope.check(key)?;
         self.reads.borrow_mut().add_key(key);

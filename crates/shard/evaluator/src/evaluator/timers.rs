@@ -10,7 +10,7 @@ use std::time::Duration;
 use cirrus_catalog::{ANY_INDEX, CATALOG_WAIT};
 use cirrus_diagnosis::HandlerRun;
 use cirrus_kv::timers::{self, Holds, Timer};
-use cirrus_kv::{Savepoint, Transaction};
+use cirrus_kv::{Savepoint, Transaction, users};
 use cirrus_proto::internal::v1::{
     Caller, ChangeUserTimers, ImportUserTimers, RunTimer, SweepOutcome, TimerOutcome, TimerTurn,
     reply,
@@ -250,7 +250,7 @@ fn postponed(refusal: &Failure, late_ms: u64) -> Evaluated {
 }
 
 /// Deletes the timer's record, runs its handler, and counts what both have written. Returns the
-/// version of the library that ran.
+/// version of the library that ran, or 0 after a step of a user's deletion.
 fn run_handler(
     evaluator: &mut ShardEvaluator,
     timer: &Timer,
@@ -267,8 +267,13 @@ fn run_handler(
         stored,
         ..
     } = evaluator;
-    timer.begin_attempt(transaction)?;
-    let version = shares.measure(claim, || calls.handle(timer, transaction, sql))?;
+    let version = if users::is_deletion_request(timer) {
+        shares.measure(claim, || sql.delete_user(&timer.id.user, transaction))?;
+        0
+    } else {
+        timer.begin_attempt(transaction)?;
+        shares.measure(claim, || calls.handle(timer, transaction, sql))?
+    };
 
     let policy = rights.policy();
     if policy.has_byte_quotas() && !transaction.is_discarded() {

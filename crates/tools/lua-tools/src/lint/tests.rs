@@ -373,6 +373,7 @@ fn every_function_is_known_to_have_an_effect_or_not() {
         "kv.append",
         "kv.delete",
         "kv.delete_range",
+        "kv.delete_user",
         "kv.expire",
         "kv.incr",
         "kv.persist",

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use cirrus_kv::timers::{self, DueScan, Holds, Timer};
-use cirrus_kv::{MemoryShard, Savepoint, Transaction};
+use cirrus_kv::{MemoryShard, Savepoint, Transaction, users};
 use cirrus_lua::extension::{Access, CpuBudget, ExtensionState, check_budget};
 use cirrus_lua::sandbox::{CallLog, Platform, Sql, VirtualMachine};
 use cirrus_lua::{
@@ -15,7 +15,7 @@ use cirrus_lua::{
 };
 use cirrus_lua_tyrant::EXTENSION;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Caller, Command};
+use cirrus_proto::internal::v1::{Caller, Command, TagIndexState};
 use cirrus_proto::name::{ProcedureName, is_name};
 use cirrus_proto::routing::shard_of_key;
 use cirrus_proto::v1::{CallRequest, TimerId, Trigger};
@@ -66,11 +66,13 @@ impl<'a> Shards<'a> {
         settings: &'a TestSettings,
         platform: Platform,
     ) -> Self {
+        let mut memory = MemoryShard::starting_at(CLOCK_BEGINS_MS, settings.limits);
+        memory.head.tag_index = TagIndexState::Complete;
         Shards {
             linker,
             settings,
             platform,
-            memory: MemoryShard::starting_at(CLOCK_BEGINS_MS, settings.limits),
+            memory,
             runtimes: BTreeMap::new(),
             databases: settings.databases.as_ref().map(|make| make()),
             extension_state: (EXTENSION.new_state)(),
@@ -137,6 +139,11 @@ impl<'a> Shards<'a> {
         else {
             return Ok(());
         };
+        if users::is_deletion_request(&timer) {
+            self.memory
+                .try_run(|transaction| users::delete_step(&id.user, transaction))?;
+            return Ok(());
+        }
         let Err(failure) = self.call_for(&timer.call()?, Some(&timer)).outcome else {
             return Ok(());
         };

@@ -22,6 +22,9 @@ const BULK_KEYS: u64 = 600;
 const CALM_TIME: Duration = Duration::from_secs(1);
 
 const LIBRARY: &str = "
+function dismiss(key, user)
+    kv.delete_user(user)
+end
 function remind(user)
     timer.set('reminder', now() + 86400000, 'users.remind')
 end";
@@ -129,7 +132,8 @@ impl Model {
     async fn change(&mut self, user: &'static str) -> Result<()> {
         match rand::random_range(0..16) {
             0 => self.put_keys(user, BULK_KEYS).await?,
-            1..4 => self.delete(user).await?,
+            1..3 => self.delete(user).await?,
+            3 => self.request_deletion(user).await?,
             4..6 => {
                 self.client.call("users.remind", user, ()).await?;
                 self.users.entry(user).or_default().timers = 1;
@@ -167,6 +171,24 @@ impl Model {
         } else {
             format!("orders/{}/{{{user}}}", counts.keys)
         }
+    }
+
+    /// The call often runs in another shard than the user's.
+    async fn request_deletion(&mut self, user: &str) -> Result<()> {
+        self.client
+            .call("users.dismiss", any_user(), (user,))
+            .await?;
+        self.users.remove(user);
+
+        let deadline = tokio::time::Instant::now() + PATIENCE;
+        while self.listed().await?.iter().any(|listed| listed == user) {
+            ensure!(
+                tokio::time::Instant::now() < deadline,
+                "{user} is never deleted"
+            );
+            tokio::time::sleep(CALM_TIME / 20).await;
+        }
+        Ok(())
     }
 
     async fn delete(&mut self, user: &str) -> Result<()> {
