@@ -103,6 +103,11 @@ fn a_refused_request_id_never_takes_effect() {
 }
 
 #[test]
+fn keys_behave_like_a_sorted_map_through_splits_and_failovers() {
+    holds("sorted-map");
+}
+
+#[test]
 fn all_nodes_stop_together_without_delay() {
     holds("stop-all");
 }

@@ -240,10 +240,19 @@ impl Cluster {
         &mut self,
         future: impl Future<Output = T> + 'static,
     ) -> Result<T> {
+        let output = self.spawn(future);
+        self.await_output(output)
+    }
+
+    /// Starts a future on the clients' host. It runs whenever time passes.
+    pub(super) fn spawn<T: 'static>(
+        &mut self,
+        future: impl Future<Output = T> + 'static,
+    ) -> oneshot::Receiver<T> {
         let (sender, receiver) = oneshot::channel();
         self.clients
             .spawn(async move { drop(sender.send(future.await)) });
-        self.await_output(receiver)
+        receiver
     }
 
     /// Like [`Cluster::block_on`], but in a node's process.

@@ -25,6 +25,7 @@ mod refusals;
 mod same_answers;
 mod slow_elections;
 mod slow_nodes;
+mod sorted_map;
 mod top;
 mod users;
 
@@ -85,6 +86,8 @@ pub(crate) enum Scenario {
     Disconnects,
     /// Refused requests arrive again after the data has changed, a failover, and a split.
     Refusals,
+    /// Random operations on keys run while leaders die, and one shard is split into eight.
+    SortedMap,
     /// Users are listed and deleted while leaders die, and one shard is split into four.
     Users,
     /// A leader stops and returns, and its shard is split, while SQL transactions run.
@@ -207,6 +210,7 @@ impl Scenario {
             Scenario::SameAnswers
                 | Scenario::OtherSeeds
                 | Scenario::LaggingCatalog
+                | Scenario::SortedMap
                 | Scenario::Users
                 | Scenario::Disconnects
         ) {
@@ -277,6 +281,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::Readiness => readiness::run(cluster),
             Scenario::Disconnects => disconnects::run(cluster),
             Scenario::Refusals => refusals::run(cluster),
+            Scenario::SortedMap => sorted_map::run(cluster),
             Scenario::Users => users::run(cluster),
             Scenario::Drain => drain::run(cluster),
             Scenario::StopAll => stop_all(cluster),
