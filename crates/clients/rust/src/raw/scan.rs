@@ -144,6 +144,10 @@ impl Progress {
 
     /// Reads the next page, on another node if necessary. Returns `None` after the last one.
     async fn read_page(&mut self) -> Result<Option<ScanResponse>, ClientError> {
+        if self.request.reverse {
+            self.client.router().check_knows_new_fields().await?;
+        }
+
         let mut retry = self.client.retry_for_read();
         let mut node = match &self.open {
             Some((node, _)) => Arc::clone(node),

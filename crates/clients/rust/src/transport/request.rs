@@ -58,6 +58,11 @@ pub trait UnaryRequest: prost::Message + Clone + 'static {
     fn is_missed_kill(_response: &Self::Response) -> bool {
         false
     }
+
+    /// Whether the request has a field that a node of version 0.3 would silently ignore.
+    fn has_new_fields(&self) -> bool {
+        false
+    }
 }
 
 /// Declares a request that has no id. `writes` says whether a given one changes something.
@@ -101,12 +106,15 @@ macro_rules! unary {
     (slow $request:ty => $response:ty, $path:literal) => {
         unary!(@ $request, $response, $path, |_| Route::Any, true, |_| None);
     };
-    (write $request:ty => $response:ty, $path:literal, $route:expr) => {
+    (write $request:ty => $response:ty, $path:literal, $route:expr $(, new: $is_new:expr)?) => {
         unary!(@ $request, $response, $path, $route, false, |request| {
             Some(&mut request.request_id)
-        });
+        } $(, $is_new)?);
     };
-    (@ $request:ty, $response:ty, $path:literal, $route:expr, $is_slow:literal, $id:expr) => {
+    (
+        @ $request:ty, $response:ty, $path:literal, $route:expr, $is_slow:literal, $id:expr
+        $(, $is_new:expr)?
+    ) => {
         impl UnaryRequest for $request {
             type Response = $response;
             const PATH: &'static str = $path;
@@ -119,6 +127,10 @@ macro_rules! unary {
                 let id: fn(&mut $request) -> Option<&mut Option<RequestId>> = $id;
                 id(self)
             }
+            $(fn has_new_fields(&self) -> bool {
+                let is_new: fn(&$request) -> bool = $is_new;
+                is_new(self)
+            })?
         }
     };
 }
@@ -126,9 +138,11 @@ macro_rules! unary {
 unary!(read GetRequest => GetResponse,
     "/cirrus.v1.KeyValue/Get", |request| Route::Key(&request.key));
 unary!(write PutRequest => PutResponse,
-    "/cirrus.v1.KeyValue/Put", |request| Route::Key(&request.key));
+    "/cirrus.v1.KeyValue/Put", |request| Route::Key(&request.key),
+    new: |request| request.keep_ttl || request.return_previous);
 unary!(write DeleteRequest => DeleteResponse,
-    "/cirrus.v1.KeyValue/Delete", |request| Route::Key(&request.key));
+    "/cirrus.v1.KeyValue/Delete", |request| Route::Key(&request.key),
+    new: |request| request.return_previous);
 unary!(write IncrementRequest => IncrementResponse,
     "/cirrus.v1.KeyValue/Increment", |request| Route::Key(&request.key));
 unary!(write v1::ExpireRequest => v1::ExpireResponse,
@@ -139,9 +153,11 @@ unary!(read v1::ListUsersRequest => v1::ListUsersResponse,
     "/cirrus.v1.KeyValue/ListUsers", |_| Route::Any);
 unary!(write v1::DeleteUserRequest => v1::DeleteUserResponse,
     "/cirrus.v1.KeyValue/DeleteUser", |request| Route::Key(&request.user));
-unary!(write BatchRequest => BatchResponse, "/cirrus.v1.KeyValue/Batch", batch_route);
+unary!(write BatchRequest => BatchResponse, "/cirrus.v1.KeyValue/Batch", batch_route,
+    new: batch_has_new_fields);
 unary!(write TransactRequest => TransactResponse,
-    "/cirrus.v1.KeyValue/Transact", |request| first_key(transact_key(request)));
+    "/cirrus.v1.KeyValue/Transact", |request| first_key(transact_key(request)),
+    new: transact_has_new_fields);
 unary!(write v1::RedisExecuteRequest => v1::RedisExecuteResponse,
     "/cirrus.v1.Redis/Execute", |request| Route::Key(&request.key));
 unary!(write CallRequest => CallResponse,
@@ -323,6 +339,26 @@ pub(crate) fn user(database: Option<&SqlDatabase>) -> Route<'_> {
 /// Routes a request by its first key, or to any node if it has no key.
 fn first_key(key: Option<&Bytes>) -> Route<'_> {
     key.map_or(Route::Any, |key| Route::Key(key))
+}
+
+fn batch_has_new_fields(request: &BatchRequest) -> bool {
+    request
+        .operations
+        .iter()
+        .any(|write| match &write.operation {
+            Some(v1::write_operation::Operation::Put(put)) => put.has_new_fields(),
+            Some(v1::write_operation::Operation::Delete(delete)) => delete.has_new_fields(),
+            _ => false,
+        })
+}
+
+fn transact_has_new_fields(request: &TransactRequest) -> bool {
+    let mut steps = request.success.iter().chain(&request.failure);
+    steps.any(|step| match &step.operation {
+        Some(v1::transact_operation::Operation::Put(put)) => put.has_new_fields(),
+        Some(v1::transact_operation::Operation::Delete(delete)) => delete.has_new_fields(),
+        _ => false,
+    })
 }
 
 fn batch_route(request: &BatchRequest) -> Route<'_> {

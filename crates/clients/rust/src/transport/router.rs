@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use cirrus_platform::retry::RetryPolicy;
+use cirrus_proto::feature_level::{self, ClusterLevel};
 use cirrus_proto::v1::{StatusRequest, StatusResponse};
 use cirrus_proto::{ShardMap, routing};
 use futures::StreamExt as _;
@@ -50,6 +51,8 @@ pub(crate) struct Router {
 }
 
 struct Table {
+    /// The highest feature level that a node has reported; 0 if none has.
+    feature_level: u32,
     map: Option<ShardMap>,
     /// When the last refresh ended, with or without success.
     refreshed: Option<Instant>,
@@ -133,6 +136,7 @@ impl Router {
         let mut table = Table {
             map: None,
             refreshed: None,
+            feature_level: 0,
             hinted: BTreeSet::new(),
             leaders: Vec::new(),
             nodes: BTreeMap::new(),
@@ -351,6 +355,7 @@ impl Router {
                     node.answered();
                     if self.is_of_cluster(&answer.message) {
                         self.update_only_node(node, &answer.message);
+                        self.note_feature_level(answer.message.feature_level);
                         answers.push(answer.message);
                     }
                 }
@@ -366,6 +371,28 @@ impl Router {
         }
         self.adopt(ShardMapView::merge(&answers));
         Ok(())
+    }
+
+    fn note_feature_level(&self, level: u32) {
+        let mut table = self.table.write();
+        table.feature_level = table.feature_level.max(level);
+    }
+
+    /// Call this before sending a field that a node of version 0.3 would silently ignore. Fails
+    /// with CHANGE_REFUSED if the cluster may still have such nodes.
+    pub(crate) async fn check_knows_new_fields(&self) -> Result<(), ClientError> {
+        let needed = feature_level::KEYS_AND_CALLS;
+        if self.table.read().feature_level >= needed {
+            return Ok(());
+        }
+
+        // The upgrade may have been finalized since the last refresh.
+        Box::pin(self.refresh()).await?;
+        match self.table.read().feature_level {
+            // Version 0.3 always reports a level.
+            0 => Ok(()),
+            level => Ok(ClusterLevel::Known(level).require(needed)?),
+        }
     }
 
     /// Returns up to `nodes_max` nodes, beginning with the one whose turn it is.

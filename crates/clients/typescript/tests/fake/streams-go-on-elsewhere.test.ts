@@ -25,11 +25,23 @@ test("a scan goes on after its last key, with the rest of its limit", async () =
 
 test("a reverse scan continues below its last key", async () => {
   const network = new FakeNetwork();
+  network.status = { featureLevel: 4 };
   const page = network.db.scanPage({ start: "a", cursor: "d", reverse: true, limit: 2 });
   (await network.next(scan)).send({ pairs: [pair("d")] }).cut();
   const second = (await network.next(scan)).send({ pairs: [pair("c"), pair("b")] });
   assert.deepEqual([second.message.start, second.message.end], [pair("a").key, pair("d").key]);
   assert.deepEqual((await page).cursor, pair("b").key);
+});
+
+test("no request is sent that a node of version 0.3 would misread", async () => {
+  const network = new FakeNetwork();
+  network.status = { featureLevel: 3 };
+  const refusal = { reason: "CHANGE_REFUSED" };
+  await assert.rejects(network.db.scan({ reverse: true }).next(), refusal);
+  await assert.rejects(network.db.watchKey("a"), refusal);
+  await assert.rejects(network.db.put("a", "b", { keepTtl: true }), refusal);
+  await assert.rejects(network.db.delete("a", { returnPrevious: true }), refusal);
+  assert.deepEqual(network.sent, []);
 });
 
 test("a count adds up its steps, each once, and refuses an old node's answer", async () => {
