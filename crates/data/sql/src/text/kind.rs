@@ -117,11 +117,17 @@ pub fn is_creation(sql: &str) -> bool {
         .is_some_and(|word| word.is("create"))
 }
 
-/// Whether a statement begins with CREATE, ALTER or DROP.
-pub fn is_ddl(sql: &str) -> bool {
-    leading_tokens(sql)
-        .next()
-        .is_some_and(|word| word.is_any(&["create", "alter", "drop"]))
+/// Whether a statement of the kind [`StatementKind::Other`] is meant to write: DDL, or a WITH
+/// clause before a modification. This holds even if the statement does not compile.
+pub fn intends_write(sql: &str) -> bool {
+    let Some(first) = leading_tokens(sql).next() else {
+        return false;
+    };
+    if first.is("with") {
+        // REPLACE is also a function, but these words are reserved.
+        return tokens(sql).any(|word| word.is_any(&["into", "update", "delete"]));
+    }
+    first.is_any(&["create", "alter", "drop"])
 }
 
 /// Whether a statement is known to keep all tables, columns and rows.

@@ -7,7 +7,9 @@ mod schema_changes;
 mod script;
 mod tokens;
 
-pub use self::kind::{StatementKind, is_creation, is_ddl, is_query, only_adds, only_uses_rows};
+pub use self::kind::{
+    StatementKind, intends_write, is_creation, is_query, only_adds, only_uses_rows,
+};
 pub use self::normalize::{normalize, normalized_part};
 pub use self::schema_changes::{may_change_schema, script_may_change_schema};
 pub(crate) use self::script::has_no_statement;

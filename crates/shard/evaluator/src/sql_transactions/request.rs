@@ -264,9 +264,9 @@ impl ConnectionRequest<'_> {
     ) -> Result<SqlRunResponse, Failure> {
         let needs_lock = match self.kind {
             StatementKind::Modification | StatementKind::Vacuum => true,
-            // DDL may fail to compile, or do nothing, without showing that it writes. That outcome
+            // A write may fail to compile, or do nothing, before SQLite calls it one. That outcome
             // must be stored under the request id, too.
-            StatementKind::Other if self.is_ddl_with_id() => self.target.may_write(),
+            StatementKind::Other if self.is_write_with_id() => self.target.may_write(),
             // Even a deferred BEGIN takes the lock. SQLite would take it at the first write, and
             // fail if somebody has written since.
             StatementKind::Begin => self.target.may_write(),
@@ -314,11 +314,11 @@ impl ConnectionRequest<'_> {
         self.conclude_first(connection, after).await
     }
 
-    fn is_ddl_with_id(&self) -> bool {
+    fn is_write_with_id(&self) -> bool {
         let Some(Action::Statement(statement)) = &self.message.action else {
             return false;
         };
-        self.message.request_id.is_some() && cirrus_sql::text::is_ddl(&statement.sql)
+        self.message.request_id.is_some() && cirrus_sql::text::intends_write(&statement.sql)
     }
 
     /// Offers a statement that commits by itself to the shard's executor, which needs neither a
