@@ -381,7 +381,7 @@ async fn the_description_lists_what_the_node_serves() -> TestResult {
             operations += 1;
         }
     }
-    assert_eq!(operations, 20, "the description has lost an operation");
+    assert_eq!(operations, 22, "the description has lost an operation");
     Ok(())
 }
 

@@ -585,3 +585,61 @@ async fn the_benchmark_measures_a_secure_cluster() -> TestResult {
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ranges_and_previous_values_reach_no_denied_key() -> TestResult {
+    let cluster = TestCluster::secure(1, 1, "").await?;
+    let admin = cluster.client(true).await?;
+    let name = || "clerk".to_owned();
+    let rules = [
+        "allow read,write prefix=a/",
+        "deny read prefix=a/secret",
+        "deny write prefix=a/read-only",
+    ];
+    let role = Role {
+        name: name(),
+        rules: rules.map(str::to_owned).into(),
+    };
+    let account = SetAccount {
+        name: name(),
+        roles: vec![name()],
+        ..Default::default()
+    };
+    change(&admin, Change::SetRole(role)).await?;
+    change(&admin, Change::SetAccount(account)).await?;
+    let request = CreateTokenRequest {
+        account: name(),
+        ..Default::default()
+    };
+    let token = admin.admin().create_token(request).await?.token;
+    let clerk = cluster.client_with_token(&token).await?;
+    for key in ["a/open", "a/read-only", "a/secret", "b/other"] {
+        admin.put(key, "value").await?;
+    }
+
+    let refusals = [
+        clerk.delete_prefix("a/").run().await.err(),
+        clerk.delete_prefix("b/").run().await.err(),
+        clerk.delete_return_previous("a/secret").await.err(),
+        clerk.persist("a/secret").await.err(),
+        clerk.watch_key("a/secret").await.err(),
+    ];
+    for refusal in refusals {
+        assert_eq!(
+            refusal.and_then(|error| error.reason()),
+            Some(Reason::PermissionDenied)
+        );
+    }
+    assert_eq!(clerk.delete_prefix("a/s").run().await?, 0);
+    assert_eq!(admin.scan_prefix("").count().await?, 4);
+    assert_eq!(clerk.scan_prefix("a/").count().await?, 2);
+
+    let mut watch = clerk.watch_key("a/open").await?;
+    clerk.put("a/open2", "value").await?;
+    assert_eq!(clerk.delete_prefix("a/o").run().await?, 2);
+    assert_eq!(
+        watch.next().await?,
+        [cirrus_client::Event::Delete("a/open".into())]
+    );
+    Ok(())
+}

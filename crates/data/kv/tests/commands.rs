@@ -926,17 +926,18 @@ fn a_command_of_another_crate_is_refused() {
 fn delete_step(
     shard: &mut Shard,
     request: &DeleteRangeRequest,
-    may_delete: &dyn Fn(&[u8]) -> bool,
+    scope: &dyn cirrus_kv::KeyScope,
 ) -> Result<DeleteRangeResponse, cirrus_proto::Failure> {
-    shard.memory.try_run(|transaction| {
-        cirrus_kv::delete_range(request, SlotRange::ALL, may_delete, transaction)
-    })
+    shard
+        .memory
+        .try_run(|transaction| cirrus_kv::delete_range(request, SlotRange::ALL, scope, transaction))
 }
 
 #[test]
 fn a_range_needs_both_bounds_or_a_confirmation_to_be_deleted() {
-    for (start, end) in [("", ""), ("a", ""), ("", "z")] {
+    for (prefix, start, end) in [("", "", ""), ("", "a", ""), ("", "", "z"), ("a", "", "a5")] {
         let request = DeleteRangeRequest {
+            prefix: prefix.into(),
             start: start.into(),
             end: end.into(),
             ..Default::default()
@@ -964,7 +965,7 @@ fn each_step_of_a_deletion_fits_into_the_write_set() {
     };
     let mut deleted = 0;
     loop {
-        let response = delete_step(&mut shard, &request, &|_| true).unwrap();
+        let response = delete_step(&mut shard, &request, &cirrus_kv::AnyKey).unwrap();
         deleted += response.deleted;
         if response.cursor.is_empty() {
             break;
@@ -976,16 +977,33 @@ fn each_step_of_a_deletion_fits_into_the_write_set() {
 }
 
 #[test]
-fn a_denied_key_stops_a_deletion_and_keeps_its_name_secret() {
-    let mut shard = Shard::new();
-    shard.run(Kind::Put(put("a/public", "1"))).unwrap();
-    shard.run(Kind::Put(put("a/secret", "1"))).unwrap();
+fn a_deletion_neither_removes_nor_names_a_hidden_key() {
+    struct HidesSecrets;
+    impl cirrus_kv::KeyScope for HidesSecrets {
+        fn check(&self, _: &[u8]) -> Result<(), cirrus_proto::Failure> {
+            Ok(())
+        }
 
-    let request = DeleteRangeRequest {
+        fn shows(&self, key: &[u8]) -> bool {
+            !key.ends_with(b"secret")
+        }
+    }
+
+    let mut shard = Shard::new();
+    for key in ["a/1", "a/1secret", "a/2"] {
+        shard.run(Kind::Put(put(key, "1"))).unwrap();
+    }
+    // This leaves room for one key in each step.
+    shard.memory.limits.write_set_bytes = 100;
+
+    let mut request = DeleteRangeRequest {
         prefix: "a/".into(),
         ..Default::default()
     };
-    let failure = delete_step(&mut shard, &request, &|key| key != b"a/secret").unwrap_err();
-    assert_eq!(failure.reason, Reason::PermissionDenied);
-    assert!(!format!("{failure:?}").contains("secret"));
+    request.cursor = delete_step(&mut shard, &request, &HidesSecrets)
+        .unwrap()
+        .cursor;
+    assert!(request.cursor.ends_with(b"a/1\0"));
+    delete_step(&mut shard, &request, &HidesSecrets).unwrap();
+    assert!(shard.get("a/1secret").found && !shard.get("a/2").found);
 }

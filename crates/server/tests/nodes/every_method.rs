@@ -127,7 +127,7 @@ fn request(method: &str, user: &str) -> Option<Request> {
         }
         .encode_to_vec(),
         "KeyValue/DeleteRange" => v1::DeleteRangeRequest {
-            prefix: key,
+            prefix: format!("{{{user}}}").into(),
             ..Default::default()
         }
         .encode_to_vec(),

@@ -25,14 +25,14 @@ mod yielding;
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use cirrus_auth::{Action, Resource};
 use cirrus_catalog::{
     self as catalog, CATALOG_SHARD, CatalogHandle, library_changes, rollouts, schedules, schemas,
 };
 use cirrus_kv::sessions::{self, Admission};
 use cirrus_kv::transactions::forecasts::{self, CallKind, Forecasts};
 use cirrus_kv::{
-    Cost, Savepoint, ShardHead, Transaction, deferred, describe, erasures, evaluate, has_sql, split,
+    AnyKey, Cost, KeyScope, Savepoint, ShardHead, Transaction, deferred, describe, erasures,
+    evaluate, has_sql, split,
 };
 use cirrus_lua::CallControl;
 use cirrus_proto::internal::v1::command::Kind;
@@ -54,6 +54,7 @@ use prost::Message as _;
 use self::fences::Fences;
 use self::participant::Participant;
 use self::yielding::Yielding;
+use crate::caller_scope::CallerScope;
 use crate::calls::{CallContext, CallRunner};
 use crate::databases::messages::failure_reply;
 use crate::databases::{Owner, Schemas, SqlCommands, one_shot};
@@ -361,19 +362,13 @@ impl ShardEvaluator {
         transaction: &mut Transaction<'_>,
     ) -> Result<reply::Kind, Failure> {
         let policy = self.rights.policy();
-        let may_delete = |key: &[u8]| {
-            let Principal::Client(caller) = command.principal() else {
-                return true;
-            };
-            let checked = self.rights.check_quietly(&policy, caller, |check| {
-                check(Action::Read, Resource::Key(key))?;
-                check(Action::Write, Resource::Key(key))
-            });
-            checked.is_ok()
+        let scope: &dyn KeyScope = match command.principal() {
+            Principal::Client(caller) => &CallerScope::new(&self.rights, &policy, caller),
+            Principal::Cluster => &AnyKey,
         };
 
         let shard_slots = self.shard_slots(transaction.head())?;
-        let response = cirrus_kv::delete_range(request, shard_slots, &may_delete, transaction)?;
+        let response = cirrus_kv::delete_range(request, shard_slots, scope, transaction)?;
         Ok(reply::Kind::DeleteRange(response))
     }
 

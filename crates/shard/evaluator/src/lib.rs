@@ -22,6 +22,7 @@
 #![recursion_limit = "256"]
 
 mod call_metrics;
+mod caller_scope;
 mod calls;
 pub mod databases;
 mod erasures;

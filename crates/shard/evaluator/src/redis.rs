@@ -6,10 +6,10 @@ mod open_replies;
 mod reply_reader;
 mod reply_rights;
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 
-use cirrus_auth::{Action, Policy, Resource};
-use cirrus_kv::{AnyKey, KeyScope, Transaction};
+use cirrus_auth::{Action, Resource};
+use cirrus_kv::{AnyKey, Transaction};
 use cirrus_proto::internal::v1::{Caller, Command, RedisExecute};
 use cirrus_proto::v1::RedisExecuteResponse;
 use cirrus_proto::{Failure, Principal};
@@ -19,6 +19,7 @@ use prost::Message as _;
 
 pub use self::large_units::LargeUnits;
 pub use self::reply_reader::ReplyReader;
+use crate::caller_scope::CallerScope;
 use crate::quotas::Claim;
 use crate::rights::Rights;
 
@@ -54,12 +55,9 @@ fn guarded<T>(
 ) -> Result<T, Failure> {
     let policy = rights.policy();
     let scope: &dyn Scope = match command.principal() {
-        Principal::Client(caller) if policy.is_enforced() => &CallerScope {
-            rights,
-            policy: &policy,
-            caller,
-            writable: RefCell::default(),
-        },
+        Principal::Client(caller) if policy.is_enforced() => {
+            &CallerScope::new(rights, &policy, caller)
+        }
         _ => &AnyKey,
     };
 
@@ -96,52 +94,6 @@ impl ScriptSupervisor for Supervisor<'_> {
             self.abort.set(Some(failure.clone()));
         }
         outcome
-    }
-}
-
-/// A script's keys are only known as it runs, so the leader decides about all keys, and audits
-/// them.
-struct CallerScope<'a> {
-    rights: &'a Rights,
-    policy: &'a Policy,
-    caller: &'a Caller,
-    /// The last key that was allowed to change. One command asks for it several times.
-    writable: RefCell<Option<Vec<u8>>>,
-}
-
-impl CallerScope<'_> {
-    fn require(&self, action: Action, resource: &Resource<'_>) -> Result<(), Failure> {
-        self.rights.enforce(
-            self.caller,
-            self.policy.decide(self.caller, action, resource),
-            action,
-            resource,
-        )
-    }
-}
-
-impl KeyScope for CallerScope<'_> {
-    fn check(&self, key: &[u8]) -> Result<(), Failure> {
-        self.require(Action::Read, &Resource::Key(key))
-    }
-
-    fn check_write(&self, key: &[u8]) -> Result<(), Failure> {
-        if self.writable.borrow().as_deref() != Some(key) {
-            self.require(Action::Write, &Resource::Key(key))?;
-            self.writable.replace(Some(key.to_vec()));
-        }
-        Ok(())
-    }
-
-    /// Redis's commands scan only prefixes.
-    fn check_scan(&self, prefix: &[u8], _: Option<&[u8]>) -> Result<(), Failure> {
-        self.require(Action::Read, &Resource::Prefix(prefix))
-    }
-
-    fn shows(&self, key: &[u8]) -> bool {
-        self.policy
-            .decide(self.caller, Action::Read, &Resource::Key(key))
-            .allowed
     }
 }
 

@@ -17,12 +17,16 @@ use cirrus_proto::{Failure, Reason, feature_level};
 use super::description::{Cost, Description, Properties, Require, Right, Shards, Space};
 use super::scope::Scope;
 use crate::transactions::Reach;
-use crate::{KeyRange, Transaction, Value, check_bound, common_prefix};
+use crate::{KeyRange, KeyScope, Transaction, Value, check_bound, common_prefix};
 
 /// A step ends once it has visited this many keys or bytes, so that it never holds up its shard
 /// for long. Keys that have expired, or that a split has given away, count too.
 const STEP_KEYS: usize = 500;
 const STEP_BYTES: usize = 4 << 20;
+/// A step passes over this many keys or bytes that its caller may not read. It cannot end among
+/// such keys, since its cursor would show one of them.
+const HIDDEN_KEYS_MAX: usize = 50_000;
+const HIDDEN_BYTES_MAX: usize = 64 << 20;
 
 impl Description for DeleteRangeRequest {
     fn request_id(&self) -> Option<&RequestId> {
@@ -61,7 +65,13 @@ impl Description for DeleteRangeRequest {
         check_bound("prefix", &self.prefix, limits)?;
         Cursor::decode(&self.cursor)?;
 
-        // An unset variable in a client must not widen the range.
+        // An unset variable in a client must not widen the range. Beside a prefix, an empty bound
+        // could not be told from a missing one.
+        let has_bound = !self.start.is_empty() || !self.end.is_empty();
+        if has_bound && !self.prefix.is_empty() {
+            let problem = "cannot be combined with start or end; set both bounds instead";
+            return Err(Failure::invalid_field("prefix", problem));
+        }
         let is_unbounded = self.prefix.is_empty() && (self.start.is_empty() || self.end.is_empty());
         if is_unbounded && !self.all {
             let problem = "is empty; set a prefix, or both start and end, or confirm the unbounded \
@@ -148,28 +158,28 @@ struct Step {
 /// Deletes the next keys of a range in the shard with these slots. After a failure, the caller must
 /// roll the transaction back.
 ///
-/// Fails with `PERMISSION_DENIED` if `may_delete` refuses a key. Skipping that key instead would
-/// report a range as deleted that is not.
+/// As in a scan, keys that `scope` does not show are left out. Fails with `PERMISSION_DENIED` if a
+/// key is shown but must not be written, or if too many keys in a row are hidden.
 pub fn delete_range(
     request: &DeleteRangeRequest,
     shard_slots: SlotRange,
-    may_delete: &dyn Fn(&[u8]) -> bool,
+    scope: &dyn KeyScope,
     transaction: &mut Transaction<'_>,
 ) -> Result<DeleteRangeResponse, Failure> {
     let range = range_of(request);
     let is_last_shard =
         range.is_empty() || has_one_user(&range) || shard_slots.last == SlotRange::ALL.last;
     let cursor = Cursor::decode(&request.cursor)?;
-    let step = plan_step(&range.rest(Direction::Ascending, cursor.start), transaction)?;
+    let step = plan_step(
+        &range.rest(Direction::Ascending, cursor.start),
+        scope,
+        transaction,
+    )?;
 
     let mut response = DeleteRangeResponse::default();
     for Candidate { key, value } in &step.candidates {
-        // The error does not name the key, which the caller may not see.
-        if !may_delete(key) {
-            let message = "a rule denies deleting a key in this range; choose a narrower range";
-            return Err(Failure::new(Reason::PermissionDenied, message));
-        }
         if let Some(value) = value {
+            scope.check_write(key)?;
             transaction.remove_value(key.clone(), value)?;
             response.deleted += 1;
         }
@@ -191,13 +201,30 @@ pub fn delete_range(
 }
 
 /// Reads the first keys of a range, as many as one step may delete.
-fn plan_step(range: &KeyRange, transaction: &Transaction<'_>) -> Result<Step, Failure> {
+fn plan_step(
+    range: &KeyRange,
+    scope: &dyn KeyScope,
+    transaction: &Transaction<'_>,
+) -> Result<Step, Failure> {
     let write_set_bytes = transaction.limits().write_set_bytes;
     let mut step = Step::default();
     let mut read_bytes = 0;
     let mut written_bytes = 0;
+    let mut hidden_keys = 0;
+    let mut hidden_bytes = 0;
 
     let mut visit = |key: &[u8], value: Option<Value>| {
+        let value_bytes = value.as_ref().map_or(0, |value| value.value.len());
+        if !scope.shows(key) {
+            hidden_keys += 1;
+            hidden_bytes += key.len() + value_bytes;
+            if hidden_keys <= HIDDEN_KEYS_MAX && hidden_bytes <= HIDDEN_BYTES_MAX {
+                return ControlFlow::Continue(());
+            }
+            step.has_more = true;
+            return ControlFlow::Break(());
+        }
+
         written_bytes += deletion_bytes_max(key);
         let is_full = step.candidates.len() == STEP_KEYS
             || read_bytes >= STEP_BYTES
@@ -207,7 +234,7 @@ fn plan_step(range: &KeyRange, transaction: &Transaction<'_>) -> Result<Step, Fa
             return ControlFlow::Break(());
         }
 
-        read_bytes += value.as_ref().map_or(0, |value| value.value.len());
+        read_bytes += value_bytes;
         step.candidates.push(Candidate {
             key: Bytes::copy_from_slice(key),
             value,
@@ -221,6 +248,14 @@ fn plan_step(range: &KeyRange, transaction: &Transaction<'_>) -> Result<Step, Fa
         range.end(),
         &mut visit,
     )?;
+
+    if step.has_more && step.candidates.is_empty() {
+        let message = format!(
+            "the range has more than {HIDDEN_KEYS_MAX} keys or {HIDDEN_BYTES_MAX} bytes in a row \
+             that the caller may not read; choose a narrower range"
+        );
+        return Err(Failure::new(Reason::PermissionDenied, message));
+    }
     Ok(step)
 }
 

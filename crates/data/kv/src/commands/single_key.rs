@@ -280,6 +280,7 @@ pub(crate) fn expire(
 
     let value = Value {
         expires_at_ms: transaction.expiry_after(requested_ttl_ms(request)?),
+        // Only memcached's own writes leave a value to its `flush_all`.
         is_cache_item: false,
         ..current.clone()
     };

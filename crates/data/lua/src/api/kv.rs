@@ -19,6 +19,7 @@
 
 use bytes::Bytes;
 use cirrus_kv::KeyRange;
+use cirrus_kv::transactions::{Footprint, Reach};
 use cirrus_proto::internal::v1::{Command, command, reply};
 use cirrus_proto::merge::Direction;
 use cirrus_proto::v1::expire_request::Expiry;
@@ -439,6 +440,8 @@ fn delete_range(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> 
         return Err(Failure::invalid_field("prefix", problem).into());
     }
 
+    check_reaches_range(access, &selection)?;
+
     let limit_bytes = access.transaction.limits().write_set_bytes;
     let mut keys = Vec::new();
     let mut key_bytes = 0;
@@ -469,6 +472,19 @@ fn delete_range(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> 
         return Err(raised);
     }
     Ok((Value::Integer(keys.len() as i64), cursor))
+}
+
+/// Refuses a range of several users if the call sees only its own users' keys. The deletion would
+/// look complete.
+fn check_reaches_range(access: &Access<'_, '_>, selection: &Selection) -> Result<(), Failure> {
+    let has_several_users = selection
+        .range()
+        .is_some_and(|range| Footprint::of_scan(&range.start, range.end()).has_range);
+    if has_several_users && matches!(access.scope.reach(), Reach::Users(_)) {
+        let message = "kv.delete_range needs a prefix with a hash tag, or `---@reach cluster`";
+        return Err(Failure::new(Reason::PermissionDenied, message));
+    }
+    Ok(())
 }
 
 fn delete_all(access: &mut Access<'_, '_>, keys: &[Bytes]) -> Result<(), Raised> {
@@ -535,9 +551,17 @@ impl Selection {
         access: &Access<'_, '_>,
         visit: impl FnMut(&[u8], Bytes) -> mlua::Result<bool>,
     ) -> Result<(), Raised> {
+        match self.range() {
+            Some(range) => access.scan_in(self.direction, &range.start, range.end(), visit),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the keys from the cursor on; `None` if there cannot be any.
+    fn range(&self) -> Option<KeyRange> {
         let end = match &self.stop {
             // No key is below the empty string.
-            Some(stop) if stop.is_empty() => return Ok(()),
+            Some(stop) if stop.is_empty() => return None,
             Some(stop) => stop.clone(),
             None => prefix_end(&self.start).unwrap_or_default().into(),
         };
@@ -549,10 +573,7 @@ impl Selection {
         if !self.cursor.is_empty() {
             range = range.rest(self.direction, self.direction.boundary_before(&self.cursor));
         }
-        if range.is_empty() {
-            return Ok(());
-        }
-        access.scan_in(self.direction, &range.start, range.end(), visit)
+        (!range.is_empty()).then_some(range)
     }
 }
 

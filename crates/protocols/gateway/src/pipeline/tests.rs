@@ -155,7 +155,9 @@ impl Routing for Routes {
             } else {
                 Response::Put(PutResponse {
                     applied: true,
-                    version: 2, previous: None, })
+                    version: 2,
+                    previous: None,
+                })
             };
             Ok(PipelineResponse {
                 id: request.id,
@@ -224,7 +226,9 @@ async fn run(world: Arc<World>, job: Job) -> Outcome {
         }),
         Operation::Command(_) => Response::Put(PutResponse {
             applied: true,
-            version: 1, previous: None, }),
+            version: 1,
+            previous: None,
+        }),
     };
     Outcome {
         pending,
@@ -356,7 +360,9 @@ async fn requests_of_a_shard_led_elsewhere_go_there_in_order() {
         answers[id]
             == Response::Put(PutResponse {
                 applied: true,
-                version: 2, previous: None, })
+                version: 2,
+                previous: None,
+            })
     };
     assert!(ids.iter().all(relayed));
     assert!(world.relayed.lock().unwrap().is_sorted());
@@ -397,7 +403,9 @@ async fn a_request_that_a_deposed_leader_refuses_goes_to_the_next_one() {
             answers[&id],
             Response::Put(PutResponse {
                 applied: true,
-                version: 1, previous: None, }),
+                version: 1,
+                previous: None,
+            }),
             "it ran here"
         );
     }
