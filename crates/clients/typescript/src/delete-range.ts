@@ -13,6 +13,7 @@ export interface DeleteRangeOptions extends KeyRange, RequestOptions {
 }
 
 export async function deleteRange(raw: RawClient, options: DeleteRangeOptions): Promise<number> {
+  if (options.prefix?.length && (options.start ?? options.end) !== undefined) throw new TypeError("pass a prefix or bounds, not both");
   const range = { ...encodeRange(options), all: options.all ?? false };
   let cursor: Uint8Array = new Uint8Array();
   let deleted = 0;

@@ -87,10 +87,21 @@ pub(super) async fn delete(mut request: ApiRequest) -> Result<Response, Problem>
     let cursor: String = parameters.parsed("cursor", "text")?.unwrap_or_default();
     let cursor = from_hex(&cursor)
         .ok_or_else(|| Failure::invalid_field("cursor", "must come from the previous response"))?;
+
+    // The shard cannot tell an empty bound from a missing one, and would delete the whole prefix.
+    let start = parameters.bytes("start")?;
+    let end = parameters.bytes("end")?;
+    let prefix = parameters.bytes("prefix")?.unwrap_or_default();
+    if !prefix.is_empty() && (start.is_some() || end.is_some()) {
+        return Err(
+            Failure::invalid_field("prefix", "cannot be combined with start or end").into(),
+        );
+    }
+
     let operation = DeleteRangeRequest {
-        start: parameters.bytes("start")?.unwrap_or_default(),
-        end: parameters.bytes("end")?.unwrap_or_default(),
-        prefix: parameters.bytes("prefix")?.unwrap_or_default(),
+        start: start.unwrap_or_default(),
+        end: end.unwrap_or_default(),
+        prefix,
         all: parameters.flag("all")?,
         cursor: cursor.into(),
         request_id,

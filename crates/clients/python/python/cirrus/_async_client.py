@@ -226,10 +226,18 @@ class AsyncClient:
         return await _answer(self._connection.count(prefix, start, end, consistency))
 
     async def delete_range(
-        self, prefix: Text = b"", *, start: Text = b"", end: Text = b"", all: bool = False, progress: Callable[[int], object] | None = None
+        self,
+        prefix: Text = b"",
+        *,
+        start: Text | None = None,
+        end: Text | None = None,
+        all: bool = False,
+        progress: Callable[[int], object] | None = None,
     ) -> int:
         """Like `Client.delete_range`."""
-        deletion = self._connection.delete_range(prefix, start, end, all)
+        if prefix and (start, end) != (None, None):
+            raise ValueError("pass a prefix or bounds, not both")
+        deletion = self._connection.delete_range(prefix, start or b"", end or b"", all)
         deleted = 0
         while (total := await _answer(deletion.step())) is not None:
             deleted = total

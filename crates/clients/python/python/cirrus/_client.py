@@ -210,13 +210,21 @@ class Client:
         return self._connection.count(prefix, start, end, consistency).wait()
 
     def delete_range(
-        self, prefix: Text = b"", *, start: Text = b"", end: Text = b"", all: bool = False, progress: Callable[[int], object] | None = None
+        self,
+        prefix: Text = b"",
+        *,
+        start: Text | None = None,
+        end: Text | None = None,
+        all: bool = False,
+        progress: Callable[[int], object] | None = None,
     ) -> int:
         """Deletes the keys that `scan` would return, and returns their number. Without a prefix or both bounds, `all` is required.
 
         Each step is atomic, but the whole deletion is not. After each step, `progress` gets the number of keys that are gone so far.
         """
-        deletion = self._connection.delete_range(prefix, start, end, all)
+        if prefix and (start, end) != (None, None):
+            raise ValueError("pass a prefix or bounds, not both")
+        deletion = self._connection.delete_range(prefix, start or b"", end or b"", all)
         deleted = 0
         while (total := deletion.step().wait()) is not None:
             deleted = total
