@@ -162,8 +162,19 @@ async fn a_deletion_frees_the_users_quota() -> TestResult {
         Ok(())
     })
     .await?;
-    cirrus.succeeds(&["delete-user", "ada", "--yes"]).await?;
-    cirrus.succeeds(&["put", "ada", "value"]).await?;
+
+    let client = cluster.client(true).await?;
+    let library = "function close(user) kv.delete_user(user) end";
+    client.admin().upload_library("accounts", library).await?;
+    client.call("accounts.close", "ada", ()).await?;
+    eventually("the quota is free", async || {
+        Ok(client.put("ada", "value").await?)
+    })
+    .await?;
+
+    // The new database pays for its pages, even where it overwrites the deleted database's.
+    let again = cirrus.run(&["sql", "exec", "ada/old", create]).await?;
+    assert!(again.errors.contains("STORAGE_QUOTA_EXCEEDED"), "{again:?}");
     Ok(())
 }
 

@@ -62,6 +62,7 @@ use self::room::Claimant;
 pub(crate) use self::room::Fullness;
 pub use self::room::RESERVE_FACTOR;
 use crate::tables::timer_keys::{NOT_DUE, id_of_record, source_key};
+use crate::users::DELETION_TIMER;
 use crate::{Savepoint, Transaction};
 
 /// Maximum number of timers and undelivered messages of one user.
@@ -139,6 +140,21 @@ pub fn set(
     };
     let claimant = Claimant::of_call(transaction);
     Timer { id, stored }.insert(transaction, replaced.as_ref(), claimant)
+}
+
+/// Sets a timer of Cirrus itself, which is due at once. A user at the limit of timers gets it, too.
+pub(crate) fn set_built_in(
+    transaction: &mut Transaction<'_>,
+    id: TimerId,
+    call: HandlerCall,
+) -> Result<(), Failure> {
+    let now_ms = transaction.now_ms();
+    let replaced = Timer::load(transaction, id.clone())?;
+    let stored = StoredTimer {
+        due_at_ms: now_ms,
+        ..call.into_record(now_ms, now_ms)
+    };
+    Timer { id, stored }.insert(transaction, replaced.as_ref(), Claimant::BuiltIn)
 }
 
 /// Deletes a timer of the key's user. Returns whether it existed.
@@ -359,6 +375,12 @@ fn user_of(key: &Bytes) -> Bytes {
 }
 
 fn timer_id(key: &Bytes, name: Bytes) -> Result<TimerId, Failure> {
+    // Replacing or cancelling that timer would leave its user half deleted.
+    if name == DELETION_TIMER {
+        let problem = format!("{DELETION_TIMER} is reserved for kv.delete_user");
+        return Err(Failure::invalid_field("name", problem));
+    }
+
     match name.len() {
         0 => Err(Failure::invalid_field("name", "must not be empty")),
         1..=NAME_BYTES_MAX => Ok(TimerId {

@@ -84,6 +84,8 @@ pub(super) enum Claimant {
     Handler(Fullness),
     /// An import. The old cluster may have been using the reserve.
     Import,
+    /// Cirrus itself, for a user's deletion.
+    BuiltIn,
 }
 
 impl Claimant {
@@ -99,7 +101,7 @@ impl Claimant {
     fn may_use_reserve(self, transaction: &Transaction<'_>, id: &TimerId) -> Result<bool, Failure> {
         match self {
             Claimant::Client => Ok(false),
-            Claimant::Import => Ok(true),
+            Claimant::Import | Claimant::BuiltIn => Ok(true),
             Claimant::Handler(Fullness(source)) => {
                 // The handler's own writes do not count, so that it can store all of them or none.
                 let Fullness(target) = Fullness::before_command(transaction, id)?;

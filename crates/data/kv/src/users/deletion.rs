@@ -32,7 +32,7 @@ const STEP_BYTES: usize = 1 << 20;
 
 /// The name and the handler of the timer that stands for a requested deletion. No library can have
 /// this name, so no procedure can name this handler.
-const DELETION_TIMER: &str = "$cirrus.delete_user";
+pub(crate) const DELETION_TIMER: &str = "$cirrus.delete_user";
 
 impl Description for DeleteUserRequest {
     has_request_id!(DeleteUser);
@@ -96,8 +96,20 @@ pub fn request_deletion(
         value: LuaValue::default(),
         spared_by,
     };
-    let now_ms = transaction.now_ms();
-    timers::set(transaction, DELETION_TIMER.into(), now_ms, call)
+    timers::set_built_in(transaction, deletion_timer_id(&call.key), call)
+}
+
+fn deletion_timer_id(user: &[u8]) -> TimerId {
+    TimerId {
+        user: Bytes::copy_from_slice(user),
+        name: DELETION_TIMER.into(),
+        ..TimerId::default()
+    }
+}
+
+/// Returns the key in `TABLE_OBJECTS` under which a user's requested deletion is stored.
+pub fn deletion_request_key(user: &[u8]) -> Bytes {
+    timer_keys::record_key(&deletion_timer_id(user))
 }
 
 /// Whether a timer's handler is [`delete_step`] instead of a procedure.
@@ -208,7 +220,10 @@ pub fn delete_step(
     for entry in step.entries {
         delete_entry(entry, &mut response, transaction)?;
     }
-    if !response.more && timers::cancel(transaction, user, DELETION_TIMER.into())? {
+    if !response.more
+        && let Some(request) = Timer::load(transaction, deletion_timer_id(user))?
+    {
+        request.remove(transaction)?;
         response.timers += 1;
     }
     Ok(response)

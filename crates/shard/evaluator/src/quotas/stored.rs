@@ -4,22 +4,23 @@
 //! measures them now and then, and adds what users with a quota write in between. A new leader
 //! knows nothing until it has measured, so a user can exceed a quota by a little.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use cirrus_auth::Policy;
 use cirrus_encryption::plain_bytes;
-use cirrus_kv::users::UserView;
+use cirrus_kv::users::{UserView, deletion_request_key};
 use cirrus_kv::{Savepoint, ShardHead, Transaction, View, timers};
 use cirrus_proto::cipher::is_sealed;
 use cirrus_proto::{Failure, Reason};
-use cirrus_replication::{SealedView, Shard, SnapshotView};
+use cirrus_replication::{Shard, SnapshotView};
 use parking_lot::{Mutex, MutexGuard};
 
 use cirrus_kv::tables::collection_keys::{PageSet, RECORDS};
 use cirrus_kv::tables::database_keys::{
-    UNUSED_SETS, database_of_entry, page_prefix, set_of_record, set_record_key,
+    UNUSED_SETS, database_of_entry, database_of_page, entry_key, page_prefix, set_of_record,
+    set_record_key,
 };
 use cirrus_kv::tables::{self, owner_of, timer_keys};
 use cirrus_proto::internal::v1::{StoredDatabase, Table};
@@ -28,8 +29,8 @@ use cirrus_proto::internal::v1::{StoredDatabase, Table};
 /// dropped.
 const USERS_MAX: usize = 100_000;
 
-/// The size of the number at the end of a page's key.
-const PAGE_NUMBER_BYTES: usize = 4;
+/// The set of pages with which each new database begins.
+const FIRST_SET: u64 = 0;
 
 type Sums = HashMap<Bytes, u64>;
 
@@ -61,47 +62,88 @@ fn drop_smaller_half(sums: &mut Sums) {
     sums.retain(|_, sum| *sum > median);
 }
 
-/// Whether a key is that of a database's page in one of the sets with these prefixes.
-fn is_page_of(prefixes: &HashSet<Vec<u8>>, table: Table, key: &[u8]) -> bool {
-    if table != Table::Objects {
-        return false;
+/// The pages of databases that are being staged, or that wait for their deletion. These must not
+/// take a user above its quota.
+struct UnusedPages {
+    /// By the prefix of each set that has a record: how many of its first pages are in use.
+    used_counts: HashMap<Vec<u8>, u32>,
+}
+
+impl UnusedPages {
+    fn find(view: &dyn View) -> Result<UnusedPages, Failure> {
+        let mut sets = Vec::new();
+        let mut note_set = |key: &[u8], _: &[u8]| {
+            sets.extend(set_of_record(key));
+            ControlFlow::Continue(())
+        };
+        view.scan(
+            Table::Objects,
+            &[UNUSED_SETS],
+            Some(&[UNUSED_SETS + 1]),
+            &mut note_set,
+        )?;
+
+        let mut used_counts = HashMap::new();
+        for (id, set) in sets {
+            let entry = view.get(Table::Objects, &entry_key(&id))?;
+            used_counts.insert(page_prefix(&id, set), used_page_count(entry, set)?);
+        }
+        Ok(UnusedPages { used_counts })
     }
-    match key.split_last_chunk::<PAGE_NUMBER_BYTES>() {
-        Some((prefix, _page_number)) => prefixes.contains(prefix),
-        None => false,
+
+    fn contain(&self, table: Table, key: &[u8]) -> bool {
+        if table != Table::Objects {
+            return false;
+        }
+        let Some((prefix, number)) = key.split_last_chunk() else {
+            return false;
+        };
+        self.used_counts
+            .get(prefix)
+            .is_some_and(|used_count| u32::from_be_bytes(*number) > *used_count)
     }
 }
 
-/// Returns the prefixes of databases' pages that are being staged, or that wait for their deletion.
-/// These must not take a user above its quota.
-fn unused_page_prefixes(view: &dyn View) -> Result<HashSet<Vec<u8>>, Failure> {
-    let mut prefixes = HashSet::new();
-    let mut note_unused_set = |key: &[u8], _: &[u8]| {
-        if let Some((id, set)) = set_of_record(key) {
-            prefixes.insert(page_prefix(&id, set));
-        }
-        ControlFlow::Continue(())
+/// Returns how many pages of a set the database with this entry uses.
+fn used_page_count(stored_entry: Option<Bytes>, set: u64) -> Result<u32, Failure> {
+    let entry = cirrus_sql::decode_entry(&stored_entry.unwrap_or_default())?;
+    Ok(if entry.page_set == set {
+        entry.page_count
+    } else {
+        0
+    })
+}
+
+/// Whether a stored object is a page of a deleted database, which no longer counts. A new database
+/// with the same name overwrites such pages, and must pay for them.
+fn awaits_sweep(key: &[u8], transaction: &Transaction<'_>) -> Result<bool, Failure> {
+    let (Some(id), Some((prefix, number))) = (database_of_page(key), key.split_last_chunk()) else {
+        return Ok(false);
     };
-    view.scan(
-        Table::Objects,
-        &[UNUSED_SETS],
-        Some(&[UNUSED_SETS + 1]),
-        &mut note_unused_set,
-    )?;
-    Ok(prefixes)
+    let record_key = set_record_key(&id, FIRST_SET);
+    if prefix != page_prefix(&id, FIRST_SET)
+        || transaction
+            .read_before(Table::Objects, &record_key)?
+            .is_none()
+    {
+        return Ok(false);
+    }
+
+    let entry = transaction.read_before(Table::Objects, &entry_key(&id))?;
+    Ok(u32::from_be_bytes(*number) > used_page_count(entry, FIRST_SET)?)
 }
 
 /// Returns the same sum for one user as [`StoredBytes::measure`] does.
 fn bytes_of_user(view: &dyn View, head: &ShardHead, user: &[u8]) -> Result<u64, Failure> {
     let view = UserView::new(view, head, user);
-    let unused_prefixes = unused_page_prefixes(&view)?;
+    let unused_pages = UnusedPages::find(&view)?;
 
     let mut sum = 0;
     let mut outcome = Ok(());
     for table in tables::with_user_data() {
         view.scan(table, &[], None, &mut |key, stored| {
             let is_own = owner_of(table, key, true).as_deref() == Some(user);
-            if is_own && !is_page_of(&unused_prefixes, table, key) {
+            if is_own && !unused_pages.contain(table, key) {
                 match bytes_with_indexes(table, key, stored) {
                     Ok(bytes) => sum += bytes as u64,
                     Err(failure) => outcome = Err(failure),
@@ -144,11 +186,12 @@ impl StoredBytes {
     pub fn measure(&self, shard: &Shard) -> Result<(), Failure> {
         let pinned = shard.state().pin();
         let mut sums = Sums::new();
-        let snapshot = pinned.snapshot();
         let cipher = shard.state().cipher();
+        let view = SnapshotView(pinned.snapshot(), cipher);
         let sealer = cipher.and_then(|cipher| cipher.sealer());
 
-        let unused_prefixes = unused_page_prefixes(&SealedView(&snapshot))?;
+        let unused_pages = UnusedPages::find(&view)?;
+        let SnapshotView(snapshot, _) = &view;
 
         // An interrupted erasure leaves entries behind. They must not count for a new user with the
         // same name, who can neither see nor delete them.
@@ -163,7 +206,7 @@ impl StoredBytes {
         for table in tables::with_user_data() {
             let mut count_entry = |key: &[u8], stored: &[u8]| {
                 if let Some(user) = owner_of(table, key, true)
-                    && !is_page_of(&unused_prefixes, table, key)
+                    && !unused_pages.contain(table, key)
                     && !is_erased(&user, table, key, stored)
                 {
                     add(&mut sums, &user, (key.len() + plain_bytes(stored)) as i64);
@@ -404,7 +447,10 @@ fn changes(
                 _ => continue,
             };
 
-            let before = transaction.read_before(table, key)?;
+            let mut before = transaction.read_before(table, key)?;
+            if table == Table::Objects && before.is_some() && awaits_sweep(key, transaction)? {
+                before = None;
+            }
             let mut growth = growth_by_write(table, key, before.as_ref(), stored)?;
             if table == Table::Objects
                 && stored.is_none()
@@ -413,6 +459,9 @@ fn changes(
                 growth -= retired_bytes(key, removed, transaction)?;
             }
 
+            let requests_deletion = stored.is_some()
+                && timer_keys::is_timer_entry(table, key)
+                && *key == deletion_request_key(&user);
             let stored_elsewhere = transaction.remote_stored_bytes(table, key, &user);
             let unchanged = Change {
                 limit: quota.stored_bytes,
@@ -421,6 +470,10 @@ fn changes(
             };
             let change = changes.entry(user.into_owned()).or_insert(unchanged);
             change.growth += growth;
+            // A quota must not keep its user from being deleted.
+            if requests_deletion {
+                change.limit = u64::MAX;
+            }
         }
     }
     Ok(changes)
