@@ -23,7 +23,7 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::merge::Direction;
 use cirrus_proto::routing::routing_key;
-use cirrus_proto::v1::{DeleteUserResponse, SlotRange};
+use cirrus_proto::v1::{DeleteUserResponse, ImportTimersRequest, SlotRange, TimerState};
 use cirrus_proto::{Failure, Reason};
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -412,4 +412,64 @@ fn lists_and_deletions_wait_for_the_backfill() {
     assert_eq!(list.unwrap_err().reason, Reason::NotReady);
     let deletion = delete_step(&mut shard, &bytes("a"));
     assert_eq!(deletion.unwrap_err().reason, Reason::NotReady);
+}
+
+fn request_deletion(shard: &mut MemoryShard, user: &str) {
+    let request = |transaction: &mut Transaction<'_>| {
+        users::request_deletion(bytes(user), Vec::new(), transaction)
+    };
+    shard.try_run(request).unwrap();
+}
+
+#[test]
+fn a_restore_brings_back_all_timers_but_a_requested_deletion() {
+    for changes in [vec![], vec![Change::Timer(bytes("a"))]] {
+        let mut shard = shard_at_level(KEYS_AND_CALLS, changes);
+        let before = timers::restore::entries_of(&shard.view, b"a");
+        request_deletion(&mut shard, "a");
+
+        assert_ne!(timers::restore::entries_of(&shard.view, b"a"), before);
+        assert_eq!(
+            timers::restore::restorable_entries(&shard.view, b"a").unwrap(),
+            before
+        );
+    }
+}
+
+#[test]
+fn no_procedure_can_stop_a_deletion() {
+    let mut shard = shard_at_level(KEYS_AND_CALLS, []);
+    request_deletion(&mut shard, "a");
+
+    let name = bytes("$cirrus.delete_user");
+    let mut transaction = shard.begin();
+    let replaced = timers::set(&mut transaction, name.clone(), 1, handler_call(bytes("a")));
+    assert_eq!(replaced.unwrap_err().reason, Reason::InvalidField);
+    let cancelled = timers::cancel(&mut transaction, &bytes("a"), name);
+    assert_eq!(cancelled.unwrap_err().reason, Reason::InvalidField);
+}
+
+#[test]
+fn an_imported_deletion_waits_for_an_operator() {
+    let mut source = shard_at_level(KEYS_AND_CALLS, []);
+    request_deletion(&mut source, "a");
+    let key = users::deletion_request_key(b"a");
+    let request_in = |shard: &MemoryShard| {
+        let record = &shard.view.table(Table::Objects)[&key];
+        timers::restore::timer_in(&key, record)
+            .unwrap()
+            .unwrap()
+            .listed()
+    };
+
+    let import = ImportTimersRequest {
+        timers: vec![request_in(&source)],
+        ..Default::default()
+    };
+    let mut target = shard_at_level(KEYS_AND_CALLS, []);
+    target
+        .try_run(|transaction| timers::import(transaction, &import))
+        .unwrap();
+    assert_eq!(request_in(&target).state(), TimerState::Paused);
+    assert_eq!(request_in(&target).due_at_ms, 0);
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use cirrus_kv::tables::timer_keys::id_of_record;
-use cirrus_kv::timers::restore::{Difference, Entries, entries_of, timer_in};
+use cirrus_kv::timers::restore::{Difference, Entries, entries_of, restorable_entries, timer_in};
 use cirrus_kv::timers::{Timer, pause};
 use cirrus_kv::{MemoryView, effect};
 use cirrus_proto::Failure;
@@ -44,14 +44,18 @@ fn describe(timer: Timer) -> TimerDifference {
 
 impl DesiredTimers {
     /// Returns those that a user has in its own past.
-    pub(super) fn own(user: &Bytes, source: &MemoryView, repeated_keys: BTreeSet<Bytes>) -> Self {
-        DesiredTimers {
+    pub(super) fn own(
+        user: &Bytes,
+        source: &MemoryView,
+        repeated_keys: BTreeSet<Bytes>,
+    ) -> Result<Self, Failure> {
+        Ok(DesiredTimers {
             user: user.clone(),
-            entries: entries_of(source, user),
+            entries: restorable_entries(source, user)?,
             repeated_keys,
             paused_keys: BTreeSet::new(),
             uncopied_count: 0,
-        }
+        })
     }
 
     /// Returns those of a copy, which has none: the original pays what they owe.

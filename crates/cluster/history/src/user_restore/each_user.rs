@@ -212,7 +212,7 @@ impl Job<'_> {
             DesiredTimers::of_copy(name, data, &user.user)
         } else {
             let repeated_keys = repeated_runs.get(name).cloned().unwrap_or_default();
-            let mut own = DesiredTimers::own(name, data, repeated_keys);
+            let mut own = DesiredTimers::own(name, data, repeated_keys)?;
             own.pause_among(&sources.paused_keys)?;
             own
         };

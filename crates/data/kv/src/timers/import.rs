@@ -16,6 +16,7 @@ use super::record::{Timer, is_set_aside, shortened};
 use super::room::Claimant;
 use super::{ATTEMPTS_MAX, NAME_BYTES_MAX, PAGE_SIZE_MAX, enqueue, import_marks, is_valid_id};
 use crate::tables::timer_keys::{NOT_DUE, import_mark_key, record_key};
+use crate::users::is_deletion_request;
 use crate::{Transaction, check_key};
 
 const MARK_BYTES: usize = 16;
@@ -118,7 +119,12 @@ pub fn import(
 
     let mut stored_count = 0;
     for listed in &request.timers {
-        let timer = new_record(listed, transaction.now_ms());
+        let mut timer = new_record(listed, transaction.now_ms());
+        // The user may have data here whose deletion nobody has requested, so an operator decides.
+        if is_deletion_request(&timer) {
+            timer.stored.set_state(TimerState::Paused);
+            timer.stored.due_at_ms = NOT_DUE;
+        }
         check_key(&timer.id.user, transaction.limits())?;
         check_key(&timer.stored.key, transaction.limits())?;
 

@@ -9,14 +9,16 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use cirrus_proto::internal::v1::{Effect, RestoredTimers, Table};
+use cirrus_proto::internal::v1::{Effect, RestoredTimers, StoredTimerUsage, Table};
 use cirrus_proto::{Failure, Reason};
+use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
 use super::import_marks;
 use super::record::{Timer, decode};
 use crate::tables::database_keys::past;
 use crate::tables::timer_keys::{id_of_record, usage_key, user_prefix};
+use crate::users::deletion_request_key;
 use crate::{MemoryView, Transaction, effect};
 
 /// Up to this size, all entries are sent, whether they differ or not. Clients may then keep
@@ -34,6 +36,29 @@ pub fn entries_of(view: &MemoryView, user: &[u8]) -> Entries {
     pairs
         .map(|(key, stored)| (key.clone(), stored.clone()))
         .collect()
+}
+
+/// Returns the entries that a user gets back from its past. A requested deletion is left out, since
+/// it would undo the restore at once.
+///
+/// # Errors
+/// INTERNAL if a record is unreadable.
+pub fn restorable_entries(past: &MemoryView, user: &[u8]) -> Result<Entries, Failure> {
+    let mut entries = entries_of(past, user);
+    let request_key = deletion_request_key(user);
+    let Some(record) = entries.remove(&request_key) else {
+        return Ok(entries);
+    };
+    let request_bytes = timer_in(&request_key, &record)?.map_or(0, |request| request.bytes());
+
+    let stored_usage = entries.remove(&usage_key(user));
+    let mut usage: StoredTimerUsage = decode(stored_usage.unwrap_or_default())?;
+    usage.count = usage.count.saturating_sub(1);
+    usage.bytes = usage.bytes.saturating_sub(request_bytes);
+    if usage.count > 0 {
+        entries.insert(usage_key(user), usage.encode_to_vec().into());
+    }
+    Ok(entries)
 }
 
 /// Returns the timer or the message that an entry stores; `None` for other entries.
