@@ -611,7 +611,9 @@ async fn no_method_takes_sql_from_a_role_that_denies_it() {
             Request::Grpc(message) => String::from_utf8_lossy(&message).into_owned(),
             Request::Http(target, body) => target + &body,
         };
-        let is_denied = sent.contains("SELECT") || is_in("Sql/Import,Sql/Remove", method);
+        let changes_tables = is_in("Sql/Import,Sql/Remove,KeyValue/DeleteUser", method)
+            || method.starts_with("DELETE /v1/users/");
+        let is_denied = sent.contains("SELECT") || changes_tables;
         assert_eq!(
             node.refusal(method, Some(&token), "ada").await,
             is_denied.then_some("PERMISSION_DENIED"),

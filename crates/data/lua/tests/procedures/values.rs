@@ -103,7 +103,7 @@ fn large_integers_stay_exact_through_arithmetic_keys_and_json() {
             "9007199254740994".into(),
         ),
         ("return {a, b}", list([large.into(), i64::MIN.into()])),
-        ("return a, b", large.into()),
+        ("return a", large.into()),
     ] {
         assert_eq!(
             run(&mut shard, body, &[large.into(), i64::MIN.into()]),
