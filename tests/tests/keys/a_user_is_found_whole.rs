@@ -189,6 +189,10 @@ async fn an_upgrade_and_the_restore_of_a_cluster_index_the_old_keys() -> TestRes
     cluster.start_all().await?;
     let cirrus = cluster.command_line();
     cirrus.succeeds(&["put", "orders/{ada}", "3"]).await?;
+    let create = "CREATE TABLE notes (text)";
+    cirrus
+        .json(&["sql", "exec", "bob/notes", create, "--dbfile", "7"])
+        .await?;
     assert_eq!(
         cirrus.reason(&["delete-user", "ada", "--yes"]).await?,
         "CHANGE_REFUSED"
@@ -200,11 +204,12 @@ async fn an_upgrade_and_the_restore_of_a_cluster_index_the_old_keys() -> TestRes
         Ok(client.list_users().try_collect().await?)
     })
     .await?;
-    assert_eq!(users, ["ada"]);
+    assert_eq!(users, ["ada", "bob"]);
 
     let url = cluster.begin_archive().await?;
     let (restored, client) = TestCluster::with_shape(1, 2).await?;
     restored.command_line().json(&["restore", &url]).await?;
     assert_eq!(client.delete_user("ada").await?.keys, 1);
+    assert_eq!(client.delete_user("bob").await?.databases, 1);
     Ok(())
 }

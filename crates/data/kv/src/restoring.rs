@@ -89,9 +89,7 @@ pub fn remove_erased(
     transaction: &mut Transaction<'_>,
 ) -> Result<bool, Failure> {
     split::forget_position_at(key, transaction)?;
-    if table == Table::Data
-        && let Some(index_key) = tables::tag_keys::index_key(key)
-    {
+    if let Some(index_key) = tables::tag_keys::index_key_in(table, key) {
         split::forget_position_at(&index_key, transaction)?;
     }
 

@@ -4,6 +4,7 @@
 
 mod shard;
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
@@ -15,7 +16,9 @@ use cirrus_kv::tables::database_keys::{
 use cirrus_kv::tables::{DatabaseId, owner_of, tag_keys, timer_keys};
 use cirrus_kv::timers::{self, HandlerCall};
 use cirrus_kv::users::{self, UserView, tag_index};
-use cirrus_kv::{KeyRange, MemoryShard, Transaction, View, effect, evaluate, restoring, split};
+use cirrus_kv::{
+    KeyRange, MemoryShard, Transaction, View, ViewError, Visit, effect, evaluate, restoring, split,
+};
 use cirrus_proto::feature_level::{ClusterLevel, KEYS_AND_CALLS};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
@@ -155,7 +158,7 @@ fn run(shard: &mut MemoryShard, kind: Kind) {
 
 fn shard_at_level(level: u32, changes: impl IntoIterator<Item = Change>) -> MemoryShard {
     let mut shard = MemoryShard::default();
-    tag_index::begin_if_empty(&mut shard.head, || ClusterLevel::Known(level));
+    tag_index::begin_if_empty(&mut shard.head, &shard.view, || ClusterLevel::Known(level));
     apply(&mut shard, changes);
     shard
 }
@@ -172,9 +175,13 @@ fn index_entries(shard: &MemoryShard) -> BTreeSet<Bytes> {
 }
 
 fn check_index(shard: &MemoryShard) {
-    let keys = keys(shard, Table::Data);
-    let expected = keys.iter().filter_map(|key| tag_keys::index_key(key));
-    assert_eq!(index_entries(shard), expected.collect());
+    let mut expected = BTreeSet::new();
+    for table in [Table::Data, Table::Objects] {
+        for key in keys(shard, table) {
+            expected.extend(tag_keys::index_key_in(table, &key));
+        }
+    }
+    assert_eq!(index_entries(shard), expected);
 }
 
 fn visited(view: &dyn View, direction: Direction, table: Table, range: &KeyRange) -> Vec<Bytes> {
@@ -218,6 +225,8 @@ proptest! {
         check_scans(&shard, &user, Table::Data, &KeyRange { start, end });
         for start in keys(&shard, Table::Objects) {
             check_scans(&shard, &user, Table::Objects, &KeyRange::between(&start, None));
+            let end = tag_keys::indexed_databases().end;
+            check_scans(&shard, &user, Table::Objects, &KeyRange { start, end });
         }
     }
 
@@ -231,11 +240,17 @@ proptest! {
         prop_assert!(index_entries(&shard).is_empty(), "version 0.3 would misread them");
 
         run(&mut shard, Kind::BackfillTagIndex(BackfillTagIndex::default()));
-        let keys = keys(&shard, Table::Data);
+        let steps = [Table::Data, Table::Objects].map(|table| BackfillTagIndex {
+            table: table.into(),
+            keys: keys(&shard, table),
+            is_last: table == Table::Objects,
+        });
         apply(&mut shard, during);
         check_scans(&shard, &user, Table::Data, &KeyRange::default());
 
-        run(&mut shard, Kind::BackfillTagIndex(BackfillTagIndex { keys, is_last: true }));
+        for step in steps {
+            run(&mut shard, Kind::BackfillTagIndex(step));
+        }
         prop_assert!(shard.head.has_tag_index());
         check_index(&shard);
     }
@@ -414,9 +429,67 @@ fn lists_and_deletions_wait_for_the_backfill() {
     assert_eq!(deletion.unwrap_err().reason, Reason::NotReady);
 }
 
+#[test]
+fn a_shard_with_only_databases_needs_the_backfill() {
+    let database = Change::Database(DatabaseId::new(7, "a", "notes"));
+    let mut shard = shard_at_level(KEYS_AND_CALLS - 1, [database]);
+    tag_index::begin_if_empty(&mut shard.head, &shard.view, || {
+        ClusterLevel::Known(KEYS_AND_CALLS)
+    });
+    assert!(!tag_index::is_complete(&shard.view, &shard.head).unwrap());
+}
+
+struct CountingView<'v> {
+    view: &'v dyn View,
+    seeks: Cell<usize>,
+}
+
+impl View for CountingView<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        self.seeks.set(self.seeks.get() + 1);
+        self.view.get(table, key)
+    }
+
+    fn scan_in(
+        &self,
+        direction: Direction,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<(), ViewError> {
+        self.seeks.set(self.seeks.get() + 1);
+        self.view.scan_in(direction, table, start, end, visit)
+    }
+}
+
+#[test]
+fn another_users_dbfiles_add_no_work_to_a_list_or_a_deletion() {
+    let seeks_among = |dbfile_count: u32| {
+        let databases = (0..dbfile_count).map(|dbfile| DatabaseId::new(dbfile, "b", "notes"));
+        let mut shard = shard_at_level(KEYS_AND_CALLS, databases.map(Change::Database));
+        shard.view.apply(&[shard.head.effect()]);
+        let view = CountingView {
+            view: &shard.view,
+            seeks: Cell::new(0),
+        };
+
+        users::list(&view, &ShardUsers::default()).unwrap();
+        let mut transaction = Transaction::new(&view, shard.head, &Default::default());
+        users::delete_step(&bytes("a"), &mut transaction).unwrap();
+        view.seeks.get()
+    };
+    assert_eq!(seeks_among(100), seeks_among(2));
+}
+
 fn request_deletion(shard: &mut MemoryShard, user: &str) {
     let request = |transaction: &mut Transaction<'_>| {
-        users::request_deletion(bytes(user), Vec::new(), transaction)
+        users::request_deletion(
+            bytes(user),
+            "accounts@1.close".to_owned(),
+            Vec::new(),
+            transaction,
+        )
     };
     shard.try_run(request).unwrap();
 }

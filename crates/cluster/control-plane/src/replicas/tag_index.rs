@@ -8,8 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_kv::KeyRange;
 use cirrus_kv::revisions::head_for_leader;
 use cirrus_kv::tables::tag_keys;
+use cirrus_kv::users::tag_index;
 use cirrus_platform::tasks::{Cadence, Next, Task, log_failure, throttle};
 use cirrus_platform::threads;
 use cirrus_proto::feature_level::KEYS_AND_CALLS;
@@ -50,11 +52,9 @@ impl Task for TagIndexBackfill {
 
         let mut shards = self.replication.shards();
         shards.retain(|shard_id, shard| *shard_id != CATALOG_SHARD && shard.leads());
-        // A shard whose head is unreadable is kept, so that its backfill reports the failure.
+        // A shard whose state is unreadable is kept, so that its backfill reports the failure.
         let checking = threads::spawn_blocking(move || {
-            shards.retain(|_, shard| {
-                !head_for_leader(&shard.view()).is_ok_and(|head| head.has_tag_index())
-            });
+            shards.retain(|_, shard| !is_indexed(shard).unwrap_or(false));
             shards
         });
         let due_shards = checking.await.map_err(Failure::internal)?;
@@ -69,40 +69,58 @@ impl Task for TagIndexBackfill {
     }
 }
 
+fn is_indexed(shard: &Shard) -> Result<bool, Failure> {
+    let view = shard.view();
+    Ok(tag_index::is_complete(&view, &head_for_leader(&view)?)?)
+}
+
 async fn backfill(shard: &Arc<Shard>) -> Result<(), Failure> {
     // From here on, writes maintain the index. So the pages need not show one moment.
     propose(shard, BackfillTagIndex::default()).await?;
 
-    let mut next_key = Some(Bytes::new());
-    while let Some(start) = next_key {
-        let began = Instant::now();
-        next_key = index_page(shard, start).await?;
-        throttle(began, PAUSE_MAX).await;
-    }
+    index_range(shard, Table::Data, KeyRange::default()).await?;
+    index_range(shard, Table::Objects, tag_keys::indexed_databases()).await?;
 
     let last = BackfillTagIndex {
-        keys: Vec::new(),
         is_last: true,
+        ..BackfillTagIndex::default()
     };
     propose(shard, last).await
 }
 
+async fn index_range(shard: &Arc<Shard>, table: Table, range: KeyRange) -> Result<(), Failure> {
+    let mut next_key = Some(range.start.clone());
+    while let Some(start) = next_key
+        && range.end().is_none_or(|end| &start[..] < end)
+    {
+        let began = Instant::now();
+        next_key = index_page(shard, table, start).await?;
+        throttle(began, PAUSE_MAX).await;
+    }
+    Ok(())
+}
+
 /// Indexes one page of keys, and returns where the next page begins.
-async fn index_page(shard: &Arc<Shard>, start: Bytes) -> Result<Option<Bytes>, Failure> {
+async fn index_page(
+    shard: &Arc<Shard>,
+    table: Table,
+    start: Bytes,
+) -> Result<Option<Bytes>, Failure> {
     shard.read_barrier(Instant::now() + REQUEST_TIMEOUT).await?;
     let request = ReadState {
-        table: Table::Data.into(),
+        table: table.into(),
         start,
         ..ReadState::default()
     };
     let (mut page, _) = read_page(shard.clone(), request).await?;
     page.pairs
-        .retain(|pair| tag_keys::index_key(&pair.key).is_some());
+        .retain(|pair| tag_keys::index_key_in(table, &pair.key).is_some());
 
     for pairs in page.pairs.chunks(COMMAND_KEYS) {
         let step = BackfillTagIndex {
             keys: pairs.iter().map(|pair| pair.key.clone()).collect(),
             is_last: false,
+            table: table.into(),
         };
         propose(shard, step).await?;
     }

@@ -282,9 +282,9 @@ impl<'v> Transaction<'v> {
         self.isolation
     }
 
-    fn is_remote(&self, key: &[u8]) -> bool {
+    fn is_remote(&self, table: Table, key: &[u8]) -> bool {
         self.isolation
-            .is_some_and(|isolation| isolation.is_remote(Table::Data, key))
+            .is_some_and(|isolation| isolation.is_remote(table, key))
     }
 
     /// Makes all further writes fail with `READ_ONLY`, or allows writes again.
@@ -509,7 +509,7 @@ impl<'v> Transaction<'v> {
 
         // The shard that owns a remote key cleans up after its stored value by itself. It cannot do
         // so for a value that this transaction has written earlier, and now replaces.
-        !self.is_remote(key) || self.writes.get(Table::Data, key).is_some()
+        !self.is_remote(Table::Data, key) || self.writes.get(Table::Data, key).is_some()
     }
 
     /// Removes a key. Returns its value, or `None` if it was missing or expired.
@@ -706,7 +706,7 @@ impl<'v> Transaction<'v> {
         self.head.revision = version;
         self.move_dependent_entries(&key, replaced, expires_at_ms, page_set);
         if replaced.is_none() {
-            self.write_tag_entry(&key, Some(Bytes::new()));
+            self.write_tag_entry(Table::Data, &key, Some(Bytes::new()));
         }
         Ok(version)
     }
@@ -716,7 +716,7 @@ impl<'v> Transaction<'v> {
         self.note_change(&key)?;
         self.remove(Table::Data, key.clone())?;
         self.move_dependent_entries(&key, Some(stored), 0, 0);
-        self.write_tag_entry(&key, None);
+        self.write_tag_entry(Table::Data, &key, None);
         Ok(())
     }
 
@@ -739,10 +739,7 @@ impl<'v> Transaction<'v> {
             self.note_due_time(due_at_ms);
         }
 
-        if table == Table::Data {
-            let entry = value.is_some().then(Bytes::new);
-            self.write_tag_entry(&key, entry);
-        }
+        self.write_tag_entry(table, &key, value.is_some().then(Bytes::new));
 
         let written = self.writes.write(table, key, value, usize::MAX);
         debug_assert!(
@@ -754,13 +751,18 @@ impl<'v> Transaction<'v> {
     /// Stores or removes a key's entry in the tag index, if the key needs one. Another shard keeps
     /// its own index.
     #[inline]
-    pub(crate) fn write_tag_entry(&mut self, key: &[u8], entry: Option<Bytes>) {
-        if self.head.tag_index != TagIndexState::Unspecified
-            && let Some(index_key) = tag_keys::index_key(key)
-            && !self.is_remote(key)
-        {
+    pub(crate) fn write_tag_entry(&mut self, table: Table, key: &[u8], entry: Option<Bytes>) {
+        if let Some(index_key) = self.tag_index_key(table, key) {
             self.write_unlimited(Table::Objects, index_key, entry);
         }
+    }
+
+    #[inline]
+    fn tag_index_key(&self, table: Table, key: &[u8]) -> Option<Bytes> {
+        if self.head.tag_index == TagIndexState::Unspecified {
+            return None;
+        }
+        tag_keys::index_key_in(table, key).filter(|_| !self.is_remote(table, key))
     }
 
     /// Lowers the head's time of the next timer for a new entry of the due index, or notes a new
@@ -856,7 +858,7 @@ impl<'v> Transaction<'v> {
     /// no entry. Does not check the write-set limit, so that it cannot fail after that write.
     fn move_expiry(&mut self, key: &Bytes, from_ms: u64, to_ms: u64) {
         // Another shard keeps its own index.
-        if from_ms == to_ms || self.is_remote(key) {
+        if from_ms == to_ms || self.is_remote(Table::Data, key) {
             return;
         }
 
@@ -891,15 +893,22 @@ impl<'v> Transaction<'v> {
             isolation.check_write(table, &key)?;
         }
 
+        // Values are indexed by the callers, which know whether a key is new.
+        let index_key = match table {
+            Table::Objects => self.tag_index_key(table, &key),
+            _ => None,
+        };
+        let is_stored = value.is_some();
+
         let limit_bytes = self.limits.write_set_bytes;
-        match self.writes.write(table, key, value, limit_bytes) {
-            Ok(()) => Ok(()),
-            Err(TooLarge { bytes }) => Err(Failure::too_large(
-                Reason::WriteSetTooLarge,
-                "write set",
-                bytes,
-                limit_bytes,
-            )),
+        let written = self.writes.write(table, key, value, limit_bytes);
+        written.map_err(|TooLarge { bytes }| {
+            Failure::too_large(Reason::WriteSetTooLarge, "write set", bytes, limit_bytes)
+        })?;
+
+        if let Some(index_key) = index_key {
+            self.write_unlimited(Table::Objects, index_key, is_stored.then(Bytes::new));
         }
+        Ok(())
     }
 }

@@ -124,6 +124,13 @@ pub fn database_of_entry(key: &[u8]) -> Option<DatabaseId> {
     after_name.is_empty().then_some(id)
 }
 
+/// Like [`database_of_entry`], but reads only the dbfile.
+#[inline]
+pub(super) fn dbfile_of_entry(key: &[u8]) -> Option<u32> {
+    let dbfile = key.strip_prefix(&[ENTRIES])?.first_chunk()?;
+    Some(u32::from_be_bytes(*dbfile))
+}
+
 /// Returns the database whose page has this key; `None` if this is not the key of a page.
 pub fn database_of_page(key: &[u8]) -> Option<DatabaseId> {
     let (&kind, after_kind) = key.split_first()?;

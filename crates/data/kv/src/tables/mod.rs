@@ -262,9 +262,7 @@ pub fn user_of_entry(table: Table, key: &[u8], with_pages: bool) -> Option<Cow<'
 pub fn slot_of(table: Table, key: &[u8]) -> Option<SlotRange> {
     match user_data(table)? {
         UserData::Keys => Some(SlotRange::of_key(key)),
-        UserData::Databases if tag_keys::is_tag_entry(table, key) => {
-            tag_keys::indexed_key(key).map(SlotRange::of_key)
-        }
+        UserData::Databases if tag_keys::is_tag_entry(table, key) => tag_keys::slot_of_entry(key),
         UserData::Databases if timer_keys::is_timer_entry(table, key) => {
             timer_keys::user_of_key(key).map(|user| SlotRange::of_key(&user))
         }

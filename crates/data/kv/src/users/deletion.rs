@@ -202,7 +202,7 @@ pub fn delete_step(
     user: &Bytes,
     transaction: &mut Transaction<'_>,
 ) -> Result<DeleteUserResponse, Failure> {
-    tag_index::require(transaction.head())?;
+    tag_index::require(transaction.base_view(), transaction.head())?;
     let view = UserView::new(transaction.base_view(), transaction.head(), user);
 
     // Timers go first, since their handlers could write new data.

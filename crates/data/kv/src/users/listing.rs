@@ -1,7 +1,7 @@
 //! Lists users in byte order.
 //!
 //! Nothing stores a list. A page merges the names in the keys that begin with a hash tag, in the
-//! tag index, in the timers and in each dbfile. A name costs one seek, whatever its user's size.
+//! tag index, in the timers and in dbfile 0. A name costs one seek, whatever its user's size.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -13,9 +13,7 @@ use cirrus_proto::routing::key_of_user;
 use cirrus_proto::v1::{ListUsersResponse, SlotRange};
 
 use super::tag_index;
-use crate::tables::database_keys::{
-    database_of_entry, entries_prefix, past, push_string, unescape,
-};
+use crate::tables::database_keys::{entries_prefix, past, push_string, unescape};
 use crate::tables::{self, tag_keys, timer_keys};
 use crate::{ShardHead, View};
 
@@ -44,7 +42,7 @@ pub fn page_size(limit: u32) -> Result<usize, Failure> {
 /// # Errors
 /// INVALID_FIELD; NOT_READY while the tag index is incomplete; INTERNAL if the state is unreadable.
 pub fn list(view: &dyn View, query: &ShardUsers) -> Result<ListUsersResponse, Failure> {
-    tag_index::require(&ShardHead::load(view)?)?;
+    tag_index::require(view, &ShardHead::load(view)?)?;
     let mut search = Search {
         view,
         first_name: &query.cursor,
@@ -53,9 +51,10 @@ pub fn list(view: &dyn View, query: &ShardUsers) -> Result<ListUsersResponse, Fa
     };
 
     search.add_leading_tags()?;
-    search.add_owners(&[tag_keys::ENTRIES])?;
+    search.add_owners(&[tag_keys::KEYS])?;
+    search.add_owners(&[tag_keys::DATABASES])?;
     search.add_owners(&[timer_keys::RECORDS])?;
-    search.add_database_owners()?;
+    search.add_owners(&entries_prefix(Some(0), &[]))?;
     Ok(search.page.finish())
 }
 
@@ -172,18 +171,6 @@ impl Search<'_> {
             if self.seek(Table::Data, &tag, &tag)?.is_some() {
                 self.page.add(name, self.slots.has_key(name));
             }
-        }
-        Ok(())
-    }
-
-    fn add_database_owners(&mut self) -> Result<(), Failure> {
-        let all_entries = entries_prefix(None, &[]);
-        let mut start = all_entries.clone();
-        while let Some(key) = self.seek(Table::Objects, &all_entries, &start)? {
-            let id = database_of_entry(&key).ok_or_else(malformed_key)?;
-            let dbfile_prefix = entries_prefix(Some(id.dbfile), &[]);
-            self.add_owners(&dbfile_prefix)?;
-            start = past(&dbfile_prefix);
         }
         Ok(())
     }

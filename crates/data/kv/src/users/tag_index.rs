@@ -1,5 +1,5 @@
 //! The tag index lists each user's keys that have their hash tag after their first byte, such as
-//! `orders/{ada}`. [`crate::tables::tag_keys`] has its layout.
+//! `orders/{ada}`, and its databases outside dbfile 0. [`tag_keys`] has its layout.
 //!
 //! Invariants:
 //! - Each entry names a stored key, which may have expired or been erased. The [`Transaction`] that
@@ -7,24 +7,54 @@
 //! - Once the head calls the index complete, each readable key of that form has an entry.
 //! - A shard has no index before feature level 4, since version 0.3 would not maintain it.
 
+use std::ops::ControlFlow;
+
 use bytes::Bytes;
 use cirrus_proto::feature_level::{ClusterLevel, KEYS_AND_CALLS};
 use cirrus_proto::internal::v1::{BackfillTagIndex, Done, Table, TagIndexState};
 use cirrus_proto::{Failure, Reason};
 
-use crate::{ShardHead, Transaction};
+use crate::tables::tag_keys;
+use crate::{ShardHead, Transaction, View, ViewError};
 
-/// Spares a shard the backfill if it has never had a key.
+/// Spares a shard the backfill if it has nothing to index.
 #[inline]
-pub fn begin_if_empty(head: &mut ShardHead, level: impl FnOnce() -> ClusterLevel) {
-    if head.revision == 0 && level().has_reached(KEYS_AND_CALLS) {
-        head.tag_index = TagIndexState::Complete;
+pub fn begin_if_empty(head: &mut ShardHead, view: &dyn View, level: impl FnOnce() -> ClusterLevel) {
+    let may_be_empty = head.revision == 0 && head.tag_index == TagIndexState::Unspecified;
+    if may_be_empty && level().has_reached(KEYS_AND_CALLS) {
+        head.tag_index = match is_complete(view, head) {
+            Ok(true) => TagIndexState::Complete,
+            // The backfill reads the same entries, and reports the failure.
+            Ok(false) | Err(_) => TagIndexState::Building,
+        };
     }
 }
 
-/// Fails with NOT_READY unless the index lacks no key.
-pub(super) fn require(head: &ShardHead) -> Result<(), Failure> {
-    if head.has_tag_index() {
+/// Whether the index lacks no key and no database.
+///
+/// # Errors
+/// If the state is unreadable.
+pub fn is_complete(view: &dyn View, head: &ShardHead) -> Result<bool, ViewError> {
+    if head.tag_index == TagIndexState::Complete {
+        return Ok(true);
+    }
+    if head.revision > 0 {
+        return Ok(false);
+    }
+
+    // Databases leave no trace in the head.
+    let range = tag_keys::indexed_databases();
+    let mut is_empty = true;
+    view.scan(Table::Objects, &range.start, range.end(), &mut |_, _| {
+        is_empty = false;
+        ControlFlow::Break(())
+    })?;
+    Ok(is_empty)
+}
+
+/// Fails with NOT_READY unless the index is complete.
+pub(super) fn require(view: &dyn View, head: &ShardHead) -> Result<(), Failure> {
+    if is_complete(view, head)? {
         return Ok(());
     }
     let message = "the shard is still indexing its users' keys after the upgrade; retry later";
@@ -42,8 +72,8 @@ pub(crate) fn backfill(
 
     for key in &command.keys {
         // The key may have been deleted since the sender has read it.
-        if transaction.read(Table::Data, key)?.is_some() {
-            transaction.write_tag_entry(key, Some(Bytes::new()));
+        if transaction.read(command.table(), key)?.is_some() {
+            transaction.write_tag_entry(command.table(), key, Some(Bytes::new()));
         }
     }
 

@@ -3,12 +3,12 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use cirrus_proto::internal::v1::Table;
+use cirrus_proto::internal::v1::{Table, TagIndexState};
 use cirrus_proto::merge::Direction;
 use cirrus_proto::routing::key_of_user;
 
 use crate::state::per_table::is_empty_range;
-use crate::tables::database_keys::past;
+use crate::tables::database_keys::{entries_prefix, past, push_string};
 use crate::tables::{next_object_prefix, tag_keys};
 use crate::{KeyRange, ShardHead, View, ViewError, Visit};
 
@@ -25,6 +25,8 @@ pub struct UserView<'v> {
     view: &'v dyn View,
     user: &'v [u8],
     has_tag_index: bool,
+    /// A shard that has never had a key may still lack this part of the tag index.
+    has_database_index: bool,
 }
 
 /// A part of the key space, and how a user's keys are found there.
@@ -37,7 +39,7 @@ struct Segment {
 enum Access {
     /// The segment is the key `ada`.
     Get,
-    /// The segment is the prefix `{ada}`.
+    /// The segment is the prefix `{ada}`, or that of the user's databases in dbfile 0.
     Scan,
     /// The tag index lists the user's keys in the segment.
     Index,
@@ -50,16 +52,23 @@ impl<'v> UserView<'v> {
             view,
             user,
             has_tag_index: head.has_tag_index(),
+            has_database_index: head.tag_index == TagIndexState::Complete,
         }
     }
 
-    fn scan_keys(
+    /// Scans the user's keys, or the entries of its databases.
+    fn scan_segments(
         &self,
         direction: Direction,
+        table: Table,
         wanted: &KeyRange,
         visit: Visit<'_>,
     ) -> Result<(), ViewError> {
-        for segment in direction.arrange(segments_of(self.user).into_iter()) {
+        let segments = match table {
+            Table::Data => segments_of(self.user),
+            _ => database_segments_of(self.user),
+        };
+        for segment in direction.arrange(segments.into_iter()) {
             let range = segment
                 .range
                 .rest(Direction::Ascending, wanted.start.clone())
@@ -69,9 +78,9 @@ impl<'v> UserView<'v> {
             }
 
             let flow = match segment.access {
-                Access::Get => self.visit_key(self.user, visit)?,
-                Access::Scan => self.visit_range(direction, &range, visit)?,
-                Access::Index => self.visit_indexed(direction, &range, visit)?,
+                Access::Get => self.visit_key(table, self.user, visit)?,
+                Access::Scan => self.visit_range(direction, table, &range, visit)?,
+                Access::Index => self.visit_indexed(direction, table, &range, visit)?,
             };
             if flow.is_break() {
                 break;
@@ -80,8 +89,13 @@ impl<'v> UserView<'v> {
         Ok(())
     }
 
-    fn visit_key(&self, key: &[u8], visit: Visit<'_>) -> Result<ControlFlow<()>, ViewError> {
-        match self.view.get(Table::Data, key)? {
+    fn visit_key(
+        &self,
+        table: Table,
+        key: &[u8],
+        visit: Visit<'_>,
+    ) -> Result<ControlFlow<()>, ViewError> {
+        match self.view.get(table, key)? {
             Some(stored) => Ok(visit(key, &stored)),
             None => Ok(ControlFlow::Continue(())),
         }
@@ -90,6 +104,7 @@ impl<'v> UserView<'v> {
     fn visit_range(
         &self,
         direction: Direction,
+        table: Table,
         range: &KeyRange,
         visit: Visit<'_>,
     ) -> Result<ControlFlow<()>, ViewError> {
@@ -98,23 +113,22 @@ impl<'v> UserView<'v> {
             flow = visit(key, stored);
             flow
         };
-        self.view.scan_in(
-            direction,
-            Table::Data,
-            &range.start,
-            range.end(),
-            &mut pass_on,
-        )?;
+        self.view
+            .scan_in(direction, table, &range.start, range.end(), &mut pass_on)?;
         Ok(flow)
     }
 
     fn visit_indexed(
         &self,
         direction: Direction,
+        table: Table,
         range: &KeyRange,
         visit: Visit<'_>,
     ) -> Result<ControlFlow<()>, ViewError> {
-        let prefix = tag_keys::user_prefix(self.user);
+        let prefix = match table {
+            Table::Data => tag_keys::user_prefix(self.user),
+            _ => tag_keys::databases_prefix(self.user),
+        };
         let mut remaining = KeyRange {
             start: [&prefix[..], &range.start].concat().into(),
             end: match range.end() {
@@ -127,7 +141,7 @@ impl<'v> UserView<'v> {
             let batch = self.index_batch(direction, &remaining)?;
             for index_key in &batch {
                 if self
-                    .visit_key(&index_key[prefix.len()..], visit)?
+                    .visit_key(table, &index_key[prefix.len()..], visit)?
                     .is_break()
                 {
                     return Ok(ControlFlow::Break(()));
@@ -204,7 +218,10 @@ impl View for UserView<'_> {
         let may_seek = !self.user.is_empty() && !is_empty_range(start, end);
         match table {
             Table::Data if may_seek && self.has_tag_index => {
-                self.scan_keys(direction, &KeyRange::between(start, end), visit)
+                self.scan_segments(direction, table, &KeyRange::between(start, end), visit)
+            }
+            Table::Objects if may_seek && self.has_database_index && ends_before_pages(end) => {
+                self.scan_segments(direction, table, &KeyRange::between(start, end), visit)
             }
             Table::Objects if may_seek && direction == Direction::Ascending => {
                 self.scan_objects(start, end, visit)
@@ -239,4 +256,25 @@ fn segments_of(user: &[u8]) -> Vec<Segment> {
     let between = segment(&lower.range.end, Some(&upper.range.start), Access::Index);
     let after = segment(&upper.range.end, None, Access::Index);
     vec![before, lower, between, upper, after]
+}
+
+/// Whether a scan of `TABLE_OBJECTS` with this end can only find the entries of databases.
+fn ends_before_pages(end: Option<&[u8]>) -> bool {
+    end.is_some_and(|end| end <= &tag_keys::indexed_databases().end[..])
+}
+
+/// Divides the entries of databases for a user, in ascending order.
+fn database_segments_of(user: &[u8]) -> Vec<Segment> {
+    let mut prefix = entries_prefix(Some(0), &[]);
+    push_string(&mut prefix, user);
+
+    let first_dbfile = Segment {
+        range: KeyRange::between(&prefix, Some(&past(&prefix))),
+        access: Access::Scan,
+    };
+    let other_dbfiles = Segment {
+        range: tag_keys::indexed_databases(),
+        access: Access::Index,
+    };
+    vec![first_dbfile, other_dbfiles]
 }

@@ -246,7 +246,11 @@ impl Batcher {
         // The clock is read only once, so all commands of a batch see the same time.
         leading.head.advance_to(self.clock.now());
         scheduler.set_clock(leading.head.clock_ms);
-        tag_index::begin_if_empty(&mut leading.head, || self.peers.feature_level());
+        tag_index::begin_if_empty(
+            &mut leading.head,
+            &leading.overlay.over(&StateView(&self.state)),
+            || self.peers.feature_level(),
+        );
         let head_before = leading.head;
 
         let started = Instant::now();
