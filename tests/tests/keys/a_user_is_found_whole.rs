@@ -151,6 +151,7 @@ async fn a_deletion_frees_the_users_quota() -> TestResult {
     let cirrus = cluster.command_line();
     let create = "CREATE TABLE notes AS SELECT randomblob(300000)";
     cirrus.json(&["sql", "exec", "ada/old", create]).await?;
+    cirrus.succeeds(&["put", "{ada}.mail", "value"]).await?;
     cirrus
         .succeeds(&["quota", "set", "ada", "--bytes", "100KB"])
         .await?;
@@ -164,8 +165,19 @@ async fn a_deletion_frees_the_users_quota() -> TestResult {
     .await?;
 
     let client = cluster.client(true).await?;
-    let library = "function close(user) kv.delete_user(user) end";
+    let library = "function close(user) kv.delete_user(user) end
+        function smuggle(user) kv.delete_user(user) kv.put(user, 'value') end";
     client.admin().upload_library("accounts", library).await?;
+
+    // Only the ways to get rid of data are exempt.
+    let refusal = client
+        .call("accounts.smuggle", "ada", ())
+        .await
+        .unwrap_err();
+    assert_eq!(refusal.reason(), Some(Reason::StorageQuotaExceeded));
+    cirrus
+        .succeeds(&["expire", "{ada}.mail", "--ttl-ms", "900000"])
+        .await?;
     client.call("accounts.close", "ada", ()).await?;
     eventually("the quota is free", async || {
         Ok(client.put("ada", "value").await?)
@@ -175,6 +187,31 @@ async fn a_deletion_frees_the_users_quota() -> TestResult {
     // The new database pays for its pages, even where it overwrites the deleted database's.
     let again = cirrus.run(&["sql", "exec", "ada/old", create]).await?;
     assert!(again.errors.contains("STORAGE_QUOTA_EXCEEDED"), "{again:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deletions_name_who_asked_for_them() -> TestResult {
+    let cluster = TestCluster::secure(1, 1, "").await?;
+    let cirrus = cluster.command_line();
+    let client = cluster.client(true).await?;
+    let library = "function close(user) kv.delete_user(user) end";
+    client.admin().upload_library("accounts", library).await?;
+    client.put("ada", "value").await?;
+    cluster.begin_archive().await?;
+
+    client.call("accounts.close", "ada", ()).await?;
+    client.delete_user("leaver").await?;
+    eventually("both deletions are recorded", async || {
+        let history = cirrus.succeeds(&["history", "ada"]).await?;
+        ensure!(history.contains("accounts@1.close (timer)"), "{history}");
+
+        let follow = ["audit", "follow", "--since", "1 hour ago", "--until-now"];
+        let audit = cirrus.succeeds(&follow).await?;
+        ensure!(audit.contains("leaver"), "{audit}");
+        Ok(())
+    })
+    .await?;
     Ok(())
 }
 

@@ -401,6 +401,10 @@ impl Rights {
             // The request's `read` or `write` has its own event.
             Action::Sql | Action::Ddl => return Ok(()),
             Action::Read => AuditLevel::Reads,
+            // Only a deletion writes to a whole user.
+            Action::Write if matches!(resource, Resource::AllData(Some(_))) => {
+                AuditLevel::Administration
+            }
             Action::Write | Action::Call => AuditLevel::Writes,
             _ => AuditLevel::Administration,
         };

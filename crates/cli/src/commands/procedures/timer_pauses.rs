@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use cirrus_client::Client;
 use cirrus_client::v1::{Library, PauseTimersRequest, TimerPause};
+use cirrus_kv::users::DELETION_TIMER;
 use serde_json::{Value, json};
 
 use crate::arguments::{Format, Global, TimerArguments};
@@ -165,6 +166,13 @@ async fn warn_if_unknown(client: &Client, procedure: &str) -> Result<(), Command
 /// Describes the library or the function that `procedure` names, if it does not exist.
 fn missing_part(libraries: &[Library], procedure: &str) -> Option<String> {
     let (name, function) = procedure.split_once('.').unwrap_or((procedure, ""));
+    if let Some((built_in_library, handler)) = DELETION_TIMER.split_once('.')
+        && name == built_in_library
+    {
+        let exists = function.is_empty() || function == handler;
+        return (!exists).then(|| format!("function {procedure}"));
+    }
+
     let Some(library) = libraries.iter().find(|library| library.name == name) else {
         return Some(format!("library {name}"));
     };
@@ -231,6 +239,9 @@ mod tests {
             ..Library::default()
         }];
         let cases = [
+            ("$cirrus", None),
+            ("$cirrus.delete_user", None),
+            ("$cirrus.delete", Some("function $cirrus.delete")),
             ("orders", None),
             ("orders.remind", None),
             ("order.remind", Some("library order")),

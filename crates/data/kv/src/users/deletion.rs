@@ -9,8 +9,11 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{StoredDatabase, Table, TagIndexState};
 use cirrus_proto::limits::Limits;
+use cirrus_proto::name::ProcedureName;
 use cirrus_proto::routing::routing_key;
-use cirrus_proto::v1::{Cause, DeleteUserRequest, DeleteUserResponse, LuaValue, TimerId};
+use cirrus_proto::v1::{
+    Cause, DeleteUserRequest, DeleteUserResponse, LuaValue, TimerId, lua_value,
+};
 use cirrus_proto::{Failure, Reason, feature_level};
 use prost::Message as _;
 
@@ -32,7 +35,7 @@ const STEP_BYTES: usize = 1 << 20;
 
 /// The name and the handler of the timer that stands for a requested deletion. No library can have
 /// this name, so no procedure can name this handler.
-pub(crate) const DELETION_TIMER: &str = "$cirrus.delete_user";
+pub const DELETION_TIMER: &str = "$cirrus.delete_user";
 
 impl Description for DeleteUserRequest {
     has_request_id!(DeleteUser);
@@ -74,11 +77,13 @@ fn check_name(user: &[u8], limits: &Limits) -> Result<(), Failure> {
 
 /// Has a user of any shard deleted soon after this transaction, by a timer of that user. The timer
 /// stays due until the last [step](delete_step). `spared_by` is as in [`HandlerCall`].
+/// `requester` is the running procedure, as "library@version.function".
 ///
 /// # Errors
 /// INVALID_FIELD; CHANGE_REFUSED before feature level 4; those of [`timers::set`].
 pub fn request_deletion(
     user: Bytes,
+    requester: String,
     spared_by: Vec<u64>,
     transaction: &mut Transaction<'_>,
 ) -> Result<(), Failure> {
@@ -93,7 +98,7 @@ pub fn request_deletion(
     let call = HandlerCall {
         procedure: DELETION_TIMER.to_owned(),
         key: user,
-        value: LuaValue::default(),
+        value: LuaValue::from(requester),
         spared_by,
     };
     timers::set_built_in(transaction, deletion_timer_id(&call.key), call)
@@ -115,6 +120,29 @@ pub fn deletion_request_key(user: &[u8]) -> Bytes {
 /// Whether a timer's handler is [`delete_step`] instead of a procedure.
 pub fn is_deletion_request(timer: &Timer) -> bool {
     timer.id.name == DELETION_TIMER && timer.stored.procedure == DELETION_TIMER
+}
+
+/// Returns the procedure that has requested a deletion, and its library's version. An imported
+/// request may name none.
+pub fn requester_of(request: &Timer) -> Option<(String, u64)> {
+    let value = LuaValue::decode(request.stored.value.clone()).ok()?;
+    let Some(lua_value::Kind::Bytes(text)) = value.kind else {
+        return None;
+    };
+    let name = ProcedureName::parse(str::from_utf8(&text).ok()?).ok()?;
+    Some((format!("{}.{}", name.library, name.function), name.version?))
+}
+
+/// Whether a key that a transaction has written to `TABLE_OBJECTS` belongs to the request for a
+/// user's deletion: its record, its entry in an index, or the sums of timers that count it.
+pub fn is_part_of_request(user: &[u8], key: &[u8], transaction: &Transaction<'_>) -> bool {
+    if key == timer_keys::usage_key(user) {
+        return transaction.has_written(Table::Objects, &deletion_request_key(user));
+    }
+    timer_keys::id_of_record(key)
+        .or_else(|| timer_keys::id_of_due(key))
+        .or_else(|| timer_keys::id_of_failure(key))
+        .is_some_and(|id| id.name == DELETION_TIMER)
 }
 
 /// An entry that a step deletes, together with the entries that depend on it.

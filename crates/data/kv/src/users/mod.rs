@@ -5,9 +5,9 @@ mod listing;
 pub mod tag_index;
 mod view;
 
-pub(crate) use self::deletion::DELETION_TIMER;
 pub use self::deletion::{
-    delete_step, deletion_request_key, is_deletion_request, request_deletion,
+    DELETION_TIMER, delete_step, deletion_request_key, is_deletion_request, is_part_of_request,
+    request_deletion, requester_of,
 };
 pub use self::listing::{list, merge_pages, page_size};
 pub use self::view::UserView;

@@ -106,7 +106,9 @@ fn delete_user(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> A
         None => Vec::new(),
     };
 
-    users::request_deletion(user, spared_by, access.transaction)?;
+    let call = &access.log;
+    let requester = format!("{}@{}.{}", call.library, call.version, call.function);
+    users::request_deletion(user, requester, spared_by, access.transaction)?;
     one(None)
 }
 

@@ -109,6 +109,9 @@ pub(super) fn run(
     };
 
     let (outcome, procedure) = match handled {
+        Ok(_) if users::is_deletion_request(&timer) => {
+            (TimerOutcome::Done, users::requester_of(&timer))
+        }
         Ok(version) => (TimerOutcome::Done, Some((timer.stored.procedure, version))),
         Err(Stopped::Failed(failure)) => {
             transaction.rollback_to(before);

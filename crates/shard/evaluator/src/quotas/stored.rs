@@ -10,12 +10,13 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use cirrus_auth::Policy;
 use cirrus_encryption::plain_bytes;
-use cirrus_kv::users::{UserView, deletion_request_key};
+use cirrus_kv::users::{UserView, is_part_of_request};
 use cirrus_kv::{Savepoint, ShardHead, Transaction, View, timers};
 use cirrus_proto::cipher::is_sealed;
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{Shard, SnapshotView};
 use parking_lot::{Mutex, MutexGuard};
+use prost::Message as _;
 
 use cirrus_kv::tables::collection_keys::{PageSet, RECORDS};
 use cirrus_kv::tables::database_keys::{
@@ -23,7 +24,7 @@ use cirrus_kv::tables::database_keys::{
     set_record_key,
 };
 use cirrus_kv::tables::{self, owner_of, timer_keys};
-use cirrus_proto::internal::v1::{StoredDatabase, Table};
+use cirrus_proto::internal::v1::{StoredDatabase, StoredValue, Table};
 
 /// Maximum number of users whose sums are kept for one shard. Above it, the smaller half is
 /// dropped.
@@ -299,7 +300,7 @@ impl StoredBytes {
         since: Savepoint,
     ) -> Result<(), Failure> {
         for (user, change) in changes(policy, transaction, since)? {
-            self.check_growth(shard_id, &user, change.growth, change.limit)?;
+            self.check_growth(shard_id, &user, change.checked_growth, change.limit)?;
         }
         Ok(())
     }
@@ -324,7 +325,7 @@ impl StoredBytes {
                 Some(stored) => stored,
                 None => sums.get(&user[..]).copied().unwrap_or(0),
             };
-            check_quota(user, stored, change.growth, change.limit)?;
+            check_quota(user, stored, change.checked_growth, change.limit)?;
         }
 
         for (user, change) in &changes {
@@ -420,6 +421,8 @@ fn check_quota(user: &[u8], stored: u64, growth: i64, limit: u64) -> Result<(), 
 struct Change {
     limit: u64,
     growth: i64,
+    /// The growth without the [exempt](is_exempt) writes.
+    checked_growth: i64,
     /// What the user has stored, if it belongs to another shard.
     stored_elsewhere: Option<u64>,
 }
@@ -459,24 +462,44 @@ fn changes(
                 growth -= retired_bytes(key, removed, transaction)?;
             }
 
-            let requests_deletion = stored.is_some()
-                && timer_keys::is_timer_entry(table, key)
-                && *key == deletion_request_key(&user);
+            let is_exempt = is_exempt(&user, table, key, before, stored, transaction)?;
             let stored_elsewhere = transaction.remote_stored_bytes(table, key, &user);
             let unchanged = Change {
                 limit: quota.stored_bytes,
                 growth: 0,
+                checked_growth: 0,
                 stored_elsewhere,
             };
             let change = changes.entry(user.into_owned()).or_insert(unchanged);
             change.growth += growth;
-            // A quota must not keep its user from being deleted.
-            if requests_deletion {
-                change.limit = u64::MAX;
+            if !is_exempt {
+                change.checked_growth += growth;
             }
         }
     }
     Ok(changes)
+}
+
+/// Whether no quota may refuse a write, since it is a way to get rid of data: it requests its
+/// user's deletion, or only sets a key's TTL. Repeating either takes no more room.
+fn is_exempt(
+    user: &[u8],
+    table: Table,
+    key: &[u8],
+    before: Option<Bytes>,
+    after: Option<&Bytes>,
+    transaction: &Transaction<'_>,
+) -> Result<bool, Failure> {
+    if timer_keys::is_timer_entry(table, key) {
+        return Ok(is_part_of_request(user, key, transaction));
+    }
+    let (Table::Data, Some(before), Some(after)) = (table, before, after) else {
+        return Ok(false);
+    };
+
+    let old = StoredValue::decode(before).map_err(Failure::internal)?;
+    let new = StoredValue::decode(after.clone()).map_err(Failure::internal)?;
+    Ok(new.expires_at_ms != 0 && new.value == old.value && new.collection == old.collection)
 }
 
 /// Returns by how many bytes one write lets its user's data grow.
