@@ -454,7 +454,8 @@ impl Shard {
 
     /// Whether this replica leads the shard, as far as it knows.
     pub fn leads(&self) -> bool {
-        self.leader.borrow().is_here
+        // Once the group has stopped, nothing updates the view any more.
+        self.leader.borrow().is_here && !self.lifecycle.is_stopping()
     }
 
     /// Whether this replica considers itself the leader, even if it cannot reach a quorum.

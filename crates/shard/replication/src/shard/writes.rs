@@ -171,7 +171,8 @@ impl Shard {
 
     /// Puts a command into the mailbox, with the errors of [`Shard::submit`].
     fn enqueue(&self, envelope: Box<Envelope>) -> Result<(), Failure> {
-        if !self.leads() {
+        // If a leader has stopped, its mailbox gives the more exact error.
+        if !self.leader.borrow().is_here {
             return Err(self.elsewhere());
         }
         self.check_space(&envelope.command)?;

@@ -116,5 +116,17 @@ async fn nothing_runs_on_an_older_copy_however_late_it_starts() {
     assert_eq!(failure.reason, Reason::NodeConflict);
     // This shard was still being opened when the node was refused.
     let late = node.replication.run_shard(1, state).await.unwrap();
-    assert!(node.replication.shards().is_empty() && !late.leads());
+    assert!(node.replication.shards().is_empty());
+    assert!(!late.leads());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_that_has_stopped_does_not_lead() {
+    let node = TestNode::lead_alone(Settings::default()).await;
+    let shard = node.shard();
+    until("the replica leads", || shard.leads()).await;
+
+    shard.stop().await;
+
+    assert!(!shard.leads());
 }
