@@ -546,3 +546,20 @@ fn an_imported_deletion_waits_for_an_operator() {
     assert_eq!(request_in(&target).state(), TimerState::Paused);
     assert_eq!(request_in(&target).due_at_ms, 0);
 }
+
+#[test]
+fn index_entries_take_no_room_in_a_write_set() {
+    let bytes_after_put = |key: &'static str| {
+        let view = cirrus_kv::MemoryView::default();
+        let mut head = cirrus_kv::ShardHead::default();
+        tag_index::begin_if_empty(&mut head, &view, || ClusterLevel::Known(KEYS_AND_CALLS));
+        let mut transaction = Transaction::new(&view, head, &Default::default());
+        transaction.put(key.into(), Bytes::new(), 0, 0).unwrap();
+        transaction.write_set_bytes()
+    };
+
+    assert_eq!(
+        bytes_after_put("orders/{ada}"),
+        bytes_after_put("{ada}/orders")
+    );
+}

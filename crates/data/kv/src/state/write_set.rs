@@ -14,6 +14,7 @@ use cirrus_proto::internal::v1::{Effect, Table};
 use cirrus_proto::merge::{Direction, scan_merged};
 
 use crate::state::per_table::{PerTable, is_empty_range, range};
+use crate::tables::tag_keys::is_tag_entry;
 use crate::{View, ViewError, Visit, effect};
 
 /// Maximum number of writes that are searched one by one. For so few writes, a map would cost more
@@ -52,7 +53,13 @@ pub(crate) struct TooLarge {
 }
 
 impl Write {
+    /// Returns how much the write counts towards the set's limit.
     fn bytes(&self) -> usize {
+        // Whether a request fits must not depend on where its keys have their hash tags. The
+        // entries are bounded anyway: each is at most three times as long as the key that it names.
+        if is_tag_entry(self.table, &self.key) {
+            return 0;
+        }
         self.key.len() + value_bytes(&self.value)
     }
 
@@ -76,6 +83,7 @@ impl WriteSet {
     }
 
     /// Returns the total size of all keys and values, including superseded ones, in bytes.
+    /// Entries of the tag index do not count.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
