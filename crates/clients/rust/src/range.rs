@@ -3,6 +3,7 @@
 use std::ops::{Bound, RangeBounds};
 
 use bytes::Bytes;
+use cirrus_proto::merge::Direction;
 use cirrus_proto::v1::ScanRequest;
 
 use crate::entry::owned;
@@ -63,5 +64,5 @@ pub(crate) fn continue_after(request: &mut ScanRequest, key: &[u8]) {
 
 /// Returns the first possible key after this one.
 fn successor(key: &[u8]) -> Bytes {
-    [key, &[0]].concat().into()
+    Direction::Ascending.boundary_after(key)
 }

@@ -363,8 +363,10 @@ impl ShardEvaluator {
     ) -> Result<reply::Kind, Failure> {
         let policy = self.rights.policy();
         let scope: &dyn KeyScope = match command.principal() {
-            Principal::Client(caller) => &CallerScope::new(&self.rights, &policy, caller),
-            Principal::Cluster => &AnyKey,
+            Principal::Client(caller) if policy.is_enforced() => {
+                &CallerScope::new(&self.rights, &policy, caller)
+            }
+            _ => &AnyKey,
         };
 
         let shard_slots = self.shard_slots(transaction.head())?;

@@ -10,13 +10,12 @@ use bytes::Bytes;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::merge::Direction;
-use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{Cause, DeleteRangeRequest, DeleteRangeResponse, RequestId, SlotRange};
 use cirrus_proto::{Failure, Reason, feature_level};
 
 use super::description::{Cost, Description, Properties, Require, Right, Shards, Space};
 use super::scope::Scope;
-use crate::transactions::Reach;
+use crate::transactions::{Reach, only_user};
 use crate::{KeyRange, KeyScope, Transaction, Value, check_bound, common_prefix};
 
 /// A step ends once it has visited this many keys or bytes, so that it never holds up its shard
@@ -100,8 +99,7 @@ fn range_of(request: &DeleteRangeRequest) -> KeyRange {
 
 /// Whether all keys of a range have the same hash tag, and so are in one shard.
 fn has_one_user(range: &KeyRange) -> bool {
-    let prefix = common_prefix(&range.start, &range.end);
-    routing_key(prefix).len() < prefix.len()
+    only_user(&range.start, range.end()).is_some()
 }
 
 /// Where the next step begins.

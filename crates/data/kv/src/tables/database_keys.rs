@@ -75,8 +75,8 @@ pub fn page_key(prefix: &[u8], number: u32) -> Bytes {
     [prefix, &number.to_be_bytes()].concat().into()
 }
 
-/// Returns the first key after all keys that begin with `prefix`, which must contain a byte
-/// below 255.
+/// Returns the first key after all keys that begin with `prefix`. The result is empty if there is
+/// no such key, since the prefix has no byte below 255.
 pub fn past(prefix: &[u8]) -> Vec<u8> {
     // The last byte that can be raised is raised, and those after it are dropped.
     let mut end = prefix.to_vec();

@@ -140,7 +140,7 @@ pub(super) fn find_hash_tag(key: &[u8]) -> Option<Range<usize>> {
 
 /// Returns the user of all keys with `start <= key < end`, if they all begin with the same complete
 /// hash tag.
-pub(super) fn only_user<'k>(start: &'k [u8], end: Option<&[u8]>) -> Option<&'k [u8]> {
+pub(crate) fn only_user<'k>(start: &'k [u8], end: Option<&[u8]>) -> Option<&'k [u8]> {
     let tag = find_hash_tag(start)?;
     let end = end?;
 

@@ -35,6 +35,7 @@ mod settling;
 
 pub use self::clocks::{Clocks, FOLLOWED_GAP_MAX_MS};
 pub use self::contested::Contested;
+pub(crate) use self::footprint::only_user;
 pub use self::footprint::{Footprint, lock_name_of_user};
 pub use self::isolation::{Blocked, Interruption, Isolation};
 pub use self::lock_free::{FetchedData, Stalls, WatchedData};

@@ -24,6 +24,7 @@ use std::ops::{ControlFlow, RangeInclusive};
 use std::time::Instant;
 
 use bytes::Bytes;
+use cirrus_kv::tables::database_keys::past;
 use cirrus_kv::{Transaction, Value as Stored};
 use cirrus_proto::merge::Direction;
 use cirrus_proto::{Failure, Reason};
@@ -492,11 +493,7 @@ pub fn string(lua: &Lua, bytes: &[u8]) -> Result<Value, Raised> {
 
 /// Returns the first key after all keys that begin with `prefix`; `None` if there is none.
 pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
-    // Increment the last byte that can be incremented, and drop those after it.
-    let last = prefix.iter().rposition(|&byte| byte != 0xff)?;
-    let mut end = prefix[..=last].to_vec();
-    end[last] += 1;
-    Some(end)
+    Some(past(prefix)).filter(|end| !end.is_empty())
 }
 
 /// Fails if the CPU time is used up. Rust functions that may run for a long time must call this

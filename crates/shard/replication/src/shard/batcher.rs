@@ -667,7 +667,9 @@ fn needs_isolation(command: &pb::Command, head: &ShardHead) -> bool {
     match command.kind {
         // These use a single key, so only a lock can be in their way.
         // `lock_buckets` is 0 if the shard has no locks.
-        Some(Kind::Put(_) | Kind::Delete(_) | Kind::Increment(_)) => head.lock_buckets != 0,
+        Some(Kind::Put(_) | Kind::Delete(_) | Kind::Increment(_) | Kind::Expire(_)) => {
+            head.lock_buckets != 0
+        }
         _ => describe(command).properties().isolated,
     }
 }
