@@ -1,12 +1,14 @@
 //! Manifests, and the chunks of the bases that they name.
 
 use bytes::Bytes;
+use cirrus_platform::threads;
 use cirrus_proto::internal::v1::{
     Base, Chunk, Effect, LogCursor, Manifest, ShardBackup, StatePage, Table,
 };
 use cirrus_proto::v1::Backup;
 use cirrus_proto::{Failure, Reason};
 
+use crate::blocks::{self, Block, HEADER_BYTES_MAX};
 use crate::listing::Listing;
 use crate::{Archive, Swap};
 
@@ -48,6 +50,17 @@ fn key_beginning(pair: Option<&Effect>) -> Bytes {
     };
     let length = pair.key.len().min(KEY_BYTES_KEPT);
     Bytes::copy_from_slice(&pair.key[..length])
+}
+
+/// Describes a chunk or a block, except for its size.
+pub(crate) fn describe_pairs(id: u64, table: Table, pairs: &[Effect]) -> Chunk {
+    Chunk {
+        id,
+        table: table.into(),
+        first_key: key_beginning(pairs.first()),
+        last_key: key_beginning(pairs.last()),
+        bytes: 0,
+    }
 }
 
 /// Returns the place up to which a backup needs a shard's log.
@@ -198,14 +211,18 @@ impl Archive {
     ) -> Result<Chunk, Failure> {
         // A deposed leader may still be writing. With random names, it cannot replace its
         // successor's files.
-        let chunk = Chunk {
-            id: rand::random(),
-            table: table.into(),
-            first_key: key_beginning(page.pairs.first()),
-            last_key: key_beginning(page.pairs.last()),
-            bytes: 0,
+        let chunk = describe_pairs(rand::random(), table, &page.pairs);
+        let name = chunk_name(base, &chunk);
+
+        // Version 0.3 cannot read blocks. A tag index shows that the cluster has left it for good.
+        let bytes = if base.has_tag_index {
+            let file_name = name.clone();
+            let encoding = threads::spawn_blocking(move || blocks::encode(&file_name, table, page));
+            let file = encoding.await.map_err(Failure::internal)?;
+            self.write_encoded(&name, file).await?
+        } else {
+            self.write(&name, page).await?
         };
-        let bytes = self.write(&chunk_name(base, &chunk), page).await?;
         Ok(Chunk { bytes, ..chunk })
     }
 
@@ -213,6 +230,66 @@ impl Archive {
     pub async fn read_chunk(&self, base: &Base, chunk: &Chunk) -> Result<Vec<Effect>, Failure> {
         let page: StatePage = self.read(&chunk_name(base, chunk)).await?;
         Ok(page.pairs)
+    }
+
+    /// Returns the pairs in the wanted blocks of a chunk, which are described like chunks. Returns
+    /// all pairs if the chunk is tiny, or has no blocks.
+    pub async fn read_blocks(
+        &self,
+        base: &Base,
+        chunk: &Chunk,
+        is_wanted: impl Fn(&Chunk) -> bool,
+    ) -> Result<Vec<Effect>, Failure> {
+        let Some(mut blocks) = self.read_block_index(base, chunk).await? else {
+            return self.read_chunk(base, chunk).await;
+        };
+        blocks.retain(|block| is_wanted(&block.description));
+
+        let name = chunk_name(base, chunk);
+        let ranges = blocks.iter().map(|block| block.range.clone()).collect();
+        let contents = self.fetch_ranges(&name, ranges).await?;
+
+        let archive = self.clone();
+        let decoding = threads::spawn_blocking(move || {
+            let mut pairs = Vec::new();
+            for (block, bytes) in blocks.iter().zip(contents) {
+                let decoded = block.decode(&name, &bytes);
+                pairs.extend(decoded.map_err(|problem| archive.damaged(&name, problem))?);
+            }
+            Ok(pairs)
+        });
+        decoding.await.map_err(Failure::internal)?
+    }
+
+    /// Returns a chunk's blocks; `None` if the chunk is to be read whole.
+    async fn read_block_index(
+        &self,
+        base: &Base,
+        chunk: &Chunk,
+    ) -> Result<Option<Vec<Block>>, Failure> {
+        if !base.has_tag_index || chunk.bytes <= HEADER_BYTES_MAX {
+            return Ok(None);
+        }
+
+        // A store refuses a range beyond the end of a file, which would look like an outage.
+        let name = chunk_name(base, chunk);
+        let file_bytes = self.size_of(&name).await?;
+        if file_bytes != chunk.bytes {
+            let problem = format!(
+                "is damaged: it has {file_bytes} bytes instead of {}",
+                chunk.bytes
+            );
+            return Err(self.damaged(&name, problem));
+        }
+
+        let header_range = 0..HEADER_BYTES_MAX;
+        let header = self.fetch_ranges(&name, vec![header_range]).await?.concat();
+        if !blocks::has_blocks(&header) {
+            return Ok(None);
+        }
+        blocks::decode_index(&name, &header, file_bytes)
+            .map(Some)
+            .map_err(|problem| self.damaged(&name, problem))
     }
 
     /// Whether a chunk may have keys with this prefix.

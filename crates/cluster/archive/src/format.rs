@@ -4,12 +4,14 @@
 //! "CIRRUS" │ version │ the message's size, 4 bytes │ the message, compressed with LZ4 │ CRC-32C of the file's name and all before, 4 bytes
 //! ```
 //! Numbers are little-endian. Since the checksum includes the name, a file that was copied to the
-//! wrong place is damaged, too.
+//! wrong place is damaged, too. This is version 1; a file of version 2 has [`blocks`].
 
 use bytes::Bytes;
 use prost::Message;
 
-const MAGIC: &[u8; 6] = b"CIRRUS";
+use crate::blocks;
+
+pub(crate) const MAGIC: &[u8; 6] = b"CIRRUS";
 const VERSION: u8 = 1;
 /// Maximum size of a file, and of its message. No log entry is half as large.
 pub(crate) const FILE_BYTES_MAX: usize = 128 << 20;
@@ -20,26 +22,44 @@ fn checksum(name: &str, bytes: &[u8]) -> [u8; 4] {
 
 pub(crate) fn encode(name: &str, message: &impl Message) -> Bytes {
     let sized_and_compressed = lz4_flex::compress_prepend_size(&message.encode_to_vec());
-    let mut file = [&MAGIC[..], &[VERSION], &sized_and_compressed].concat();
-    let checksum = checksum(name, &file);
-    file.extend(checksum);
-    file.into()
+    let body = [&MAGIC[..], &[VERSION], &sized_and_compressed].concat();
+    with_checksum(name, body)
+}
+
+pub(crate) fn with_checksum(name: &str, mut body: Vec<u8>) -> Bytes {
+    let checksum = checksum(name, &body);
+    body.extend(checksum);
+    body.into()
+}
+
+/// Returns a file without its checksum, if that matches.
+pub(crate) fn checked_body<'f>(name: &str, file: &'f [u8]) -> Result<&'f [u8], String> {
+    match file.split_last_chunk::<4>() {
+        Some((body, stored_checksum)) if checksum(name, body) == *stored_checksum => Ok(body),
+        _ => Err("is damaged: its checksum does not match".to_owned()),
+    }
 }
 
 /// Returns the message, or what is wrong with the file.
 pub(crate) fn decode<M: Message + Default>(name: &str, file: &[u8]) -> Result<M, String> {
-    let body = match file.split_last_chunk::<4>() {
-        Some((body, stored_checksum)) if checksum(name, body) == *stored_checksum => body,
-        _ => return Err("is damaged: its checksum does not match".to_owned()),
+    let message = if blocks::has_blocks(file) {
+        blocks::decompress(name, file)?
+    } else {
+        decompress(name, file)?
     };
+    M::decode(Bytes::from(message)).map_err(|error| format!("is damaged: {error}"))
+}
 
-    let (version, sized_and_compressed) = body
+/// Returns the encoded message of a file without blocks.
+pub(crate) fn decompress(name: &str, file: &[u8]) -> Result<Vec<u8>, String> {
+    let (version, sized_and_compressed) = checked_body(name, file)?
         .strip_prefix(MAGIC)
         .and_then(<[u8]>::split_first)
         .ok_or("is no file of Cirrus")?;
     if *version != VERSION {
         return Err(format!(
-            "has format version {version}, and this program knows {VERSION}: install a newer one"
+            "has format version {version}, and this program knows up to {}: install a newer one",
+            blocks::VERSION
         ));
     }
 
@@ -47,15 +67,17 @@ pub(crate) fn decode<M: Message + Default>(name: &str, file: &[u8]) -> Result<M,
         .split_first_chunk::<4>()
         .ok_or("is damaged: it is too short")?;
     let size = u32::from_le_bytes(*size) as usize;
+    check_size(size)?;
+    lz4_flex::decompress(compressed, size).map_err(|error| format!("is damaged: {error}"))
+}
+
+pub(crate) fn check_size(size: usize) -> Result<(), String> {
     if size > FILE_BYTES_MAX {
         return Err(format!(
             "claims {size} bytes, above the limit of {FILE_BYTES_MAX}"
         ));
     }
-
-    let message =
-        lz4_flex::decompress(compressed, size).map_err(|error| format!("is damaged: {error}"))?;
-    M::decode(Bytes::from(message)).map_err(|error| format!("is damaged: {error}"))
+    Ok(())
 }
 
 /// A fuzz target (crates/tools/fuzz).
@@ -87,6 +109,12 @@ pub fn fuzz_file(bytes: &[u8]) {
         both_ways::<StatePage>,
     ];
     kinds[bytes.len() % kinds.len()](bytes);
+
+    // The input as an intact index of blocks, and as the bytes behind it.
+    if let Ok(index) = blocks::Index::decode(bytes) {
+        let file = blocks::assemble("name", &index, bytes);
+        drop(decode::<StatePage>("name", &file));
+    }
 
     crate::SegmentName::parse(&format!("log/{}", String::from_utf8_lossy(bytes)), 0);
 }

@@ -23,6 +23,7 @@
 //! `cirrus-history` decides what to write (`backup/`), and restores from these files (`restore/`).
 
 mod backups;
+mod blocks;
 mod directory;
 mod format;
 mod listing;

@@ -1,5 +1,6 @@
 //! Reads, writes, lists and deletes the files at one URL.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -264,6 +265,10 @@ impl Archive {
         message: impl Message + 'static,
     ) -> Result<u64, Failure> {
         let file = encode(name, message).await?;
+        self.write_encoded(name, file).await
+    }
+
+    pub(crate) async fn write_encoded(&self, name: &str, file: Bytes) -> Result<u64, Failure> {
         let bytes = file.len() as u64;
         // Only the marker's write may create the directory.
         if self.is_directory && name != MARKER {
@@ -414,6 +419,36 @@ impl Archive {
             contents: Some(contents),
             version,
         }))
+    }
+
+    /// Returns the size of a file that is needed.
+    pub(crate) async fn size_of(&self, name: &str) -> Result<u64, Failure> {
+        let store = self.store.clone();
+        let path = self.path(name);
+        let request = self.bounded(async move {
+            match store.head(&path).await {
+                Err(object_store::Error::NotFound { .. }) => Ok(None),
+                other => other.map(Some),
+            }
+        });
+        let Some(found) = request.await? else {
+            return Err(self.damaged(name, "is missing"));
+        };
+
+        format::check_size(found.size as usize).map_err(|problem| self.damaged(name, problem))?;
+        Ok(found.size)
+    }
+
+    /// Reads parts of a file, which must lie within it.
+    pub(crate) async fn fetch_ranges(
+        &self,
+        name: &str,
+        ranges: Vec<Range<u64>>,
+    ) -> Result<Vec<Bytes>, Failure> {
+        let store = self.store.clone();
+        let path = self.path(name);
+        self.bounded(async move { store.get_ranges(&path, &ranges).await })
+            .await
     }
 
     async fn decode<M: Message + Default + 'static>(

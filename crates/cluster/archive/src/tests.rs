@@ -10,7 +10,7 @@ use cirrus_proto::v1::{Retention, SlotRange};
 use futures::future::{join_all, try_join_all};
 use object_store::memory::InMemory;
 
-use crate::backups::manifest_name;
+use crate::backups::{chunk_name, manifest_name};
 use crate::{Archive, ArchivedLog, Span, Stores, Swap};
 
 async fn new_archive() -> (tempfile::TempDir, Archive) {
@@ -525,4 +525,103 @@ async fn all_leaders_that_complete_a_backup_get_the_same_moment() {
             .all(|outcome| [stored, Err(Reason::NotLeader)].contains(outcome)),
         "{racing:?}"
     );
+}
+
+/// Returns 64 sorted pairs with long keys, which cannot be compressed.
+fn page_of_noise() -> StatePage {
+    let pair = |number: u8| Effect {
+        key: [&[number][..], &rand::random::<[u8; 100]>()]
+            .concat()
+            .into(),
+        ..Default::default()
+    };
+    StatePage {
+        pairs: (0..64).map(pair).collect(),
+        ..Default::default()
+    }
+}
+
+fn indexed_base() -> Base {
+    Base {
+        has_tag_index: true,
+        ..Default::default()
+    }
+}
+
+#[tokio::test]
+async fn a_key_is_read_without_the_rest_of_its_chunk() {
+    let (_directory, archive) = new_archive().await;
+    let base = indexed_base();
+    let page = page_of_noise();
+    let chunk = archive
+        .write_chunk(&base, Table::Data, page.clone())
+        .await
+        .unwrap();
+
+    for pair in &page.pairs {
+        let has_key = |block: &Chunk| Archive::may_have_key(block, &pair.key);
+        let read = archive.read_blocks(&base, &chunk, has_key).await.unwrap();
+        assert!(read.contains(pair));
+        assert!(read.len() <= 5, "{} pairs", read.len());
+    }
+
+    let all = archive.read_blocks(&base, &chunk, |_| true).await.unwrap();
+    let none = archive.read_blocks(&base, &chunk, |_| false).await.unwrap();
+    assert_eq!(all, page.pairs);
+    assert!(none.is_empty());
+    assert_eq!(archive.read_chunk(&base, &chunk).await.unwrap(), page.pairs);
+}
+
+#[tokio::test]
+async fn a_base_without_a_tag_index_keeps_the_first_format_which_is_read_whole() {
+    let (_directory, archive) = new_archive().await;
+    let base = Base::default();
+    let page = page_of_noise();
+    let chunk = archive
+        .write_chunk(&base, Table::Data, page.clone())
+        .await
+        .unwrap();
+
+    let path = format!("{}/{}", archive.url(), chunk_name(&base, &chunk));
+    assert!(std::fs::read(path).unwrap().starts_with(b"CIRRUS\x01"));
+    for base in [base, indexed_base()] {
+        let read = archive.read_blocks(&base, &chunk, |_| false).await.unwrap();
+        assert_eq!(read, page.pairs);
+    }
+}
+
+#[tokio::test]
+async fn a_reader_of_blocks_notices_a_changed_short_misplaced_or_missing_chunk() {
+    let (_directory, archive) = new_archive().await;
+    let base = indexed_base();
+    let chunk = archive
+        .write_chunk(&base, Table::Data, page_of_noise())
+        .await
+        .unwrap();
+    let path_of = |chunk: &Chunk| format!("{}/{}", archive.url(), chunk_name(&base, chunk));
+    let assert_damaged = async |chunk: &Chunk| {
+        let in_blocks = archive.read_blocks(&base, chunk, |_| true).await;
+        let whole = archive.read_chunk(&base, chunk).await;
+        assert_eq!(in_blocks.unwrap_err().reason, Reason::ArchiveDamaged);
+        assert_eq!(whole.unwrap_err().reason, Reason::ArchiveDamaged);
+    };
+
+    let intact = std::fs::read(path_of(&chunk)).unwrap();
+    let blocks_end = intact.len() - size_of::<u32>();
+    for position in (0..24).chain((24..blocks_end).step_by(300)) {
+        let mut flipped = intact.clone();
+        flipped[position] ^= 1;
+        for damaged in [&flipped[..], &intact[..position]] {
+            std::fs::write(path_of(&chunk), damaged).unwrap();
+            assert_damaged(&chunk).await;
+        }
+    }
+
+    let other = Chunk {
+        id: !chunk.id,
+        ..chunk
+    };
+    assert_damaged(&other).await;
+    std::fs::write(path_of(&other), intact).unwrap();
+    assert_damaged(&other).await;
 }

@@ -1,4 +1,4 @@
-//! Chooses the chunks of a base that may have some users' data.
+//! Chooses the chunks of a base, and their blocks, that may have some users' data.
 //!
 //! The tag index and the keys were copied at different moments. They only disagree about keys that
 //! have changed in between, and the log has those keys.
@@ -15,8 +15,8 @@ use cirrus_proto::routing::{key_of_user, routing_key};
 pub(super) struct ChunkFilter<'b> {
     base: &'b Base,
     users: HashSet<Bytes>,
-    /// The ids of the chunks to which the tag index has pointed.
-    indexed_chunks: HashSet<u64>,
+    /// The users' keys that the tag index has named.
+    indexed_keys: BTreeSet<Bytes>,
 }
 
 impl<'b> ChunkFilter<'b> {
@@ -24,7 +24,7 @@ impl<'b> ChunkFilter<'b> {
         ChunkFilter {
             base,
             users: users.into_iter().collect(),
-            indexed_chunks: HashSet::new(),
+            indexed_keys: BTreeSet::new(),
         }
     }
 
@@ -33,7 +33,7 @@ impl<'b> ChunkFilter<'b> {
         match tables::user_data(chunk.table()) {
             Some(UserData::Keys) => {
                 !self.base.has_tag_index
-                    || self.indexed_chunks.contains(&chunk.id)
+                    || self.may_have_indexed_keys(chunk)
                     || users.any(|user| may_have_unindexed_keys(chunk, user))
             }
             Some(UserData::Databases) => users.any(|user| may_have_objects(chunk, user)),
@@ -41,22 +41,19 @@ impl<'b> ChunkFilter<'b> {
         }
     }
 
-    /// Notes to which chunks the users' entries of the tag index point.
+    /// Notes to which keys the users' entries of the tag index point.
     pub(super) fn follow_index(&mut self, pairs: &[Effect]) {
-        let keys: BTreeSet<&[u8]> = pairs
+        let keys = pairs
             .iter()
             .filter(|pair| pair.table() == Table::Objects)
             .filter_map(|pair| tag_keys::indexed_key(&pair.key))
-            .filter(|key| self.users.contains(routing_key(key)))
-            .collect();
+            .filter(|key| self.users.contains(routing_key(key)));
+        self.indexed_keys.extend(keys.map(Bytes::copy_from_slice));
+    }
 
-        for chunk in &self.base.chunks {
-            if let Some(key) = keys.range(&chunk.first_key[..]..).next()
-                && Archive::may_have_key(chunk, key)
-            {
-                self.indexed_chunks.insert(chunk.id);
-            }
-        }
+    fn may_have_indexed_keys(&self, chunk: &Chunk) -> bool {
+        let next_key = self.indexed_keys.range(chunk.first_key.clone()..).next();
+        next_key.is_some_and(|key| Archive::may_have_key(chunk, key))
     }
 }
 

@@ -13,7 +13,7 @@ use cirrus_evaluator::databases::{database_id, results, statements};
 use cirrus_kv::tables::timer_keys::RECORDS;
 use cirrus_kv::{View as _, check_key, named_database};
 use cirrus_proto::internal::v1::history_request::Kind;
-use cirrus_proto::internal::v1::{Base, LogCursor, LogSegment, Manifest, ReadState, Table};
+use cirrus_proto::internal::v1::{Base, Chunk, LogCursor, LogSegment, Manifest, ReadState, Table};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{
     HistoryGetRequest, HistoryGetResponse, HistoryQueryRequest, HistoryQueryResponse, Moment,
@@ -235,7 +235,7 @@ impl Past {
         Ok(())
     }
 
-    /// Applies the chunks of a base that an excerpt may need. Returns the locks in the base.
+    /// Applies the blocks of a base that an excerpt may need. Returns the locks in the base.
     async fn read_base(
         &self,
         excerpt: &mut Excerpt,
@@ -247,16 +247,18 @@ impl Past {
         let mut filter = ChunkFilter::new(base, excerpt.owners_in(start.slots));
         // Backwards, so that the tag index comes before the keys that it names.
         for chunk in base.chunks.iter().rev() {
-            let has_data = match &excerpt.only {
-                Some(selection) => selection.may_be_in(chunk),
-                None => filter.may_need(chunk),
+            let is_needed = |part: &Chunk| {
+                let has_data = match &excerpt.only {
+                    Some(selection) => selection.may_be_in(part),
+                    None => filter.may_need(part),
+                };
+                has_data || Ledger::may_have_locks(part)
             };
-            let is_needed = has_data || Ledger::may_have_locks(chunk);
-            if !is_needed {
+            if !is_needed(chunk) {
                 continue;
             }
 
-            let pairs = archive.read_chunk(base, chunk).await?;
+            let pairs = archive.read_blocks(base, chunk, is_needed).await?;
             ledger.apply(&pairs)?;
             filter.follow_index(&pairs);
             for batch in pairs.chunks(PAIRS_PER_YIELD) {
