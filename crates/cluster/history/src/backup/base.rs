@@ -1,7 +1,7 @@
 //! Copies the states of the shards that this node leads, for a running backup.
 //!
-//! Each chunk is read from a snapshot of its own, and is noted in the shard once it is written. No
-//! snapshot stays open, and any leader can write the next chunk. The chunks show different moments,
+//! Each chunk is read from a snapshot of its own, and the written chunks are noted in the shard. No
+//! snapshot stays open, and any leader can go on from the note. The chunks show different moments,
 //! but effects are plain puts and deletes: applying the log from before the first chunk to after
 //! the last one makes them exactly the state at the end.
 
@@ -22,6 +22,10 @@ use cirrus_routing::{ClusterView, read_page};
 use tokio::time::Instant;
 
 use super::archiver::{Archiver, Archivers, ShardNotes, store_progress};
+
+/// A note lists all chunks so far, and each read of the past passes the notes in the log. So a
+/// large base is only noted after this many chunks, which a failure may cause to be copied again.
+const CHUNKS_PER_NOTE: usize = 8;
 
 /// Returns the base if the archived log continues it. It does not after a gap, nor if the shard has
 /// inherited the base in a split.
@@ -58,6 +62,12 @@ pub(super) fn serves(base: &Base, log: &ArchivedLogProgress, target: &BackupTarg
     let wants_full_backup = target.running.is_some_and(|running| running.full);
     let log_bytes_since = log.bytes.saturating_sub(base.log_bytes_before);
     !wants_full_backup && !base.precedes_erasure && log_bytes_since <= bytes_of(base)
+}
+
+/// The first notes are small, and show soon that the copy makes progress.
+fn is_note_due(base: &Base) -> bool {
+    let chunk_count = base.chunks.len();
+    chunk_count < CHUNKS_PER_NOTE || chunk_count.is_multiple_of(CHUNKS_PER_NOTE)
 }
 
 /// Returns the table that is copied after another one; `Table::Unspecified` after the last.
@@ -105,9 +115,6 @@ impl BaseCopy {
         while !is_complete(&base) {
             let began = Instant::now();
             let read_bytes = self.copy_page(shard, &mut base).await?;
-            if let Some(report) = self.archiver.shards.lock().get_mut(&shard.id()) {
-                report.copied_bytes = bytes_of(&base);
-            }
             self.archiver.note_outcome(Self::NAME, Ok(()));
 
             // Pause, so that the copy stays within the configured rate.
@@ -171,9 +178,12 @@ impl BaseCopy {
 
         // Storing the progress costs a log entry, so it is skipped after a table's last page,
         // unless that completes the base.
-        if !has_finished_table || is_complete(base) {
+        if is_complete(base) || (!has_finished_table && is_note_due(base)) {
             let progress = Note::Base(base.clone());
             store_progress(shard, self.archiver.archive_id, progress).await?;
+            if let Some(report) = self.archiver.shards.lock().get_mut(&shard.id()) {
+                report.copied_bytes = bytes_of(base);
+            }
         }
         Ok(read_bytes)
     }
