@@ -510,16 +510,13 @@ async fn passwords_and_jwts_identify_callers() -> TestResult {
 
     let now = moment().await? / 1000;
     let with_jwt = |key: &[u8], audience: &str, expires: u64| {
-        let header = jsonwebtoken::Header::new(jsonwebtoken::Algorithm::EdDSA);
+        let header = json!({ "alg": "EdDSA" });
         let claims = json!({ "iss": "us", "aud": audience, "sub": "eve", "exp": expires });
-        cluster.command_line_with(&[(
-            "CIRRUS_TOKEN",
-            &jsonwebtoken::encode(
-                &header,
-                &claims,
-                &jsonwebtoken::EncodingKey::from_ed_der(key),
-            )?,
-        )])
+        let parts = [header, claims].map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string()));
+        let message = parts.join(".");
+        let pair = Ed25519KeyPair::from_pkcs8(key).ok().context("no key")?;
+        let signature = BASE64_URL_SAFE_NO_PAD.encode(pair.sign(message.as_bytes()));
+        cluster.command_line_with(&[("CIRRUS_TOKEN", &format!("{message}.{signature}"))])
     };
     with_jwt(&own, "cirrus", now + 600)?
         .succeeds(&["put", "{eve}.mail", "hers"])

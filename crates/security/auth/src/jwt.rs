@@ -1,12 +1,13 @@
 //! Verifies the JSON Web Tokens of an identity provider.
 
+mod jws;
+
 use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Caller, CallerKind};
-use jsonwebtoken::jwk::{AlgorithmParameters, Jwk, PublicKeyUse};
-use jsonwebtoken::{DecodingKey, Validation, decode, decode_header};
 use serde_json::Value;
 
+use self::jws::{PublicKey, SignedToken};
 use crate::changes::ROLES_MAX;
 use crate::unauthenticated;
 
@@ -35,29 +36,6 @@ pub struct Provider {
 #[derive(Default)]
 pub struct PublicKeys(Vec<PublicKey>);
 
-struct PublicKey {
-    id: Option<String>,
-    key: DecodingKey,
-}
-
-impl PublicKey {
-    /// Reads a JSON Web Key; `None` if it is unusable, a shared secret, or for encryption.
-    fn parse(json: &Value) -> Option<PublicKey> {
-        let jwk: Jwk = serde_json::from_value(json.clone()).ok()?;
-        if matches!(jwk.algorithm, AlgorithmParameters::OctetKey(_)) {
-            return None;
-        }
-        if jwk.common.public_key_use == Some(PublicKeyUse::Encryption) {
-            return None;
-        }
-        let key = DecodingKey::from_jwk(&jwk).ok()?;
-        Some(PublicKey {
-            id: jwk.common.key_id,
-            key,
-        })
-    }
-}
-
 impl PublicKeys {
     /// Reads a JSON Web Key Set. Skips keys of unknown kinds, and shared secrets, which are not
     /// public.
@@ -80,7 +58,7 @@ impl PublicKeys {
 
     /// Whether a JWT's header names a key that is not among these.
     pub fn lack_key_of(&self, jwt: &str) -> bool {
-        let named = decode_header(jwt).ok().and_then(|header| header.kid);
+        let named = SignedToken::parse(jwt).and_then(|token| token.key_id);
         named.is_some() && self.0.iter().all(|key| key.id != named)
     }
 }
@@ -120,37 +98,17 @@ impl Provider {
         let refused = |problem: &dyn std::fmt::Display| {
             unauthenticated(format!("the JWT is refused: {problem}"))
         };
-        let header = decode_header(jwt).map_err(|_| refused(&"its header is unreadable"))?;
-        // The library refuses an algorithm that does not belong to the key's kind.
-        let mut validation = Validation::new(header.alg);
-        validation.set_issuer(&[&self.issuer]);
-        validation.set_required_spec_claims(&["iss", "exp"]);
-        // The audience is checked below, since it may be in another claim.
-        validation.validate_aud = false;
-        // `Policy::check_caller` checks the expiry, with the node's clock.
-        validation.validate_exp = false;
-
-        // Without an id in the header, all keys are tried.
-        let mut verified = Err(refused(&"the provider has no key with its id"));
-        for PublicKey { id, key } in &keys.0 {
-            if header.kid.is_some() && *id != header.kid {
-                continue;
-            }
-            verified = decode::<Value>(jwt, key, &validation).map_err(|error| refused(&error));
-            if verified.is_ok() {
-                break;
-            }
-        }
-        let claims = verified?.claims;
+        let token = SignedToken::parse(jwt).ok_or_else(|| refused(&"it is unreadable"))?;
+        let claims = token.verify(&keys.0).map_err(|problem| refused(&problem))?;
+        check_claim(&claims, "iss", &self.issuer).map_err(|problem| refused(&problem))?;
         self.check_audience(&claims)
             .map_err(|problem| refused(&problem))?;
 
-        let time_ms = |name: &str| {
-            claims[name]
-                .as_f64()
-                .map(|seconds| (seconds * 1000.0) as u64)
+        let time_ms = |name: &str| match claims[name].as_f64() {
+            Some(seconds) => Ok((seconds * 1000.0) as u64),
+            None => Err(refused(&format!("its claim {name:?} must be a number"))),
         };
-        if time_ms("nbf").is_some_and(|from_ms| from_ms > now_ms + AHEAD_MAX_MS) {
+        if claims.get("nbf").is_some() && time_ms("nbf")? > now_ms + AHEAD_MAX_MS {
             return Err(refused(&"it is not valid yet"));
         }
 
@@ -174,8 +132,8 @@ impl Provider {
             )));
         }
 
-        // 0 would mean that the caller never expires.
-        let expires_at_ms = time_ms("exp").unwrap_or_default().max(1);
+        // `Policy::check_caller` checks the expiry. 0 would mean that the caller never expires.
+        let expires_at_ms = time_ms("exp")?.max(1);
         Ok(Caller {
             kind: CallerKind::Jwt.into(),
             name: name.to_owned().into(),
@@ -193,17 +151,7 @@ impl Provider {
             "" => "aud",
             chosen => chosen,
         };
-
-        let stated = claim(claims, name);
-        let is_ours = |value: &Value| value.as_str() == Some(&self.audience);
-        if is_ours(stated) || stated.as_array().is_some_and(|all| all.iter().any(is_ours)) {
-            return Ok(());
-        }
-        Err(format!(
-            "its claim {name:?} must have {:?}, and is {:.200}",
-            self.audience,
-            stated.to_string()
-        ))
+        check_claim(claims, name, &self.audience)
     }
 
     /// Returns the roles of all callers, followed by those that the claims state.
@@ -223,6 +171,19 @@ impl Provider {
         }
         roles
     }
+}
+
+/// Checks that a claim is the expected text, or a list with it.
+fn check_claim(claims: &Value, name: &str, expected: &str) -> Result<(), String> {
+    let stated = claim(claims, name);
+    let is_ours = |value: &Value| value.as_str() == Some(expected);
+    if is_ours(stated) || stated.as_array().is_some_and(|all| all.iter().any(is_ours)) {
+        return Ok(());
+    }
+    Err(format!(
+        "its claim {name:?} must have {expected:?}, and is {:.200}",
+        stated.to_string()
+    ))
 }
 
 /// Returns the claims for procedures. A JWT with too many still works where nobody asks for them.

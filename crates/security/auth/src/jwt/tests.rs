@@ -22,9 +22,12 @@ fn verify(provider: &Provider, mut claims: Value) -> Result<Caller, Failure> {
     claims["iss"] = json!(provider.issuer);
     claims["sub"] = json!("ann");
     claims["exp"] = json!(2_000_000_000);
+    sign_and_verify(provider, json!({ "alg": "EdDSA" }), claims)
+}
 
+fn sign_and_verify(provider: &Provider, header: Value, claims: Value) -> Result<Caller, Failure> {
     let pair = Ed25519KeyPair::from_seed_unchecked(&[7; 32]).unwrap();
-    let parts = [json!({ "alg": "EdDSA" }), claims].map(|part| BASE64.encode(part.to_string()));
+    let parts = [header, claims].map(|part| BASE64.encode(part.to_string()));
     let message = parts.join(".");
     let jwt = format!("{message}.{}", BASE64.encode(pair.sign(message.as_bytes())));
 
@@ -107,4 +110,61 @@ fn discovery_trusts_only_the_issuers_own_configuration() {
     };
     assert_eq!(keys_url(&provider.issuer).unwrap(), "https://keys.example");
     assert!(keys_url("https://other.example/").is_err());
+}
+
+fn valid_claims() -> Value {
+    json!({ "iss": provider().issuer, "aud": "desk", "sub": "ann", "exp": 2 })
+}
+
+#[test]
+fn a_malformed_claim_does_not_count_as_absent() {
+    for (name, value, is_accepted) in [
+        ("nbf", json!(1.5), true),
+        ("nbf", json!(9999), false),
+        ("nbf", json!("9999"), false),
+        ("nbf", json!(null), false),
+        ("exp", json!("9999"), false),
+        ("exp", json!(null), false),
+        ("iss", json!("https://other.example/"), false),
+        ("iss", json!([]), false),
+        ("iss", json!(null), false),
+        ("sub", json!(""), false),
+    ] {
+        let mut claims = valid_claims();
+        claims[name] = value;
+        let verified = sign_and_verify(&provider(), json!({ "alg": "EdDSA" }), claims.clone());
+        assert_eq!(verified.is_ok(), is_accepted, "{claims}");
+    }
+}
+
+#[test]
+fn a_header_must_suit_the_key() {
+    for (header, is_accepted) in [
+        (json!({ "alg": "EdDSA", "version": 2 }), true),
+        (json!({ "alg": "EdDSA", "crit": ["version"] }), false),
+        (json!({ "alg": "EdDSA", "kid": "other" }), false),
+        (json!({ "alg": "none" }), false),
+        (json!({ "alg": "HS256" }), false),
+        (json!({ "alg": "ES256" }), false),
+        (json!([]), false),
+    ] {
+        let verified = sign_and_verify(&provider(), header.clone(), valid_claims());
+        assert_eq!(verified.is_ok(), is_accepted, "{header}");
+    }
+}
+
+#[test]
+fn each_algorithm_accepts_only_the_signed_claims() {
+    let file = include_bytes!("signed_by_openssl.json");
+    let keys = PublicKeys::parse(file).unwrap();
+    let signed: Value = serde_json::from_slice(file).unwrap();
+    let is_accepted = |parts: &[&str]| provider().verify(&keys, &parts.join("."), 0).is_ok();
+    let forged = BASE64.encode(valid_claims().to_string());
+
+    for (algorithm, token) in signed["tokens"].as_object().unwrap() {
+        let parts: Vec<&str> = token.as_str().unwrap().split('.').collect();
+        assert!(is_accepted(&parts), "{algorithm}");
+        assert!(!is_accepted(&[parts[0], &forged, parts[2]]), "{algorithm}");
+        assert!(!is_accepted(&[parts[0], parts[1], ""]), "{algorithm}");
+    }
 }
