@@ -18,6 +18,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use cirrus_client::{Client, ClientConfig, ClientError, Credentials, Failure};
+use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use crate::target::{DEFAULT_ENDPOINT, Target};
@@ -497,6 +498,17 @@ pub(crate) struct ScanArgs {
     /// Do not print the values.
     #[arg(long)]
     pub(crate) keys_only: bool,
+}
+
+/// Parses a filter. The API takes an empty one for none, so a script's unset variable would select
+/// everybody's data.
+fn non_empty() -> impl TypedValueParser<Value = OsString> {
+    OsStringValueParser::new().try_map(|value| {
+        if value.is_empty() {
+            return Err("must not be empty");
+        }
+        Ok(value)
+    })
 }
 
 #[cfg(test)]

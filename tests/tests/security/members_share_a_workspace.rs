@@ -29,7 +29,7 @@ async fn start() -> Result<(TestCluster, Client)> {
 async fn sign_in(cluster: &TestCluster, user: &'static str) -> Result<Client> {
     let request = CreateTokenRequest {
         account: "visitors".to_owned(),
-        only_user: user.into(),
+        only_user: Some(user.into()),
         ..Default::default()
     };
     let issued = cluster

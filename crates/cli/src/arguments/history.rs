@@ -102,9 +102,11 @@ pub(crate) struct RestoreArgs {
 pub(crate) struct HistoryArgs {
     /// Show only changes of this user's databases, and of keys with this hash tag. For a key
     /// without a hash tag, name the key.
+    #[arg(value_parser = super::non_empty())]
     pub(crate) user: Option<OsString>,
     /// Show only changes that these procedures made.
     #[arg(long, value_name = "LIBRARY[@VERSION][.FUNCTION]")]
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub(crate) procedure: Option<String>,
     /// Begin at this time.
     #[arg(long, value_name = "TIME", value_parser = moments::parse, default_value = "1 day ago")]

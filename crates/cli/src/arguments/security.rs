@@ -37,6 +37,7 @@ pub(crate) enum SecurityCommand {
     /// Show what the largest and the busiest users take, and their quotas.
     Usage {
         /// Show only this user.
+        #[arg(value_parser = super::non_empty())]
         user: Option<OsString>,
     },
     /// Show and rotate the keys that encrypt the data at rest.
@@ -166,6 +167,7 @@ pub(crate) enum TokenCommand {
 pub(crate) struct TokenArgs {
     /// Create it for another account. This needs the right `access`.
     #[arg(long)]
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub(crate) account: Option<String>,
     /// How long it is valid, at most 30 days.
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_ttl)]

@@ -37,7 +37,7 @@ const CHANGE_BYTES_MAX: usize = 64 * 1024;
 pub(super) async fn watch(mut request: ApiRequest) -> Result<Response, Problem> {
     let prefix = request.parameters.bytes("prefix")?.unwrap_or_default();
     let key = request.parameters.bytes("key")?;
-    let user = request.parameters.bytes("user")?.unwrap_or_default();
+    let user = request.parameters.non_empty("user")?.unwrap_or_default();
     let position_in_url = request.parameters.bytes("position")?.unwrap_or_default();
     request.parameters.end()?;
 

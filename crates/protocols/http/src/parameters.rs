@@ -74,6 +74,16 @@ impl Parameters {
         }
     }
 
+    /// Like [`Self::bytes`], for a filter whose empty value would select everything.
+    pub(super) fn non_empty(&mut self, name: &str) -> Result<Option<Bytes>, Failure> {
+        let value = self.bytes(name)?;
+        if value.as_ref().is_some_and(Bytes::is_empty) {
+            let problem = "is empty; give a value, or omit the parameter";
+            return Err(Failure::invalid_field(name, problem));
+        }
+        Ok(value)
+    }
+
     /// Removes a parameter, and parses its value. `kind` describes the expected value in the error.
     pub(super) fn parsed<T: FromStr>(
         &mut self,
@@ -138,6 +148,14 @@ mod tests {
                 "{broken}"
             );
         }
+    }
+
+    #[test]
+    fn an_empty_filter_is_refused() {
+        let user_in = |query| Parameters::of(Some(query)).unwrap().non_empty("user");
+        assert!(user_in("user=").is_err());
+        assert_eq!(user_in("").unwrap(), None);
+        assert_eq!(user_in("user=ada").unwrap().unwrap(), "ada");
     }
 
     #[test]

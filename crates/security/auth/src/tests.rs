@@ -195,7 +195,7 @@ fn a_procedure_leaves_its_users_only_if_it_says_so_and_is_granted_it() {
 fn a_derived_token_never_has_more() {
     let policy = with_rules(&["allow all"]);
     let narrow = CreateTokenRequest {
-        only_user: "bob".into(),
+        only_user: Some("bob".into()),
         read_only: true,
         ttl_ms: 10,
         ..Default::default()
@@ -218,7 +218,7 @@ fn a_derived_token_never_has_more() {
         token::derive(
             &parent,
             &CreateTokenRequest {
-                only_user: "ada".into(),
+                only_user: Some("ada".into()),
                 ..narrow
             },
             3,
@@ -262,6 +262,16 @@ fn a_derived_token_never_has_more() {
         )
         .is_err()
     );
+}
+
+#[test]
+fn an_empty_user_gives_no_token_for_the_whole_account() {
+    let request = CreateTokenRequest {
+        only_user: Some("".into()),
+        ..Default::default()
+    };
+    let refusal = token::derive(&Caller::account("ada"), &request, 1, 0).unwrap_err();
+    assert_eq!(refusal.metadata["field"], "only_user");
 }
 
 #[test]

@@ -59,21 +59,14 @@ pub fn derive(
     if parent.token_ids.len() >= ANCESTORS_MAX {
         return wider(&format!("more than {} ancestors", ANCESTORS_MAX - 1));
     }
-    // A closing brace ends a hash tag, so the databases of "bob}x" would share bob's lock.
-    if request.only_user.starts_with(b"{") || request.only_user.contains(&b'}') {
-        return Err(Failure::invalid_field(
-            "only_user",
-            "write the user without braces",
-        ));
-    }
 
-    // An empty `only_user` or `only_roles` restricts nothing.
     let mut caller = parent.clone();
-    if !request.only_user.is_empty() {
-        if !parent.only_user.is_empty() && parent.only_user != request.only_user {
+    if let Some(user) = &request.only_user {
+        check_user_name(user)?;
+        if !parent.only_user.is_empty() && parent.only_user != *user {
             return wider("another user than its parent");
         }
-        caller.only_user = request.only_user.clone();
+        caller.only_user = user.clone();
     }
     if !request.only_roles.is_empty() {
         let parent_has = |role: &String| parent.only_roles.contains(role);
@@ -105,6 +98,19 @@ pub fn derive(
         )),
         _ => Ok(caller),
     }
+}
+
+fn check_user_name(user: &[u8]) -> Result<(), Failure> {
+    if user.is_empty() {
+        let problem = "is empty; name a user, or omit the field for a token without this limit";
+        return Err(Failure::invalid_field("only_user", problem));
+    }
+    // A closing brace ends a hash tag, so the databases of "bob}x" would share bob's lock.
+    if user.starts_with(b"{") || user.contains(&b'}') {
+        let problem = "write the user without braces";
+        return Err(Failure::invalid_field("only_user", problem));
+    }
+    Ok(())
 }
 
 /// Returns a caller's token.

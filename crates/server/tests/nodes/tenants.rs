@@ -85,7 +85,7 @@ impl Node {
     pub(super) async fn token(&self, account: &str, user: &str) -> CreateTokenResponse {
         let request = CreateTokenRequest {
             account: account.into(),
-            only_user: user.to_owned().into(),
+            only_user: (!user.is_empty()).then(|| user.to_owned().into()),
             ..Default::default()
         };
         AccessClient::new(self.channel.clone())

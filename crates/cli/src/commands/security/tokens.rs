@@ -29,7 +29,7 @@ async fn create(global: &Global, arguments: TokenArgs) -> Outcome {
     let request = CreateTokenRequest {
         account: arguments.account.unwrap_or_default(),
         ttl_ms: arguments.ttl,
-        only_user: arguments.only_user.unwrap_or_default().into(),
+        only_user: arguments.only_user.map(Bytes::from),
         read_only: arguments.read_only,
         only_roles: arguments.only_roles,
     };

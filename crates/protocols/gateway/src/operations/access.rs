@@ -159,8 +159,10 @@ async fn sign(
     let id = rand::random::<u64>().max(1);
     let caller = token::derive(&parent, &request, id, node.cluster().now_ms())?;
     check_roles(gateway, &parent, &request.only_roles)?;
-    if request.account.is_empty() {
-        check_only_user(&policy, &parent, &request.only_user)?;
+    if request.account.is_empty()
+        && let Some(user) = &request.only_user
+    {
+        check_only_user(&policy, &parent, user)?;
     }
 
     let key = node
@@ -192,7 +194,7 @@ async fn sign(
 /// Checks that a token is only restricted to a user whom its parent reaches. That user pays for the
 /// token's requests, even for those that are denied.
 fn check_only_user(policy: &Policy, parent: &Caller, user: &[u8]) -> Result<(), Failure> {
-    if user.is_empty() || !policy.is_enforced() || policy.reaches_user(parent, user) {
+    if !policy.is_enforced() || policy.reaches_user(parent, user) {
         return Ok(());
     }
     let problem = format!(

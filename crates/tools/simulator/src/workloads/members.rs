@@ -81,7 +81,7 @@ impl Member {
             .call("members.invite", WORKSPACE, (name.as_str(),))
             .await?;
         let request = CreateTokenRequest {
-            only_user: name.clone().into(),
+            only_user: Some(name.clone().into()),
             ttl_ms: TOKEN_TTL_MS,
             ..Default::default()
         };
