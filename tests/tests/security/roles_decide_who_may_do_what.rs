@@ -470,9 +470,8 @@ async fn passwords_and_jwts_identify_callers() -> TestResult {
     );
     let cluster = TestCluster::secure(1, 1, &config).await?;
     let admin = cluster.command_line();
-    cluster
-        .account("ada", &["allow read,write user=$self"])
-        .await?;
+    // Even without `user=$self`, a subject reaches only her own data.
+    cluster.account("ada", &["allow read,write"]).await?;
 
     let set_password = async |password| {
         admin

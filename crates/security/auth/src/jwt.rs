@@ -138,6 +138,7 @@ impl Provider {
             kind: CallerKind::Jwt.into(),
             name: name.to_owned().into(),
             roles,
+            default_role_count: self.roles.len() as u32,
             expires_at_ms,
             claims: carried_claims(&claims),
             ..Caller::default()

@@ -24,6 +24,9 @@ pub(crate) const BUILT_IN: [(&str, &str); 2] = [
     (PROCEDURE, "allow read,write user=$call"),
 ];
 
+const CONFINED: &str = "a role in jwt.roles reaches only the caller's own data, unless its rule \
+                        has user= or prefix=";
+
 /// Whether something is allowed, and why.
 #[derive(Clone, Copy, Debug)]
 pub struct Decision<'p> {
@@ -137,7 +140,7 @@ impl Policy {
         let any_request = Resource::Request("");
         self.stored.accounts.values().any(|account| {
             let roles = &account.roles;
-            let decision = self.by_roles(roles, &[], Action::Access, &any_request, variables);
+            let decision = self.by_roles(roles, None, Action::Access, &any_request, variables);
             decision.allowed
         })
     }
@@ -277,9 +280,15 @@ impl Policy {
         [Action::Read, Action::Write, Action::Call]
             .into_iter()
             .any(|action| {
-                let mut allowing = roles.iter().filter(may_allow).flat_map(rules_of);
+                let mut allowing = roles.iter().filter(may_allow);
+                let reaches = |role: &String| {
+                    rules_of(role).any(|rule| {
+                        rule.reaches_user(action, user, variables)
+                            && !self.confines(caller, role, rule, &Resource::User(user))
+                    })
+                };
                 let mut denying = roles.iter().flat_map(rules_of);
-                allowing.any(|rule| rule.reaches_user(action, user, variables))
+                allowing.any(reaches)
                     && !denying.any(|rule| rule.denies_user(action, user, variables))
             })
     }
@@ -332,8 +341,13 @@ impl Policy {
             caller: Some(&guest.name),
             of_call: &[],
         };
-        let for_actual_key =
-            self.by_roles(self.roles_of(guest), &[], Action::Call, resource, variables);
+        let for_actual_key = self.by_roles(
+            self.roles_of(guest),
+            None,
+            Action::Call,
+            resource,
+            variables,
+        );
         let is_denied_by_rule = !for_actual_key.allowed && !for_actual_key.role.is_empty();
         if is_denied_by_rule {
             return Some(for_actual_key);
@@ -390,7 +404,7 @@ impl Policy {
             of_call: &[],
         };
         let roles = self.roles_of(caller);
-        let decision = self.by_roles(roles, &caller.only_roles, action, resource, variables);
+        let decision = self.by_roles(roles, Some(caller), action, resource, variables);
         let is_by_rule = !decision.role.is_empty();
         if is_by_rule {
             return decision;
@@ -448,7 +462,7 @@ impl Policy {
             .map_or(&DEFAULT[..], |library| &library.roles);
         self.by_roles(
             roles,
-            &[],
+            None,
             action,
             resource,
             Variables {
@@ -491,7 +505,7 @@ impl Policy {
             .map_or(&[][..], |library| &library.roles);
         let is_own = procedure.split('.').next() == Some(library)
             && resource.user().is_some_and(|user| users.contains(&user));
-        match self.by_roles(roles, &[], Action::Call, &resource, variables) {
+        match self.by_roles(roles, None, Action::Call, &resource, variables) {
             decision if !decision.role.is_empty() => decision,
             _ if is_own => Decision::because(
                 true,
@@ -504,16 +518,17 @@ impl Policy {
         }
     }
 
-    /// Decides by the first rule that denies, or else by the first that allows. Unless `only_roles`
-    /// is empty, only these roles may allow, but all may deny.
+    /// Decides by the first rule that denies, or else by the first that allows. A `caller`'s
+    /// restrictions limit what the roles allow, but not what they deny.
     fn by_roles<'p>(
         &'p self,
         roles: &'p [String],
-        only_roles: &[String],
+        caller: Option<&Caller>,
         action: Action,
         resource: &Resource<'_>,
         variables: Variables<'_>,
     ) -> Decision<'p> {
+        let only_roles = caller.map_or(&[][..], |caller| &caller.only_roles);
         let mut decision = Decision::because(false, "no rule allows it");
         for role in roles {
             for rule in self.roles.get(role).into_iter().flatten() {
@@ -523,7 +538,12 @@ impl Policy {
                     }
                 } else if !decision.allowed {
                     let role_may_allow = only_roles.is_empty() || only_roles.contains(role);
-                    if role_may_allow && rule.applies(action, resource, variables) {
+                    if !role_may_allow || !rule.applies(action, resource, variables) {
+                        continue;
+                    }
+                    if caller.is_some_and(|caller| self.confines(caller, role, rule, resource)) {
+                        decision = Decision::because(false, CONFINED);
+                    } else {
                         // A later rule may still deny.
                         decision = Decision::by_rule(role, rule);
                     }
@@ -531,6 +551,37 @@ impl Policy {
             }
         }
         decision
+    }
+
+    /// Whether a rule that covers a resource still does not grant it. Anybody who signs up gets the
+    /// default roles, so these must name whatever they grant beyond the subject's own data.
+    #[inline]
+    fn confines(&self, caller: &Caller, role: &str, rule: &Rule, resource: &Resource<'_>) -> bool {
+        let mut default_roles = caller.roles.iter().take(caller.default_role_count as usize);
+        default_roles.any(|default| default == role)
+            && self.stored.confines_default_roles
+            && rule.is_unscoped_grant()
+            && resource.user() != Some(&caller.name)
+    }
+
+    /// Returns a warning for each rule in `default_roles` that newer clusters would confine.
+    pub fn warnings(&self, default_roles: &[String]) -> Vec<String> {
+        if !self.is_enforced || self.stored.confines_default_roles {
+            return Vec::new();
+        }
+
+        let mut warnings = Vec::new();
+        for role in default_roles {
+            let rules = self.roles.get(role).into_iter().flatten();
+            for rule in rules.filter(|rule| rule.is_unscoped_grant()) {
+                warnings.push(format!(
+                    "everybody with a JWT has the role {role}, whose rule {:?} reaches beyond the \
+                     caller's own data: add user=$self, or remove the role from jwt.roles",
+                    rule.text
+                ));
+            }
+        }
+        warnings
     }
 }
 

@@ -394,6 +394,11 @@ impl Rule {
         Ok(())
     }
 
+    /// Whether the rule allows something without saying on whose data.
+    pub(crate) fn is_unscoped_grant(&self) -> bool {
+        !self.denies && self.user.is_none() && self.prefix.is_none()
+    }
+
     /// Whether the rule denies this action on any resource.
     pub(crate) fn may_deny(&self, action: Action) -> bool {
         self.denies && self.actions & action.bit() != 0

@@ -1,3 +1,5 @@
+mod end_users;
+
 use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::{Caller, CallerKind, StoredAccess};
 use cirrus_proto::v1::change_access_request::Change;

@@ -53,7 +53,8 @@ pub struct JwtSection {
     /// The claim with the caller's roles, or a path such as `realm_access.roles`. Empty: the
     /// provider cannot give roles.
     pub roles_claim: String,
-    /// The roles that all of the provider's callers have.
+    /// The roles that all of the provider's callers have. Give each rule that allows something the
+    /// condition `user=$self` (docs/operations/trust.md).
     #[serde(deserialize_with = "list_or_commas")]
     pub roles: Vec<String>,
 }

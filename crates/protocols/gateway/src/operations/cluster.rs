@@ -188,6 +188,12 @@ async fn status(
         if !incidents.is_empty() && is_operator() {
             status.warnings.extend(incidents);
         }
+
+        let policy = gateway.authorizer.rights().policy();
+        let open_rules = policy.warnings(gateway.authenticator.roles_of_all_jwts());
+        if !open_rules.is_empty() && is_operator() {
+            status.warnings.extend(open_rules);
+        }
     }
     Ok(status)
 }
