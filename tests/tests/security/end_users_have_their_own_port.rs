@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use cirrus_tests::cluster::cirrus_binary;
+use cirrus_tests::cluster::{TestCluster, cirrus_binary};
 use cirrus_tests::loose_node::LooseNode;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::ports::reserve_ports;
@@ -93,5 +93,44 @@ async fn a_web_certificate_is_only_replaced_by_a_usable_one() -> TestResult {
 
     issue(directory.path()).await?;
     expect_status(&web, public, "/readyz", "200").await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_public_port_admits_only_end_users_and_hides_internal_errors() -> TestResult {
+    let ([public], _reserved) = reserve_ports()?;
+    let cluster = TestCluster::secure(1, 1, &format!("http_public_listen = '{public}'\n")).await?;
+    let admin = cluster.command_line();
+    let library = cluster.directory()?.join("shop.lua");
+    fs::write(&library, "function buy() error('secret') end")?;
+    let upload = ["proc", "upload", &library.to_string_lossy()];
+    admin.succeeds(&upload).await?;
+    let set_password = ["account", "set", "admin", "--password-stdin"];
+    let set = admin.run_with_input(&set_password, "correct horse").await?;
+    assert_eq!(set.code, 0);
+
+    let authority = cluster.certificates("admin/ca.crt")?;
+    let call_with = async |credentials: [&str; 2]| {
+        let output = Command::new("curl")
+            .args(["-sS", "--noproxy", "*", "-X", "POST", "--cacert"])
+            .arg(&authority)
+            .args(credentials)
+            .arg(format!("https://{public}/v1/call/shop.buy?key=ada"))
+            .output()
+            .await?;
+        ensure!(output.status.success(), "{output:?}");
+        anyhow::Ok(String::from_utf8(output.stdout)?)
+    };
+
+    let token = admin.token(&[]).await?;
+    for credentials in [["--oauth2-bearer", &token], ["-u", "admin:correct horse"]] {
+        let answer = call_with(credentials).await?;
+        assert!(answer.contains("only for end users"), "{answer}");
+    }
+
+    let ada = admin.token(&["--only-user", "ada"]).await?;
+    let answer = call_with(["--oauth2-bearer", &ada]).await?;
+    assert!(answer.contains("PROCEDURE_FAILED"), "{answer}");
+    assert!(!answer.contains("secret"), "{answer}");
     Ok(())
 }

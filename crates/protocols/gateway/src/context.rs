@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use crate::authentication::Authenticated;
 use crate::memory::answers::Origin;
+use crate::redaction::Audience;
 use crate::trace::TraceParent;
 
 /// A request's deadline is at most this long before its client's.
@@ -73,6 +74,7 @@ pub struct RequestContext {
     pub(crate) method: &'static str,
     pub(crate) caller: Caller,
     pub(crate) tenant: Tenant,
+    pub(crate) audience: Audience,
     /// When the request arrived. Each page of a scan and each run of a live query starts anew.
     pub(crate) started: Instant,
     pub(crate) deadline: Instant,

@@ -34,6 +34,7 @@ use crate::operations::{self, Operation};
 use crate::parsing::{self, LARGE_REQUEST_BYTES, ParserPool};
 use crate::pipeline::{self, Pipelines};
 use crate::recent_metrics::RecentMetrics;
+use crate::redaction::Audience;
 use crate::request_ids::RequestIds;
 use crate::scan::Scans;
 use crate::shards::Shards;
@@ -194,6 +195,20 @@ impl Gateway {
         self.authenticator.client(credentials, request_name).await
     }
 
+    /// Like [`Gateway::authenticate`], for the public port. It admits only end users, and their
+    /// failures will say nothing about the cluster's internals.
+    ///
+    /// # Errors
+    /// UNAUTHENTICATED, NOT_READY.
+    pub async fn authenticate_end_user(
+        &self,
+        credentials: &impl Credentials,
+        request_name: &str,
+    ) -> Result<Authenticated, Failure> {
+        let outcome = self.authenticator.end_user(credentials, request_name).await;
+        outcome.map_err(|failure| Audience::Public.redact(failure))
+    }
+
     /// Like [`Gateway::authenticate`], but returns `None` instead of waiting for a password to be
     /// verified, or for an identity provider's new key.
     ///
@@ -265,7 +280,8 @@ impl Gateway {
         let (job, parsed) = parsing::job(parse);
         self.parsers
             .run_for_request(&head.client, bytes, deadline, job)
-            .await?;
+            .await
+            .map_err(|failure| head.client.audience.redact(failure))?;
         parsed.await.map_err(Failure::internal)
     }
 
@@ -327,6 +343,7 @@ impl Gateway {
             method: method.metrics.name(),
             caller: client.caller,
             tenant: client.tenant,
+            audience: client.audience,
             started: observation.started(),
             deadline: self.deadlines.deadline(observation.started(), timeout),
             has_stated_deadline: timeout.is_some(),
@@ -374,8 +391,8 @@ impl Gateway {
             observation.answer(&outcome);
         }
 
-        if context.caller.end_user().is_some() {
-            return redaction::outcome::<O>(outcome);
+        if context.audience != Audience::Trusted {
+            return redaction::outcome::<O>(outcome, context.audience);
         }
         outcome
     }
@@ -400,7 +417,7 @@ impl Gateway {
         let meter = Meter::new(self.node.evaluators(), &client.caller, user);
         threads::spawn_blocking(move || (meter.measure(convert), Some(permit)))
             .await
-            .map_err(Failure::internal)
+            .map_err(|error| client.audience.redact(Failure::internal(error)))
     }
 
     /// Returns the user who pays for a client's call, and so for the conversion of its answer.

@@ -14,7 +14,7 @@ use cirrus_listener::HeaderCredentials;
 use cirrus_proto::{Failure, Reason};
 
 use super::hosts::HttpHosts;
-use super::{HttpConnection, LateConnection, whole_bodies};
+use super::{HttpConnection, LateConnection, PublicConnection, whole_bodies};
 
 /// What all handlers for clients share. It exists before the node has started.
 pub struct Ingress {
@@ -73,15 +73,17 @@ impl Ingress {
             .get()
             .ok_or_else(|| Failure::new(Reason::NotReady, "the node is starting"))?
             .clone();
-        let client = gateway
-            .authenticate(
-                &HeaderCredentials {
-                    headers: &parts.headers,
-                    connection: Some(connection),
-                },
-                parts.uri.path(),
-            )
-            .await?;
+
+        let credentials = HeaderCredentials {
+            headers: &parts.headers,
+            connection: Some(connection),
+        };
+        let path = parts.uri.path();
+        let client = if parts.extensions.get::<PublicConnection>().is_some() {
+            gateway.authenticate_end_user(&credentials, path).await?
+        } else {
+            gateway.authenticate(&credentials, path).await?
+        };
 
         let limiter = if is_subscription(parts.uri.path()) {
             &self.subscriptions

@@ -115,6 +115,7 @@ fn with_tracking(router: Router) -> Router {
 /// that is running, if there is one.
 async fn serve_connection(opened: Opened, router: Router, drain: Drain) {
     let state = Arc::clone(&opened.state);
+    let is_public = opened.is_public;
     let stream = drain.track(opened);
     let is_late = stream.is_late();
     let watch = drain.watch();
@@ -122,6 +123,9 @@ async fn serve_connection(opened: Opened, router: Router, drain: Drain) {
     let service = service_fn(move |mut request: Request<Incoming>| {
         let extensions = request.extensions_mut();
         extensions.insert(ConnectInfo(HttpConnection(Arc::clone(&state))));
+        if is_public {
+            extensions.insert(PublicConnection);
+        }
         if is_late {
             extensions.insert(LateConnection);
         }
@@ -164,6 +168,10 @@ fn close_if_last(mut response: Response, drain: &Drain) -> Response {
 /// The connection on which a request arrived.
 #[derive(Clone)]
 pub(crate) struct HttpConnection(pub(crate) Arc<ConnectionState>);
+
+/// Marks a request that has arrived at the port for end users.
+#[derive(Clone, Copy)]
+pub(crate) struct PublicConnection;
 
 /// Marks a request whose connection was opened after the node had closed its other ports.
 #[derive(Clone, Copy)]

@@ -10,7 +10,7 @@ use cirrus_proto::v1::{Quota, Role};
 use cirrus_proto::{Failure, Reason, time};
 use hashbrown::HashMap;
 
-use crate::rule::{FUNCTIONS_PREFIX, Variables};
+use crate::rule::{ACTIONS, FUNCTIONS_PREFIX, Variables};
 use crate::{Action, Resource, Rule, unauthenticated};
 
 /// The name of the role that allows everything, and of the account that a secure cluster begins
@@ -291,6 +291,14 @@ impl Policy {
                 allowing.any(reaches)
                     && !denying.any(|rule| rule.denies_user(action, user, variables))
             })
+    }
+
+    /// Whether a caller has any of the rights for administration.
+    pub fn may_administer(&self, caller: &Caller) -> bool {
+        let any_request = Resource::Request("");
+        ACTIONS.iter().any(|&(_, action)| {
+            action.is_administration() && self.decide(caller, action, &any_request).allowed
+        })
     }
 
     /// Whether a caller may read all keys and databases, without any exception.

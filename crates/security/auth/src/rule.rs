@@ -43,7 +43,7 @@ pub enum Action {
     Audit,
 }
 
-const ACTIONS: [(&str, Action); 11] = [
+pub(crate) const ACTIONS: [(&str, Action); 11] = [
     ("read", Action::Read),
     ("write", Action::Write),
     ("call", Action::Call),

@@ -26,6 +26,7 @@ use cirrus_tls::{Certificate, Holder};
 use self::passwords::Passwords;
 use self::provider::IdentityProvider;
 use self::verified::VerifiedHeaders;
+use crate::redaction::Audience;
 
 /// What the sender of a request has shown. Each method is called only if its answer matters.
 pub trait Credentials: Sync {
@@ -51,6 +52,7 @@ pub trait Credentials: Sync {
 pub struct Authenticated {
     pub(crate) caller: Caller,
     pub(crate) tenant: Tenant,
+    pub(crate) audience: Audience,
 }
 
 impl Authenticated {
@@ -185,6 +187,41 @@ impl Authenticator {
         self.accept(self.remember(header, caller), request_name)
     }
 
+    /// Authenticates a client of the public port.
+    pub(crate) async fn end_user(
+        &self,
+        credentials: &impl Credentials,
+        request_name: &str,
+    ) -> Result<Authenticated, Failure> {
+        let refusal = |caller: &Caller, problem: &str| {
+            let failure = unauthenticated(format!("this port is only for end users: {problem}"));
+            self.rights().note_refused(caller, request_name, &failure);
+            failure
+        };
+        let advice = "send a JWT or a token for one user, without rights for administration";
+
+        // A password is not even verified, so that nobody can guess one here.
+        let header = credentials.authorization().unwrap_or_default();
+        if strip_scheme(header.trim_ascii(), b"bearer ").is_none() {
+            return Err(refusal(&Caller::default(), advice));
+        }
+        let mut client = self.client(credentials, request_name).await?;
+
+        // Unlike `accept`, this must wait for the cluster's roles.
+        let policy = self.rights().policy();
+        let caller = &client.caller;
+        self.rights().check_caller(&policy, caller, request_name)?;
+        if !policy.is_enforced() {
+            return Err(refusal(caller, "it opens once the cluster checks rights"));
+        }
+        if caller.end_user().is_none() || policy.may_administer(caller) {
+            return Err(refusal(caller, advice));
+        }
+
+        client.audience = Audience::Public;
+        Ok(client)
+    }
+
     pub(crate) fn authenticate_anonymous(
         &self,
         credentials: Option<&impl Credentials>,
@@ -196,6 +233,7 @@ impl Authenticator {
         Ok(Authenticated {
             caller: Caller::default(),
             tenant: Tenant::UNAUTHENTICATED,
+            audience: Audience::Trusted,
         })
     }
 
@@ -221,6 +259,7 @@ impl Authenticator {
         }
         Ok(Authenticated {
             tenant: Tenant::of_caller(&caller),
+            audience: Audience::of(&caller),
             caller,
         })
     }

@@ -84,7 +84,7 @@ operations! {
             let permit = gateway.capacity.pipelines.try_acquire(context.tenant)?;
             let mut answers = gateway.pipelines.open(context, permit, requests)?;
             if context.caller.end_user().is_some() {
-                answers = redaction::pipeline(answers);
+                answers = redaction::pipeline(answers, context.audience);
             }
             Ok(answers)
         };

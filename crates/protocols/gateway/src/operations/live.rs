@@ -3,8 +3,12 @@
 use cirrus_proto::v1;
 
 use crate::authorization::Need;
+use crate::redaction;
 
 operations! {
     "Live/Subscribe": v1::SubscribeRequest => stream v1::SubscribeResponse, Need::Data,
-        |gateway, context, request| gateway.live_queries.subscribe(context, request).await;
+        |gateway, context, request| {
+            let results = gateway.live_queries.subscribe(context, request).await?;
+            Ok(redaction::live_results(results, context.audience))
+        };
 }

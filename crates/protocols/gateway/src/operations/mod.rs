@@ -21,6 +21,7 @@ use crate::authorization::Need;
 use crate::context::RequestContext;
 use crate::gateway::Gateway;
 use crate::observation::MethodMetrics;
+use crate::redaction::Audience;
 
 /// A request that [`Gateway::serve`] can serve: those of `cirrus.v1`,
 /// [`RedisExecute`](cirrus_proto::internal::v1::RedisExecute),
@@ -57,7 +58,7 @@ pub trait Operation: Send + Sized {
 
     /// Prepares an answer for an end user.
     #[doc(hidden)]
-    fn redact(response: Self::Response) -> Self::Response {
+    fn redact(response: Self::Response, _: Audience) -> Self::Response {
         response
     }
 
@@ -111,8 +112,11 @@ macro_rules! operations {
     (@items stream $response:ty) => {
         type Response = crate::streams::Messages<$response>;
 
-        fn redact(response: Self::Response) -> Self::Response {
-            crate::redaction::stream(response)
+        fn redact(
+            response: Self::Response,
+            audience: crate::redaction::Audience,
+        ) -> Self::Response {
+            crate::redaction::stream(response, audience)
         }
     };
     (@items finite $response:ty) => {

@@ -186,6 +186,12 @@ async fn run_call(
 ) -> Result<Routed<v1::CallResponse>, Failure> {
     let format = ResultFormat::of(&request, shards.feature_level())?;
     format.rewrite_request(&mut request);
+    let prepare = |response: &mut v1::CallResponse| {
+        format.rewrite_response(response);
+        if let Some(failure) = &mut response.failure {
+            context.audience.redact_embedded(failure);
+        }
+    };
 
     let consistency = request.consistency;
     let has_consistency = consistency != v1::ReadConsistency::Unspecified as i32;
@@ -214,7 +220,7 @@ async fn run_call(
             Err(failure) if failure.reason == Reason::NotReadOnly && !has_consistency => {}
             read => {
                 let mut routed = answer_of!(boxed query_result::Kind::Call, read?)?;
-                format.rewrite_response(&mut routed.value);
+                prepare(&mut routed.value);
                 return Ok(routed);
             }
         }
@@ -225,6 +231,6 @@ async fn run_call(
         .await?;
     let mut routed = answer_of!(boxed reply::Kind::Call, executed)?;
     format.check_response(&routed.value)?;
-    format.rewrite_response(&mut routed.value);
+    prepare(&mut routed.value);
     Ok(routed)
 }

@@ -216,6 +216,9 @@ async fn run_on_connection(
     }
 
     let mut routed = answer_of!(reply::Kind::SqlRun, routed)?.map(|response| *response);
+    if let Some(failure) = &mut routed.value.failure {
+        context.audience.redact_embedded(failure);
+    }
     trace.pass_on(routed.value.connection.as_mut());
     let after = routed.value.connection.as_ref();
     gateway

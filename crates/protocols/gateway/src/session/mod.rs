@@ -23,6 +23,7 @@ use tokio::time::Instant;
 
 pub use self::login::Transport;
 use crate::drain::{Drain, Phase};
+use crate::redaction::Audience;
 use crate::{Authenticated, Gateway, Operation, RequestHead};
 
 const RETRIES_TIMEOUT: Duration = Duration::from_secs(30);
@@ -81,6 +82,7 @@ impl Sessions {
     pub fn open_for_peer(self: &Arc<Self>, caller: Caller) -> Session {
         self.open(Authenticated {
             tenant: Tenant::of_caller(&caller),
+            audience: Audience::of(&caller),
             caller,
         })
     }

@@ -124,3 +124,13 @@ fn the_trust_models_end_users_only_call_procedures_on_their_own_data() {
         }
     }
 }
+
+#[test]
+fn only_a_claim_makes_a_subject_an_administrator() {
+    let policy = confining(&["allow upload"]);
+    let mut caller = eve();
+    assert!(!policy.may_administer(&caller));
+
+    caller.default_role_count = 0;
+    assert!(policy.may_administer(&caller));
+}
