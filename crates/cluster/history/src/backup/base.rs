@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use super::archiver::{Archiver, Archivers, ShardNotes, store_progress};
 
 /// A note lists all chunks so far, and each read of the past passes the notes in the log. So a
-/// large base is only noted after this many chunks, which a failure may cause to be copied again.
+/// large base is only noted after this many chunks, which a failover may cause to be copied again.
 const CHUNKS_PER_NOTE: usize = 8;
 
 /// Returns the base if the archived log continues it. It does not after a gap, nor if the shard has
@@ -164,8 +164,17 @@ impl BaseCopy {
         let next_key = page.next_key.take();
 
         if !page.pairs.is_empty() {
-            let archive = self.archiver.checked().await?;
-            let chunk = archive.write_chunk(base, table, page).await?;
+            let writing = async {
+                let archive = self.archiver.checked().await?;
+                archive.write_chunk(base, table, page).await
+            };
+            let written = writing.await;
+            // Otherwise, an archive that fails between any two notes would never get its backup.
+            if written.is_err() && self.has_unnoted_chunks(shard, base).await? {
+                self.note_progress(shard, base).await?;
+            }
+
+            let chunk = written?;
             metrics::counter!("cirrus_archive_bytes_total").increment(chunk.bytes);
             base.chunks.push(chunk);
         }
@@ -179,13 +188,22 @@ impl BaseCopy {
         // Storing the progress costs a log entry, so it is skipped after a table's last page,
         // unless that completes the base.
         if is_complete(base) || (!has_finished_table && is_note_due(base)) {
-            let progress = Note::Base(base.clone());
-            store_progress(shard, self.archiver.archive_id, progress).await?;
-            if let Some(report) = self.archiver.shards.lock().get_mut(&shard.id()) {
-                report.copied_bytes = bytes_of(base);
-            }
+            self.note_progress(shard, base).await?;
         }
         Ok(read_bytes)
+    }
+
+    async fn has_unnoted_chunks(&self, shard: &Arc<Shard>, base: &Base) -> Result<bool, Failure> {
+        let noted = self.archiver.notes(shard).await?.base.unwrap_or_default();
+        Ok(!base.chunks.is_empty() && base.chunks != noted.chunks)
+    }
+
+    async fn note_progress(&self, shard: &Arc<Shard>, base: &Base) -> Result<(), Failure> {
+        store_progress(shard, self.archiver.archive_id, Note::Base(base.clone())).await?;
+        if let Some(report) = self.archiver.shards.lock().get_mut(&shard.id()) {
+            report.copied_bytes = bytes_of(base);
+        }
+        Ok(())
     }
 
     /// Whether a shard has reported that it has its part of the target's last backup.
