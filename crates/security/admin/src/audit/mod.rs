@@ -167,7 +167,8 @@ impl AuditLog {
             if !audit.keeps(*level) {
                 continue;
             }
-            if *level == AuditLevel::Administration {
+            // The deletion of a user is always recorded, but any writer can repeat it.
+            if *level == AuditLevel::Administration && event.action != Action::Write.name() {
                 to_write.administration.push(event.clone());
                 continue;
             }
