@@ -62,6 +62,7 @@ pub(crate) fn take_stack(lua: &Lua, error: Option<&Error>) -> Vec<Frame> {
     let text = match error {
         Some(
             Error::RuntimeError(text)
+            | Error::MemoryError(text)
             | Error::CallbackError {
                 traceback: text, ..
             },

@@ -25,61 +25,77 @@ use crate::api::pure::{Context, Returned};
 use crate::errors::ScriptError;
 use crate::path::{Step, shortened};
 use crate::text::type_name;
-use crate::walk::{Shape, Walk, is_list_position};
+use crate::walk::{Shape, Ticks, Walk, is_list_position};
 
 /// Number of bytes that each value adds to the size of a result, in addition to the contents of
 /// strings.
 const VALUE_BYTES: usize = 8;
 
-/// Converts an argument to Lua.
+/// Converts an argument to Lua. Fails if the call's time or memory runs out.
 pub fn to_lua(context: &Context, lua: &Lua, value: &LuaValue) -> mlua::Result<Returned> {
-    let converted = match &value.kind {
-        None | Some(Kind::Nil(_)) => Value::Nil,
-        Some(Kind::Boolean(boolean)) => Value::Boolean(*boolean),
-        Some(Kind::Int64(integer)) => return Ok(Returned::from_integer(*integer)),
-        Some(Kind::Double(number)) => Value::Number(*number),
-        Some(Kind::Bytes(bytes)) => Value::String(lua.create_string(bytes)?),
-        Some(Kind::List(list)) => Value::Table(list_to_lua(context, lua, list)?),
-        Some(Kind::Map(map)) => Value::Table(map_to_lua(context, lua, map)?),
-    };
-    Ok(Returned::Value(converted))
+    Writer::new(context, lua).value(value)
 }
 
-fn list_to_lua(context: &Context, lua: &Lua, list: &LuaList) -> mlua::Result<Table> {
-    let table = lua.create_table_with_capacity(list.values.len(), 0)?;
-    for (index, value) in list.values.iter().enumerate() {
-        let element = element_to_lua(context, lua, Some(value))?;
-        context.set(&table, index + 1, element)?;
+/// Converts values to Lua, and checks the CPU time regularly.
+pub(crate) struct Writer<'a> {
+    context: &'a Context,
+    lua: &'a Lua,
+    ticks: Ticks,
+}
+
+impl<'a> Writer<'a> {
+    pub(crate) fn new(context: &'a Context, lua: &'a Lua) -> Self {
+        Writer {
+            context,
+            lua,
+            ticks: Ticks::default(),
+        }
     }
 
-    // The mark keeps the table a list even if it is empty.
-    table.set_metatable(Some(context.array.clone()))?;
-    Ok(table)
-}
-
-fn map_to_lua(context: &Context, lua: &Lua, map: &LuaMap) -> mlua::Result<Table> {
-    let table = lua.create_table_with_capacity(0, map.entries.len())?;
-    for entry in &map.entries {
-        let key = lua.create_string(&entry.key)?;
-        let element = element_to_lua(context, lua, entry.value.as_ref())?;
-        context.set(&table, key, element)?;
+    pub(crate) fn value(&mut self, value: &LuaValue) -> mlua::Result<Returned> {
+        self.ticks.tick(self.context)?;
+        let converted = match &value.kind {
+            None | Some(Kind::Nil(_)) => Value::Nil,
+            Some(Kind::Boolean(boolean)) => Value::Boolean(*boolean),
+            Some(Kind::Int64(integer)) => return Ok(Returned::from_integer(*integer)),
+            Some(Kind::Double(number)) => Value::Number(*number),
+            Some(Kind::Bytes(bytes)) => Value::String(self.lua.create_string(bytes)?),
+            Some(Kind::List(list)) => Value::Table(self.list(list)?),
+            Some(Kind::Map(map)) => Value::Table(self.map(map)?),
+        };
+        Ok(Returned::Value(converted))
     }
-    Ok(table)
-}
 
-/// Converts a value inside a list or a map. Nil becomes `json.null`, since Lua tables cannot
-/// contain nil.
-fn element_to_lua(
-    context: &Context,
-    lua: &Lua,
-    value: Option<&LuaValue>,
-) -> mlua::Result<Returned> {
-    let Some(value) = value else {
-        return Ok(Returned::Value(Value::NULL));
-    };
-    match to_lua(context, lua, value)? {
-        Returned::Value(Value::Nil) => Ok(Returned::Value(Value::NULL)),
-        other => Ok(other),
+    fn list(&mut self, list: &LuaList) -> mlua::Result<Table> {
+        let table = self.lua.create_table_with_capacity(list.values.len(), 0)?;
+        for (index, value) in list.values.iter().enumerate() {
+            let element = self.element(value)?;
+            self.context.set(&table, index + 1, element)?;
+        }
+
+        // The mark keeps the table a list even if it is empty.
+        table.set_metatable(Some(self.context.array.clone()))?;
+        Ok(table)
+    }
+
+    fn map(&mut self, map: &LuaMap) -> mlua::Result<Table> {
+        let nil = LuaValue::default();
+        let table = self.lua.create_table_with_capacity(0, map.entries.len())?;
+        for entry in &map.entries {
+            let key = self.lua.create_string(&entry.key)?;
+            let element = self.element(entry.value.as_ref().unwrap_or(&nil))?;
+            self.context.set(&table, key, element)?;
+        }
+        Ok(table)
+    }
+
+    /// Converts a value inside a list or a map. Nil becomes `json.null`, since Lua tables cannot
+    /// contain nil.
+    fn element(&mut self, value: &LuaValue) -> mlua::Result<Returned> {
+        match self.value(value)? {
+            Returned::Value(Value::Nil) => Ok(Returned::Value(Value::NULL)),
+            other => Ok(other),
+        }
     }
 }
 

@@ -8,21 +8,25 @@
 //! - the heap's size has changed noticeably; or
 //! - the time is up. That is checked after [`INTERRUPTS_PER_CHECK`] interrupts and, since any
 //!   number of them may take long, also after each tick of the kernel's timer.
+//!
+//! Luau has no interrupts within most built-in functions. There, our patches ask [`must_stop`] from
+//! the allocator, and from the loops that allocate nothing (docs/decisions/0141).
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, c_int};
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 
 use cirrus_diagnosis::{Line, wants_sample, with_scope};
 use cirrus_platform::cpu_clock;
-use mlua::{Lua, VmState, ffi};
+use mlua::{Lua, VmState, WeakLua, ffi};
 
 use crate::api::check_budget;
 use crate::errors::PRELUDE;
 use crate::stack::note_interrupt;
 use crate::vm::budget::CpuBudget;
 use crate::vm::heap::Heap;
+use crate::vm::unprotected::is_protected;
 
 /// The time is read at least once in this many interrupts.
 const INTERRUPTS_PER_CHECK: u32 = 64;
@@ -32,25 +36,37 @@ const SKIPPED_LEVELS_MAX: c_int = 8;
 
 type Callback = unsafe extern "C-unwind" fn(*mut ffi::lua_State, c_int);
 
+type TimeCheck = unsafe extern "C-unwind" fn(*mut ffi::lua_State) -> bool;
+
+unsafe extern "C" {
+    /// From `patches/`. If `check` returns true, Luau raises a memory error.
+    fn cirrus_settimecheck(state: *mut ffi::lua_State, check: TimeCheck);
+}
+
 /// What the interrupts of one virtual machine use. Only the running thread touches the atomics.
 struct Interrupts {
+    lua: WeakLua,
     budget: Arc<CpuBudget>,
     heap: Arc<Heap>,
     /// The number of interrupts that may still skip the time.
     skips_left: AtomicU32,
     /// The kernel's tick in which the time was last read.
     checked_tick: AtomicU64,
+    /// Whether a built-in function has found the time up, and no error has been raised since.
+    is_overdue: AtomicBool,
     /// mlua's callback, which runs [`Self::check`] and raises its error.
     full_check: OnceLock<Callback>,
 }
 
 impl Interrupts {
-    fn new(budget: Arc<CpuBudget>, heap: Arc<Heap>) -> Self {
+    fn new(lua: &Lua, budget: Arc<CpuBudget>, heap: Arc<Heap>) -> Self {
         Interrupts {
+            lua: lua.weak(),
             budget,
             heap,
             skips_left: AtomicU32::new(0),
             checked_tick: AtomicU64::new(0),
+            is_overdue: AtomicBool::new(false),
             full_check: OnceLock::new(),
         }
     }
@@ -69,7 +85,23 @@ impl Interrupts {
         self.budget.is_exhausted()
     }
 
+    /// Returns whether a built-in function must fail. The first check after the limit lets it go
+    /// on: most functions reach an interrupt next, and an error needs memory for its traceback.
+    fn poll_in_builtin(&self) -> bool {
+        if !self.poll_budget(cpu_clock::kernel_tick()) {
+            self.is_overdue.store(false, Relaxed);
+            return false;
+        }
+
+        let is_expected = |lua: Lua| matches!(is_protected(&lua), Ok(true));
+        let must_stop =
+            self.is_overdue.load(Relaxed) && self.lua.try_upgrade().is_some_and(is_expected);
+        self.is_overdue.store(!must_stop, Relaxed);
+        must_stop
+    }
+
     fn check(&self, lua: &Lua) -> mlua::Result<VmState> {
+        self.is_overdue.store(false, Relaxed);
         check_budget(&self.budget).inspect_err(|_| note_interrupt(lua))?;
         self.heap.watch(lua);
         Ok(VmState::Continue)
@@ -78,14 +110,14 @@ impl Interrupts {
 
 /// Makes Luau's interrupts check the CPU time and measure the heap.
 pub(super) fn install(lua: &Lua, budget: Arc<CpuBudget>, heap: Arc<Heap>) {
-    let interrupts = Arc::new(Interrupts::new(budget, heap));
+    let interrupts = Arc::new(Interrupts::new(lua, budget, heap));
     let owned_by_lua = Arc::clone(&interrupts);
     lua.set_interrupt(move |lua| owned_by_lua.check(lua));
 
     lua.exec_raw_lua(|raw| {
         // SAFETY: `lua` is borrowed, so the state is alive, and no code is running in it. mlua does
-        // not use the data of threads. Whenever it drops the closure above, it also replaces or
-        // removes the callback, so `filter` never runs after `interrupts` is freed.
+        // not use the data of threads. Nothing replaces the closure above, so it keeps
+        // `interrupts` alive for as long as the state can run code.
         unsafe {
             let main_thread = ffi::lua_mainthread(raw.state());
             ffi::lua_setthreaddata(main_thread, Arc::as_ptr(&interrupts).cast_mut().cast());
@@ -94,8 +126,30 @@ pub(super) fn install(lua: &Lua, budget: Arc<CpuBudget>, heap: Arc<Heap>) {
             let full_check = (*callbacks).interrupt.expect("mlua has set its callback");
             interrupts.full_check.get_or_init(|| full_check);
             (*callbacks).interrupt = Some(filter);
+            cirrus_settimecheck(main_thread, must_stop);
         }
     });
+}
+
+/// # Safety
+/// `state` must be a thread of a virtual machine that [`install`] has prepared, and outlive `'a`.
+#[inline]
+unsafe fn interrupts_of<'a>(state: *mut ffi::lua_State) -> &'a Interrupts {
+    // SAFETY: `install` has stored the pointer, and explains why it is valid.
+    unsafe {
+        let data = ffi::lua_getthreaddata(ffi::lua_mainthread(state));
+        &*data.cast::<Interrupts>()
+    }
+}
+
+/// The patches' callback. It must leave Luau's stack and heap alone.
+///
+/// # Safety
+/// `state` must be a thread of a virtual machine that [`install`] has prepared.
+unsafe extern "C-unwind" fn must_stop(state: *mut ffi::lua_State) -> bool {
+    // SAFETY: the caller guarantees the same.
+    let interrupts = unsafe { interrupts_of(state) };
+    interrupts.poll_in_builtin()
 }
 
 /// Luau's callback. `gc_state` is negative unless the garbage collector calls, during which no
@@ -108,11 +162,8 @@ unsafe extern "C-unwind" fn filter(state: *mut ffi::lua_State, gc_state: c_int) 
         return;
     }
 
-    // SAFETY: `install` has stored the pointer, and explains why it is valid.
-    let interrupts = unsafe {
-        let data = ffi::lua_getthreaddata(ffi::lua_mainthread(state));
-        &*data.cast::<Interrupts>()
-    };
+    // SAFETY: the caller guarantees the same.
+    let interrupts = unsafe { interrupts_of(state) };
     // SAFETY: this only reads a counter. A negative category means all categories.
     let object_bytes = unsafe { ffi::lua_totalbytes(state, -1) };
 
@@ -122,8 +173,8 @@ unsafe extern "C-unwind" fn filter(state: *mut ffi::lua_State, gc_state: c_int) 
         unsafe { sample(state, tick) };
     }
 
-    let must_stop = interrupts.poll_budget(tick);
-    if (must_stop || interrupts.heap.needs_watching(object_bytes))
+    let is_exhausted = interrupts.poll_budget(tick);
+    if (is_exhausted || interrupts.heap.needs_watching(object_bytes))
         && let Some(full_check) = interrupts.full_check.get()
     {
         // SAFETY: it gets what Luau would have given it. Its error unwinds through this frame,
@@ -181,7 +232,7 @@ mod tests {
     /// Returns interrupts whose time has run out just after they have read it.
     fn overdue() -> Interrupts {
         let budget = Arc::new(CpuBudget::new(Arc::default()));
-        let interrupts = Interrupts::new(Arc::clone(&budget), Arc::new(Heap::new()));
+        let interrupts = Interrupts::new(&Lua::new(), Arc::clone(&budget), Arc::new(Heap::new()));
         budget.start(Duration::from_secs(60), None);
         assert!(!interrupts.poll_budget(TICK));
 

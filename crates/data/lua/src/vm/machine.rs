@@ -20,9 +20,7 @@ use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason};
 use mlua::chunk::{ChunkMode, Compiler};
 use mlua::state::{GcIncParams, GcMode};
-use mlua::{
-    BorrowedBytes, FromLuaMulti, Function, IntoLuaMulti, Lua, LuaString, MultiValue, Table, Value,
-};
+use mlua::{FromLuaMulti, Function, IntoLuaMulti, Lua, LuaString, MultiValue, Table, Value};
 
 use crate::api::extension::Extension;
 use crate::api::pure::{Bounds, Context, Returned};
@@ -128,12 +126,7 @@ struct Prelude {
 impl Prelude {
     /// Runs `prelude.luau`.
     fn run(lua: &Lua, globals: &Table, gate_table: &Table) -> mlua::Result<Self> {
-        let arguments = (
-            gate_table,
-            UNAVAILABLE,
-            globals,
-            lua.create_function(search)?,
-        );
+        let arguments = (gate_table, UNAVAILABLE, globals);
         let functions: Table = run_prelude(lua, include_str!("prelude.luau"), arguments)?;
 
         Ok(Prelude {
@@ -540,8 +533,9 @@ impl VirtualMachine {
         // mlua cannot pass large integers exactly, so nil keeps their positions for now.
         let mut large_integers = Vec::new();
         if let Arguments::Values(typed) = parameters.arguments {
+            let mut writer = values::Writer::new(&self.context, &self.lua);
             for value in typed {
-                match values::to_lua(&self.context, &self.lua, value)? {
+                match writer.value(value)? {
                     Returned::Value(value) => values.push_back(value),
                     Returned::Integer(integer) => {
                         values.push_back(Value::Nil);
@@ -692,34 +686,4 @@ pub fn run_prelude<R: FromLuaMulti>(
         .set_mode(ChunkMode::Binary)
         .set_name(format!("={PRELUDE}"))
         .call(arguments)
-}
-
-/// `search(subject, needle, init)`: finds the first occurrence of `needle` in `subject` at or after
-/// the position `init`. Returns the positions of its first and last byte, or nothing. This is a
-/// plain `string.find`, but in linear time.
-fn search(
-    _: &Lua,
-    (subject, needle, init): (LuaString, LuaString, Option<f64>),
-) -> mlua::Result<(Option<usize>, Option<usize>)> {
-    let subject: BorrowedBytes = subject.as_bytes();
-    let needle: BorrowedBytes = needle.as_bytes();
-
-    // `init` counts from 1, or from the end if it is negative. The cast drops any fraction, and
-    // turns a number that is too large into the largest integer.
-    let from = match init.unwrap_or(1.0) as i64 {
-        init if init > 0 => init as usize - 1,
-        0 => 0,
-        init => subject.len().saturating_sub(init.unsigned_abs() as usize),
-    };
-
-    let Some(haystack) = subject.get(from..) else {
-        return Ok((None, None));
-    };
-    let Some(offset) = memchr::memmem::find(haystack, &needle) else {
-        return Ok((None, None));
-    };
-
-    let first = from + offset + 1;
-    let last = from + offset + needle.len();
-    Ok((Some(first), Some(last)))
 }

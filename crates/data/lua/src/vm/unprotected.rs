@@ -30,6 +30,13 @@ pub fn unprotected<T>(
     built
 }
 
+/// Whether mlua expects that an allocation can fail. That is not so within [`unprotected`].
+pub(super) fn is_protected(lua: &Lua) -> mlua::Result<bool> {
+    let limit = lua.set_memory_limit(NO_LIMIT)?;
+    lua.set_memory_limit(limit)?;
+    Ok(limit != NO_LIMIT)
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]

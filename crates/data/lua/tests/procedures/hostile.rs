@@ -170,7 +170,7 @@ fn searching_long_strings_is_linear() {
 }
 
 #[test]
-fn wrapped_string_functions_answer_as_luaus_own() {
+fn patched_functions_answer_as_luaus_own() {
     let cases = [
         ("return table.concat({('hello'):find('l')}, ' ')", "3 3"),
         ("return table.concat({('hello'):find('l', -2)}, ' ')", "4 4"),

@@ -18,6 +18,7 @@ mod sql;
 mod stacks;
 mod status;
 mod sweeps;
+mod time_limits;
 mod values;
 
 use cirrus_lua_tyrant::EXTENSION;
