@@ -770,3 +770,68 @@ impl Databases {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use cirrus_kv::MemoryShard;
+    use cirrus_proto::limits::SqlLimits;
+    use cirrus_proto::{Failure, Reason};
+    use rusqlite::Connection;
+    use rusqlite::functions::{Context, FunctionFlags};
+
+    use crate::sqlite::running::Committed;
+    use crate::storage::stored;
+    use crate::{Cell, DatabaseId, Databases, Executed, Request, Statement};
+
+    fn id() -> DatabaseId {
+        DatabaseId::new(0, "ada", "notes")
+    }
+
+    fn execute(
+        shard: &mut MemoryShard,
+        databases: &mut Databases,
+        sql: &str,
+    ) -> Result<Executed, Failure> {
+        let statements = [Statement::script(sql)];
+        shard
+            .try_run(|transaction| databases.execute(transaction, Request::new(&id(), &statements)))
+    }
+
+    /// Allocates and frees for ever, and tries again if that fails. Its connection has no progress
+    /// handler, so only the allocator can stop it.
+    fn allocate_for_ever(_: &mut Context<'_>) -> rusqlite::Result<i64> {
+        let connection = Connection::open_in_memory()?;
+        let mut statement = connection.prepare("SELECT length(randomblob(2000))")?;
+        loop {
+            if statement.exists([]).is_err() {
+                statement.exists([])?;
+            }
+        }
+    }
+
+    #[test]
+    fn a_function_that_allocates_and_never_returns_costs_only_its_request() {
+        let limits = SqlLimits {
+            cpu_ms: 300,
+            ..SqlLimits::DEFAULT
+        };
+        let mut databases = Databases::new(limits).unwrap();
+        let mut shard = MemoryShard::default();
+        execute(&mut shard, &mut databases, "CREATE TABLE t AS SELECT 1 x").unwrap();
+
+        let entry = stored::entry(&Committed(&shard.view), &id()).unwrap();
+        let open = databases.open.take(&id(), &entry.unwrap()).unwrap();
+        open.connection
+            .create_scalar_function(c"planted", 0, FunctionFlags::SQLITE_UTF8, allocate_for_ever)
+            .unwrap();
+        databases.open.put(&id(), open);
+
+        let endless = "UPDATE t SET x = 2; SELECT planted()";
+        let failure = execute(&mut shard, &mut databases, endless).unwrap_err();
+        assert_eq!(failure.reason, Reason::SqlTimeout, "{failure}");
+
+        let next = "UPDATE t SET x = x + 10 RETURNING x";
+        let executed = execute(&mut shard, &mut databases, next).unwrap();
+        assert_eq!(executed.results[0].rows, [[Cell::Integer(11)]]);
+    }
+}

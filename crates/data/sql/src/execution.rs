@@ -113,7 +113,8 @@ pub(crate) fn run_statements(
         Err(_) if is_one_shot && has_failed_untidily(running) => true,
         Err(failure) => schema.is_some() || errors::spoils_connection(failure),
     };
-    let is_reusable = is_clean && !is_spoiled;
+    let was_stopped = running.budget.stopped().is_some();
+    let is_reusable = is_clean && !is_spoiled && !was_stopped;
     (results, is_reusable.then_some(connection))
 }
 

@@ -35,7 +35,7 @@
 //!   stay in memory, and no file on the machine is opened.
 //! - Every request ends: CPU time, memory, results, values and the size of the database are
 //!   limited, and another thread can end it with a kill flag. It can be stopped at any instruction,
-//!   and no function takes long (`functions/`).
+//!   and within one (`limits/memory.rs`).
 //! - SQLite runs and closes on the large stack of `cirrus-guarded-stack`, of which a request may
 //!   use only a small part (`limits/depth.rs`).
 //! - A request leaves nothing on its connection for the next one: no temporary tables, foreign key

@@ -116,14 +116,6 @@ impl<'a> Budget<'a> {
         }
     }
 
-    /// Ends the request's time slice, if it has one, before work that takes long and cannot be
-    /// stopped.
-    pub(crate) fn end_slice(&self) {
-        if self.yields_at.is_some() && self.stopped.get().is_none() {
-            self.stopped.set(Some(Stop::Yielded));
-        }
-    }
-
     /// Returns the reason why the request was stopped, if it was.
     pub(crate) fn stopped(&self) -> Option<Stop> {
         self.stopped.get()

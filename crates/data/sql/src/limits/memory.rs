@@ -4,6 +4,9 @@
 //! other shards would fail, too. Therefore this module counts each thread's allocations and frees.
 //! If a running request exceeds its allowance, the allocation fails, and SQLite cancels the
 //! statement, as it does when the machine is out of memory.
+//!
+//! The same mechanism ends a request whose time is up: it loses its allowance
+//! (docs/decisions/0142).
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_void};
@@ -15,11 +18,11 @@ use rusqlite::ffi;
 use crate::limits::depth;
 use crate::sqlite::running::must_stop;
 
-/// An allocation of this size, and every so many smaller ones, fails if the request must end. This
-/// stops work that SQLite does without running instructions: compiling, and the insides of
-/// functions and virtual tables.
+/// An allocation of this size, and every so many smaller ones, asks whether the request must end.
+/// This stops work that SQLite does without running instructions: compiling, and the insides of
+/// functions and virtual tables. These may read megabytes between two small allocations.
 const CHECKED_BYTES: c_int = 16 * 1024;
-const ALLOCATIONS_BETWEEN_CHECKS: u32 = 256;
+const ALLOCATIONS_BETWEEN_CHECKS: u32 = 32;
 
 /// Size of one slot in a connection's buffer for small, short-lived objects. With SQLite's default
 /// of 48 KB, the buffer would take half the memory of a tiny open database. A quarter of that is
@@ -202,8 +205,8 @@ fn inner() -> &'static Inner {
         .expect("the counting functions are known to SQLite only once this is set")
 }
 
-/// Whether SQLite may allocate this many more bytes. Some allocations also fail because the request
-/// must end.
+/// Whether SQLite may allocate this many more bytes. Once an allocation has failed because the
+/// request must end, all later ones fail, too, since SQLite goes on after some failures.
 fn allows(bytes: c_int) -> bool {
     cirrus_guarded_stack::safepoint();
     let count = ALLOCATIONS.get().wrapping_add(1);
@@ -220,8 +223,10 @@ fn allows(bytes: c_int) -> bool {
 
     let is_large = bytes >= CHECKED_BYTES;
     let is_routine_check = count.is_multiple_of(ALLOCATIONS_BETWEEN_CHECKS);
-    if is_large || is_routine_check || depth::is_exceeded() {
-        return !must_stop();
+    let is_checked = is_large || is_routine_check || depth::is_exceeded();
+    if is_checked && must_stop() {
+        LIMIT.set(i64::MIN);
+        return false;
     }
     true
 }

@@ -240,11 +240,6 @@ impl Authorizer {
         self.write_counts.take().unwrap_or_default()
     }
 
-    /// Records why a running statement is refused.
-    pub(crate) fn refuse(&self, reason: String) {
-        self.refused.replace(Some(reason));
-    }
-
     pub(crate) fn take_refused(&self) -> Option<String> {
         self.refused.take()
     }

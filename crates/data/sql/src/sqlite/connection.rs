@@ -24,18 +24,15 @@ const CACHE_KIB: usize = 512;
 const STATEMENTS_KEPT: usize = 16;
 
 /// The SQLite limits that operators cannot configure. Each limits time or memory that SQLite uses
-/// without calling back to ask whether to continue, for example the stack for a nested expression,
-/// or the time to compare a pattern with each position in a string.
+/// without calling back to ask whether to continue, for example the stack for a nested expression
+/// or for a pattern's wildcards.
 const LIMITS: &[(Limit, i32)] = &[
     (Limit::SQLITE_LIMIT_COLUMN, 1000),
     (Limit::SQLITE_LIMIT_EXPR_DEPTH, 1000),
     (Limit::SQLITE_LIMIT_COMPOUND_SELECT, 500),
     (Limit::SQLITE_LIMIT_VDBE_OP, 1_000_000),
     (Limit::SQLITE_LIMIT_FUNCTION_ARG, 127),
-    (
-        Limit::SQLITE_LIMIT_LIKE_PATTERN_LENGTH,
-        functions::PATTERN_BYTES_MAX as i32,
-    ),
+    (Limit::SQLITE_LIMIT_LIKE_PATTERN_LENGTH, 256),
     (Limit::SQLITE_LIMIT_VARIABLE_NUMBER, 32_766),
     (Limit::SQLITE_LIMIT_TRIGGER_DEPTH, 100),
     (Limit::SQLITE_LIMIT_WORKER_THREADS, 0),
@@ -147,8 +144,8 @@ fn configure(
     limits: &SqlLimits,
 ) -> Result<Connection> {
     // Views and triggers may use the functions and virtual tables that statements may use. The
-    // authorizer and the guard see them there, too. An import's statements are this crate's own,
-    // and may do anything, so a file must not add to them.
+    // authorizer sees them there, too. An import's statements are this crate's own, and may do
+    // anything, so a file must not add to them.
     let trusts_schema = purpose == Purpose::Requests;
 
     for (setting, value) in [
@@ -169,7 +166,7 @@ fn configure(
     };
     double_quotes.apply_to_statements(&connection)?;
 
-    functions::define(&connection, limits.computed_value_bytes())?;
+    functions::define(&connection)?;
     connection.set_prepared_statement_cache_capacity(STATEMENTS_KEPT);
     connection.progress_handler(OPERATIONS_BETWEEN_CHECKS, Some(must_stop))?;
     connection.authorizer(Some(decide))?;

@@ -20,6 +20,10 @@ pub(crate) fn failure(error: &Error, running: &Running<'_>, limits: &SqlLimits) 
         return fault;
     }
 
+    // SQLite takes most stops for a lack of memory.
+    let interruption = running.budget.stopped().map(|_| interrupted());
+    let error = interruption.as_ref().unwrap_or(error);
+
     let extended_code = extended_code(error);
     let code = primary_code(extended_code);
     let message = message(error);
@@ -27,7 +31,7 @@ pub(crate) fn failure(error: &Error, running: &Running<'_>, limits: &SqlLimits) 
     let mut failure = if let Some(stop) = running.budget.stopped() {
         of_stop(stop, running)
     } else if let Some(refusal) = refusal {
-        of_refusal(refusal, code)
+        Failure::new(Reason::SqlNotAllowed, refusal)
     } else {
         of_code(extended_code, &message, limits)
     };
@@ -63,14 +67,6 @@ fn of_stop(stop: Stop, running: &Running<'_>) -> Failure {
         }
         Stop::Killed => Failure::new(Reason::SqlKilled, "the request was killed"),
         Stop::Yielded => yielded(),
-    }
-}
-
-/// Returns the failure for an action that the authorizer, or the functions' guard, has refused.
-fn of_refusal(refusal: String, code: i32) -> Failure {
-    match code {
-        ffi::SQLITE_TOOBIG => Failure::new(Reason::SqlTooLarge, refusal),
-        _ => Failure::new(Reason::SqlNotAllowed, refusal),
     }
 }
 

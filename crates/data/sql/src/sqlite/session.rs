@@ -353,7 +353,7 @@ impl<'s> Session<'s> {
         self.running.authorizer.enter(mode);
         self.for_each_statement(sql, |statement| {
             if mode == Mode::Ddl {
-                check_creates(&statement.expanded_sql().unwrap_or_default())?;
+                check_creates(&self.text_of(statement)?.unwrap_or_default())?;
             }
             let mut rows = statement.raw_query();
             while rows.next().map_err(|error| self.failure(&error))?.is_some() {}
@@ -397,6 +397,14 @@ impl<'s> Session<'s> {
             return Err(self.failure(&errors::interrupted()));
         }
         Ok(())
+    }
+
+    /// Returns a statement's text with its parameters; `None` if that is too large.
+    fn text_of(&self, statement: &rusqlite::Statement<'_>) -> Result<Option<String>, Failure> {
+        let text = statement.expanded_sql();
+        // SQLite also returns none if the allocator has refused because the request must end.
+        self.check_time()?;
+        Ok(text)
     }
 
     /// Runs the statement if it switches foreign keys on or off. Returns whether it did. SQLite
@@ -575,7 +583,7 @@ impl<'s> Session<'s> {
             self.check_only_reads(statement)?;
         }
         if self.running.authorizer.facts().virtual_table {
-            let sql_bytes = statement.expanded_sql().map_or(usize::MAX, |sql| sql.len());
+            let sql_bytes = self.text_of(statement)?.map_or(usize::MAX, |sql| sql.len());
             check_virtual_table_size(sql_bytes)?;
         }
         // SQLite only checks the time every so many operations, which a short statement never

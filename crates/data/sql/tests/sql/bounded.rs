@@ -1,10 +1,13 @@
 //! Tests that no statement outruns its time limit. Without the limit, each of these would run for
 //! minutes or hours.
 
+use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
 use cirrus_proto::Reason;
 use cirrus_proto::limits::SqlLimits;
-use cirrus_sql::{Cell, Statement};
-use proptest::prelude::*;
+use cirrus_sql::{Cell, Part, Request, Statement};
 
 use crate::shard::{AMPLE, Shard, book};
 
@@ -26,7 +29,7 @@ fn a_statement_is_stopped_wherever_it_is() {
         "length(a)",
         "a LIKE p",
         "quote(a)<1",
-        "trim(a,b)",
+        "trim(a,p)",
         "a=b COLLATE NOCASE",
         "unicode(upper(a))",
     ]
@@ -35,10 +38,6 @@ fn a_statement_is_stopped_wherever_it_is() {
     statements.extend([
         many("unhex(replace(a,'1','z'),substr(b,9)||'z')"),
         "SELECT length(hex(zeroblob(400000)));".repeat(25_000),
-        "CREATE VIRTUAL TABLE w USING fts5(t); INSERT INTO w VALUES \
-         (replace(hex(zeroblob(100000)), '0', 'a '));SELECT snippet(w, 0, '', '', '', 5) FROM \
-         w('a')"
-            .to_owned(),
     ]);
     let wide = format!(
         "CREATE TABLE t ({}); CREATE TABLE u (z);",
@@ -55,20 +54,10 @@ fn a_statement_is_stopped_wherever_it_is() {
         "SELECT 1 IN ({sums},{}1) FROM u",
         format!("sum({}z+999),", "z+".repeat(20)).repeat(15_000)
     );
-    let text = "CREATE VIRTUAL TABLE w USING fts4(t); INSERT INTO w VALUES \
-                (replace(hex(zeroblob(200000)), '0', 'a '));";
-    let search = |function: &str| {
-        format!(
-            "{text} SELECT {function} FROM w WHERE w MATCH '{}'",
-            "a ".repeat(60)
-        )
-    };
     statements.extend([
         format!("{wide} {names}"),
         format!("{wide} CREATE VIEW v AS {names}; SELECT * FROM v"),
         format!("{wide} {sums}"),
-        search("matchinfo(w, 's')"),
-        search("snippet(w, '', '', '', -1, 64)"),
     ]);
     for sql in statements {
         let mut shard = Shard::with_limits(SqlLimits {
@@ -108,44 +97,77 @@ fn the_names_of_columns_count_towards_the_size_of_a_reply() {
 }
 
 #[test]
-fn what_could_not_be_stopped_is_refused() {
-    let path = "'$.\"' || replace(hex(zeroblob(1000)), '0', '\\' || char(10)) || '\"'";
-    for sql in [
-        format!("SELECT json_extract('{{}}', {path})"),
-        format!("SELECT * FROM json_each('{{}}', {path})"),
-        "SELECT printf(replace(hex(zeroblob(1000)), '0', '%.999999g'))".to_owned(),
-        format!(
-            "SELECT json_extract(json_quote(hex(zeroblob(2000000))){})",
-            ", '$.a'".repeat(100)
-        ),
-        format!(
-            "CREATE VIRTUAL TABLE w USING fts5(t, tokenize = \"unicode61 tokenchars '{}'\")",
-            "é".repeat(20_000)
-        ),
-    ] {
-        let failure = Shard::new().sql(&book(), &sql).unwrap_err();
-        assert!(
-            failure.reason == Reason::SqlTooLarge && failure.message.contains("limit of"),
-            "{sql:.60}: {failure}"
-        );
+fn no_data_keeps_one_instruction_running() {
+    let numbers = "CREATE VIEW numbers AS WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) \
+                   SELECT i FROM n; CREATE TABLE written (x);";
+    let id = book();
+
+    for paragraph in include_str!("slow_data.sql").trim_end().split("\n\n") {
+        let (setup, slow) = paragraph.rsplit_once('\n').unwrap();
+        let mut shard = Shard::new();
+        shard
+            .execute(&id, &[numbers, setup].map(Statement::script))
+            .unwrap();
+
+        let statements = ["INSERT INTO written VALUES (1)", slow].map(Statement::new);
+        let request = Request {
+            cpu: Some(Duration::from_millis(80)),
+            ..Request::new(&id, &statements)
+        };
+        let failure = shard
+            .commit(|databases, transaction| databases.execute(transaction, request))
+            .expect_err(slow);
+        assert_eq!(failure.reason, Reason::SqlTimeout, "{slow}: {failure}");
+        assert_eq!(failure.metadata["sqlite_code"], "9", "{slow}");
+        // After this much processor time, a node would take the request for stalled.
+        let used = shard.databases.spent().cpu;
+        assert!(used.as_secs() < 2, "{slow} used {used:?}");
+
+        let written = shard.sql(&id, "SELECT count(*) FROM written").unwrap();
+        assert_eq!(written.rows, [[Cell::Integer(0)]], "{slow}");
     }
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(1000))]
+/// Both values only get their memory when the row is returned.
+#[test]
+fn a_request_that_is_stopped_within_a_row_returns_no_wrong_value() {
+    let id = book();
+    let mut shard = Shard::new();
+    shard.sql(&id, "CREATE TABLE t (x)").unwrap();
 
-    /// SQLite ignores what follows a NUL, so the padding only makes the guard answer instead of
-    /// SQLite.
-    #[test]
-    fn long_texts_match_as_short_ones_do(text in "[abAé%_^\\]-]{0,4}", pattern in "[abé%%%__***?\\[\\]^!-]{0,6}", escape in "[!%_a]") {
-        let sql = "SELECT t LIKE p, t LIKE p ESCAPE ?3, t GLOB p, t GLOB '*[' || p, t LIKE '%' || p \
-                   FROM (SELECT ?1 || char(0) || printf('%.*c', ?4, 'x') t, ?2 || char(0) || printf('%.*c', 200, 'x') p)";
-        let mut shard = Shard::new();
-        let mut ask = |padding: i64| {
-            let cells = vec![Cell::Text(text.clone()), Cell::Text(pattern.clone()), Cell::Text(escape.clone()), Cell::Integer(padding)];
-            let statement = Statement { parameters: cirrus_sql::Parameters::Positional(cells), ..Statement::new(sql) };
-            shard.execute(&book(), &[statement]).unwrap().results.remove(0).rows
+    for value in ["zeroblob(900000 + i)", "CAST(randomblob(20000) AS TEXT)"] {
+        let statements = [Statement::new(format!(
+            "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT {value} FROM n"
+        ))];
+        let killed = AtomicBool::new(false);
+        let request = Request {
+            killed: &killed,
+            ..Request::new(&id, &statements)
         };
-        prop_assert_eq!(ask(20_000), ask(1));
+        // The columns arrive after SQLite has returned the first row, and before it is read.
+        let mut take = |part: Part| {
+            killed.store(true, Ordering::Relaxed);
+            if let Part::Row(cells) = part {
+                assert_ne!(cells, [Cell::Blob(Default::default())]);
+            }
+            ControlFlow::Continue(())
+        };
+
+        let failure = shard
+            .databases
+            .stream(&shard.memory.view, 0, request, &mut take)
+            .unwrap_err();
+        assert_eq!(failure.reason, Reason::SqlKilled, "{value}: {failure}");
     }
+}
+
+#[test]
+fn what_could_not_be_stopped_is_refused() {
+    let sql = format!(
+        "CREATE VIRTUAL TABLE w USING fts5(t, tokenize = \"unicode61 tokenchars '{}'\")",
+        "é".repeat(20_000)
+    );
+    let failure = Shard::new().sql(&book(), &sql).unwrap_err();
+    assert_eq!(failure.reason, Reason::SqlTooLarge, "{failure}");
+    assert!(failure.message.contains("limit of"), "{failure}");
 }

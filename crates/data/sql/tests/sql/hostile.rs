@@ -57,6 +57,7 @@ fn what_takes_for_ever_elsewhere_ends_here() {
             "]".repeat(900)
         ),
         format!("SELECT count(*) FROM json_each('[' || replace({long}, '0', '1,') || '1]')"),
+        "SELECT printf(replace(hex(zeroblob(100000)), '0', '%.999999g'))".to_owned(),
         "SELECT printf('%.*f', 1000000, 1.0)".to_owned(),
         "SELECT printf('%1000000d', 1) || printf('%1000000d', 1)".to_owned(),
         "SELECT length(quote(zeroblob(400000)))".to_owned(),
