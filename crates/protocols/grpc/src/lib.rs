@@ -24,6 +24,7 @@ mod tracked_body;
 pub mod web;
 mod whole_messages;
 
+pub use compression::fuzz_gzip;
 pub use dispatch::{Dispatcher, Transit};
 pub use server::serve;
 pub use standard_services::public_services;

@@ -1,5 +1,5 @@
-//! Fuzz targets for the decoders that see bytes from a network or a file. `scripts/ci/fuzz` runs
-//! them with cargo-fuzz.
+//! Fuzz targets for the decoders that see bytes from a network or a file, and for the code that
+//! executes requests. `scripts/ci/fuzz` runs them, starting from the paragraphs in `seeds/`.
 //!
 //! They are one program, because each program would take a minute to link. `CIRRUS_FUZZ_TARGET`
 //! selects the target. A decoder may refuse any input, but must not panic, hang or allocate without
@@ -8,6 +8,8 @@
 #![no_main]
 // The targets only look for crashes, so they ignore what the decoders return.
 #![allow(unused_must_use)]
+
+mod execution;
 
 use std::sync::LazyLock;
 
@@ -25,7 +27,12 @@ use prost::Message as _;
 
 type Target = fn(&[u8]);
 
-const TARGETS: [(&str, Target); 22] = [
+const TARGETS: [(&str, Target); 27] = [
+    ("call", execution::call),
+    ("commands", execution::redis_commands),
+    ("sql", execution::sql),
+    ("parameters", execution::sql_parameters),
+    ("gzip", cirrus_grpc::fuzz_gzip),
     ("request", request),
     ("link", cirrus_replication::fuzz_link),
     ("http", http),

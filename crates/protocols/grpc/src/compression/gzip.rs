@@ -109,6 +109,20 @@ pub(super) fn compress(message: &[u8]) -> io::Result<Vec<u8>> {
     encoder.finish()
 }
 
+/// A fuzz target (crates/tools/fuzz).
+#[doc(hidden)]
+pub fn fuzz_gzip(bytes: &[u8]) {
+    const BYTES_MAX: usize = 1 << 20;
+    let Ok(compressed) = Compressed::new(Bytes::copy_from_slice(bytes), BYTES_MAX) else {
+        return;
+    };
+
+    let declared_bytes = compressed.declared_bytes;
+    if let Ok(message) = compressed.decompress() {
+        assert_eq!(message.len(), declared_bytes);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -15,6 +15,7 @@ use tonic::metadata::MetadataValue;
 
 use crate::methods::{Call, Method, Pending};
 use answers::Compressor;
+pub use gzip::fuzz_gzip;
 pub(crate) use requests::{decompress_small_body, decompress_stream_body};
 
 pub(crate) const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
