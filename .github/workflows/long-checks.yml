@@ -10,7 +10,7 @@ permissions:
 jobs:
   all:
     runs-on: ubuntu-24.04
-    timeout-minutes: 240
+    timeout-minutes: 300
     steps:
       - uses: actions/checkout@v4
       - uses: actions/cache@v4
@@ -25,5 +25,5 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - run: scripts/lint
       - run: scripts/test --all
-      - run: scripts/ci/check-dependencies
+      - run: scripts/ci/check-dependencies bans licenses sources
         if: ${{ !cancelled() }}
