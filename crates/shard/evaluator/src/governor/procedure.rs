@@ -7,12 +7,13 @@
 //! | --- | --- |
 //! | one caller's calls for one user | of several such calls |
 //! | all calls of one caller | for several users |
-//! | everybody's calls | of several callers |
+//! | everybody's calls | of several accounts |
 //!
 //! A caller is an account or the subject of a JWT, with all tokens that it derives. Timers,
 //! messages and schedules have no caller, and one client may have set them for many users. Their
 //! kills therefore count only for the first breaker. So do those of tokens for one user, since a
-//! stranger may sign up as several.
+//! stranger may sign up as several. For the same reason, the kills of a JWT's subject never count
+//! for the last breaker.
 
 use std::collections::VecDeque;
 use std::hash::BuildHasher as _;
@@ -229,9 +230,17 @@ impl Breakers {
         let caller = self
             .callers
             .end(ids.caller, passes.caller, for_caller, self.settings, now);
-        let everybody = self
-            .everybody
-            .end(passes.everybody, caller.for_next_breaker, now);
+
+        let is_end_user = match called.principal {
+            Principal::Client(caller) => caller.end_user().is_some(),
+            Principal::Cluster => false,
+        };
+        let for_everybody = if is_end_user && ended == Ended::Killed {
+            Ended::Unknown
+        } else {
+            caller.for_next_breaker
+        };
+        let everybody = self.everybody.end(passes.everybody, for_everybody, now);
 
         if everybody != Change::None {
             everybody

@@ -2,7 +2,7 @@
 use cirrus_catalog::Terms;
 use cirrus_lua::CallResult;
 use cirrus_proto::Principal;
-use cirrus_proto::internal::v1::Caller;
+use cirrus_proto::internal::v1::{Caller, CallerKind};
 use cirrus_replication::wall_clock;
 
 use super::*;
@@ -184,6 +184,23 @@ fn it_takes_several_callers_to_suspend_a_procedure_for_another() {
     )
     .unwrap();
     assert!(run(&governor, called_by(&ann, "e"), None, later).is_err());
+}
+
+#[test]
+fn subjects_of_jwts_suspend_a_procedure_only_for_themselves() {
+    let governor = governor();
+    let now = Instant::now();
+    let killed = Some(Reason::CallTimeout);
+    for name in ["v", "w", "x", "y", "z"] {
+        let subject = Caller {
+            kind: CallerKind::Jwt.into(),
+            ..Caller::account(name)
+        };
+        for _ in 0..2 {
+            run(&governor, called_by(&subject, name), killed, now).unwrap();
+        }
+        assert!(run(&governor, called_by(&subject, name), None, now).is_err());
+    }
 }
 
 #[test]
