@@ -153,7 +153,7 @@ pub async fn run(
         config: config.clone(),
         recorder: recorder.clone(),
     }));
-    restart::force_after_timeout(node.evaluators().quarantine(), stop.state.subscribe());
+    restart::force_after_timeout(&node, stop.state.subscribe(), stuck.subscribe());
     let follow_readiness =
         readiness::follow(Arc::clone(&node), stop.state.clone(), stop.streams.clone());
     background.spawn(liveness::follow(node.replication().clone(), stuck));

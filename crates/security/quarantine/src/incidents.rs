@@ -4,14 +4,18 @@ use std::collections::BTreeSet;
 
 use cirrus_proto::internal::v1::{Fingerprints, Incident};
 
-use crate::suspect::NO_CALLER;
+use crate::suspect::{NO_CALLER, Suspect};
 
-/// Older incidents are forgotten.
+/// This many crashes are remembered, and as many stalls, so that stalls displace no crash.
 const INCIDENTS_MAX: usize = 256;
 /// After incidents for this many users or sources, a caller is blocked for all.
 const SUBJECTS_PER_CALLER_MAX: usize = 3;
 /// After incidents of this many end users, all are blocked who have signed up in the same way.
 const END_USERS_MAX: usize = 8;
+/// How long a stall blocks work.
+const STALL_EXPIRY_MINUTES: u64 = 15;
+/// The cause of a stall, as all versions store and send it. Nodes of 0.3 would drop a new field.
+const STALL_CAUSE: &str = "ignored its time limit";
 
 /// The newest incidents, oldest first.
 ///
@@ -44,8 +48,31 @@ impl Incidents {
 
         self.sorted
             .sort_by(|a, b| a.at_ms.cmp(&b.at_ms).then_with(|| a.id.cmp(&b.id)));
-        let excess = self.sorted.len().saturating_sub(INCIDENTS_MAX);
-        self.sorted.drain(..excess);
+        self.forget_oldest(is_stall);
+        self.forget_oldest(is_crash);
+    }
+
+    /// Keeps only the newest [`INCIDENTS_MAX`] incidents of one kind.
+    fn forget_oldest(&mut self, is_of_kind: fn(&Incident) -> bool) {
+        let count = self.sorted.iter().filter(|known| is_of_kind(known)).count();
+        let mut excess = count.saturating_sub(INCIDENTS_MAX);
+        self.sorted.retain(|known| {
+            let is_forgotten = excess > 0 && is_of_kind(known);
+            if is_forgotten {
+                excess -= 1;
+            }
+            !is_forgotten
+        });
+    }
+
+    /// Lifts the stalls that have expired.
+    pub fn expire(&mut self, now_ms: u64) {
+        for incident in &mut self.sorted {
+            let age_ms = now_ms.saturating_sub(incident.at_ms);
+            if is_stall(incident) && age_ms >= STALL_EXPIRY_MINUTES * 60_000 {
+                incident.is_lifted = true;
+            }
+        }
     }
 
     /// Lifts an incident, and those that the same request has caused on other nodes. Does nothing
@@ -62,16 +89,20 @@ impl Incidents {
     }
 
     /// Returns an incident because of which work must be refused.
-    pub fn blocking(&self, work: &Fingerprints) -> Option<&Incident> {
+    pub(crate) fn blocking(&self, suspect: &Suspect<'_>) -> Option<&Incident> {
+        let work = suspect.fingerprints();
         if let Some(incident) = self
             .active()
-            .find(|incident| blocks_directly(&fingerprints(incident), work))
+            .find(|incident| blocks_directly(&fingerprints(incident), &work))
         {
             return Some(incident);
         }
 
-        let of_caller =
+        let mut of_caller =
             self.matching(|known| known.code == work.code && known.caller == work.caller);
+        if !suspect.is_callers_code() {
+            of_caller.retain(|incident| is_crash(incident));
+        }
         // Timers and upgrades have no caller, and may belong to any end user.
         let subjects_max = if work.caller == NO_CALLER {
             END_USERS_MAX
@@ -119,6 +150,23 @@ fn fingerprints(incident: &Incident) -> Fingerprints {
     incident.fingerprints.unwrap_or_default()
 }
 
+fn is_stall(incident: &Incident) -> bool {
+    incident.cause == STALL_CAUSE
+}
+
+fn is_crash(incident: &Incident) -> bool {
+    !is_stall(incident)
+}
+
+/// Says how long an incident blocks work, in words that follow "quarantined".
+pub(crate) fn duration_text(incident: &Incident) -> String {
+    if is_stall(incident) {
+        format!(" for up to {STALL_EXPIRY_MINUTES} minutes")
+    } else {
+        String::new()
+    }
+}
+
 /// Tells an operator what has happened, and how to lift the quarantine.
 pub fn describe(incident: &Incident) -> String {
     let Incident {
@@ -140,8 +188,9 @@ pub fn describe(incident: &Incident) -> String {
     } else {
         format!(" for user \"{user}\"")
     };
+    let duration = duration_text(incident);
     format!(
-        "{code}{caller}{user} is quarantined, since it {cause} on node {node_id}. Report this as \
-         a bug in Cirrus. To let it run again: `cirrus cluster lift {id}`"
+        "{code}{caller}{user} is quarantined{duration}, since it {cause} on node {node_id}. Report \
+         this as a bug in Cirrus. To let it run again: `cirrus cluster lift {id}`"
     )
 }

@@ -2,10 +2,10 @@
 //! (docs/decisions/0090).
 //!
 //! All users' Lua and SQL on a node runs through [`Quarantine::run`], with a [`Suspect`] that says
-//! whose it is. If the code must be aborted, that is an *incident*. Until an operator lifts it, an
-//! incident blocks the same kind of code:
+//! whose it is. If the code must be aborted, that is an *incident*. Until an operator lifts it, a
+//! crash blocks the same kind of code:
 //!
-//! | incidents | are enough to block |
+//! | crashes | are enough to block |
 //! | --- | --- |
 //! | one | the same caller, for the same user or with the same request |
 //! | of one caller, for 3 users | that caller |
@@ -15,6 +15,10 @@
 //! So one user's poisoned data costs the others little, and new keys or new identities cannot cause
 //! restarts without end.
 //!
+//! Mere data can cause a stall, so the caller may be innocent (docs/decisions/0143). A stall blocks
+//! the same caller for the same user, and expires. Only a caller who sends the code itself is
+//! blocked for all users, after 3 stalls.
+//!
 //! This crate has no I/O. `cirrus-control-plane` stores the incidents, exchanges them with the
 //! other nodes, and decides when to restart.
 
@@ -22,6 +26,7 @@ mod incidents;
 mod quarantine;
 mod suspect;
 
+pub use cirrus_guarded_stack::Cause;
 pub use incidents::{Incidents, describe};
-pub use quarantine::{Leak, Quarantine, QuarantineSettings, simulate_faults};
+pub use quarantine::{Leak, Quarantine, QuarantineSettings, Taint, simulate_faults};
 pub use suspect::{Code, Suspect};

@@ -12,20 +12,31 @@ use cirrus_proto::{Failure, Principal, Reason};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::incidents::Incidents;
+use crate::incidents::{Incidents, duration_text};
 use crate::suspect::{Code, Suspect};
 
-type FaultPlan = fn(&Suspect<'_>) -> bool;
+type FaultPlan = fn(&Suspect<'_>) -> Option<Cause>;
 type Listener = Box<dyn Fn(&Incident) + Send>;
 
 thread_local! {
     static SIMULATED_FAULTS: Cell<Option<FaultPlan>> = const { Cell::new(None) };
 }
 
-/// Makes work on this thread count as crashed, without running it, if `crashes` returns true. Only
+/// Makes work on this thread count as aborted, without running it, if `plan` returns a cause. Only
 /// simulations and tests call this.
-pub fn simulate_faults(crashes: FaultPlan) {
-    SIMULATED_FAULTS.set(Some(crashes));
+pub fn simulate_faults(plan: FaultPlan) {
+    SIMULATED_FAULTS.set(Some(plan));
+}
+
+/// What aborted code has left behind in a process, from harmless to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Taint {
+    /// No code was aborted.
+    Clean,
+    /// Memory was leaked, and a lock may still be held.
+    Stalled,
+    /// Memory may also be damaged.
+    Crashed,
 }
 
 /// Something that users' code borrows, and that an abort may leave half changed.
@@ -51,8 +62,8 @@ pub struct Quarantine {
     incidents: watch::Sender<Incidents>,
     /// Saves requests the lock of `incidents` in the usual case.
     has_active: AtomicBool,
-    /// Whether code was aborted in this process, which must therefore restart.
-    is_tainted: watch::Sender<bool>,
+    /// Unless the process is clean, it must restart.
+    taint: watch::Sender<Taint>,
     listeners: Mutex<Vec<Listener>>,
     gauge: metrics::Gauge,
     monitor: Arc<Monitor>,
@@ -63,14 +74,14 @@ impl Quarantine {
     pub fn new(settings: QuarantineSettings) -> Quarantine {
         metrics::describe_gauge!(
             "cirrus_quarantine_incidents",
-            "Incidents of users' code that have not been lifted."
+            "Incidents of users' code that are in force."
         );
         Quarantine {
             monitor: Monitor::new(settings.node_id, settings.clock.now_ms()),
             settings,
             incidents: watch::Sender::default(),
             has_active: AtomicBool::new(false),
-            is_tainted: watch::Sender::new(false),
+            taint: watch::Sender::new(Taint::Clean),
             listeners: Mutex::default(),
             gauge: metrics::gauge!("cirrus_quarantine_incidents"),
         }
@@ -130,8 +141,7 @@ impl Quarantine {
             return Ok(());
         }
 
-        let fingerprints = suspect.fingerprints();
-        match self.incidents.borrow().blocking(&fingerprints) {
+        match self.incidents.borrow().blocking(suspect) {
             Some(incident) => Err(quarantined(incident)),
             None => Ok(()),
         }
@@ -148,11 +158,8 @@ impl Quarantine {
         suspect: &Suspect<'_>,
         work: impl FnOnce() -> R,
     ) -> Result<R, Failure> {
-        if SIMULATED_FAULTS
-            .get()
-            .is_some_and(|crashes| crashes(suspect))
-        {
-            return Err(self.record(suspect, Cause::Fault { signal: "SIGSEGV" }));
+        if let Some(cause) = SIMULATED_FAULTS.get().and_then(|plan| plan(suspect)) {
+            return Err(self.record(suspect, cause));
         }
 
         let mut scope = MonitorScope::new(&self.monitor, suspect.principal);
@@ -179,8 +186,13 @@ impl Quarantine {
     /// the suspect's thread waits.
     #[cold]
     fn record(&self, suspect: &Suspect<'_>, cause: Cause) -> Failure {
+        let taint = match cause {
+            Cause::Fault { .. } => Taint::Crashed,
+            Cause::Stall => Taint::Stalled,
+        };
+
         // Copies of a request may have begun on many threads before the first one was aborted.
-        if *self.is_tainted.borrow()
+        if self.taint() >= taint
             && let Err(failure) = self.check(suspect)
         {
             return failure;
@@ -191,7 +203,7 @@ impl Quarantine {
         for listener in self.listeners.lock().iter() {
             listener(&incident);
         }
-        self.is_tainted.send_replace(true);
+        self.taint.send_modify(|worst| *worst = taint.max(*worst));
         quarantined(&incident)
     }
 
@@ -205,17 +217,22 @@ impl Quarantine {
             Principal::Client(_) | Principal::Cluster => String::new(),
         };
 
-        // Whatever the clocks say, a new incident must not be the first to be forgotten.
-        let latest_ms = self
-            .incidents
-            .borrow()
-            .all()
-            .last()
-            .map_or(0, |latest| latest.at_ms);
+        let mut fingerprints = suspect.fingerprints();
+        let mut at_ms = self.settings.clock.now_ms();
+        if cause == Cause::Stall {
+            // The user's data may be the cause. So the same request still runs for other users,
+            // and other end users are not blamed.
+            fingerprints.request = None;
+            fingerprints.end_users = None;
+        } else if let Some(latest) = self.incidents.borrow().all().last() {
+            // Whatever the clocks say, a new crash must not be the first to be forgotten.
+            at_ms = at_ms.max(latest.at_ms + 1);
+        }
+
         Incident {
             id: format!("{:016x}", rand::random::<u64>()),
             node_id: self.settings.node_id,
-            at_ms: self.settings.clock.now_ms().max(latest_ms + 1),
+            at_ms,
             code: suspect.code.name(),
             cause: cause.to_string(),
             caller,
@@ -224,7 +241,7 @@ impl Quarantine {
             } else {
                 String::new()
             },
-            fingerprints: Some(suspect.fingerprints()),
+            fingerprints: Some(fingerprints),
             is_lifted: false,
         }
     }
@@ -259,11 +276,16 @@ impl Quarantine {
         self.listeners.lock().push(Box::new(listener));
     }
 
+    /// Returns the worst that aborted code has done to this process.
+    pub fn taint(&self) -> Taint {
+        *self.taint.borrow()
+    }
+
     /// Waits until code has been aborted in this process.
     pub async fn tainted(&self) {
-        self.is_tainted
+        self.taint
             .subscribe()
-            .wait_for(|is_tainted| *is_tainted)
+            .wait_for(|taint| *taint != Taint::Clean)
             .await
             .expect("the sender is borrowed");
     }
@@ -275,9 +297,10 @@ fn quarantined(incident: &Incident) -> Failure {
     let Incident {
         id, code, cause, ..
     } = incident;
+    let duration = duration_text(incident);
     let message = format!(
-        "{code} has {cause}, so this request is quarantined, and has changed nothing. An operator \
-         can allow it again with `cirrus cluster lift {id}`"
+        "{code} has {cause}, so this request is quarantined{duration}, and has changed nothing. An \
+         operator can allow it again with `cirrus cluster lift {id}`"
     );
     Failure::new(Reason::Quarantined, message).with("incident", id)
 }

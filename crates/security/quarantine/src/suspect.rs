@@ -50,6 +50,12 @@ impl<'a> Suspect<'a> {
         }
     }
 
+    /// Whether the caller has chosen the code, and not only the data on which it runs.
+    pub(crate) fn is_callers_code(&self) -> bool {
+        matches!(self.principal, Principal::Client(_))
+            && matches!(self.code, Code::Sql(_) | Code::Script(_))
+    }
+
     /// Returns hashes that are the same on all nodes, and for all tokens that reach the same data.
     pub fn fingerprints(&self) -> Fingerprints {
         let subject = match self.code {

@@ -6,7 +6,7 @@ use cirrus_proto::internal::v1::{Caller, CallerKind, Incident};
 use cirrus_proto::v1::CallRequest;
 use cirrus_proto::{Principal, Reason};
 use cirrus_quarantine::{
-    Code, Incidents, Quarantine, QuarantineSettings, Suspect, simulate_faults,
+    Cause, Code, Incidents, Quarantine, QuarantineSettings, Suspect, Taint, simulate_faults,
 };
 use proptest::prelude::*;
 
@@ -20,8 +20,17 @@ fn settings() -> QuarantineSettings {
 
 /// Returns the incident's id.
 fn crash(quarantine: &Quarantine, suspect: &Suspect<'_>) -> String {
+    simulate_faults(|_| Some(Cause::Fault { signal: "SIGSEGV" }));
+    run_until_aborted(quarantine, suspect)
+}
+
+fn stall(quarantine: &Quarantine, suspect: &Suspect<'_>) {
+    simulate_faults(|_| Some(Cause::Stall));
+    run_until_aborted(quarantine, suspect);
+}
+
+fn run_until_aborted(quarantine: &Quarantine, suspect: &Suspect<'_>) -> String {
     quarantine.check(suspect).unwrap();
-    simulate_faults(|_| true);
     let failure = quarantine.run(suspect, || ()).unwrap_err();
     assert_eq!(failure.reason, Reason::Quarantined);
     failure.metadata["incident"].clone()
@@ -52,7 +61,7 @@ fn call(procedure: &str, argument: &'static str) -> CallRequest {
 }
 
 #[test]
-fn an_incident_blocks_its_request_and_its_user_but_nobody_else() {
+fn a_crash_blocks_its_request_and_its_user_but_nobody_else() {
     let quarantine = Quarantine::new(settings());
     let shop = account("shop");
     crash(
@@ -131,6 +140,78 @@ fn new_end_users_cause_no_incidents_without_end_and_do_not_block_their_account()
     }
     assert!(quarantine.check(&sql(&end_user(9), &[9])).is_err());
     quarantine.check(&sql(&account("shop"), &[0])).unwrap();
+}
+
+#[test]
+fn readers_of_data_that_stalls_are_served_elsewhere() {
+    let quarantine = Quarantine::new(settings());
+    let request = call("board.list", "first page");
+    let mut readers = vec![account("shop")];
+    readers.extend((0..9).map(|number| Caller {
+        only_user: vec![number].into(),
+        ..account("shop")
+    }));
+
+    for reader in &readers {
+        let read = |workspace: &'static str| Suspect {
+            code: Code::Call(&request),
+            principal: Principal::Client(reader),
+            user: workspace.as_bytes(),
+        };
+        for poisoned in ["a", "b", "c"] {
+            stall(&quarantine, &read(poisoned));
+            assert!(quarantine.check(&read(poisoned)).is_err());
+        }
+        quarantine.check(&read("healthy")).unwrap();
+    }
+}
+
+#[test]
+fn stalls_of_a_handler_block_no_other_user_and_displace_no_crash() {
+    let quarantine = Quarantine::new(settings());
+    crash(&quarantine, &Suspect::definition(b"bad"));
+    for number in 0..300_u32 {
+        let handler = Suspect {
+            code: Code::Handler("l.f"),
+            principal: Principal::Cluster,
+            user: &number.to_le_bytes(),
+        };
+        stall(&quarantine, &handler);
+    }
+
+    assert_eq!(quarantine.incidents().all().len(), 1 + 256);
+    assert!(quarantine.check(&Suspect::definition(b"bad")).is_err());
+    assert_eq!(quarantine.taint(), Taint::Crashed);
+}
+
+#[test]
+fn a_caller_whose_own_code_keeps_stalling_is_blocked_for_all_users() {
+    let quarantine = Quarantine::new(settings());
+    let shop = account("shop");
+    for user in [b"a", b"b", b"c"] {
+        stall(&quarantine, &sql(&shop, user));
+    }
+    assert!(quarantine.check(&sql(&shop, b"d")).is_err());
+    quarantine.check(&sql(&account("bank"), b"a")).unwrap();
+}
+
+#[test]
+fn a_stall_expires_and_a_crash_does_not() {
+    let quarantine = Quarantine::new(settings());
+    let slow = Suspect::definition(b"slow");
+    let bad = Suspect::definition(b"bad");
+    stall(&quarantine, &slow);
+    crash(&quarantine, &bad);
+
+    quarantine.change(|incidents| incidents.expire(15 * 60_000 - 1));
+    let refusal = quarantine.check(&slow).unwrap_err();
+    assert!(refusal.message.contains("15 minutes"), "{refusal}");
+
+    quarantine.change(|incidents| incidents.expire(15 * 60_000));
+    quarantine.check(&slow).unwrap();
+
+    quarantine.change(|incidents| incidents.expire(u64::MAX));
+    assert!(quarantine.check(&bad).is_err());
 }
 
 #[test]

@@ -6,26 +6,35 @@
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use cirrus_node::ClusterNode;
 use cirrus_platform::threads;
-use cirrus_quarantine::Quarantine;
 use tokio::sync::watch;
 
+use super::liveness::Stuck;
 use super::readiness::State;
 use crate::telemetry::logging;
 
-/// A node that has not stopped this long after an incident probably waits for a lock that the
-/// aborted code holds.
+/// A node that has neither stopped nor put off its restart for this long after an incident probably
+/// waits for a lock that the aborted code holds.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Makes sure that a restart follows each incident, even if the node's runtime hangs. A node that
 /// was told to stop exits instead.
-pub(crate) fn force_after_timeout(quarantine: &Quarantine, state: watch::Receiver<State>) {
-    quarantine.on_incident(move |_| {
+pub(crate) fn force_after_timeout(
+    node: &Arc<ClusterNode>,
+    state: watch::Receiver<State>,
+    stuck: watch::Receiver<Stuck>,
+) {
+    let weak_node = Arc::downgrade(node);
+    node.evaluators().quarantine().on_incident(move |_| {
+        let node = weak_node.clone();
         let state = state.clone();
+        let stuck = stuck.clone();
         let forced = threads::spawn("restart", move || {
-            threads::sleep(STOP_TIMEOUT);
+            wait_until_hung(&node, &stuck);
             if *state.borrow() == State::Stopping {
                 logging::flush();
                 std::process::exit(1);
@@ -36,6 +45,18 @@ pub(crate) fn force_after_timeout(quarantine: &Quarantine, state: watch::Receive
             tracing::error!(%error, "no thread can force the node's restart");
         }
     });
+}
+
+/// Blocks for [`STOP_TIMEOUT`], and beyond that while the node works and waits for its turn.
+fn wait_until_hung(node: &Weak<ClusterNode>, stuck: &watch::Receiver<Stuck>) {
+    let postponements = || node.upgrade().map(|node| node.backstop().postponements());
+    loop {
+        let before = postponements();
+        threads::sleep(STOP_TIMEOUT);
+        if postponements() == before || stuck.borrow().is_some() {
+            return;
+        }
+    }
 }
 
 /// Runs the program again with the same arguments. Exits if that fails.

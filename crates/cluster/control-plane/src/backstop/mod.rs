@@ -2,7 +2,8 @@
 //!
 //! 1. While the code's thread waits, the node stores the incident, and warns the other nodes.
 //! 2. The request fails with QUARANTINED, as do its repetitions on any node.
-//! 3. The node waits until no other one is restarting. It then stops in the usual steps, and starts
+//! 3. The node waits until no other one is restarting, and after a stall also until its shards have
+//!    a majority without it (docs/decisions/0143). It then stops in the usual steps, and starts
 //!    again.
 //!
 //! Nodes that have missed the warning learn of the incident later, since all who know of any keep
@@ -10,7 +11,7 @@
 
 mod file;
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -18,9 +19,9 @@ use cirrus_platform::threads;
 use cirrus_proto::internal::v1::{
     Incident, IncidentList, IncidentListAnswer, execute_request, execute_response,
 };
-use cirrus_proto::v1::{LiftQuarantineRequest, LiftQuarantineResponse};
+use cirrus_proto::v1::{LiftQuarantineRequest, LiftQuarantineResponse, ShardStatus};
 use cirrus_proto::{CATALOG_SHARD, Failure};
-use cirrus_quarantine::{Incidents, Quarantine, describe};
+use cirrus_quarantine::{Incidents, Quarantine, Taint, describe};
 use cirrus_replication::Node;
 use futures::future::{BoxFuture, join, join_all};
 use tokio::sync::watch;
@@ -40,13 +41,15 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause between exchanges while an incident is in force. A node that is new, or has lost its
 /// file, does not know that it should ask.
 const ACTIVE_EXCHANGE_INTERVAL: Duration = Duration::from_millis(500);
-/// A node restarts after this time even if it has not had its turn, since its memory cannot be
-/// trusted.
+/// After a crash, a node restarts after this time even if it has not had its turn, since its memory
+/// cannot be trusted.
 const TURN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Nodes that claim the turn at the same time all give way, each for a random time.
 const TURN_BACKOFF_MS: std::ops::Range<u64> = 100..600;
 /// For this long after its incident, a node that is not ready counts as restarting.
 const RESTART_WINDOW_MS: u64 = 60_000;
+/// A shard with fewer voters can never spare one, so waiting would not help it.
+const VOTERS_MIN: usize = 3;
 
 /// Spreads and lifts incidents, and lets nodes restart one at a time.
 pub struct Backstop {
@@ -56,6 +59,7 @@ pub struct Backstop {
     peers: Arc<PeerClient>,
     status: Arc<LocalStatus>,
     has_claimed_turn: AtomicBool,
+    postponements: AtomicU64,
 }
 
 /// What an exchange has shown about another node.
@@ -88,6 +92,7 @@ impl Backstop {
             peers: peers.clone(),
             status: status.clone(),
             has_claimed_turn: AtomicBool::new(false),
+            postponements: AtomicU64::new(0),
         });
 
         let weak = Arc::downgrade(&backstop);
@@ -205,7 +210,7 @@ impl Backstop {
         IncidentListAnswer {
             incidents: self.quarantine.incidents().all().to_vec(),
             is_restarting: self.has_claimed_turn.load(Ordering::SeqCst),
-            is_ready: self.status.not_ready().is_none(),
+            is_ready: self.status.not_ready().is_none() && !self.status.is_stopping(),
         }
     }
 
@@ -255,15 +260,7 @@ impl Backstop {
     pub fn restart_due(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.quarantine.tainted().await;
-            let taking_turn = async {
-                while !self.try_claim_turn().await {
-                    sleep(Duration::from_millis(rand::random_range(TURN_BACKOFF_MS))).await;
-                }
-            };
-            if timeout(TURN_TIMEOUT, taking_turn).await.is_err() {
-                tracing::warn!("restarts although another node may be restarting");
-                self.has_claimed_turn.store(true, Ordering::SeqCst);
-            }
+            self.wait_for_turn().await;
 
             let stored = match timeout(EXCHANGE_TIMEOUT, self.store()).await {
                 Ok(stored) => stored,
@@ -275,16 +272,51 @@ impl Backstop {
         })
     }
 
-    /// Claims the turn to restart, and withdraws the claim if another node is restarting. The claim
-    /// comes before the question, so of two nodes that do this at once, at least one sees the
-    /// other's claim.
+    /// Counts how often the restart after a stall was put off. While the count rises, the node is
+    /// waiting for its turn, and does not hang.
+    pub fn postponements(&self) -> u64 {
+        self.postponements.load(Ordering::Relaxed)
+    }
+
+    /// Waits for the turn to restart. Only a crash limits the wait.
+    async fn wait_for_turn(&self) {
+        let began = Instant::now();
+        while !self.try_claim_turn().await {
+            if self.quarantine.taint() == Taint::Stalled {
+                if self.postponements() == 0 {
+                    tracing::warn!("puts off its restart until the cluster can spare this node");
+                }
+                self.postponements.fetch_add(1, Ordering::Relaxed);
+            } else if began.elapsed() >= TURN_TIMEOUT {
+                tracing::warn!("restarts although another node may be restarting");
+                self.has_claimed_turn.store(true, Ordering::SeqCst);
+                return;
+            }
+            sleep(Duration::from_millis(rand::random_range(TURN_BACKOFF_MS))).await;
+        }
+    }
+
+    /// Claims the turn to restart, and withdraws the claim if this node must wait. The claim comes
+    /// before the question, so of two nodes that do this at once, at least one sees the other's
+    /// claim.
     async fn try_claim_turn(&self) -> bool {
         self.has_claimed_turn.store(true, Ordering::SeqCst);
         let peers = self.exchange(&self.peers).await;
 
-        let has_turn = !peers.iter().any(|peer| self.is_restarting(peer));
+        let may_stop = self.quarantine.taint() == Taint::Crashed || self.can_be_spared(&peers);
+        let has_turn = may_stop && !peers.iter().any(|peer| self.is_restarting(peer));
         self.has_claimed_turn.store(has_turn, Ordering::SeqCst);
         has_turn
+    }
+
+    /// Whether no shard needs this node for its majority.
+    fn can_be_spared(&self, peers: &[Peer]) -> bool {
+        let node_id = self.cluster.node_id();
+        let shards = self.status.status().shards;
+        shards
+            .iter()
+            .filter(|shard| shard.voters.len() >= VOTERS_MIN && shard.voters.contains(&node_id))
+            .all(|shard| have_majority(peers, shard))
     }
 
     /// Whether a node says that it is restarting, or does not serve shortly after an incident of
@@ -304,7 +336,25 @@ impl Backstop {
     }
 }
 
-/// Stores the incidents and exchanges them with all nodes, after each change and from time to time.
+/// Whether the other nodes can serve a shard in which this node votes.
+fn have_majority(peers: &[Peer], shard: &ShardStatus) -> bool {
+    let is_working_voter = |peer: &&Peer| {
+        peer.state == PeerState::Ready
+            && shard.voters.contains(&peer.node_id)
+            && !shard.lost_voters.contains(&peer.node_id)
+            && !shard.voters_awaiting_snapshot.contains(&peer.node_id)
+    };
+    let working = peers.iter().filter(is_working_voter).count();
+
+    // A change needs majorities of the old and of the new voters, which the status does not list.
+    if shard.changing {
+        return working == shard.voters.len() - 1;
+    }
+    working > shard.voters.len() / 2
+}
+
+/// Lifts expired incidents, stores the list and exchanges it with all nodes, after each change and
+/// from time to time.
 struct Gossip {
     backstop: Arc<Backstop>,
     changes: watch::Receiver<Incidents>,
@@ -321,6 +371,10 @@ impl Task for Gossip {
             .map_err(Failure::internal)?;
 
         let backstop = &self.backstop;
+        let now_ms = backstop.cluster.now_ms();
+        backstop
+            .quarantine
+            .change(|incidents| incidents.expire(now_ms));
         backstop.store_and_spread(&backstop.peers).await?;
 
         let is_urgent = backstop.quarantine.incidents().active().next().is_some();

@@ -84,6 +84,11 @@ impl LocalStatus {
         self.is_stopping.store(true, Ordering::Relaxed);
     }
 
+    /// Whether the node has begun to stop.
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::Relaxed)
+    }
+
     /// Returns the cluster's nodes and shards. Both lists are empty until the node belongs to a
     /// cluster.
     pub fn status(&self) -> StatusResponse {
@@ -218,7 +223,7 @@ impl LocalStatus {
             foreign_node: self.replication.foreigner().unwrap_or_default(),
             ..NodeDetails::default()
         };
-        if self.is_stopping.load(Ordering::Relaxed) {
+        if self.is_stopping() {
             "stopping".clone_into(&mut details.not_ready);
         }
 

@@ -5,6 +5,7 @@
 
 use std::cell::Cell;
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -24,7 +25,7 @@ use tokio::time::sleep;
 use super::cluster::{Cluster, NODES};
 use crate::host::{NodeHost, RESTARTS_COUNTER, agreed_incidents};
 use crate::network::{CLIENTS, address};
-use crate::workloads::poison::{self, DBNAME, QUERY, SCRIPT, USER};
+use crate::workloads::poison::{self, DBNAME, QUERY, SCRIPT, STALLING_QUERY, USER};
 
 /// Less than the 30 s after which a node restarts without its turn.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(25);
@@ -33,6 +34,9 @@ const RECOVERS_WITHIN: Duration = Duration::from_secs(25);
 const GOSSIP_TIME: Duration = Duration::from_millis(500);
 /// Enough to send poison before, during and after its node's restart.
 const REPETITIONS: usize = 6;
+/// Longer than a node waits for its turn after a crash.
+const OUTAGE_TIME: Duration = Duration::from_secs(35);
+const STALL_EXPIRY_MS: i64 = 15 * 60_000;
 const VOLLEYS_MAX: usize = 8;
 const TICK_INTERVAL_MS: u64 = 500;
 const BYSTANDER_PAUSE: Duration = Duration::from_millis(50);
@@ -70,7 +74,11 @@ pub(super) fn run(cluster: &mut Cluster) -> Result<()> {
     check_nodes_take_turns(cluster, &client)?;
     bystander.stop(cluster)?;
 
-    check_survives_power_cut(cluster, &client)
+    check_survives_power_cut(cluster, &client)?;
+
+    lift_latest(cluster, &client)?;
+    check_stall_spares_majority(cluster, &client)?;
+    check_stall_expires(cluster, &client)
 }
 
 fn check_absent_node_learns(cluster: &mut Cluster, client: &Client) -> Result<()> {
@@ -155,6 +163,48 @@ fn check_survives_power_cut(cluster: &mut Cluster, client: &Client) -> Result<()
         "a power cut has turned {before:?} into {after:?}"
     );
     Ok(())
+}
+
+fn check_stall_spares_majority(cluster: &mut Cluster, client: &Client) -> Result<()> {
+    let before = cluster.counter(RESTARTS_COUNTER);
+    let absent = rand::random_range(1..=NODES.len());
+    cluster.kill(absent, false);
+
+    check_quarantined(query(cluster, client, STALLING_QUERY)?)?;
+    cluster.run_for(OUTAGE_TIME)?;
+    ensure!(
+        cluster.counter(RESTARTS_COUNTER) == before,
+        "a stall has restarted a node while node {absent} was down"
+    );
+
+    cluster.switch_on(&[absent])?;
+    settle(cluster)?;
+    ensure!(
+        cluster.counter(RESTARTS_COUNTER) == before + 1,
+        "the restart has not followed the return of node {absent}"
+    );
+    Ok(())
+}
+
+fn check_stall_expires(cluster: &mut Cluster, client: &Client) -> Result<()> {
+    check_quarantined(query(cluster, client, "SELECT 1")?)?;
+
+    for host in cluster.hosts() {
+        host.clock_ahead_ms
+            .store(STALL_EXPIRY_MS, Ordering::Relaxed);
+    }
+    cluster.run_for(2 * GOSSIP_TIME)?;
+    query(cluster, client, "SELECT 1")?.context("the stall has not expired")
+}
+
+/// Returns the answer to a query of the poisoned database.
+fn query(
+    cluster: &mut Cluster,
+    client: &Client,
+    sql: &'static str,
+) -> Result<Result<(), ClientError>> {
+    let client = client.clone();
+    cluster.block_on(async move { client.database(USER, DBNAME).query(sql, ()).await.map(drop) })
 }
 
 fn lift_latest(cluster: &mut Cluster, client: &Client) -> Result<()> {

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use anyhow::{Result, ensure};
 use cirrus_client::{Client, ClientError, Consistency};
-use cirrus_quarantine::{Code, Suspect};
+use cirrus_quarantine::{Cause, Code, Suspect};
 use cirrus_tests::wait::eventually;
 use tokio::task::{JoinHandle, spawn_local};
 
@@ -16,11 +16,20 @@ use super::Site;
 pub(crate) const USER: &str = "mallory";
 pub(crate) const DBNAME: &str = "poison";
 pub(crate) const QUERY: &str = "SELECT 'poison'";
+pub(crate) const STALLING_QUERY: &str = "SELECT 'stall'";
 pub(crate) const SCRIPT: &str = "return 666";
 const SCRIPT_SHA1: &str = "c349a436bd639369c62c971941fc5f7a80626ee6";
 const PROCEDURE_PREFIX: &str = "poison.crash";
 const LIBRARY: &str = include_str!("poison.lua");
 const PAUSE_MAX_MS: u64 = 25_000;
+
+fn cause_of_abort(suspect: &Suspect<'_>) -> Option<Cause> {
+    match suspect.code {
+        Code::Sql([statement]) if statement.sql == STALLING_QUERY => Some(Cause::Stall),
+        _ if is_poison(suspect) => Some(Cause::Fault { signal: "SIGSEGV" }),
+        _ => None,
+    }
+}
 
 fn is_poison(suspect: &Suspect<'_>) -> bool {
     match suspect.code {
@@ -34,7 +43,7 @@ fn is_poison(suspect: &Suspect<'_>) -> bool {
 
 /// Plants the fault in all nodes, and creates the library and the database.
 pub(crate) async fn prepare(client: &Client) -> Result<()> {
-    cirrus_quarantine::simulate_faults(is_poison);
+    cirrus_quarantine::simulate_faults(cause_of_abort);
     eventually("the poison is prepared", async || {
         client.admin().upload_library("poison", LIBRARY).await?;
         client
