@@ -619,7 +619,7 @@ impl UnitRun<'_> {
             return Err(Failure::new(Reason::ConditionFailed, message).into());
         }
 
-        Ok(self.missing_keys.token(stored_key))
+        Ok(self.missing_keys.token(stored_key, context.now_ms()))
     }
 }
 

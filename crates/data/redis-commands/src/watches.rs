@@ -21,8 +21,6 @@ pub(crate) struct MissingKeys {
     hasher: DefaultHashBuilder,
     /// The shard's revision after the last command that was seen.
     revision: u64,
-    /// The shard's time when the current command began.
-    now_ms: u64,
 }
 
 impl MissingKeys {
@@ -31,7 +29,7 @@ impl MissingKeys {
     }
 
     /// Returns the token of a missing key. It stays the same until it is forgotten.
-    pub(crate) fn token(&mut self, key: &[u8]) -> i64 {
+    pub(crate) fn token(&mut self, key: &[u8], now_ms: u64) -> i64 {
         let hash = self.hasher.hash_one(key);
         let token = match self.tokens.get(hash) {
             Some(token) => *token,
@@ -40,15 +38,12 @@ impl MissingKeys {
 
         // A known token is inserted again, which makes it the cache's newest entry.
         let tenant = Tenant::of_user(routing_key(key));
-        self.tokens
-            .insert(tenant, hash, token, KEY_WEIGHT, self.now_ms);
+        self.tokens.insert(tenant, hash, token, KEY_WEIGHT, now_ms);
         token
     }
 
     /// Forgets everything if another leader has written since.
     pub(crate) fn begin_command(&mut self, transaction: &Transaction<'_>) {
-        self.now_ms = transaction.now_ms();
-
         // A transaction across shards raises the revision by itself.
         if transaction.is_across_shards() {
             return;

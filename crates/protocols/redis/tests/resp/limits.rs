@@ -117,7 +117,7 @@ async fn one_user_evicts_neither_the_cursors_nor_the_watches_of_another() -> Res
     let node = Node::new();
     let [mut ada, mut bob] = [&node; 2].map(connect);
     let page = bob
-        .call("AUTH bob\nMSET a 1 b 1\nWATCH missing\nSCAN 0 COUNT 1")
+        .call("AUTH bob\nWATCH missing\nMSET a 1 b 1\nSCAN 0 COUNT 1")
         .await?;
     let cursor = show(&page.elements()[0]);
 

@@ -34,6 +34,7 @@ use tokio::time::Instant;
 struct Shard {
     memory: MemoryShard,
     runner: Runner<Interpreter>,
+    has_evaluated: bool,
     large_replies: BTreeMap<u64, (large::Replies, MemoryView)>,
     watchers: Vec<(bytes::Bytes, mpsc::UnboundedSender<Vec<v1::ChangedKey>>)>,
 }
@@ -48,13 +49,18 @@ impl Shard {
         let Shard {
             memory,
             runner,
+            has_evaluated,
             watchers,
             ..
         } = self;
 
         let mut transaction = memory.begin();
         let start = transaction.savepoint();
-        runner.begin_command(&transaction);
+        // A real shard only creates its runner during the first Redis command.
+        if *has_evaluated {
+            runner.begin_command(&transaction);
+        }
+        *has_evaluated = true;
         let response = command(runner, &mut transaction)?;
         runner.end_command(&transaction, start);
 
