@@ -198,3 +198,40 @@ async fn the_audit_log_names_a_refused_guest() -> TestResult {
     .await?;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_invented_workspace_gets_no_default_quota() -> TestResult {
+    const UNCHECKED: &str = "
+        ---@procedure store
+        ---@shared
+        ---@key workspace
+        function store(workspace) return kv.incr(workspace) end";
+    let (cluster, admin) = start().await?;
+    let cirrus = cluster.command_line();
+    admin.admin().upload_library("open", UNCHECKED).await?;
+    let eve = sign_in(&cluster, "eve").await?;
+    eve.call("open.store", "ws-early", ()).await?;
+
+    for user in ["ws-granted", "--every-user"] {
+        cirrus
+            .succeeds(&["quota", "set", user, "--bytes", "1MB"])
+            .await?;
+    }
+    for key in [WORKSPACE, "ws-early", "ws-granted", "eve"] {
+        eve.call("open.store", key, ()).await?;
+    }
+
+    // Looking for members must not create the workspace's database.
+    for procedure in ["board.newest", "open.store"] {
+        assert!(eve.call(procedure, "ws-new", ()).await.is_err());
+    }
+    let refused = eve.call("open.store", "ws-new", ()).await;
+    assert_eq!(reason(refused), Some(Reason::StorageQuotaExceeded));
+
+    admin.call("board.create", "ws-new", ("eve",)).await?;
+    assert_eq!(
+        eve.call("open.store", "ws-new", ()).await?,
+        LuaValue::from(1)
+    );
+    Ok(())
+}

@@ -563,3 +563,23 @@ fn index_entries_take_no_room_in_a_write_set() {
         bytes_after_put("{ada}/orders")
     );
 }
+
+#[test]
+fn a_user_has_data_once_a_key_or_a_database_is_committed() {
+    let database = entry_key(&DatabaseId::new(0, bytes("ada"), "notes"));
+    for (table, key) in [
+        (Table::Data, bytes("ada")),
+        (Table::Data, bytes("{ada}x")),
+        (Table::Objects, database.into()),
+    ] {
+        let mut shard = MemoryShard::default();
+        let mut transaction = shard.begin();
+        transaction.write(table, key, Bytes::new()).unwrap();
+        assert!(!users::has_data(b"ada", &transaction).unwrap());
+
+        let (effects, head) = transaction.finish();
+        shard.apply(effects, head);
+        assert!(users::has_data(b"ada", &shard.begin()).unwrap());
+        assert!(!users::has_data(b"ad", &shard.begin()).unwrap());
+    }
+}

@@ -9,8 +9,8 @@ use cirrus_proto::routing::key_of_user;
 
 use crate::state::per_table::is_empty_range;
 use crate::tables::database_keys::{entries_prefix, past, push_string};
-use crate::tables::{next_object_prefix, tag_keys};
-use crate::{KeyRange, ShardHead, View, ViewError, Visit};
+use crate::tables::{next_object_prefix, owner_of, tag_keys};
+use crate::{KeyRange, ShardHead, Transaction, View, ViewError, Visit};
 
 /// How many entries of the tag index are read before their keys are looked up.
 const INDEX_BATCH: usize = 128;
@@ -229,6 +229,31 @@ impl View for UserView<'_> {
             _ => self.view.scan_in(direction, table, start, end, visit),
         }
     }
+}
+
+/// Whether a user of this shard had a key or a database before a transaction. This takes a few
+/// seeks, and so misses what an incomplete tag index does not list yet.
+///
+/// # Errors
+/// Fails if the state is unreadable.
+pub fn has_data(user: &[u8], transaction: &Transaction<'_>) -> Result<bool, ViewError> {
+    let view = UserView::new(transaction.base_view(), transaction.head(), user);
+    let everything = KeyRange::between(&[], None);
+
+    for table in [Table::Objects, Table::Data] {
+        let mut is_found = false;
+        view.scan_segments(Direction::Ascending, table, &everything, &mut |key, _| {
+            is_found = owner_of(table, key, false).as_deref() == Some(user);
+            if is_found {
+                return ControlFlow::Break(());
+            }
+            ControlFlow::Continue(())
+        })?;
+        if is_found {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Divides the key space for a user, in ascending order.

@@ -58,9 +58,7 @@ impl ShardEvaluator {
                 self.stored
                     .count_committed(self.shard_id, &policy, transaction, before)?;
             } else {
-                let counted = self
-                    .stored
-                    .count(self.shard_id, &policy, transaction, before);
+                let counted = self.count_stored(command, &policy, transaction, before);
                 if let Err(failure) = counted {
                     return end_with_failure(command, failure, transaction, before);
                 }
@@ -110,6 +108,25 @@ impl ShardEvaluator {
         let key = redis.key_locks.find_conflict(transaction, start)?;
         let limit = WaitLimit::Deadline;
         Some(Deferral::LocalLock { key, limit })
+    }
+
+    /// Counts what a client's command has written since `start`, unless a quota refuses it.
+    fn count_stored(
+        &self,
+        command: &Command,
+        policy: &Policy,
+        transaction: &Transaction<'_>,
+        start: Savepoint,
+    ) -> Result<(), Failure> {
+        if let Some(Kind::Call(call)) = &command.kind
+            && let Principal::Client(caller) = command.principal()
+            && caller.is_guest
+            && let Some(guest) = caller.end_user()
+        {
+            self.stored
+                .check_guest_call(self.shard_id, policy, guest, call, transaction, start)?;
+        }
+        self.stored.count(self.shard_id, policy, transaction, start)
     }
 
     /// Takes what a command has written since `start` off its users' quotas again, since it is

@@ -4,15 +4,17 @@
 //! measures them now and then, and adds what users with a quota write in between. A new leader
 //! knows nothing until it has measured, so a user can exceed a quota by a little.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use cirrus_auth::Policy;
 use cirrus_encryption::plain_bytes;
-use cirrus_kv::users::{UserView, is_part_of_request};
+use cirrus_kv::users::{UserView, has_data, is_part_of_request};
 use cirrus_kv::{Savepoint, ShardHead, Transaction, View, timers};
 use cirrus_proto::cipher::is_sealed;
+use cirrus_proto::routing::routing_key;
+use cirrus_proto::v1::CallRequest;
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{Shard, SnapshotView};
 use parking_lot::{Mutex, MutexGuard};
@@ -305,6 +307,46 @@ impl StoredBytes {
         Ok(())
     }
 
+    /// Fails if a guest's call has stored the first data of a user whom she has named, and who
+    /// would get the default quota. Otherwise each name that she invents would give her more room.
+    pub(crate) fn check_guest_call(
+        &self,
+        shard_id: u32,
+        policy: &Policy,
+        guest: &[u8],
+        call: &CallRequest,
+        transaction: &Transaction<'_>,
+        since: Savepoint,
+    ) -> Result<(), Failure> {
+        let may_be_invented = |user: &&[u8]| {
+            let has_default_quota = policy
+                .quota(user)
+                .is_some_and(|quota| quota.user.is_empty());
+            *user != guest && has_default_quota && self.of_user(shard_id, user) == 0
+        };
+        let keys = std::iter::once(&call.key).chain(&call.more_keys);
+        let users = keys.map(|key| routing_key(key));
+        let unknown: BTreeSet<&[u8]> = users.filter(may_be_invented).collect();
+        if unknown.is_empty() {
+            return Ok(());
+        }
+
+        for (user, change) in changes(policy, transaction, since)? {
+            if change.growth <= 0 || !unknown.contains(&user[..]) {
+                continue;
+            }
+            let exists = match change.stored_elsewhere {
+                Some(stored) => stored > 0,
+                // A new leader has no sums yet, and a full map drops the small ones.
+                None => has_data(&user, transaction)?,
+            };
+            if !exists {
+                return Err(unknown_workspace(&user, change.growth));
+            }
+        }
+        Ok(())
+    }
+
     /// Counts what a command has written. Fails if that takes a user above its quota, but never if
     /// the user's data shrinks. The users of other shards are only checked, since their own shards
     /// count the writes.
@@ -415,6 +457,16 @@ fn check_quota(user: &[u8], stored: u64, growth: i64, limit: u64) -> Result<(), 
     );
     let failure = Failure::new(Reason::StorageQuotaExceeded, text).with("quota", "stored_bytes");
     Err(failure.with("limit", limit).with("actual", actual))
+}
+
+fn unknown_workspace(user: &[u8], growth: i64) -> Failure {
+    let text = format!(
+        "user {} is not known to have any data, and an end user cannot create a workspace under \
+         the default quota; create it from your server, or give it a quota of its own",
+        user.escape_ascii()
+    );
+    let failure = Failure::new(Reason::StorageQuotaExceeded, text).with("quota", "stored_bytes");
+    failure.with("limit", 0).with("actual", growth)
 }
 
 /// What a command does to a user with a quota, in bytes.
