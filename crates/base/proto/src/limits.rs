@@ -68,7 +68,8 @@ pub struct Limits {
     /// Maximum number of open requests on one connection (HTTP/2 streams).
     pub streams_per_connection: u32,
     /// Maximum total size of large requests that have not arrived completely yet, in bytes. Above
-    /// it, the node reads these requests one after another.
+    /// it, the node reads these requests one after another. Complete requests may take twice as
+    /// much, counted by their decoded size.
     pub request_bytes: usize,
     /// Maximum total size of answers that wait for the client of one connection, in bytes. Above
     /// it, the connection's large reads wait.

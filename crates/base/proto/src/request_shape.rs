@@ -65,16 +65,18 @@ pub(crate) fn check(shape: &'static Shape, message: &[u8]) -> Result<(), Failure
     if message.len() < COUNTED_FROM_BYTES {
         return Ok(());
     }
-    let operations_max = OPERATIONS_MAX.load(Ordering::Relaxed);
-    let mut tally = Tally {
-        operations_max,
-        operations: 0,
-        element_bytes: 0,
-        crossed_by: None,
+    Tally::of(shape, message).judge()
+}
+
+/// Returns about how much memory a request will take once it is decoded, in bytes. That includes
+/// the message itself, whose memory the request's keys and values share.
+#[inline]
+pub fn decoded_bytes<M: Shaped>(message: &[u8]) -> usize {
+    let Some(shape) = M::REQUEST else {
+        return message.len();
     };
-    // Ignore malformed messages: the decoder will stop at the same place and report the error.
-    let _ = tally.walk(shape, message, 0);
-    tally.judge()
+    let tally = Tally::of(shape, message);
+    message.len() + tally.element_bytes + tally.spare_bytes
 }
 
 /// Checks a message that another node sent over a link.
@@ -92,6 +94,8 @@ struct Tally {
     operations_max: usize,
     operations: usize,
     element_bytes: usize,
+    /// An upper bound on the unused capacity of the vectors that hold the elements.
+    spare_bytes: usize,
     /// The name of the field whose element made the total exceed [`ELEMENT_BYTES_MAX`].
     crossed_by: Option<&'static str>,
 }
@@ -100,6 +104,19 @@ struct Tally {
 struct Malformed;
 
 impl Tally {
+    fn of(shape: &'static Shape, message: &[u8]) -> Tally {
+        let mut tally = Tally {
+            operations_max: OPERATIONS_MAX.load(Ordering::Relaxed),
+            operations: 0,
+            element_bytes: 0,
+            spare_bytes: 0,
+            crossed_by: None,
+        };
+        // Ignore malformed messages: the decoder will stop at the same place and report the error.
+        let _ = tally.walk(shape, message, 0);
+        tally
+    }
+
     /// Counts the elements of a message, and those of the messages that are nested in it.
     fn walk(
         &mut self,
@@ -107,6 +124,7 @@ impl Tally {
         mut message: &[u8],
         depth: u32,
     ) -> Result<(), Malformed> {
+        let mut previous_number = None;
         while let Some((number, element)) = next_element(&mut message)? {
             let Some(field) = shape.fields.iter().find(|field| field.number == number) else {
                 continue;
@@ -114,6 +132,15 @@ impl Tally {
 
             let is_repeated = field.element_bytes > 0;
             if is_repeated {
+                // A vector begins with room for four elements, and doubles when it is full.
+                let spare_elements = if previous_number == Some(number) {
+                    1
+                } else {
+                    3
+                };
+                self.spare_bytes += spare_elements * field.element_bytes;
+                previous_number = Some(number);
+
                 self.count(field, depth);
                 if self.has_given_up() {
                     break;
@@ -240,6 +267,41 @@ mod tests {
             crate::v1::BatchResponse::REQUEST.is_none(),
             "an answer is as large as its limits let it be"
         );
+    }
+
+    fn allocated_bytes(values: &Vec<LuaValue>) -> usize {
+        let mut bytes = values.capacity() * size_of::<LuaValue>();
+        for value in values {
+            if let Some(lua_value::Kind::List(list)) = &value.kind {
+                bytes += allocated_bytes(&list.values);
+            }
+        }
+        bytes
+    }
+
+    #[test]
+    fn the_decoded_size_covers_what_the_decoder_allocates() {
+        use prost::Message as _;
+
+        for (width, depth) in [(1, 20), (2, 8), (5, 3), (1024, 1), (1025, 1)] {
+            let mut value = LuaValue::from(true);
+            for _ in 0..depth {
+                value = std::iter::repeat_n(value, width).collect();
+            }
+            let call = CallRequest {
+                values: vec![value],
+                ..Default::default()
+            };
+            let message = call.encode_to_vec();
+
+            let decoded = CallRequest::decode(&message[..]).unwrap();
+            let actual = message.len() + allocated_bytes(&decoded.values);
+            let estimate = decoded_bytes::<CallRequest>(&message);
+            assert!(
+                (actual..=2 * actual).contains(&estimate),
+                "{estimate} for {actual}"
+            );
+        }
     }
 
     #[test]

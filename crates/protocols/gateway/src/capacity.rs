@@ -36,8 +36,6 @@ pub(crate) struct Capacity {
     /// Counts kibibytes.
     pub(crate) converted_answers: Limiter,
     /// Counts kibibytes.
-    pub(crate) decompressed_requests: Limiter,
-    /// Counts kibibytes.
     pub(crate) live_results: Limiter,
 }
 
@@ -66,11 +64,6 @@ impl Capacity {
             log_subscribers: Limiter::with_metric("log followers", procedures.log_followers),
             audit_subscribers: Limiter::with_metric("audit followers", AUDIT_SUBSCRIBERS_MAX),
             metrics: Limiter::with_metric("reads of metrics", READS_OF_METRICS_MAX),
-            decompressed_requests: Limiter::of_kibibytes(
-                "decompressed_requests",
-                "KiB of decompressed requests",
-                limits.request_bytes.div_ceil(1024),
-            ),
             converted_answers: Limiter::of_kibibytes(
                 "converted_answers",
                 "KiB of converted answers",
@@ -78,7 +71,7 @@ impl Capacity {
             ),
             live_results: Limiter::of_kibibytes(
                 "live_queries",
-                "KiB of live queries and their results",
+                "KiB of results of live queries",
                 limits.answer_bytes.div_ceil(1024),
             ),
         }

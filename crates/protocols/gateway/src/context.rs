@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use crate::authentication::Authenticated;
 use crate::memory::answers::Origin;
+use crate::memory::requests::RequestPermit;
 use crate::redaction::Audience;
 use crate::trace::TraceParent;
 
@@ -31,6 +32,8 @@ pub struct RequestHead {
     pub origin: Option<Origin>,
     /// The trace to which the request belongs.
     pub trace: Option<TraceParent>,
+    /// Counts the request's memory, once its body has arrived.
+    pub memory: RequestPermit,
 }
 
 /// Determines the deadlines of requests.
@@ -84,6 +87,8 @@ pub struct RequestContext {
     pub(crate) origin: Option<Origin>,
     /// Whether the request still counts among the running ones. A stream does not, once it is open.
     pub(crate) holds_permit: bool,
+    /// Counts the request's memory as long as any clone exists, such as that of a live query.
+    pub(crate) memory: RequestPermit,
 }
 
 impl RequestContext {

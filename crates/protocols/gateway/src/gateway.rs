@@ -11,12 +11,15 @@ use cirrus_evaluator::Erasures;
 use cirrus_limiter::Permit;
 use cirrus_node::ClusterNode;
 use cirrus_platform::threads;
+use cirrus_proto::codec::decoded_bytes;
+use cirrus_proto::internal::v1::{ExecuteRequest, execute_request};
 use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::CallRequest;
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_routing::{RedisPeers, Routed};
 use cirrus_security_admin::AuditLog;
+use prost::Message as _;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::Instrument as _;
@@ -29,6 +32,7 @@ use crate::drain::{self, Drain, Phase, SqlTransactions};
 use crate::forwarder::Forwarder;
 use crate::live::LiveQueries;
 use crate::memory::bodies::Bodies;
+use crate::memory::requests::{self, COUNTED_FROM_BYTES, Decoded, RequestBudget, RequestPermit};
 use crate::metering::Meter;
 use crate::operations::{self, Operation};
 use crate::parsing::{self, LARGE_REQUEST_BYTES, ParserPool};
@@ -49,6 +53,8 @@ use crate::{redaction, trace};
 const REFUSAL_DELAY: Duration = Duration::from_millis(250);
 /// Smaller answers are converted at once, and not counted.
 const LARGE_ANSWER_BYTES: usize = 64 * 1024;
+/// A forwarded request with a shorter encoding only counts on the node that has received it.
+const LARGE_FORWARDED_BYTES: usize = 1024;
 
 /// The only way from a client's protocol into the cluster. The tables in `operations/` pass each
 /// request to one of these parts.
@@ -70,6 +76,7 @@ pub struct Gateway {
     drain: Drain,
     sql_transactions: SqlTransactions,
     bodies: Arc<Bodies>,
+    request_budget: RequestBudget,
     parsers: ParserPool,
     deadlines: Deadlines,
 }
@@ -145,7 +152,7 @@ impl Gateway {
             limits.request_bytes,
             deadlines.longest,
         );
-        let parsers = ParserPool::new(evaluators, limits.request_bytes);
+        let parsers = ParserPool::new(evaluators);
         let authenticator = Authenticator::new(
             cluster,
             node.status(),
@@ -172,6 +179,7 @@ impl Gateway {
             drain,
             sql_transactions: SqlTransactions::default(),
             bodies,
+            request_budget: RequestBudget::new(&limits),
             parsers,
             deadlines,
         }
@@ -253,7 +261,7 @@ impl Gateway {
     /// request waits for its client's turn, and is parsed on another thread at that client's cost.
     ///
     /// # Errors
-    /// Only for a large one: QUOTA_EXCEEDED, SHARE_EXCEEDED, TOO_MANY_REQUESTS, DEADLINE_EXCEEDED.
+    /// Only for a large one: QUOTA_EXCEEDED, SHARE_EXCEEDED, DEADLINE_EXCEEDED.
     pub async fn parse_request<T: Send + 'static>(
         &self,
         head: &RequestHead,
@@ -263,23 +271,22 @@ impl Gateway {
         if bytes < LARGE_REQUEST_BYTES {
             return Ok(parse());
         }
-        self.parse_costly_request(head, bytes, parse).await
+        self.parse_costly_request(head, parse).await
     }
 
     /// Like [`Self::parse_request`], but treats the request as large whatever its size.
     ///
     /// # Errors
-    /// QUOTA_EXCEEDED, SHARE_EXCEEDED, TOO_MANY_REQUESTS, DEADLINE_EXCEEDED.
+    /// QUOTA_EXCEEDED, SHARE_EXCEEDED, DEADLINE_EXCEEDED.
     pub async fn parse_costly_request<T: Send + 'static>(
         &self,
         head: &RequestHead,
-        bytes: usize,
         parse: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Failure> {
         let deadline = self.deadlines.deadline(Instant::now(), head.timeout);
         let (job, parsed) = parsing::job(parse);
         self.parsers
-            .run_for_request(&head.client, bytes, deadline, job)
+            .run_for_request(&head.client, deadline, job)
             .await
             .map_err(|failure| head.client.audience.redact(failure))?;
         parsed.await.map_err(Failure::internal)
@@ -300,19 +307,82 @@ impl Gateway {
         parsed.await.map_err(Failure::internal)
     }
 
-    /// Counts the memory into which a request will be decompressed towards its client's share,
-    /// until the permit is dropped.
+    /// Makes a request's permit count `bytes` of memory. Call this before each step that lets the
+    /// request grow, such as decompressing or decoding it.
+    ///
+    /// # Errors
+    /// SHARE_EXCEEDED, TOO_MANY_REQUESTS; VALUE_TOO_LARGE above the limit for end users.
+    #[inline]
+    pub fn resize_permit(
+        &self,
+        client: &Authenticated,
+        permit: &mut RequestPermit,
+        bytes: usize,
+    ) -> Result<(), Failure> {
+        // The request's earlier size must not count against it.
+        *permit = RequestPermit::default();
+        if bytes < COUNTED_FROM_BYTES {
+            return Ok(());
+        }
+
+        if client.caller.end_user().is_some() {
+            requests::check_end_user_limit(bytes, &self.limits())?;
+        }
+        *permit = self.request_budget.reserve(&client.caller, bytes)?;
+        Ok(())
+    }
+
+    /// Takes the permit for an end user's request that another node has forwarded. Otherwise she
+    /// could gather her shares of all nodes on one leader.
     ///
     /// # Errors
     /// SHARE_EXCEEDED, TOO_MANY_REQUESTS.
-    pub fn reserve_decompressed(
-        &self,
-        client: &Authenticated,
-        bytes: usize,
-    ) -> Result<Permit, Failure> {
-        self.capacity
-            .decompressed_requests
-            .try_acquire_many(client.tenant, bytes.div_ceil(1024))
+    pub fn reserve_forwarded(&self, request: &ExecuteRequest) -> Result<RequestPermit, Failure> {
+        let principal = match &request.kind {
+            Some(execute_request::Kind::Command(command)) => command.principal(),
+            Some(execute_request::Kind::Query(query)) => query.principal(),
+            _ => Principal::Cluster,
+        };
+        let Principal::Client(caller) = principal else {
+            return Ok(RequestPermit::default());
+        };
+        if caller.end_user().is_none() || request.encoded_len() < LARGE_FORWARDED_BYTES {
+            return Ok(RequestPermit::default());
+        }
+
+        let bytes = decoded_bytes::<ExecuteRequest>(&request.encode_to_vec());
+        self.request_budget.reserve(caller, bytes)
+    }
+
+    /// Like [`Self::parse_request`], for a body that the head's permit counts. Before the body is
+    /// parsed, the permit grows to what `parsed_bytes` returns.
+    ///
+    /// # Errors
+    /// Those of [`Self::parse_request`] and [`Self::resize_permit`].
+    pub async fn parse_body<T: Send + 'static>(
+        self: &Arc<Self>,
+        head: &mut RequestHead,
+        body: Bytes,
+        parsed_bytes: fn(&[u8]) -> usize,
+        parse: impl FnOnce(Bytes) -> T + Send + 'static,
+    ) -> Result<T, Failure> {
+        if body.len() < LARGE_REQUEST_BYTES {
+            self.resize_permit(&head.client, &mut head.memory, parsed_bytes(&body))?;
+            return Ok(parse(body));
+        }
+
+        let gateway = self.clone();
+        let client = head.client.clone();
+        let mut permit = std::mem::take(&mut head.memory);
+        let job = move || {
+            gateway.resize_permit(&client, &mut permit, parsed_bytes(&body))?;
+            let message = parse(body);
+            Ok::<_, Failure>(Decoded { message, permit })
+        };
+
+        let decoded = self.parse_costly_request(head, job).await??;
+        head.memory = decoded.permit;
+        Ok(decoded.message)
     }
 
     /// Serves a request: admits it, sets its deadline, checks the right to its method, and runs it.
@@ -333,6 +403,7 @@ impl Gateway {
             is_forwarded,
             origin,
             trace,
+            memory,
         } = head;
 
         let observation = method.metrics.begin();
@@ -350,6 +421,7 @@ impl Gateway {
             is_forwarded,
             origin,
             holds_permit: true,
+            memory,
         };
 
         // Pinned, since `instrument` would otherwise copy the whole future.

@@ -75,6 +75,7 @@ pub use gateway::Gateway;
 pub use library_tests::TEST_WORKER_ARGUMENT;
 pub use memory::answers::{Answers, ConnectionAnswers, Origin};
 pub use memory::bodies::{ArrivingBody, Bodies, SMALL_BODY_BYTES};
+pub use memory::requests::{Decoded, RequestPermit};
 pub use observation::{MethodMetrics, Observation};
 pub use operations::Operation;
 pub use operations::key_value::Pipeline;

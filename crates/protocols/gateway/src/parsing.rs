@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use cirrus_evaluator::Evaluators;
-use cirrus_limiter::{FairSemaphore, Limiter};
+use cirrus_limiter::FairSemaphore;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::{Failure, Reason};
@@ -42,36 +42,25 @@ pub(crate) fn job<T: Send + 'static>(
 pub(crate) struct ParserPool {
     evaluators: Arc<Evaluators>,
     permits: Arc<FairSemaphore>,
-    /// Counts the kibibytes of the requests that wait, or are being parsed.
-    memory: Limiter,
 }
 
 impl ParserPool {
-    pub(crate) fn new(evaluators: &Arc<Evaluators>, memory_bytes: usize) -> ParserPool {
+    pub(crate) fn new(evaluators: &Arc<Evaluators>) -> ParserPool {
         ParserPool {
             evaluators: evaluators.clone(),
             permits: Arc::new(FairSemaphore::new(PARSERS_MAX)),
-            memory: Limiter::of_kibibytes(
-                "unparsed_requests",
-                "KiB of unparsed requests",
-                memory_bytes.div_ceil(1024),
-            ),
         }
     }
 
-    /// Runs the job for a request of this size, in the queue and under the quota that the request
-    /// itself will meet.
+    /// Runs the job for a request, in the queue and under the quota that the request itself will
+    /// meet.
     pub(crate) fn run_for_request<'a>(
         &'a self,
         client: &'a Authenticated,
-        bytes: usize,
         deadline: Instant,
         job: Job,
     ) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
-            let _memory = self
-                .memory
-                .try_acquire_many(client.tenant, bytes.div_ceil(1024))?;
             let meter = self.meter(&client.caller);
             // This only waits and checks the quota. The request counts when it is served.
             meter.enter(deadline).await?.refund();
@@ -89,8 +78,7 @@ impl ParserPool {
     }
 
     /// Runs the job for a message in a stream. A refusal would end the whole stream, so the message
-    /// only waits for its caller's debt. A stream has one such message at a time, so the limit on
-    /// streams bounds their memory.
+    /// only waits for its caller's debt.
     pub(crate) fn run_for_stream<'a>(
         &'a self,
         caller: &'a Caller,

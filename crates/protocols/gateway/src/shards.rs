@@ -141,6 +141,7 @@ impl Shards {
         command: Arc<Command>,
     ) -> Result<Routed<reply::Kind>, Failure> {
         let shard_id = self.check_command(&context.caller, &command)?;
+        context.memory.extend_to(&command);
 
         let stopwatch = self.slow_log.time(context, Subject::Command(&command));
         let span = request_span(context.method, shard_id, &command);

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use cirrus_gateway::trace::TraceParent;
-use cirrus_gateway::{Authenticated, Credentials as _, Gateway, Peer, RequestHead};
+use cirrus_gateway::{Authenticated, Credentials as _, Gateway, Peer, RequestHead, RequestPermit};
 use cirrus_http::HttpHosts;
 use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_listener::{HeaderCredentials, RequestInfo};
@@ -256,6 +256,7 @@ impl Dispatcher {
             is_forwarded: headers.contains_key(FORWARDED),
             origin: info.origin(),
             trace: TraceParent::read(|name| headers.get(name)?.to_str().ok()),
+            memory: RequestPermit::default(),
         };
         let bodies = self.gateway.bodies().clone();
         let body = RequestBody::new(request.into_body(), bodies, tenant, method.expected);

@@ -4,13 +4,15 @@
 use std::future::ready;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 use cirrus_gateway::{
-    Authenticated, Gateway, Import, LARGE_REQUEST_BYTES, Messages, Operation, Pipeline, RequestHead,
+    Authenticated, Decoded, Gateway, Import, LARGE_REQUEST_BYTES, Messages, Operation, Pipeline,
+    RequestHead, RequestPermit,
 };
 use cirrus_proto::codec::framing::OneMessage;
-use cirrus_proto::codec::{Shaped, decode_request};
+use cirrus_proto::codec::{Shaped, decode_request, decoded_bytes};
 use cirrus_proto::{Failure, Reason, v1};
 use futures::TryStreamExt as _;
 use futures::future::{BoxFuture, Either};
@@ -20,7 +22,7 @@ use http_body_util::BodyExt as _;
 use prost::Message;
 use tokio::time::Instant;
 use tonic::codec::{DecodeBuf, Decoder};
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 use super::answer::{self, Answer};
 use super::whole_messages::{Expected, RequestBody};
@@ -30,6 +32,8 @@ use crate::MESSAGE_BYTES_MAX;
 const ADMIN_MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Anonymous clients may send a request to `Enroll`.
 const SECURITY_MESSAGE_BYTES_MAX: usize = 256 * 1024;
+/// How often a stream of requests checks whether there is room for its next message.
+const ROOM_POLL: Duration = Duration::from_millis(20);
 
 /// An authenticated request.
 pub(super) struct Call {
@@ -176,7 +180,12 @@ where
         // `streaming` repeats this code on purpose. A shared `async fn` would add a nested future
         // to every request, such as each put.
         let operation: O = if message.len() < LARGE_REQUEST_BYTES {
-            decode_request(message)?
+            decode(
+                &call.gateway,
+                &call.head.client,
+                &mut call.head.memory,
+                message,
+            )?
         } else {
             decode_large(&call.gateway, &mut call.head, message).await?
         };
@@ -205,27 +214,54 @@ where
         drop(call.body);
 
         let operation: O = if message.len() < LARGE_REQUEST_BYTES {
-            decode_request(message)?
+            decode(
+                &call.gateway,
+                &call.head.client,
+                &mut call.head.memory,
+                message,
+            )?
         } else {
             decode_large(&call.gateway, &mut call.head, message).await?
         };
 
+        let memory = call.head.memory.clone();
         let responses = call.gateway.serve(call.head, operation).await?;
-        answer::stream(responses)
+        answer::stream(responses.map(|messages| holding_permit(messages, memory)))
     })
+}
+
+/// Returns the same stream, which keeps its request's permit until it ends.
+fn holding_permit<M: 'static>(messages: Messages<M>, permit: RequestPermit) -> Messages<M> {
+    Box::pin(messages.inspect_ok(move |_| {
+        // This use moves the permit into the closure, which the stream owns.
+        let _held = &permit;
+    }))
+}
+
+/// Decodes a request on this thread, once its permit has grown to the decoded size.
+#[inline]
+fn decode<M: Message + Default + Shaped>(
+    gateway: &Gateway,
+    client: &Authenticated,
+    permit: &mut RequestPermit,
+    message: Bytes,
+) -> Result<M, Status> {
+    gateway.resize_permit(client, permit, decoded_bytes::<M>(&message))?;
+    decode_request(message)
 }
 
 /// Decodes a large request on another thread. The future is boxed, so that those of small requests
 /// stay small.
 fn decode_large<'a, M: Message + Default + Shaped + 'static>(
-    gateway: &'a Gateway,
+    gateway: &'a Arc<Gateway>,
     head: &'a mut RequestHead,
     message: Bytes,
 ) -> BoxFuture<'a, Result<M, Status>> {
     Box::pin(async move {
         let began = Instant::now();
+        gateway.resize_permit(&head.client, &mut head.memory, message.len())?;
         let request = gateway
-            .parse_request(head, message.len(), move || decode_request(message))
+            .parse_body(head, message, decoded_bytes::<M>, decode_request::<M>)
             .await??;
 
         // Decoding has used up some of the client's timeout.
@@ -252,6 +288,8 @@ fn import(call: Call) -> Pending {
     Box::pin(async move {
         let client = &call.head.client;
         let parts = decode_stream(&call.gateway, client, call.body, call.message_bytes_max)?;
+        // The limit on imports bounds the memory of the parts that they have taken.
+        let parts = Box::pin(parts.map_ok(|part| part.message));
 
         let response = call.gateway.serve(call.head, Import(parts)).await?;
         answer::message(response)
@@ -303,7 +341,7 @@ fn decode_stream<M: Message + Default + Shaped + 'static>(
     client: &Authenticated,
     body: CallBody,
     bytes_max: usize,
-) -> Result<Messages<M>, Status> {
+) -> Result<Messages<Decoded<M>>, Status> {
     let encoded = match body {
         CallBody::Arriving(body) => {
             let messages = Streaming::new_request(PassThroughDecoder, body, None, Some(bytes_max));
@@ -317,20 +355,59 @@ fn decode_stream<M: Message + Default + Shaped + 'static>(
 
     let gateway = gateway.clone();
     let client = client.clone();
-    let decode = move |message: Bytes| {
+    let decode_next = move |message: Bytes| {
+        let mut permit = RequestPermit::default();
         if message.len() < LARGE_REQUEST_BYTES {
-            return Either::Left(ready(decode_request(message)));
+            let bytes = decoded_bytes::<M>(&message);
+            if gateway.resize_permit(&client, &mut permit, bytes).is_ok() {
+                let decoded = decode_request(message).map(|message| Decoded { message, permit });
+                return Either::Left(ready(decoded));
+            }
         }
-        let gateway = gateway.clone();
-        let client = client.clone();
-        Either::Right(async move {
-            gateway
-                .parse_stream_message(&client, move || decode_request(message))
-                .await?
-        })
+        let decoding = decode_with_backpressure::<M>(gateway.clone(), client.clone(), message);
+        Either::Right(Box::pin(decoding))
     };
 
-    Ok(Box::pin(encoded.and_then(decode).map_err(stream_failure)))
+    Ok(Box::pin(
+        encoded.and_then(decode_next).map_err(stream_failure),
+    ))
+}
+
+/// Decodes a stream's message. A refusal would end the whole stream, so a service's message waits
+/// for room. An end user's message must not, since a waiting message has no permit.
+async fn decode_with_backpressure<M: Message + Default + Shaped + 'static>(
+    gateway: Arc<Gateway>,
+    client: Authenticated,
+    message: Bytes,
+) -> Result<Decoded<M>, Status> {
+    let may_wait = client.caller().end_user().is_none();
+    loop {
+        match decode_stream_message(&gateway, &client, message.clone()).await {
+            Err(refusal) if may_wait && refusal.code() == Code::ResourceExhausted => {}
+            outcome => return outcome,
+        }
+        tokio::time::sleep(ROOM_POLL).await;
+    }
+}
+
+/// Decodes a stream's message on another thread.
+async fn decode_stream_message<M: Message + Default + Shaped + 'static>(
+    gateway: &Arc<Gateway>,
+    client: &Authenticated,
+    message: Bytes,
+) -> Result<Decoded<M>, Status> {
+    let mut permit = RequestPermit::default();
+    gateway.resize_permit(client, &mut permit, message.len())?;
+
+    let job = {
+        let gateway = gateway.clone();
+        let client = client.clone();
+        move || {
+            let message = decode::<M>(&gateway, &client, &mut permit, message)?;
+            Ok::<_, Status>(Decoded { message, permit })
+        }
+    };
+    gateway.parse_stream_message(client, job).await?
 }
 
 /// Returns the failure with which a stream of requests has ended.

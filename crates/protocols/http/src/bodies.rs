@@ -16,6 +16,16 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+/// The memory that a parsed value is taken to need. The worst case is the only element of a list,
+/// which has room for four.
+const VALUE_BYTES: usize = 4 * size_of::<v1::LuaValue>();
+
+/// Returns about how much memory a request will take once its JSON is parsed, in bytes.
+pub(super) fn parsed_bytes(json: &[u8]) -> usize {
+    // More values are refused without being parsed.
+    json.len() + count_values(json).min(VALUES_MAX) * VALUE_BYTES
+}
+
 /// Parses JSON that a client has sent as `field`.
 pub(super) fn parse<T: DeserializeOwned>(field: &str, json: &[u8]) -> Result<T, Failure> {
     let values = count_values(json);

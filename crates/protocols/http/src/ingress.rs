@@ -8,7 +8,7 @@ use axum::extract::connect_info::ConnectInfo;
 use axum::http::{HeaderMap, Uri};
 use bytes::Bytes;
 use cirrus_gateway::trace::TraceParent;
-use cirrus_gateway::{Gateway, RequestHead, drain};
+use cirrus_gateway::{Gateway, RequestHead, RequestPermit, drain};
 use cirrus_limiter::Limiter;
 use cirrus_listener::HeaderCredentials;
 use cirrus_proto::{Failure, Reason};
@@ -105,6 +105,9 @@ impl Ingress {
             return Err(drain::refusal());
         }
 
+        let mut memory = RequestPermit::default();
+        gateway.resize_permit(&client, &mut memory, body.len())?;
+
         let trace = TraceParent::read(|name| parts.headers.get(name)?.to_str().ok());
         let head = RequestHead {
             protocol: "HTTP",
@@ -114,6 +117,7 @@ impl Ingress {
             // HTTP/1 answers one request at a time, so all its requests have the number 0.
             origin: Some(connection.origin(0)),
             trace,
+            memory,
         };
         Ok(Received {
             gateway,

@@ -23,7 +23,9 @@ pub(super) async fn sql(mut request: ApiRequest) -> Result<Response, Problem> {
         .parameters
         .parsed("sql", "text")?
         .ok_or_else(|| Failure::invalid_field("sql", "is missing"))?;
-    let parameters = match request.parameters.bytes("parameters")? {
+    let json = request.parameters.bytes("parameters")?;
+    request.reserve_for(json.as_deref().unwrap_or_default())?;
+    let parameters = match json {
         Some(json) => bodies::parse("parameters", &json)?,
         None => bodies::Parameters::default(),
     };
@@ -43,6 +45,7 @@ pub(super) async fn sql(mut request: ApiRequest) -> Result<Response, Problem> {
 
 pub(super) async fn call(mut request: ApiRequest) -> Result<Response, Problem> {
     let json = request.parameters.bytes("arguments")?.unwrap_or_default();
+    request.reserve_for(&json)?;
     let arguments = calls::arguments("arguments", &json)?;
     let call = calls::call_request(&mut request, arguments)?;
 

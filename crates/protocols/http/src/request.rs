@@ -12,6 +12,7 @@ use cirrus_proto::Failure;
 use cirrus_proto::v1::{CallRequest, RequestId};
 use serde_json::Value;
 
+use super::bodies::parsed_bytes;
 use super::conversion::Converter;
 use super::ingress::{Ingress, Received, has_events};
 use super::parameters::{Parameters, segment};
@@ -119,14 +120,23 @@ impl ApiRequest {
         }
     }
 
-    /// Parses the body. A large one is parsed on another thread, at the client's cost.
+    /// Counts the memory of JSON in the query, which is about to be parsed.
+    pub(super) fn reserve_for(&mut self, json: &[u8]) -> Result<(), Failure> {
+        let bytes = self.body.len() + self.uri.query().map_or(0, str::len) + parsed_bytes(json);
+        self.gateway
+            .resize_permit(&self.head.client, &mut self.head.memory, bytes)
+    }
+
+    /// Takes the body, and parses it as JSON.
+    ///
+    /// A large one is parsed on another thread, at the client's cost.
     pub(super) async fn parse_body<T: Send + 'static>(
-        &self,
+        &mut self,
         parse: fn(&[u8]) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let body = self.body.clone();
+        let body = std::mem::take(&mut self.body);
         self.gateway
-            .parse_request(&self.head, body.len(), move || parse(&body))
+            .parse_body(&mut self.head, body, parsed_bytes, move |body| parse(&body))
             .await?
     }
 

@@ -17,7 +17,7 @@ use super::keys::{delete_to_json, entry_to_json, put_to_json, sum_to_json};
 use super::problem::Problem;
 use super::request::ApiRequest;
 
-pub(super) async fn batch(request: ApiRequest) -> Result<Response, Problem> {
+pub(super) async fn batch(mut request: ApiRequest) -> Result<Response, Problem> {
     refuse_conditions(&request.headers)?;
     request.parameters.end()?;
     let operations = request.parse_body(parse_writes).await?;
@@ -30,7 +30,7 @@ pub(super) async fn batch(request: ApiRequest) -> Result<Response, Problem> {
     Ok(request.answer_json(b"", answer, batch_to_json).await?)
 }
 
-pub(super) async fn transact(request: ApiRequest) -> Result<Response, Problem> {
+pub(super) async fn transact(mut request: ApiRequest) -> Result<Response, Problem> {
     refuse_conditions(&request.headers)?;
     request.parameters.end()?;
     let mut transaction = request.parse_body(parse_transaction).await?;
@@ -42,7 +42,7 @@ pub(super) async fn transact(request: ApiRequest) -> Result<Response, Problem> {
         .await?)
 }
 
-pub(super) async fn get_many(request: ApiRequest) -> Result<Response, Problem> {
+pub(super) async fn get_many(mut request: ApiRequest) -> Result<Response, Problem> {
     refuse_conditions(&request.headers)?;
     request.parameters.end()?;
     let transaction = request.parse_body(parse_keys).await?;

@@ -92,6 +92,7 @@ impl NodeService {
         origin: Option<&Origin>,
         deadline: Instant,
     ) -> Result<ExecuteResponse, Failure> {
+        let memory = self.gateway.reserve_forwarded(&request)?;
         let ExecuteRequest { shard_id, kind } = request;
         let node = &self.node;
         let kind = match kind {
@@ -105,9 +106,11 @@ impl NodeService {
                 node.forwarded_commands()
                     .check_forwarded(shard_id, &command)
                     .await?;
+                let command = Arc::new(command);
+                memory.extend_to(&command);
                 let executed = node
                     .router()
-                    .command_inline(shard_id, Arc::new(command), deadline, MAY_FORWARD)
+                    .command_inline(shard_id, command, deadline, MAY_FORWARD)
                     .await?
                     .value;
                 return Ok(ExecuteResponse {

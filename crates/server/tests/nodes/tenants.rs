@@ -113,7 +113,7 @@ impl Node {
         stream
     }
 
-    async fn http(&self, token: &str, target: &str, body: &str) -> String {
+    pub(super) async fn http(&self, token: &str, target: &str, body: &str) -> String {
         answer(self.begin_http(Some(token), target, body.len(), body).await).await
     }
 }

@@ -18,7 +18,7 @@ use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
 use crate::request_shape;
-pub use crate::request_shape::Shaped;
+pub use crate::request_shape::{Shaped, decoded_bytes};
 
 /// Initial size of a body's buffer, in bytes. It grows to the size of the message in one step.
 const BUFFER_BYTES: usize = 512;

@@ -9,9 +9,13 @@ use cirrus_proto::v1::{CallRequest, LiveQuery, ReadConsistency, SqlQueryRequest,
 use cirrus_proto::{Failure, Principal};
 use cirrus_quarantine::{Code, Suspect};
 use prost::Message as _;
+use sha2::{Digest as _, Sha256};
 
 use crate::result_format::ResultFormat;
 use crate::shards::Shards;
+
+/// Equal for equal definitions. It is a hash, so that a query is in memory only once.
+pub(super) type Key = [u8; 32];
 
 /// What a runner reads. Subscribers with equal definitions share a runner.
 pub(super) struct Definition {
@@ -65,11 +69,10 @@ impl Definition {
         }
     }
 
-    /// Returns bytes that are equal for equal definitions.
-    pub(super) fn key(&self) -> Vec<u8> {
-        let mut key = self.query.encode_to_vec();
-        key.push(self.format as u8);
-        key
+    pub(super) fn key(&self) -> Key {
+        let mut encoded = self.query.encode_to_vec();
+        encoded.push(self.format as u8);
+        Sha256::digest(&encoded).into()
     }
 
     /// Returns the user who pays for the runs.

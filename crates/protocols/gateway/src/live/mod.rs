@@ -19,6 +19,7 @@
 mod catalog_watch;
 mod definition;
 mod dependencies;
+mod run_queue;
 mod runner;
 mod subscriber;
 
@@ -34,6 +35,7 @@ use cirrus_routing::ClusterView;
 use futures::stream::{self, BoxStream, SelectAll, StreamExt as _};
 
 use self::definition::Definition;
+use self::run_queue::RunQueues;
 use self::runner::Runners;
 use self::subscriber::{Subscriber, ended};
 use crate::authorization::Authorizer;
@@ -62,8 +64,9 @@ struct Services {
     authorizer: Authorizer,
     /// Counts each subscriber, and each further feed of a query, as a watcher.
     watchers: Limiter,
-    /// Counts the kibibytes of the queries, and of their last results.
+    /// Counts the kibibytes of the queries' last results.
     memory: Limiter,
+    run_queues: Arc<RunQueues>,
 }
 
 impl Services {
@@ -124,6 +127,7 @@ impl LiveQueries {
             authorizer,
             watchers: capacity.watchers.clone(),
             memory: capacity.live_results.clone(),
+            run_queues: Arc::default(),
         });
         LiveQueries {
             services,
@@ -166,7 +170,7 @@ impl LiveQueries {
             match definition {
                 Ok(definition) => {
                     let permit = services.watchers.try_acquire(context.tenant)?;
-                    let membership = self.runners.join(services, definition, context)?;
+                    let membership = self.runners.join(services, definition, context);
                     let subscriber =
                         Subscriber::new(services, membership, index, &query.known_digest, permit);
                     outcomes.push(subscriber.into_stream());

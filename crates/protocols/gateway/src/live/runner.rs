@@ -22,7 +22,7 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use super::catalog_watch::CatalogWatch;
-use super::definition::Definition;
+use super::definition::{Definition, Key};
 use super::dependencies::Dependencies;
 use super::subscriber::ended;
 use super::{Services, size_kib};
@@ -64,25 +64,24 @@ pub(super) struct Published {
 pub(super) struct Shared {
     pub(super) definition: Definition,
     pub(super) outcome: watch::Sender<Option<Arc<Published>>>,
-    /// The runs are made in the name of the first one.
+    /// The runs are made in the name of the first one. Each has a permit for the query's memory.
     subscribers: Mutex<VecDeque<Arc<RequestContext>>>,
     runs_begun: AtomicU64,
     joined: Notify,
     /// Set when the runner has ended because each caller needs one of its own.
     depends_on_caller: AtomicBool,
-    _memory: Permit,
 }
 
 /// The runners of a node, by their definitions' keys.
 #[derive(Default)]
-pub(super) struct Runners(Mutex<BTreeMap<Arc<[u8]>, Weak<Handle>>>);
+pub(super) struct Runners(Mutex<BTreeMap<Key, Weak<Handle>>>);
 
 /// Keeps a runner going.
 struct Handle {
     shared: Arc<Shared>,
     task: AbortHandle,
     runners: Arc<Runners>,
-    key: Arc<[u8]>,
+    key: Key,
 }
 
 impl Handle {
@@ -131,10 +130,7 @@ impl Membership {
     }
 
     /// Joins a runner of the same query that only serves this subscriber's caller.
-    pub(super) fn join_private_runner(
-        &self,
-        services: &Arc<Services>,
-    ) -> Result<Membership, Failure> {
+    pub(super) fn join_private_runner(&self, services: &Arc<Services>) -> Membership {
         let definition = self.shared().definition.private_to(self.caller());
         self.handle
             .runners
@@ -159,8 +155,8 @@ impl Runners {
         services: &Arc<Services>,
         definition: Definition,
         context: &RequestContext,
-    ) -> Result<Membership, Failure> {
-        let key: Arc<[u8]> = definition.key().into();
+    ) -> Membership {
+        let key = definition.key();
         // Unlike the stream's caller, that of a private query may be marked as a guest.
         let caller = definition.private_caller().unwrap_or(&context.caller);
         let context = Arc::new(RequestContext {
@@ -181,18 +177,13 @@ impl Runners {
             handle.shared.subscribers.lock().push_back(context.clone());
             let runs_before = handle.shared.runs_begun.load(SeqCst);
             handle.shared.joined.notify_one();
-            return Ok(Membership {
+            return Membership {
                 handle: handle.clone(),
                 context,
                 runs_before,
-            });
+            };
         }
 
-        // The query is in memory twice: as the key, and as the definition.
-        let query_kib = (2 * key.len()).div_ceil(1024);
-        let memory = services
-            .memory
-            .try_acquire_many(context.tenant, query_kib)?;
         let shared = Arc::new(Shared {
             definition,
             outcome: watch::Sender::new(None),
@@ -200,7 +191,6 @@ impl Runners {
             runs_begun: AtomicU64::new(0),
             joined: Notify::new(),
             depends_on_caller: AtomicBool::new(false),
-            _memory: memory,
         });
 
         // The runner is created in its task, since that reads the catalog, and other subscribers
@@ -213,14 +203,14 @@ impl Runners {
             shared,
             task,
             runners: self.clone(),
-            key: key.clone(),
+            key,
         });
         runners.insert(key, Arc::downgrade(&handle));
-        Ok(Membership {
+        Membership {
             handle,
             context,
             runs_before: 0,
-        })
+        }
     }
 }
 
@@ -289,7 +279,10 @@ impl Runner {
         let mut failing_since = None;
         // Counts the runs in a row that did not end with `Next::AfterChange`.
         let mut retries = RETRY.start();
+        let payer = self.shared.definition.payer();
+        let queue = self.services.run_queues.of_user(payer);
         loop {
+            let turn = queue.acquire().await;
             let began = Instant::now();
             // This run serves all changes and subscribers that have arrived so far.
             self.dependencies.skip_arrived();
@@ -298,6 +291,7 @@ impl Runner {
             let run = self.shared.runs_begun.fetch_add(1, SeqCst) + 1;
 
             let Some(context) = self.allowed_subscriber() else {
+                drop(turn);
                 // This makes all subscribers check their rights.
                 self.shared.outcome.send_modify(|_| {});
                 let _ =
@@ -308,7 +302,13 @@ impl Runner {
             let is_first_attempt = retries.attempt() == 1;
             let backoff = retries.next_pause();
             // Boxed, since each idle query would otherwise keep the memory for this future.
-            match Box::pin(self.run(run, &context)).await {
+            let outcome = Box::pin(self.run(run, &context)).await;
+            drop(turn);
+            // A subscriber who leaves during the next wait must get its permit back.
+            let tenant = context.tenant;
+            drop(context);
+
+            match outcome {
                 Ok(next) => {
                     failing_since = None;
                     let pause_until = Instant::now() + began.elapsed().clamp(PAUSE_MIN, PAUSE_MAX);
@@ -329,7 +329,7 @@ impl Runner {
                 }
                 Err(Interrupted::Temporary(failure)) => {
                     // The failure may be this caller's alone.
-                    self.put_last(context.tenant);
+                    self.put_last(tenant);
                     let pause = pause_after(&failure, backoff);
 
                     // Subscribers only learn of a failure that lasts, and is not about one

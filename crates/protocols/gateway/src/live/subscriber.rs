@@ -83,10 +83,7 @@ impl Subscriber {
         loop {
             let published = self.outcomes.borrow_and_update().clone();
             if self.membership.needs_private_runner() {
-                self.membership = match self.membership.join_private_runner(&self.services) {
-                    Ok(membership) => membership,
-                    Err(failure) => return ended(failure),
-                };
+                self.membership = self.membership.join_private_runner(&self.services);
                 self.outcomes = self.membership.shared().outcome.subscribe();
                 continue;
             }

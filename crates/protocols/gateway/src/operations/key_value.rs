@@ -5,12 +5,13 @@ use cirrus_proto::internal::v1::{ChangeItem, ItemOutcome, query, query_result, r
 use cirrus_proto::v1;
 
 use crate::authorization::Need;
+use crate::memory::requests::Decoded;
 use crate::redaction;
 use crate::streams::Messages;
 
 /// Many requests on one stream. Those to the same shard take effect in their order; each is
 /// authorized, audited and charged by itself.
-pub struct Pipeline(pub Messages<v1::PipelineRequest>);
+pub struct Pipeline(pub Messages<Decoded<v1::PipelineRequest>>);
 
 operations! {
     "KeyValue/Get": v1::GetRequest => routed v1::GetResponse, Need::Data,

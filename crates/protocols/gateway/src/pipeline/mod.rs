@@ -38,6 +38,7 @@ pub(crate) use self::translate::METRICS;
 use self::translate::{Operation, ordered_read, response_of_ordered_read, response_of_reply};
 use crate::context::{Deadlines, RequestContext};
 use crate::forwarder::{Forwarder, Opening};
+use crate::memory::requests::Decoded;
 use crate::shards::{Shards, mismatched_reply, read_span, reply_kind, request_span};
 use crate::slow_log::{self, SlowRequest, Subject};
 use crate::streams::{Messages, Stopping};
@@ -77,7 +78,7 @@ impl Pipelines {
         &self,
         context: &RequestContext,
         _permit: Permit,
-        requests: Messages<PipelineRequest>,
+        requests: Messages<Decoded<PipelineRequest>>,
     ) -> Result<Messages<PipelineResponse>, Failure> {
         let rights = self.shards.rights();
         rights.check_caller(&rights.policy(), &context.caller, context.method)?;

@@ -37,6 +37,7 @@ use super::lane::{Access, Lane, Runner, Step};
 use super::relay::Relay;
 use super::translate::{METRICS, Operation, response_of_failure};
 use crate::forwarder::Opening;
+use crate::memory::requests::{Decoded, RequestPermit};
 use crate::observation::OK;
 
 /// Maximum number of requests that are read before answers are collected again.
@@ -101,6 +102,7 @@ pub(super) struct Pending {
     access: Option<Access>,
     /// For the log of slow requests. It shares its memory with the operation that runs.
     operation: Operation,
+    _memory: RequestPermit,
 }
 
 /// A request to run on this node.
@@ -188,7 +190,7 @@ enum Closed {
 
 impl<I, S, R, F> OpenPipeline<I, S, R, F>
 where
-    I: Stream<Item = Result<PipelineRequest, Failure>> + Unpin,
+    I: Stream<Item = Result<Decoded<PipelineRequest>, Failure>> + Unpin,
     S: Routing,
     R: Fn(Job) -> F,
     F: Future<Output = Outcome>,
@@ -227,7 +229,8 @@ where
     }
 
     /// Checks a request that has just been read, and sends it on its way or refuses it.
-    fn accept(&mut self, request: PipelineRequest, now: Instant) {
+    fn accept(&mut self, decoded: Decoded<PipelineRequest>, now: Instant) {
+        let request = decoded.message;
         let number = self.next_number;
         self.next_number += 1;
 
@@ -243,6 +246,9 @@ where
             }
         };
 
+        if let Operation::Command(command) = &operation {
+            decoded.permit.extend_to(command);
+        }
         let pending = Pending {
             number,
             id: request.id,
@@ -253,6 +259,7 @@ where
             started: now,
             access: operation.access(),
             operation: operation.clone(),
+            _memory: decoded.permit,
         };
         self.in_flight += 1;
         self.in_flight_bytes += pending.size;
@@ -472,7 +479,7 @@ fn value_bytes(response: &Response) -> usize {
 
 impl<I, S, R, F> Stream for OpenPipeline<I, S, R, F>
 where
-    I: Stream<Item = Result<PipelineRequest, Failure>> + Unpin,
+    I: Stream<Item = Result<Decoded<PipelineRequest>, Failure>> + Unpin,
     S: Routing,
     R: Fn(Job) -> F + Unpin,
     F: Future<Output = Outcome>,

@@ -29,6 +29,7 @@ use super::lane::Runner;
 use super::stream::{Bounds, Job, OpenPipeline, Outcome, Routing};
 use super::translate::Operation;
 use crate::forwarder::{BrokenStream, Opening};
+use crate::memory::requests::{Decoded, RequestPermit};
 
 const SHARDS: u32 = 4;
 
@@ -62,10 +63,10 @@ struct World {
     unanswered: Mutex<Option<mpsc::UnboundedReceiver<PipelineRequest>>>,
 }
 
-type Requests = UnboundedReceiverStream<Result<PipelineRequest, Failure>>;
+type Requests = UnboundedReceiverStream<Result<Decoded<PipelineRequest>, Failure>>;
 
 struct Client {
-    requests: Option<mpsc::UnboundedSender<Result<PipelineRequest, Failure>>>,
+    requests: Option<mpsc::UnboundedSender<Result<Decoded<PipelineRequest>, Failure>>>,
     answers: Pin<Box<dyn Stream<Item = Result<PipelineResponse, Failure>> + Send>>,
     next_id: u64,
 }
@@ -273,7 +274,9 @@ impl Client {
             id: self.next_id,
             request: Some(request),
         };
-        self.requests.as_ref().unwrap().send(Ok(message)).unwrap();
+        let permit = RequestPermit::default();
+        let decoded = Decoded { message, permit };
+        self.requests.as_ref().unwrap().send(Ok(decoded)).unwrap();
         self.next_id
     }
 

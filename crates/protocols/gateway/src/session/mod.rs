@@ -24,7 +24,7 @@ use tokio::time::Instant;
 pub use self::login::Transport;
 use crate::drain::{Drain, Phase};
 use crate::redaction::Audience;
-use crate::{Authenticated, Gateway, Operation, RequestHead};
+use crate::{Authenticated, Gateway, Operation, RequestHead, RequestPermit};
 
 const RETRIES_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(50));
@@ -97,6 +97,7 @@ impl Sessions {
                 is_forwarded: false,
                 origin: None,
                 trace: None,
+                memory: RequestPermit::default(),
             },
         }
     }

@@ -44,12 +44,9 @@ impl Compressed {
         })
     }
 
-    pub(super) fn compressed_bytes(&self) -> usize {
-        self.data.len()
-    }
-
-    pub(super) fn declared_bytes(&self) -> usize {
-        self.declared_bytes
+    /// Returns the larger of the message's two sizes. Only during decompression are both in memory.
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.data.len().max(self.declared_bytes)
     }
 
     /// Returns the message, if it has exactly the declared size.

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use bytes::{BufMut as _, Bytes};
-use cirrus_gateway::{Authenticated, Gateway, RequestHead};
-use cirrus_limiter::Permit;
+use cirrus_gateway::{Authenticated, Gateway, RequestHead, RequestPermit};
 use cirrus_proto::Failure;
 use cirrus_proto::codec::framing::{OneMessage, PREFIX_BYTES, UNCOMPRESSED};
 use futures::{TryStreamExt as _, stream};
@@ -29,7 +28,6 @@ pub(super) async fn decompress_and_serve(method: Method, mut call: Call) -> Resu
                 bytes_max,
                 gateway: call.gateway.clone(),
                 client: call.head.client.clone(),
-                memory: None,
             };
             let messages = stream::try_unfold(requests, RequestStream::advance);
             call.body = CallBody::Decompressed(Box::pin(messages));
@@ -43,16 +41,10 @@ pub(super) async fn decompress_and_serve(method: Method, mut call: Call) -> Resu
         body => return (method.serve)(Call { body, ..call }).await,
     };
 
-    // The memory counts until the request is answered.
-    let (message, _memory) = match message {
-        Message::Plain(message) => (message, None),
+    let message = match message {
+        Message::Plain(message) => message,
         Message::Gzip(compressed) => {
-            let bytes = compressed.declared_bytes();
-            let memory = call
-                .gateway
-                .reserve_decompressed(&call.head.client, bytes)?;
-            let message = decompress_by_deadline(&call.gateway, &mut call.head, compressed).await?;
-            (message, Some(memory))
+            decompress_by_deadline(&call.gateway, &mut call.head, compressed).await?
         }
     };
     call.body = CallBody::Decompressed(Box::pin(stream::iter([Ok::<_, Status>(message)])));
@@ -86,7 +78,6 @@ pub(crate) fn decompress_stream_body(
         bytes_max,
         gateway,
         client,
-        memory: None,
     };
     let messages = stream::try_unfold(requests, RequestStream::advance);
     let frames = messages.map_ok(|message| Frame::data(with_prefix(&message)));
@@ -109,9 +100,9 @@ async fn decompress_by_deadline(
 ) -> Result<Bytes, Failure> {
     let _delays_stop = gateway.drain().hold();
     let began = Instant::now();
-    let bytes = compressed.compressed_bytes();
+    gateway.resize_permit(&head.client, &mut head.memory, compressed.memory_bytes())?;
     let message = gateway
-        .parse_costly_request(head, bytes, move || compressed.decompress())
+        .parse_costly_request(head, move || compressed.decompress())
         .await??;
 
     if let Some(timeout) = &mut head.timeout {
@@ -127,22 +118,21 @@ struct RequestStream {
     bytes_max: usize,
     gateway: Arc<Gateway>,
     client: Authenticated,
-    /// Counts the latest message, until the method has room for another.
-    memory: Option<Permit>,
 }
 
 impl RequestStream {
     /// Returns the next message, and the rest of the stream.
     async fn advance(mut self) -> Result<Option<(Bytes, RequestStream)>, Status> {
-        drop(self.memory.take());
         let compressed = match next_message(&mut self.body, self.bytes_max).await? {
             None => return Ok(None),
             Some(Message::Plain(message)) => return Ok(Some((message, self))),
             Some(Message::Gzip(compressed)) => compressed,
         };
 
-        let bytes = compressed.declared_bytes();
-        self.memory = Some(self.gateway.reserve_decompressed(&self.client, bytes)?);
+        // The method takes a permit of its own as soon as it gets the message.
+        let mut permit = RequestPermit::default();
+        self.gateway
+            .resize_permit(&self.client, &mut permit, compressed.memory_bytes())?;
         let message = self
             .gateway
             .parse_stream_message(&self.client, move || compressed.decompress())

@@ -95,8 +95,8 @@ async fn dispatch(method: Method, mut request: ApiRequest) -> Result<Response, F
 
     match Endpoint::parse(&method, request.uri.path())? {
         Endpoint::VersionCheck => check_version(&request, database).await,
-        Endpoint::Pipeline(version) => pipeline(&request, database, version).await,
-        Endpoint::Cursor => cursor(&request, database).await,
+        Endpoint::Pipeline(version) => pipeline(&mut request, database, version).await,
+        Endpoint::Cursor => cursor(&mut request, database).await,
     }
 }
 
@@ -112,7 +112,7 @@ async fn check_version(request: &ApiRequest, database: SqlDatabase) -> Result<Re
 
 /// Answers each request of a pipeline, even after one has failed.
 async fn pipeline(
-    request: &ApiRequest,
+    request: &mut ApiRequest,
     database: SqlDatabase,
     version: Version,
 ) -> Result<Response, Failure> {
@@ -149,7 +149,7 @@ async fn pipeline(
 
 /// Answers `v3/cursor`: runs a batch, and returns its results as lines of JSON. They cannot be
 /// streamed, since the first line has the baton, which contains the state after the batch.
-async fn cursor(request: &ApiRequest, database: SqlDatabase) -> Result<Response, Failure> {
+async fn cursor(request: &mut ApiRequest, database: SqlDatabase) -> Result<Response, Failure> {
     let CursorRequest { baton, batch } = request.parse_body(parse_json).await?;
     let mut stream =
         Stream::open(request, database.clone(), Version::V3, baton, Ending::Open).await?;

@@ -25,6 +25,7 @@ use cirrus_proto::{Failure, Reason};
 use cirrus_sql::json_rpc::Incoming;
 
 use self::batch::Batch;
+use crate::bodies::parsed_bytes;
 use crate::{Ingress, Received, Routes};
 
 /// Counts the requests that are refused as a whole. The gateway counts each call under the same
@@ -85,7 +86,7 @@ async fn receive(endpoint: &Endpoint, request: Request) -> Result<Batch, Failure
         .await?;
     head.protocol = "SPHiveDB";
     let incoming = gateway
-        .parse_request(&head, body.len(), move || parse(&body))
+        .parse_body(&mut head, body, parsed_bytes, |body| parse(&body))
         .await??;
     Ok(Batch {
         gateway,

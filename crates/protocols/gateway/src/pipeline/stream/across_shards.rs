@@ -5,12 +5,13 @@ use cirrus_proto::v1::{PipelineRequest, SlotRange};
 use futures::Stream;
 
 use super::{Job, OpenPipeline, Outcome, Pending, Routing};
+use crate::memory::requests::Decoded;
 use crate::pipeline::lane::Lane;
 use crate::pipeline::translate::{Operation, response_of_failure};
 
 impl<I, S, R, F> OpenPipeline<I, S, R, F>
 where
-    I: Stream<Item = Result<PipelineRequest, Failure>> + Unpin,
+    I: Stream<Item = Result<Decoded<PipelineRequest>, Failure>> + Unpin,
     S: Routing,
     R: Fn(Job) -> F,
     F: Future<Output = Outcome>,

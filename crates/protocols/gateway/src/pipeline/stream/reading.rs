@@ -10,10 +10,11 @@ use futures::{Stream, StreamExt as _};
 use tokio::time::Instant;
 
 use super::{Closed, Job, OpenPipeline, Outcome, READ_AT_ONCE, Routing};
+use crate::memory::requests::Decoded;
 
 /// A request that has arrived while its caller had no share left.
 pub(super) struct Queued {
-    request: PipelineRequest,
+    request: Decoded<PipelineRequest>,
     /// Whether nobody was waiting when it arrived.
     is_first: bool,
     turn: BoxFuture<'static, Turn>,
@@ -21,7 +22,7 @@ pub(super) struct Queued {
 
 impl<I, S, R, F> OpenPipeline<I, S, R, F>
 where
-    I: Stream<Item = Result<PipelineRequest, Failure>> + Unpin,
+    I: Stream<Item = Result<Decoded<PipelineRequest>, Failure>> + Unpin,
     S: Routing,
     R: Fn(Job) -> F,
     F: Future<Output = Outcome>,
@@ -87,7 +88,7 @@ where
     }
 
     /// Puts a request behind the caller's others that wait for its share.
-    fn wait_for_turn(&mut self, request: PipelineRequest) {
+    fn wait_for_turn(&mut self, request: Decoded<PipelineRequest>) {
         let is_first = self.shards.waiting() == 0;
         self.queued = Some(Box::new(Queued {
             request,

@@ -14,12 +14,13 @@ use futures::Stream;
 use tokio::time::Instant;
 
 use super::{Job, OpenPipeline, Outcome, Pending, Routing, is_refusal};
+use crate::memory::requests::Decoded;
 use crate::pipeline::lane::{ANY_SLOT, Runner};
 use crate::pipeline::translate::{Operation, response_of_failure};
 
 impl<I, S, R, F> OpenPipeline<I, S, R, F>
 where
-    I: Stream<Item = Result<PipelineRequest, Failure>> + Unpin,
+    I: Stream<Item = Result<Decoded<PipelineRequest>, Failure>> + Unpin,
     S: Routing,
     R: Fn(Job) -> F,
     F: Future<Output = Outcome>,
