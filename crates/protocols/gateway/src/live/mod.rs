@@ -19,7 +19,6 @@
 mod catalog_watch;
 mod definition;
 mod dependencies;
-mod run_queue;
 mod runner;
 mod subscriber;
 
@@ -35,7 +34,6 @@ use cirrus_routing::ClusterView;
 use futures::stream::{self, BoxStream, SelectAll, StreamExt as _};
 
 use self::definition::Definition;
-use self::run_queue::RunQueues;
 use self::runner::Runners;
 use self::subscriber::{Subscriber, ended};
 use crate::authorization::Authorizer;
@@ -66,7 +64,6 @@ struct Services {
     watchers: Limiter,
     /// Counts the kibibytes of the queries' last results.
     memory: Limiter,
-    run_queues: Arc<RunQueues>,
 }
 
 impl Services {
@@ -127,7 +124,6 @@ impl LiveQueries {
             authorizer,
             watchers: capacity.watchers.clone(),
             memory: capacity.live_results.clone(),
-            run_queues: Arc::default(),
         });
         LiveQueries {
             services,
