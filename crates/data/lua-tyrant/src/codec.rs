@@ -66,13 +66,21 @@ const PACK_RUN_MAX: usize = 127;
 const DEFLATE_LEVEL: u32 = 6;
 const BZIP_LEVEL: u32 = 9;
 
+/// The smallest block of bzip2, which longer texts use. The sorting of a block cannot be
+/// interrupted, and takes up to a second at [`BZIP_LEVEL`].
+const BZIP_BLOCK_BYTES: usize = 100_000;
+
 /// `_codec(mode, text)`: returns the encoded text or, if the mode begins with `~`, the decoded one.
 /// Returns nil if that is not possible.
 fn codec(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let mode = expect_text(lua, "mode", &arguments[0])?.to_ascii_lowercase();
     let data = expect_text(lua, "text", &arguments[1])?;
     let deflate_level = flate2::Compression::new(DEFLATE_LEVEL);
-    let bzip_level = bzip2::Compression::new(BZIP_LEVEL);
+    let bzip_level = if data.len() <= BZIP_BLOCK_BYTES {
+        bzip2::Compression::new(BZIP_LEVEL)
+    } else {
+        bzip2::Compression::fast()
+    };
 
     let mut output = Output::new(access);
     let outcome = match &*mode {

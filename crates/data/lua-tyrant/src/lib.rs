@@ -31,7 +31,9 @@ mod text;
 use std::ops::RangeInclusive;
 
 use cirrus_lua::Extension;
-use cirrus_lua::extension::{Operation, Raised, integer, run_prelude, type_name};
+use cirrus_lua::extension::{
+    CpuBudget, Operation, Raised, check_budget, integer, run_prelude, type_name,
+};
 use mlua::{Lua, Table, Value};
 
 use crate::state::State;
@@ -95,6 +97,14 @@ fn number(value: &Value) -> Option<f64> {
         }
         value => integer(value).map(|number| number as f64),
     }
+}
+
+/// Converts an element of a list to a number, or else to 0. Each may be a string of megabytes.
+fn element_number(budget: &CpuBudget, element: &Value) -> mlua::Result<f64> {
+    if element.is_string() {
+        check_budget(budget)?;
+    }
+    Ok(number(element).unwrap_or(0.0))
 }
 
 fn expect_number(value: &Value) -> Result<f64, Raised> {

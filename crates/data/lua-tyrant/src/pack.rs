@@ -20,7 +20,7 @@ use cirrus_lua::extension::{
 use mlua::{Lua, Table, Value};
 
 use super::arguments::flatten;
-use super::number;
+use super::element_number;
 use super::output::Output;
 
 pub(super) const OPERATIONS: &[Operation] = &[
@@ -48,7 +48,7 @@ struct Field {
 fn pack(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let format = expect_text(lua, "format", &arguments[0])?;
     let numbers = flatten(access, &arguments[1..], |value| {
-        Ok(Some(number(value).unwrap_or(0.0)))
+        element_number(access.budget, value).map(Some)
     })?;
 
     let mut output = Output::new(access);

@@ -7,7 +7,7 @@ use cirrus_lua::extension::{
 use memchr::memmem;
 use mlua::{Lua, Table, Value};
 
-use super::number;
+use super::element_number;
 use super::output::Output;
 
 pub(super) const OPERATIONS: &[Operation] = &[
@@ -108,7 +108,7 @@ fn decode_code_units(access: &Access<'_, '_>, array: &Table) -> Result<String, R
         }
         let element: Value = array.raw_get(index)?;
         // Keep the lowest 16 bits. A direct cast from the double would saturate instead.
-        let whole = number(&element).unwrap_or(0.0) as i64;
+        let whole = element_number(access.budget, &element)? as i64;
         units.push(whole as u16);
     }
     Ok(String::from_utf16_lossy(&units))

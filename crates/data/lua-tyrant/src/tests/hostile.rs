@@ -75,6 +75,8 @@ fn heavy_work_on_large_data_ends() {
             "_foreach(function(k) _put(k .. 'x', 1) _out(k) return true end)",
             "local a = ('a'):rep(20000000) for i = 1, 100 do _codec('gzip', a) end",
             "local a = ('a'):rep(20000000) for i = 1, 100 do _codec('bzip', a) end",
+            "return _ucs(table.create(100000, ('0'):rep(10000000)))",
+            "return _pack('i*', table.create(100000, ('0'):rep(10000000)))",
             "local a = ('a'):rep(20000000) for i = 1, 100 do _codec('tcbs', a) end",
             "local a = ('a'):rep(20000000) for i = 1, 100 do _codec('url', a .. i) \
              _codec('quote', a) end",

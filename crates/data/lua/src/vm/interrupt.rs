@@ -14,7 +14,7 @@
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, c_int};
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 
 use cirrus_diagnosis::{Line, wants_sample, with_scope};
@@ -52,8 +52,6 @@ struct Interrupts {
     skips_left: AtomicU32,
     /// The kernel's tick in which the time was last read.
     checked_tick: AtomicU64,
-    /// Whether a built-in function has found the time up, and no error has been raised since.
-    is_overdue: AtomicBool,
     /// mlua's callback, which runs [`Self::check`] and raises its error.
     full_check: OnceLock<Callback>,
 }
@@ -66,7 +64,6 @@ impl Interrupts {
             heap,
             skips_left: AtomicU32::new(0),
             checked_tick: AtomicU64::new(0),
-            is_overdue: AtomicBool::new(false),
             full_check: OnceLock::new(),
         }
     }
@@ -85,23 +82,16 @@ impl Interrupts {
         self.budget.is_exhausted()
     }
 
-    /// Returns whether a built-in function must fail. The first check after the limit lets it go
-    /// on: most functions reach an interrupt next, and an error needs memory for its traceback.
+    /// Returns whether the time is up, and mlua is prepared for a memory error.
     fn poll_in_builtin(&self) -> bool {
         if !self.poll_budget(cpu_clock::kernel_tick()) {
-            self.is_overdue.store(false, Relaxed);
             return false;
         }
-
-        let is_expected = |lua: Lua| matches!(is_protected(&lua), Ok(true));
-        let must_stop =
-            self.is_overdue.load(Relaxed) && self.lua.try_upgrade().is_some_and(is_expected);
-        self.is_overdue.store(!must_stop, Relaxed);
-        must_stop
+        let lua = self.lua.try_upgrade();
+        lua.is_some_and(|lua| matches!(is_protected(&lua), Ok(true)))
     }
 
     fn check(&self, lua: &Lua) -> mlua::Result<VmState> {
-        self.is_overdue.store(false, Relaxed);
         check_budget(&self.budget).inspect_err(|_| note_interrupt(lua))?;
         self.heap.watch(lua);
         Ok(VmState::Continue)

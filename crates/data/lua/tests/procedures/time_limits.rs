@@ -68,6 +68,8 @@ fn built_in_functions_stop_when_the_time_is_up() {
         "table.foreachi, table.create(1000, 1), do_nothing",
         "table.find, table.create(1000, {}), {}",
         "string.split, (','):rep(1000)",
+        "table.sort, table.create(1000, function() error('x') end), pcall",
+        "string.pack, (' '):rep(1000)",
         "math.max, unpack(table.create(1000, '1'))",
         "string.char, unpack(table.create(1000, '1'))",
         "bit32.band, unpack(table.create(1000, '1'))",
