@@ -19,6 +19,7 @@
 mod catalog_watch;
 mod definition;
 mod dependencies;
+mod run_queue;
 mod runner;
 mod subscriber;
 
@@ -34,6 +35,7 @@ use cirrus_routing::ClusterView;
 use futures::stream::{self, BoxStream, SelectAll, StreamExt as _};
 
 use self::definition::Definition;
+use self::run_queue::RunQueues;
 use self::runner::Runners;
 use self::subscriber::{Subscriber, ended};
 use crate::authorization::Authorizer;
@@ -64,6 +66,7 @@ struct Services {
     watchers: Limiter,
     /// Counts the kibibytes of the queries' last results.
     memory: Limiter,
+    run_queues: Arc<RunQueues>,
 }
 
 impl Services {
@@ -124,6 +127,7 @@ impl LiveQueries {
             authorizer,
             watchers: capacity.watchers.clone(),
             memory: capacity.live_results.clone(),
+            run_queues: Arc::default(),
         });
         LiveQueries {
             services,

@@ -279,7 +279,10 @@ impl Runner {
         let mut failing_since = None;
         // Counts the runs in a row that did not end with `Next::AfterChange`.
         let mut retries = RETRY.start();
+        let payer = self.shared.definition.payer();
+        let queue = self.services.run_queues.of_user(payer);
         loop {
+            let turn = queue.acquire().await;
             let began = Instant::now();
             // This run serves all changes and subscribers that have arrived so far.
             self.dependencies.skip_arrived();
@@ -288,6 +291,7 @@ impl Runner {
             let run = self.shared.runs_begun.fetch_add(1, SeqCst) + 1;
 
             let Some(context) = self.allowed_subscriber() else {
+                drop(turn);
                 // This makes all subscribers check their rights.
                 self.shared.outcome.send_modify(|_| {});
                 let _ =
@@ -299,6 +303,7 @@ impl Runner {
             let backoff = retries.next_pause();
             // Boxed, since each idle query would otherwise keep the memory for this future.
             let outcome = Box::pin(self.run(run, &context)).await;
+            drop(turn);
             // A subscriber who leaves during the next wait must get its permit back.
             let tenant = context.tenant;
             drop(context);
