@@ -17,10 +17,12 @@ REPETITIONS = 24
 WARM_UP_CALLS = 200
 # Stands in the place of a bug, for a request that does no harm.
 HARMLESS = "none"
+# The bug that a time limit ends without the backstop.
+ALLOCATING = "allocate"
 # What a node may say while it restarts, or while the user pays for the stall, without having run the request.
 NOT_SERVING = ("NOT_READY", "SHUTTING_DOWN", "SHARE_EXCEEDED")
 
-TRIGGER = "if bug == 'fault' then planted_fault() elseif bug == 'loop' then planted_loop() end"
+TRIGGER = "if bug == 'fault' then planted_fault() elseif bug == 'loop' then planted_loop() elseif bug == 'allocate' then planted_allocate() end"
 LIBRARY = f"""
 local M = {{}}
 ---@procedure count
@@ -43,8 +45,8 @@ return M
 
 
 def call(cluster, node, bug, repetition):
-    # Every other repetition has a new key, so that the poison reaches all shards.
-    key = f"mallory{repetition}" if repetition % 2 else "mallory"
+    # Every other repetition has a new key, so that the poison reaches all shards. A stall is only quarantined for its own user.
+    key = f"mallory{repetition}" if repetition % 2 and bug == "fault" else "mallory"
     return node.post(f"/v1/call/planted.run?key={key}", json.dumps([bug]))
 
 
@@ -101,6 +103,10 @@ def all_cases():
         for send in (call, query, write, script, timer):
             cases[f"{bug}-{send.__name__}"] = Case(send, bug)
         cases[f"{bug}-quick-call"] = Case(call, bug, warm_up_calls=WARM_UP_CALLS)
+    for send in (call, local_read, query, write, script):
+        cases[f"{ALLOCATING}-{send.__name__.replace('_', '-')}"] = Case(send, ALLOCATING)
+    cases[f"{ALLOCATING}-quick-call"] = Case(call, ALLOCATING, warm_up_calls=WARM_UP_CALLS)
+    cases["all-stall"] = Case(local_read, "loop", victims=3)
     cases["all-nodes"] = Case(local_read, "fault", victims=3)
     cases["single-node"] = Case(call, "fault", nodes=1)
     return cases
@@ -112,11 +118,14 @@ def incidents(cluster):
     return set(re.findall(r"cirrus cluster lift (\w+)", status))
 
 
-def send_first_poison(cluster, case):
+def warm_up(cluster, case):
     for _ in range(case.warm_up_calls):
         answer = case.send(cluster, cluster.nodes[0], HARMLESS, 0)
         require(answer == "OK", f"a harmless request got {answer}")
 
+
+def send_first_poison(cluster, case):
+    warm_up(cluster, case)
     with concurrent.futures.ThreadPoolExecutor(case.victims) as pool:
         for answer in pool.map(lambda node: case.send(cluster, node, case.bug, 0), cluster.nodes[: case.victims]):
             require(answer == "QUARANTINED", f"the poison got {answer}")
@@ -173,6 +182,17 @@ def check_kill_and_lift(cluster, case):
     require(not incidents(cluster), "the status shows an incident after the lift")
 
 
+def check_only_request_fails(cluster, case):
+    warm_up(cluster, case)
+    for node in cluster.nodes:
+        answer = case.send(cluster, node, case.bug, 0)
+        require(answer in ("CALL_TIMEOUT", "SQL_TIMEOUT"), f"the endless function got {answer} from node {node.id}")
+        wait_until("the same code runs again", lambda: case.send(cluster, node, HARMLESS, 0) == "OK")
+
+    require(not incidents(cluster), "the status shows an incident")
+    require(not any(cluster.restarts()), f"the nodes have restarted {cluster.restarts()} times")
+
+
 def run_case(cluster, case, directory):
     """Returns how long each of the bystanders' requests took."""
     cluster.start()
@@ -180,6 +200,11 @@ def run_case(cluster, case, directory):
     library.write_text(LIBRARY)
     cluster.run("proc", "upload", str(library))
     cluster.run("sql", "exec", "mallory/d", "CREATE TABLE t (x)")
+
+    if case.bug == ALLOCATING:
+        with Bystanders(cluster) as bystanders:
+            check_only_request_fails(cluster, case)
+        return bystanders.waits_s
 
     # While a single node restarts, a new client finds nobody to connect to. Its bystanders therefore begin afterwards.
     if case.nodes == 1:
@@ -203,12 +228,12 @@ def passes(name, case, base_port):
     try:
         waits_s = run_case(cluster, case, directory)
     except (Failed, *CONNECTION_ERRORS) as error:
-        print(f"{name:18} FAILED: {error}. The logs are in {directory}", flush=True)
+        print(f"{name:20} FAILED: {error}. The logs are in {directory}", flush=True)
         return False
     finally:
         cluster.kill()
 
-    print(f"{name:18} {sum(cluster.restarts()):8} {len(waits_s):18} {max(waits_s):15.2f} s", flush=True)
+    print(f"{name:20} {sum(cluster.restarts()):8} {len(waits_s):18} {max(waits_s):15.2f} s", flush=True)
     shutil.rmtree(directory)
     return True
 
@@ -223,7 +248,7 @@ def main():
         if name not in cases:
             parser.error(f"there is no case {name}, only {', '.join(cases)}")
 
-    print("case               restarts   others' requests  their worst wait", flush=True)
+    print("case                 restarts   others' requests  their worst wait", flush=True)
     failed = [name for name in arguments.cases or cases if not passes(name, cases[name], arguments.base_port)]
     if failed:
         sys.exit(f"FAILED: {' '.join(failed)}")
