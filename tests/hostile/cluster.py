@@ -1,4 +1,4 @@
-"""A cluster of real nodes, and other users who work on it, for backstop.py."""
+"""A cluster of real nodes, and other users who work on it."""
 
 import collections
 import concurrent.futures
@@ -49,8 +49,7 @@ class Node:
     def start(self, flags, environment):
         command = [os.environ["CIRRUS_BIN"], "serve", "--node-id", str(self.id), "--data-dir", self.data_dir, *flags]
         command += ["--listen", self.address, "--http-listen", f"127.0.0.1:{self.port + HTTP_PORT_OFFSET}"]
-        # With one thread, a quick call that stalls holds the whole runtime.
-        command += ["--worker-threads", "1", "--exit-with-parent"]
+        command += ["--exit-with-parent"]
         environment = environment | {"CIRRUS_REDIS_LISTEN": f"127.0.0.1:{self.port + REDIS_PORT_OFFSET}"}
         with self.log.open("a") as log:
             self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=log, stderr=log, env=environment)
@@ -86,8 +85,11 @@ class Cluster:
         self.environment = inherited | {"HOME": str(directory)}
 
     def start(self):
+        flags = ["--shards", str(SHARDS), "--expect", str(len(self.nodes)), "--join", self.endpoints]
+        # With one thread, a quick call that stalls holds the whole runtime.
+        flags += ["--worker-threads", "1"]
         for node in self.nodes:
-            node.start(["--shards", str(SHARDS), "--expect", str(len(self.nodes)), "--join", self.endpoints], self.environment)
+            node.start(flags, self.environment)
         self.wait_ready()
 
     def wait_ready(self):
