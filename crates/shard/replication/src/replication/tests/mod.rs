@@ -533,13 +533,14 @@ impl DiskStall {
             // The wait ends when the other end of the channel is dropped.
             let _ = released.recv_timeout(BOUND);
         });
-        node.replication
-            .context
-            .log
-            .shard(u32::MAX)
-            .save_vote(pb::Vote::default(), done)
-            .unwrap();
+        let log = node.replication.context.log.shard(u32::MAX);
+        log.save_vote(pb::Vote::default(), done).unwrap();
         begun.recv_timeout(BOUND).unwrap();
+
+        // As with a real disk, a write must be waiting. The group may send none: if its vote was in
+        // the same batch, it still waits for that.
+        log.save_vote(pb::Vote::default(), Box::new(|_| ()))
+            .unwrap();
         DiskStall { _release: release }
     }
 }
