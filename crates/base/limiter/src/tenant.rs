@@ -5,12 +5,15 @@ use std::num::NonZeroU64;
 use std::sync::LazyLock;
 
 use cirrus_proto::Principal;
-use cirrus_proto::internal::v1::Caller;
+use cirrus_proto::internal::v1::{Caller, CallerKind};
 use hashbrown::DefaultHashBuilder;
 
 /// The hash of an account's or a user's name. It is seeded randomly, so that nobody can choose a
 /// name that counts for somebody else.
 pub(crate) type Id = NonZeroU64;
+
+/// The account in which all subjects of JWTs count as users.
+const JWT_SUBJECTS: u64 = u64::MAX;
 
 /// The account and the user for whom a permit counts. It is valid only in this process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -38,6 +41,11 @@ impl Tenant {
         let Some(account) = caller.share_id() else {
             return Tenant::NONE;
         };
+
+        // Anybody may be able to sign up, and two accounts can take all but the reserve.
+        if caller.kind() == CallerKind::Jwt {
+            return Tenant::from_ids(JWT_SUBJECTS, account);
+        }
 
         // The account is part of the id, so that users of the same name in other accounts differ.
         let user = if caller.only_user.is_empty() {
@@ -114,4 +122,22 @@ impl Tenant {
 fn id_of(name: impl Hash) -> Id {
     static HASHER: LazyLock<DefaultHashBuilder> = LazyLock::new(DefaultHashBuilder::default);
     Id::new(HASHER.hash_one(name)).unwrap_or(Id::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn subjects_of_jwts_are_users_of_one_account() {
+        let [ada, eve] = ["ada", "eve"].map(|name| {
+            Tenant::of_caller(&Caller {
+                kind: CallerKind::Jwt.into(),
+                name: name.into(),
+                ..Caller::default()
+            })
+        });
+        assert_eq!(ada.account, eve.account);
+        assert_ne!(ada.user, eve.user);
+    }
 }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use cirrus_limiter::{Limiter, Permit, Tenant};
-use cirrus_proto::internal::v1::{Caller, CallerKind, Command};
+use cirrus_proto::internal::v1::{Caller, Command};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason};
 use parking_lot::Mutex;
@@ -15,9 +15,6 @@ use tokio::runtime::Handle;
 /// A smaller request takes no more memory than the task that serves it, so the limits on the number
 /// of requests bound it. It is served even if the budget is used up.
 pub(crate) const COUNTED_FROM_BYTES: usize = 8 * 1024;
-
-/// The id of the account in which all subjects of JWTs count as users.
-const JWT_SUBJECTS: u64 = u64::MAX;
 
 /// How often the permit of a cancelled request checks whether a shard still has its command.
 const COMMAND_POLL: Duration = Duration::from_millis(20);
@@ -62,7 +59,7 @@ impl RequestBudget {
         // A service's largest request must fit on a small node, and leave room for other callers.
         let weight = bytes.div_ceil(1024).min(self.kibibytes.capacity() / 2);
         // Unlike a new permit, one that grows never exceeds the capacity.
-        let mut permit = self.kibibytes.try_acquire(tenant_of(caller))?;
+        let mut permit = self.kibibytes.try_acquire(Tenant::of_caller(caller))?;
         permit.try_resize(weight)?;
 
         let held = Held {
@@ -71,15 +68,6 @@ impl RequestBudget {
         };
         Ok(RequestPermit(Some(Arc::new(held))))
     }
-}
-
-/// Anybody may be able to sign up for a JWT, so a subject does not get a whole account's share.
-fn tenant_of(caller: &Caller) -> Tenant {
-    let tenant = Tenant::of_caller(caller);
-    if caller.kind() == CallerKind::Jwt {
-        return Tenant::from_ids(JWT_SUBJECTS, tenant.account_id());
-    }
-    tenant
 }
 
 /// Checks the decoded size of an end user's request. The largest value fits, also as base64.
@@ -141,6 +129,8 @@ impl Drop for Held {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+
+    use cirrus_proto::internal::v1::CallerKind;
 
     use super::*;
 
