@@ -223,7 +223,8 @@ fn write_reply(
     put(transaction, key.clone(), &stored);
 
     if reply_bytes >= large_replies::LARGE_FROM_BYTES {
-        let user = describe(command).scope().user();
+        // A guest could invent any number of workspaces.
+        let user = command.principal().payer(describe(command).scope().user());
         let acknowledged_below = session.acknowledged_below.max(id.acknowledged_below);
         let acknowledged = layout::reply_keys_below(&session.name, acknowledged_below);
         large_replies::add(transaction, user, key, reply_bytes, acknowledged)?;
