@@ -121,6 +121,13 @@ impl Provider {
                 self.name_claim
             ))
         })?;
+        // Such a subject's databases would share the lock of another user.
+        if name.contains('}') {
+            return Err(refused(&format!(
+                "{:?} must have no closing brace",
+                self.name_claim
+            )));
+        }
 
         let roles = self.roles_of(&claims);
         // Refuse the JWT instead of truncating its roles, which could drop one that denies.

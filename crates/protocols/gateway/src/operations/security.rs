@@ -2,9 +2,10 @@
 
 use cirrus_auth::{Action, Resource};
 use cirrus_proto::internal::v1::Caller;
-use cirrus_proto::{Failure, v1};
+use cirrus_proto::{Failure, Reason, v1};
 
 use crate::authorization::{Authorizer, Need};
+use crate::redaction::Audience;
 
 operations! {
     "Security/GetSecurityStatus": v1::GetSecurityStatusRequest => one v1::GetSecurityStatusResponse,
@@ -21,6 +22,10 @@ operations! {
         };
     "Security/Enroll": v1::EnrollRequest => one v1::EnrollResponse, Need::Nothing,
         |gateway, context, request| {
+            if context.audience == Audience::Public {
+                let problem = "a node cannot enroll through the public port; use the gRPC port";
+                return Err(Failure::new(Reason::PermissionDenied, problem));
+            }
             let certificates = gateway.node.security().certificates();
             let enrolled = certificates.enroll(request, context.deadline).await;
             let (node_id, issued) = enrolled.inspect_err(|failure: &Failure| {
