@@ -150,8 +150,8 @@ reasons! {
     LibraryBusy = "LIBRARY_BUSY", ResourceExhausted, Retry;
     /// The library's calls have used up their share of the node's CPU time.
     LibraryBudgetExceeded = "LIBRARY_BUDGET_EXCEEDED", ResourceExhausted, Retry;
-    /// The request's Lua or SQL has crashed or ignored its time limit, now or earlier. Only an
-    /// operator can allow it again.
+    /// The request's Lua or SQL has crashed or ignored its time limit, now or earlier. After a
+    /// crash, only an operator can allow it again.
     Quarantined = "QUARANTINED", FailedPrecondition, FixRequest;
     /// SQLite refuses the statement, for example because of its syntax, an unknown name, or a value
     /// of the wrong type.
