@@ -5,7 +5,7 @@
 //! 11, user, key    the same for the entry of a database whose dbfile is not 0
 //! ```
 //!
-//! The user is written as in [`database_keys`](super::database_keys). The entries have no
+//! The user is written as in [`database_keys`]. The entries have no
 //! [owner](super::owner_of), so they are not sealed, locked or counted towards quotas.
 
 use bytes::Bytes;
