@@ -136,6 +136,20 @@ pub(super) fn sphivedb_call(user: &str, sql: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_empty_role_gives_no_token_with_all_roles() {
+    let node = Node::with_accounts(ServerConfig::default()).await;
+    let request = CreateTokenRequest {
+        account: "shop".into(),
+        only_roles: vec![String::new()],
+        ..Default::default()
+    };
+
+    let mut access = AccessClient::new(node.channel.clone());
+    let refusal = access.create_token(as_node(request)).await.unwrap_err();
+    assert_eq!(reason(&refusal), Reason::InvalidField);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn slow_bodies_take_only_their_own_users_permits() {
     let node = Node::with_accounts(ServerConfig::default()).await;
     for (target, status) in [
