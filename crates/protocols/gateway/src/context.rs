@@ -34,6 +34,8 @@ pub struct RequestHead {
     pub trace: Option<TraceParent>,
     /// Counts the request's memory, once its body has arrived.
     pub memory: RequestPermit,
+    /// Set by the gateway, so that decompressing and decoding count once towards a quota.
+    pub is_parsing_counted: bool,
 }
 
 /// Determines the deadlines of requests.

@@ -271,14 +271,28 @@ impl Gateway {
         if bytes < LARGE_REQUEST_BYTES {
             return Ok(parse());
         }
-        self.parse_costly_request(head, parse).await
+        self.run_parser(head, parse).await
     }
 
-    /// Like [`Self::parse_request`], but treats the request as large whatever its size.
+    /// Like [`Self::parse_request`], but treats the request as large whatever its size. It counts
+    /// towards an end user's quota of requests, even if it turns out to be invalid.
     ///
     /// # Errors
     /// QUOTA_EXCEEDED, SHARE_EXCEEDED, DEADLINE_EXCEEDED.
     pub async fn parse_costly_request<T: Send + 'static>(
+        &self,
+        head: &mut RequestHead,
+        parse: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Failure> {
+        if !head.is_parsing_counted {
+            self.parsers.meter(&head.client.caller).count_parsing()?;
+            head.is_parsing_counted = true;
+        }
+        self.run_parser(head, parse).await
+    }
+
+    /// Runs a parser on another thread, once it is the client's turn.
+    async fn run_parser<T: Send + 'static>(
         &self,
         head: &RequestHead,
         parse: impl FnOnce() -> T + Send + 'static,
@@ -404,6 +418,7 @@ impl Gateway {
             origin,
             trace,
             memory,
+            is_parsing_counted: _,
         } = head;
 
         let observation = method.metrics.begin();

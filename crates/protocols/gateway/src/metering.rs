@@ -52,6 +52,14 @@ impl Meter {
             .await
     }
 
+    /// Counts a request that is costly to parse. Fails with QUOTA_EXCEEDED.
+    pub(crate) fn count_parsing(&self) -> Result<(), Failure> {
+        let policy = self.evaluators.rights().policy();
+        self.evaluators
+            .shares()
+            .count_parsing(self.claim(), &policy)
+    }
+
     /// Returns how long work must wait until the debt is paid, and the quota of processor time
     /// allows more.
     pub(crate) fn pause_owed(&self) -> Duration {

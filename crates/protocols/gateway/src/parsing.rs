@@ -94,10 +94,11 @@ impl ParserPool {
         })
     }
 
-    /// Returns the meter for parsing. It names no user: a request may name one to whom its caller
-    /// has no right, so only a token's own user pays.
-    fn meter(&self, caller: &Caller) -> Meter {
-        Meter::new(&self.evaluators, caller, b"")
+    /// Returns the meter for parsing. A request may name a user to whom its caller has no right, so
+    /// the only user who pays is an end user, for her own requests.
+    pub(crate) fn meter(&self, caller: &Caller) -> Meter {
+        let user = caller.end_user().unwrap_or_default();
+        Meter::new(&self.evaluators, caller, user)
     }
 
     /// Runs a job on a blocking thread, once a parser permit is free. The wait happens in a

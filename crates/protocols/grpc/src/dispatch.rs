@@ -257,6 +257,7 @@ impl Dispatcher {
             origin: info.origin(),
             trace: TraceParent::read(|name| headers.get(name)?.to_str().ok()),
             memory: RequestPermit::default(),
+            is_parsing_counted: false,
         };
         let bodies = self.gateway.bodies().clone();
         let body = RequestBody::new(request.into_body(), bodies, tenant, method.expected);

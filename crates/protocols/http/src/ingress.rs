@@ -118,6 +118,7 @@ impl Ingress {
             origin: Some(connection.origin(0)),
             trace,
             memory,
+            is_parsing_counted: false,
         };
         Ok(Received {
             gateway,

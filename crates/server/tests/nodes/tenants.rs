@@ -426,3 +426,30 @@ async fn an_end_users_status_has_no_addresses() {
     }
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_invalid_calls_count_towards_their_end_users_quota() {
+    let node = Node::with_accounts(ServerConfig::default()).await;
+    node.change(Change::SetQuota(v1::Quota {
+        requests_per_second: 1,
+        ..Default::default()
+    }))
+    .await;
+    let eve = node.token("shop", "eve").await.token;
+    let bob = node.token("shop", "bob").await.token;
+    let no_json = "x".repeat(40_000);
+    let target = "POST /v1/call/shop.run?key=bob";
+
+    let until_refused = async {
+        loop {
+            let answer = node.http(&eve, target, &no_json).await;
+            if answer.contains("QUOTA_EXCEEDED") {
+                break;
+            }
+        }
+    };
+    tokio::time::timeout(BOUND, until_refused).await.unwrap();
+
+    let answer = node.http(&bob, target, &no_json).await;
+    assert!(answer.contains("INVALID_FIELD"), "{answer}");
+}

@@ -98,6 +98,7 @@ impl Sessions {
                 origin: None,
                 trace: None,
                 memory: RequestPermit::default(),
+                is_parsing_counted: false,
             },
         }
     }

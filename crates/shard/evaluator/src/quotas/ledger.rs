@@ -104,7 +104,7 @@ pub(super) struct Tenant {
     pub(super) waiting: usize,
     pub(super) queue: Option<Arc<tokio::sync::Mutex<()>>>,
     /// By the kind of quota: what is left of it, or `None` if there is no such quota.
-    pub(super) allowances: [Option<Allowance>; 2],
+    pub(super) allowances: [Option<Allowance>; 3],
     /// As of `seen`.
     pub(super) sums: Rates,
     seen: Instant,
@@ -282,7 +282,7 @@ impl Ledger {
             running: 0,
             waiting: 0,
             queue: None,
-            allowances: [None, None],
+            allowances: [None, None, None],
             sums: Rates::default(),
             seen: now,
             unsettled: Duration::ZERO,

@@ -48,9 +48,10 @@ const EVICTION_INTERVAL: Duration = Duration::from_secs(2);
 const CALLERS: usize = 0;
 const USERS: usize = 1;
 
-// The indexes of a user's two allowances.
+// The indexes of a user's allowances.
 const REQUESTS: usize = 0;
 const CPU: usize = 1;
+const PARSED_REQUESTS: usize = 2;
 
 /// The caller and the user to whom a request is charged.
 #[derive(Clone, Copy)]
@@ -242,11 +243,7 @@ fn take_from_quota(
     now: Instant,
 ) -> Result<(), Failure> {
     let limits = [
-        QuotaLimit {
-            name: "requests_per_second",
-            value: quota.requests_per_second,
-            tokens_per_unit: 1.0,
-        },
+        QuotaLimit::of_requests(quota),
         QuotaLimit {
             name: "cpu_percent",
             value: quota.cpu_percent,
@@ -284,6 +281,14 @@ struct QuotaLimit {
 }
 
 impl QuotaLimit {
+    fn of_requests(quota: &Quota) -> QuotaLimit {
+        QuotaLimit {
+            name: "requests_per_second",
+            value: quota.requests_per_second,
+            tokens_per_unit: 1.0,
+        }
+    }
+
     /// Makes an allowance agree with this limit. A new or changed limit begins with a full bucket.
     fn update_allowance(&self, allowance: &mut Option<Allowance>, now: Instant) {
         if self.value == 0 {
@@ -513,6 +518,34 @@ impl Shares {
         let ids = self.ids(claim);
         let now = Instant::now();
         self.begin(&mut self.ledgers.lock(ids), claim, ids, policy, now)
+    }
+
+    /// Counts a request that is costly to parse. It may be invalid, and never reach the shard that
+    /// would count it. Parsing has an allowance of its own, so that no request pays twice.
+    ///
+    /// # Errors
+    /// QUOTA_EXCEEDED.
+    pub fn count_parsing(&self, claim: Claim<'_>, policy: &Policy) -> Result<(), Failure> {
+        let (Some(user), Some(quota)) = (self.ids(claim)[USERS], policy.quota(claim.user)) else {
+            return Ok(());
+        };
+
+        let now = Instant::now();
+        let mut ledger = self.ledgers.lock_one(TenantKey::of_user(user));
+        let tenant = ledger.tenant(user, claim.user, now);
+        let limit = QuotaLimit::of_requests(quota);
+        limit.update_allowance(&mut tenant.allowances[PARSED_REQUESTS], now);
+        let Some(allowance) = &mut tenant.allowances[PARSED_REQUESTS] else {
+            return Ok(());
+        };
+
+        let wait = allowance.bucket.wait(now);
+        if !wait.is_zero() {
+            tenant.sums.refused += 1.0;
+            return Err(limit.refusal(claim.user).retry_after(wait));
+        }
+        allowance.bucket.take(1.0, now);
+        Ok(())
     }
 
     /// Whether a caller's next request would run at once.
