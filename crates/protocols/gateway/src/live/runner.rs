@@ -330,14 +330,18 @@ impl Runner {
                 Err(Interrupted::Temporary(failure)) => {
                     // The failure may be this caller's alone.
                     self.put_last(tenant);
-                    let pause = pause_after(&failure, backoff);
+                    let mut pause = pause_after(&failure, backoff);
 
                     // Subscribers only learn of a failure that lasts, and is not about one
                     // caller's request.
-                    if failure.advice() != Advice::FixRequest
-                        && failing_since.get_or_insert(began).elapsed() >= FAILING_MAX
-                    {
-                        self.publish(run, with_digest(Outcome::Failure(failure.into())), None);
+                    if failure.advice() != Advice::FixRequest {
+                        let failing_for = failing_since.get_or_insert(began).elapsed();
+                        let until_report = FAILING_MAX.saturating_sub(failing_for);
+                        if until_report.is_zero() {
+                            self.publish(run, with_digest(Outcome::Failure(failure.into())), None);
+                        } else {
+                            pause = pause.min(until_report);
+                        }
                     }
                     tokio::time::sleep(pause).await;
                 }
