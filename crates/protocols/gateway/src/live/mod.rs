@@ -64,7 +64,7 @@ struct Services {
     authorizer: Authorizer,
     /// Counts each subscriber, and each further feed of a query, as a watcher.
     watchers: Limiter,
-    /// Counts the kibibytes of the queries' last results.
+    /// Counts the kibibytes of the queries' last results, except for small ones.
     memory: Limiter,
     run_queues: Arc<RunQueues>,
 }
@@ -286,9 +286,4 @@ async fn next(mut open: Open) -> Result<Option<(SubscribeResponse, Open)>, Failu
     };
     message.next_within_ms = open.next_within.as_millis() as u32;
     Ok(Some((message, open)))
-}
-
-/// Returns the kibibytes that a message takes in memory, roughly.
-fn size_kib(message: &impl prost::Message) -> usize {
-    message.encoded_len().div_ceil(1024)
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_limiter::{Permit, Tenant};
+use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::{CallWithReads, Caller, ReadSet, query_result};
 use cirrus_proto::v1::subscribe_response::Outcome;
@@ -21,11 +21,11 @@ use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
+use super::Services;
 use super::catalog_watch::CatalogWatch;
 use super::definition::{Definition, Key};
 use super::dependencies::Dependencies;
 use super::subscriber::ended;
-use super::{Services, size_kib};
 use crate::context::RequestContext;
 use crate::metering::Meter;
 use crate::shards::mismatched_reply;
@@ -47,6 +47,9 @@ const LONG_BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// Subscribers learn of a temporary failure only once it has lasted this long.
 const FAILING_MAX: Duration = Duration::from_secs(3);
 const DIGEST_BYTES: usize = 16;
+/// A smaller result is published even if the budget is used up. Each query keeps one result, so the
+/// limit on watchers bounds their memory.
+const COUNTED_FROM_BYTES: usize = 4 * 1024;
 
 /// The outcome of a run.
 pub(super) struct Published {
@@ -495,12 +498,9 @@ impl Runner {
             *last = None;
             false
         });
-        let memory = self
-            .services
-            .memory
-            .try_acquire_many(tenant, size_kib(&message))
+        let memory = reserve_result(&self.services.memory, tenant, message.encoded_len())
             .map_err(Interrupted::Temporary)?;
-        self.publish(run, message, Some(memory));
+        self.publish(run, message, memory);
         Ok(())
     }
 
@@ -582,6 +582,19 @@ impl Runner {
     }
 }
 
+/// Takes the permit for a result's memory, unless the result is small.
+fn reserve_result(
+    budget: &Limiter,
+    tenant: Tenant,
+    bytes: usize,
+) -> Result<Option<Permit>, Failure> {
+    if bytes < COUNTED_FROM_BYTES {
+        return Ok(None);
+    }
+    let permit = budget.try_acquire_many(tenant, bytes.div_ceil(1024))?;
+    Ok(Some(permit))
+}
+
 /// Returns how long to wait after a temporary failure.
 fn pause_after(failure: &Failure, backoff: Duration) -> Duration {
     let backoff_max = match failure.reason {
@@ -636,5 +649,21 @@ fn with_digest(outcome: Outcome) -> SubscribeResponse {
         outcome: Some(outcome),
         digest,
         ..SubscribeResponse::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_budget_refuses_only_large_results() {
+        let budget = Limiter::of_kibibytes("live_queries", "KiB of results", 64);
+        let eve = Tenant::of_caller(&Caller::account("eve"));
+        let ada = Tenant::of_caller(&Caller::account("ada"));
+        let _held = reserve_result(&budget, eve, 64 * 1024).expect("the budget is free");
+
+        assert!(reserve_result(&budget, ada, COUNTED_FROM_BYTES - 1).is_ok());
+        assert!(reserve_result(&budget, ada, COUNTED_FROM_BYTES).is_err());
     }
 }
