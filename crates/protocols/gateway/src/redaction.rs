@@ -44,15 +44,19 @@ impl Audience {
             return failure;
         }
         failure.metadata.remove("leader");
+        if self == Audience::EndUser {
+            return failure;
+        }
 
-        if self == Audience::Public
-            && let Some(message) = public_message(&failure)
-        {
+        if let Some(message) = public_message(&failure) {
             if failure.advice() == Advice::Report {
                 tracing::warn!(%failure, "a request at the public port has failed");
             }
             failure.message = message.to_owned();
             failure.metadata.clear();
+        }
+        for name in ["library", "function", "line"] {
+            failure.metadata.remove(name);
         }
         failure
     }
@@ -77,6 +81,9 @@ fn public_message(failure: &Failure) -> Option<&'static str> {
         // With `error(code, message)`, a procedure addresses its caller.
         Reason::ProcedureFailed if has("code") => None,
         Reason::ProcedureFailed => Some(IN_PROCEDURE),
+        Reason::CallTimeout => Some("the request has exceeded its time limit; ask for less work"),
+        Reason::CallMemory => Some("the request has exceeded its memory limit; ask for less data"),
+        Reason::CallKilled => Some("the service's operator has stopped the request"),
         Reason::OutcomeUnknown => Some("the request may or may not have taken effect"),
         Reason::NoLeader
         | Reason::NotLeader
@@ -207,6 +214,25 @@ mod tests {
             Failure::invalid_field("key", "must be set"),
         ] {
             assert_eq!(Audience::Public.redact(failure.clone()), failure);
+        }
+    }
+
+    #[test]
+    fn the_public_port_says_why_a_call_has_ended_but_not_where() {
+        let sold_out = Failure::new(Reason::ProcedureFailed, "sold out").with("code", "NOT_FOUND");
+        for (failure, expected) in [
+            (sold_out, "sold out"),
+            (Failure::new(Reason::CallTimeout, "secret"), "time limit"),
+            (Failure::new(Reason::CallMemory, "secret"), "memory limit"),
+            (Failure::new(Reason::CallKilled, "secret"), "stopped"),
+        ] {
+            let located = failure
+                .with("library", "secret")
+                .with("function", "secret")
+                .with("line", "secret");
+            let shown = Audience::Public.redact(located);
+            assert!(shown.message.contains(expected), "{shown:?}");
+            assert!(!format!("{shown:?}").contains("secret"), "{shown:?}");
         }
     }
 
