@@ -226,6 +226,7 @@ async fn an_invented_workspace_gets_no_default_quota() -> TestResult {
         assert!(eve.call(procedure, "ws-new", ()).await.is_err());
     }
     let refused = eve.call("open.store", "ws-new", ()).await;
+    assert!(!format!("{refused:?}").contains("limit"), "{refused:?}");
     assert_eq!(reason(refused), Some(Reason::StorageQuotaExceeded));
 
     admin.call("board.create", "ws-new", ("eve",)).await?;

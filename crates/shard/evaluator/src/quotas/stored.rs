@@ -341,7 +341,7 @@ impl StoredBytes {
                 None => has_data(&user, transaction)?,
             };
             if !exists {
-                return Err(unknown_workspace(&user, change.growth));
+                return Err(unknown_workspace(&user));
             }
         }
         Ok(())
@@ -459,14 +459,14 @@ fn check_quota(user: &[u8], stored: u64, growth: i64, limit: u64) -> Result<(), 
     Err(failure.with("limit", limit).with("actual", actual))
 }
 
-fn unknown_workspace(user: &[u8], growth: i64) -> Failure {
+/// Only end users get this failure, so its advice is for them.
+fn unknown_workspace(user: &[u8]) -> Failure {
     let text = format!(
-        "user {} is not known to have any data, and an end user cannot create a workspace under \
-         the default quota; create it from your server, or give it a quota of its own",
+        "workspace {} is not known to have any data, and an end user cannot create a workspace; \
+         check the name, or ask the service to create the workspace",
         user.escape_ascii()
     );
-    let failure = Failure::new(Reason::StorageQuotaExceeded, text).with("quota", "stored_bytes");
-    failure.with("limit", 0).with("actual", growth)
+    Failure::new(Reason::StorageQuotaExceeded, text).with("quota", "stored_bytes")
 }
 
 /// What a command does to a user with a quota, in bytes.
