@@ -22,7 +22,7 @@ use http_body_util::BodyExt as _;
 use prost::Message;
 use tokio::time::Instant;
 use tonic::codec::{DecodeBuf, Decoder};
-use tonic::{Code, Status, Streaming};
+use tonic::{Status, Streaming};
 
 use super::answer::{self, Answer};
 use super::whole_messages::{Expected, RequestBody};
@@ -383,11 +383,20 @@ async fn decode_with_backpressure<M: Message + Default + Shaped + 'static>(
     let may_wait = client.caller().end_user().is_none();
     loop {
         match decode_stream_message(&gateway, &client, message.clone()).await {
-            Err(refusal) if may_wait && refusal.code() == Code::ResourceExhausted => {}
+            Err(refusal) if may_wait && is_lack_of_room(&refusal) => {}
             outcome => return outcome,
         }
         tokio::time::sleep(ROOM_POLL).await;
     }
+}
+
+/// Whether a refusal passes once other requests release their permits.
+fn is_lack_of_room(refusal: &Status) -> bool {
+    let reason = Failure::from_status(refusal).map(|failure| failure.reason);
+    matches!(
+        reason,
+        Some(Reason::ShareExceeded | Reason::TooManyRequests)
+    )
 }
 
 /// Decodes a stream's message on another thread.
@@ -437,6 +446,15 @@ mod tests {
     use prost_types::FileDescriptorSet;
 
     use super::*;
+
+    #[test]
+    fn a_stream_waits_only_for_refusals_that_can_pass() {
+        let waits_for = |reason| is_lack_of_room(&Failure::new(reason, "refused").into());
+        assert!(waits_for(Reason::ShareExceeded));
+        assert!(waits_for(Reason::TooManyRequests));
+        assert!(!waits_for(Reason::StorageQuotaExceeded));
+        assert!(!is_lack_of_room(&Status::resource_exhausted("too large")));
+    }
 
     #[test]
     fn the_table_has_exactly_the_methods_of_the_protocol() {
