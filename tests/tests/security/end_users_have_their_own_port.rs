@@ -132,5 +132,26 @@ async fn the_public_port_admits_only_end_users_and_hides_internal_errors() -> Te
     let answer = call_with(["--oauth2-bearer", &ada]).await?;
     assert!(answer.contains("PROCEDURE_FAILED"), "{answer}");
     assert!(!answer.contains("secret"), "{answer}");
+
+    // Not even an end user's token lets a node enroll here.
+    let empty_message = cluster.directory()?.join("empty.grpc");
+    fs::write(&empty_message, [0; 5])?;
+    let output = Command::new("curl")
+        .args([
+            "-sSi",
+            "--noproxy",
+            "*",
+            "--oauth2-bearer",
+            &ada,
+            "--cacert",
+        ])
+        .arg(&authority)
+        .args(["-H", "content-type: application/grpc-web+proto"])
+        .args(["--data-binary", &format!("@{}", empty_message.display())])
+        .arg(format!("https://{public}/cirrus.v1.Security/Enroll"))
+        .output()
+        .await?;
+    let answer = String::from_utf8(output.stdout)?.replace("%20", " ");
+    assert!(answer.contains("cannot enroll through"), "{answer}");
     Ok(())
 }

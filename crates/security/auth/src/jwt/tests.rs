@@ -138,6 +138,14 @@ fn a_malformed_claim_does_not_count_as_absent() {
 }
 
 #[test]
+fn a_subject_with_a_closing_brace_is_refused() {
+    let mut claims = valid_claims();
+    claims["sub"] = json!("ann}x");
+    let verified = sign_and_verify(&provider(), json!({ "alg": "EdDSA" }), claims);
+    assert!(verified.is_err_and(|refusal| refusal.message.contains("closing brace")));
+}
+
+#[test]
 fn a_header_must_suit_the_key() {
     for (header, is_accepted) in [
         (json!({ "alg": "EdDSA", "version": 2 }), true),
