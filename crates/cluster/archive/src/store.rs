@@ -390,12 +390,7 @@ impl Archive {
     async fn fetch(&self, name: &str) -> Result<Option<Fetched>, Failure> {
         let store = self.store.clone();
         let path = self.path(name);
-        let request = self.bounded(async move {
-            match store.get(&path).await {
-                Err(object_store::Error::NotFound { .. }) => Ok(None),
-                other => other.map(Some),
-            }
-        });
+        let request = self.bounded(async move { if_found(store.get(&path).await) });
         let Some(found) = request.await? else {
             return Ok(None);
         };
@@ -425,12 +420,7 @@ impl Archive {
     pub(crate) async fn size_of(&self, name: &str) -> Result<u64, Failure> {
         let store = self.store.clone();
         let path = self.path(name);
-        let request = self.bounded(async move {
-            match store.head(&path).await {
-                Err(object_store::Error::NotFound { .. }) => Ok(None),
-                other => other.map(Some),
-            }
-        });
+        let request = self.bounded(async move { if_found(store.head(&path).await) });
         let Some(found) = request.await? else {
             return Err(self.damaged(name, "is missing"));
         };
@@ -499,13 +489,18 @@ impl Archive {
             let deleted = self
                 .store
                 .delete_stream(futures::stream::iter(paths).boxed())
-                .map(|outcome| match outcome {
-                    Err(object_store::Error::NotFound { .. }) => Ok(()),
-                    other => other.map(drop),
-                });
+                .map(|outcome| if_found(outcome).map(drop));
             self.bounded(deleted.try_collect::<()>()).await?;
         }
         Ok(())
+    }
+}
+
+/// Turns the error for a missing file into `None`.
+fn if_found<T>(outcome: object_store::Result<T>) -> object_store::Result<Option<T>> {
+    match outcome {
+        Err(object_store::Error::NotFound { .. }) => Ok(None),
+        other => other.map(Some),
     }
 }
 
