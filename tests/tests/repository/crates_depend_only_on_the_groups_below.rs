@@ -22,8 +22,6 @@ const ALLOWED: &[(&str, &[&str])] = &[
     // Replication knows neither Lua nor SQL.
     ("shard/replication", &["shard/storage", "data/kv"]),
     ("shard", &["shard", "security", "data"]),
-    // It spreads changes of rights and keys through the cluster. The other crates only decide.
-    ("security/admin", &["security", "cluster", "shard", "data"]),
     ("security", &["security", "data"]),
     ("data", &["data"]),
     ("base", &[]),
