@@ -17,8 +17,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("protocols/gateway", &["cluster", "shard", "security", "data"]),
     // A protocol is a codec. It reaches the node only through the gateway.
     ("protocols", &["protocols", "security/tls", "data"]),
-    // Libraries are linted when they are uploaded.
-    ("cluster", &["cluster", "shard", "security", "data", "tools/lua-tools"]),
+    ("cluster", &["cluster", "shard", "security", "data"]),
     // Replication knows neither Lua nor SQL.
     ("shard/replication", &["shard/storage", "data/kv"]),
     ("shard", &["shard", "security", "data"]),

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use cirrus_catalog::releases::Budget;
 use cirrus_catalog::{Reads, libraries};
-use cirrus_lua_tools::{Constants, constants};
+use cirrus_lua_lint::{Constants, constants};
 use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_proto::v1::{DefinitionKind, Library, ReleasePlan};
 use cirrus_proto::{Failure, Reason};

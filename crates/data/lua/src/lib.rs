@@ -40,7 +40,7 @@
 //! limit the compiler, so that module also prevents sources from keeping it busy for long. Users'
 //! code is compiled and run on the large stack of `cirrus-guarded-stack`.
 //!
-//! Lint, the test runner and the types for editors are in `cirrus-lua-tools`.
+//! Lint is in `cirrus-lua-lint`. The test runner and the editors' types are in `cirrus-lua-tools`.
 //!
 //! Next stop on a request's path: the executor proposes the transaction's effects to Raft
 //! (`cirrus-replication`).

@@ -17,10 +17,11 @@ mod tests {
     use std::collections::BTreeMap;
 
     use bytes::Bytes;
+    use cirrus_lua_lint::lint;
 
     use super::*;
+    use crate::Linker;
     use crate::testing::{TestFile, TestSettings, run_tests};
-    use crate::{Linker, lint};
 
     #[test]
     fn they_are_libraries_without_warnings() {

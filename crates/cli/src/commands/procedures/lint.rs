@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use cirrus_lua::{LibrarySource, inspect};
-use cirrus_lua_tools::Warning;
+use cirrus_lua_lint::Warning;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason};
 use serde_json::{Value, json};
@@ -90,10 +90,10 @@ fn file_object(file: &LintedFile) -> Value {
 /// source, adds a warning that gives the reason.
 fn warnings(name: &str, source: &[u8]) -> Vec<Warning> {
     if is_test(name) {
-        return cirrus_lua_tools::lint_test(source);
+        return cirrus_lua_lint::lint_test(source);
     }
 
-    let mut warnings = cirrus_lua_tools::lint(source);
+    let mut warnings = cirrus_lua_lint::lint(source);
     let has_syntax_error = warnings
         .iter()
         .any(|warning| warning.code == "syntax-error");

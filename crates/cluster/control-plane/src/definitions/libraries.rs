@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_lua_tools::Warning;
+use cirrus_lua_lint::Warning;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{query, query_result, reply};
@@ -253,8 +253,8 @@ async fn lint_warnings(
         quarantine.run(&Suspect::definition(&source), || {
             cirrus_guarded_stack::start_time_limit(LINT_TIME_MAX);
             match kind {
-                SourceKind::Library => cirrus_lua_tools::lint(&source),
-                SourceKind::Test => cirrus_lua_tools::lint_test(&source),
+                SourceKind::Library => cirrus_lua_lint::lint(&source),
+                SourceKind::Test => cirrus_lua_lint::lint_test(&source),
             }
         })
     };

@@ -46,14 +46,8 @@ use crate::sources::Linker;
 use cirrus_lua::{SqlStore, TestRoles};
 use harness::Harness;
 
-/// The functions that tests have in addition to those of procedures.
-pub(crate) const FUNCTIONS: [&str; 4] = ["advance", "call", "call_text", "set_caller"];
-
-/// The functions in the table `expect`, which only tests have.
-pub(crate) const EXPECTATIONS: [&str; 3] = ["equal", "error", "match"];
-
-/// The type definitions of these functions for luau-lsp. Append them to [`TYPES`](crate::TYPES) to
-/// get a complete `.d.luau` file.
+/// The type definitions of the functions that only tests have, for luau-lsp. Append them to
+/// [`TYPES`](crate::TYPES) to get a complete `.d.luau` file.
 pub const TYPES: &str = include_str!("types.d.luau");
 
 /// A test file.

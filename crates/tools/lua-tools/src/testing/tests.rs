@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use cirrus_lua_lint::{Warning, lint, lint_test};
 use cirrus_proto::limits::Limits;
 
 use super::{TYPES, TestFailure, TestFile, TestReport, TestSettings, run_tests};
-use crate::{Linker, Warning, lint, lint_test};
+use crate::Linker;
 
 const STOCK: &str = "
 ---@procedure reserve

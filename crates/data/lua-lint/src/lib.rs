@@ -1,5 +1,8 @@
 //! Finds probable mistakes in a library's source, without running it.
 //!
+//! [`constants()`] finds the SQL and the names in a source, which a deploy checks. A node runs
+//! [`lint`] for each upload, which has these warnings:
+//!
 //! | code | meaning |
 //! | --- | --- |
 //! | `syntax-error` | the source does not compile; there are no other warnings |
@@ -17,7 +20,7 @@
 //! nor its time (docs/decisions/0015). The known names are read from a real sandbox, and the
 //! numbers of arguments come from the functions' own checks.
 
-pub(crate) mod constants;
+mod constants;
 mod locals;
 mod sandbox;
 mod scan;
@@ -31,6 +34,8 @@ use cirrus_lua::bytecode::{Chunk, Unreadable};
 use cirrus_lua::sandbox::compile;
 use cirrus_proto::Failure;
 use sandbox::Sandbox;
+
+pub use constants::{ConstantSql, Constants, Mention, constants};
 
 /// Maximum number of warnings about one source.
 pub const WARNINGS_MAX: usize = 50;
@@ -55,8 +60,7 @@ pub fn lint(source: &[u8]) -> Vec<Warning> {
     lint_in(source, Sandbox::get)
 }
 
-/// Like [`lint`], but for a test file, which can use more functions than a library
-/// ([`testing`](crate::testing)).
+/// Like [`lint`], but for a test file, which can use more functions than a library.
 pub fn lint_test(source: &[u8]) -> Vec<Warning> {
     lint_in(source, Sandbox::of_tests)
 }

@@ -220,7 +220,7 @@ fn what_is_no_mistake_is_not_reported() {
         "function f(s) local a = 'x' return `{a}{s}`, #s, -s, not s, s % 2, s // 2, s ^ 2 end",
         // The contents of a required library are unknown.
         "local text = require('text') function f() return text.anything(1, 2) end",
-        include_str!("../../../../../docs/examples/counters.lua"),
+        include_str!("../../../../docs/examples/counters.lua"),
         // These comments must not change how the source is compiled for lint.
         "--!optimize 2\n\
          --!native\n\

@@ -9,7 +9,12 @@ use cirrus_lua_tyrant::EXTENSION;
 use mlua::{Table, Value};
 
 use super::scan::Path;
-use crate::testing;
+
+/// The functions that `cirrus-lua-tools` gives to tests, in addition to those of procedures.
+const TEST_FUNCTIONS: [&str; 4] = ["advance", "call", "call_text", "set_caller"];
+
+/// The functions in the table `expect`, which only tests have.
+const EXPECTATIONS: [&str; 3] = ["equal", "error", "match"];
 
 /// A global variable of the sandbox.
 pub(super) enum Global {
@@ -39,10 +44,10 @@ impl Sandbox {
         static SANDBOX: OnceLock<Sandbox> = OnceLock::new();
         Sandbox::get_or_create(&SANDBOX, || {
             let mut sandbox = Sandbox::new()?;
-            for name in testing::FUNCTIONS {
+            for name in TEST_FUNCTIONS {
                 sandbox.globals.insert(name.into(), Global::Other);
             }
-            let expectations = testing::EXPECTATIONS.into_iter().map(Vec::from).collect();
+            let expectations = EXPECTATIONS.into_iter().map(Vec::from).collect();
             sandbox
                 .globals
                 .insert("expect".into(), Global::Table(expectations));
