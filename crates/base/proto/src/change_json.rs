@@ -1,8 +1,9 @@
 //! Converts changes to JSON, for the command line and HTTP.
 
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
-use crate::json::{insert_bytes, pair_to_json};
+use crate::json::{array, insert_bytes, pair_to_json};
+use crate::json_object;
 use crate::v1::{Cause, Change, ChangedDatabase, ChangedKey, RequestId};
 
 impl Cause {
@@ -54,19 +55,19 @@ impl Change {
 pub fn change_to_json(change: &Change) -> Value {
     let address = change.address.unwrap_or_default();
     let is_call = !change.procedure.is_empty();
-    json!({
-        "at_ms": change.at_ms,
-        "shard": address.shard_id,
-        "index": address.index,
-        "number": address.number,
-        "cause": change.cause().name(),
-        "caller": change.caller,
-        "procedure": is_call.then_some(&change.procedure),
-        "library_version": is_call.then_some(change.library_version),
-        "request_id": change.request_id.as_ref().map(RequestId::to_text),
-        "transaction_id": change.transaction(),
-        "keys": change.keys.iter().map(key_to_json).collect::<Value>(),
-        "databases": change.databases.iter().map(database_to_json).collect::<Value>(),
+    json_object!(change {
+        at_ms,
+        shard: address.shard_id,
+        index: address.index,
+        number: address.number,
+        cause: change.cause().name(),
+        caller,
+        procedure: is_call.then_some(&change.procedure),
+        library_version: is_call.then_some(change.library_version),
+        request_id: change.request_id.as_ref().map(RequestId::to_text),
+        transaction_id: change.transaction(),
+        keys: array(&change.keys, key_to_json),
+        databases: array(&change.databases, database_to_json)
     })
 }
 
@@ -93,12 +94,12 @@ fn name_to_json(key: &[u8]) -> Value {
 
 fn database_to_json(changed: &ChangedDatabase) -> Value {
     let database = changed.database.clone().unwrap_or_default();
-    let mut object = Map::new();
-    insert_bytes(&mut object, "user", &database.user);
-    object.insert("dbname".to_owned(), database.dbname.into());
-    object.insert("dbfile".to_owned(), database.dbfile.into());
-    object.insert("removed".to_owned(), changed.removed.into());
-    object.into()
+    json_object!(database {
+        user,
+        dbname,
+        dbfile,
+        removed: changed.removed
+    })
 }
 
 #[cfg(test)]

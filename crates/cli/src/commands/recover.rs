@@ -10,7 +10,8 @@ use cirrus_client::v1::{
     TornTransaction, TornTransactions,
 };
 use cirrus_proto::change_json::transaction_text;
-use cirrus_proto::counted;
+use cirrus_proto::json::{array, null_if_unset};
+use cirrus_proto::{counted, json_object};
 use serde_json::{Value, json};
 
 use crate::arguments::{Format, Global};
@@ -360,56 +361,39 @@ fn names(users: &[Bytes]) -> Vec<String> {
 }
 
 fn torn_object(torn: &TornTransactions) -> Value {
-    let transactions: Value = torn.transactions.iter().map(transaction_object).collect();
-    json!({
-        "is_complete": names_all_users(torn),
-        "count": torn.count,
-        "transactions": transactions,
-        "problem": null_if_empty(&torn.problem),
-        "lost_since_ms": torn.lost_since_ms,
+    json_object!(torn {
+        is_complete: names_all_users(torn),
+        count,
+        transactions: array(&torn.transactions, transaction_object),
+        problem: null_if_unset(&torn.problem),
+        lost_since_ms
     })
 }
 
 fn transaction_object(transaction: &TornTransaction) -> Value {
-    json!({
-        "transaction_id": transaction_text(transaction.transaction_id),
-        "committed_at_ms": transaction.committed_at_ms,
-        "procedure": null_if_empty(&transaction.procedure),
-        "request_id": transaction.request_id.as_ref().map(RequestId::to_text),
-        "kept_users": names(&transaction.kept_users),
-        "lost_users": names(&transaction.lost_users),
-        "has_unnamed_users": transaction.has_unnamed_users,
+    json_object!(transaction {
+        transaction_id: transaction_text(transaction.transaction_id),
+        committed_at_ms,
+        procedure: null_if_unset(&transaction.procedure),
+        request_id: transaction.request_id.as_ref().map(RequestId::to_text),
+        kept_users: names(&transaction.kept_users),
+        lost_users: names(&transaction.lost_users),
+        has_unnamed_users
     })
 }
 
-fn null_if_empty(text: &str) -> Value {
-    if text.is_empty() {
-        Value::Null
-    } else {
-        Value::from(text)
-    }
-}
-
 fn object(answer: &RecoverResponse, mode: Mode) -> Value {
-    let shard = |shard: &ShardRecovery| {
-        json!({
-            "shard_id": shard.shard_id,
-            "node_id": shard.node_id,
-            "last_change_at_ms": shard.last_change_at_ms,
-            "archive_is_ahead": shard.archive_is_ahead,
-        })
-    };
     let needed_recovery = answer.was_interrupted || !answer.shards.is_empty();
 
-    json!({
-        "recovered": mode == Mode::Recovery && needed_recovery,
-        "was_interrupted": answer.was_interrupted,
-        "catalog_is_behind": answer.catalog_is_behind,
-        "rights_are_behind": answer.rights_are_behind,
-        "lost_node_ids": answer.lost_node_ids,
-        "shards": answer.shards.iter().map(shard).collect::<Value>(),
-        "archive_url": answer.archive_url,
-        "archive_problem": answer.archive_problem,
-        "torn": answer.torn.as_ref().map(torn_object),
+    json_object!(answer {
+        recovered: mode == Mode::Recovery && needed_recovery,
+        was_interrupted,
+        catalog_is_behind,
+        rights_are_behind,
+        lost_node_ids,
+        shards,
+        archive_url,
+        archive_problem,
+        torn: answer.torn.as_ref().map(torn_object)
     })
 }

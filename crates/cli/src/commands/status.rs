@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use cirrus_client::v1::{NodeDetails, NodeStatus, ShardStatus, StatusResponse, StatusScope};
 use cirrus_client::{Client, ClientError};
-use cirrus_proto::status::to_json;
+use cirrus_proto::json::ToJson;
 
 use crate::arguments::{Format, Global};
 use crate::failure::{CommandError, Outcome};
@@ -84,7 +84,7 @@ async fn ask(global: &Global, client: &Client) -> Result<StatusResponse, ClientE
 
 fn print(format: Format, status: &StatusResponse) -> io::Result<()> {
     if format == Format::Json {
-        return output::json(&to_json(status));
+        return output::json(&status.to_json());
     }
 
     output::line(headline(status))?;

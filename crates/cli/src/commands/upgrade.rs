@@ -11,6 +11,7 @@ use cirrus_client::v1::{
 };
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::feature_level;
+use cirrus_proto::json::array;
 use futures::future::join_all;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -367,11 +368,10 @@ impl Nodes {
     }
 
     fn object(&self) -> Value {
-        let nodes: Value = self.nodes.iter().map(Node::object).collect();
         json!({
             "feature_level": self.feature_level(),
             "next_step": self.next_step(),
-            "nodes": nodes,
+            "nodes": array(&self.nodes, Node::object),
         })
     }
 }

@@ -25,6 +25,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{Method, Uri};
 use axum::response::IntoResponse;
 use axum::routing::any;
+use cirrus_proto::json::ToJson;
 use cirrus_proto::v1::{StatusRequest, StatusScope};
 use cirrus_proto::{Failure, Reason};
 
@@ -429,7 +430,7 @@ async fn status(request: ApiRequest) -> Result<impl IntoResponse, Problem> {
     let status = request
         .serve(StatusRequest::from(StatusScope::Cluster))
         .await?;
-    Ok(keys::json_line(&cirrus_proto::status::to_json(&status)))
+    Ok(keys::json_line(&status.to_json()))
 }
 
 async fn describe() -> impl IntoResponse {

@@ -5,7 +5,6 @@ use axum::http::header::{
 };
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
-use cirrus_proto::json::insert_bytes;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::expire_request::Expiry;
 use cirrus_proto::v1::write_condition::Kind;
@@ -13,8 +12,8 @@ use cirrus_proto::v1::{
     DeleteRequest, DeleteResponse, ExpireRequest, GetRequest, GetResponse, IncrementRequest,
     IncrementResponse, PutRequest, PutResponse, ReadConsistency, RequestId, WriteCondition,
 };
-use cirrus_proto::{Failure, Reason};
-use serde_json::{Map, Value, json};
+use cirrus_proto::{Failure, Reason, json_object};
+use serde_json::{Value, json};
 
 use super::bodies;
 use super::conditions::{Conditions, Written, refuse_conditions};
@@ -248,12 +247,12 @@ pub(super) fn entry_to_json(entry: &GetResponse) -> Value {
     if !entry.found {
         return Value::Null;
     }
-    let mut object = Map::new();
-    insert_bytes(&mut object, "value", &entry.value);
-    object.insert("version".to_owned(), entry.version.into());
-    object.insert("expires_at_ms".to_owned(), entry.expires_at_ms.into());
-    object.insert("flags".to_owned(), entry.flags.into());
-    object.into()
+    json_object!(entry {
+        value,
+        version,
+        expires_at_ms,
+        flags
+    })
 }
 
 pub(super) fn put_to_json(answer: &PutResponse) -> Value {
@@ -273,7 +272,7 @@ pub(super) fn delete_to_json(answer: &DeleteResponse) -> Value {
 }
 
 pub(super) fn sum_to_json(answer: &IncrementResponse) -> Value {
-    json!({ "value": answer.value, "version": answer.version })
+    json_object!(answer { value, version })
 }
 
 /// Returns an answer whose body is one line of JSON.

@@ -3,12 +3,13 @@
 //! The keys may belong to several users, so the answers count for none of those users.
 
 use axum::response::Response;
-use cirrus_proto::Failure;
+use cirrus_proto::json::array;
 use cirrus_proto::json::sql::results_to_json;
 use cirrus_proto::v1::{
     BatchRequest, BatchResponse, ExpireResponse, TransactRequest, TransactResponse, TransactResult,
     WriteOperation, WriteResult, transact_result, write_result,
 };
+use cirrus_proto::{Failure, json_object};
 use serde_json::{Value, json};
 
 use super::bodies::{self, Step, Text, Transaction, Write};
@@ -75,18 +76,15 @@ fn parse_keys(body: &[u8]) -> Result<TransactRequest, Failure> {
 }
 
 fn batch_to_json(answer: &BatchResponse) -> Value {
-    let results: Value = answer.results.iter().map(write_to_json).collect();
-    json!({ "results": results })
+    json!({ "results": array(&answer.results, write_to_json) })
 }
 
 fn transaction_to_json(answer: &TransactResponse) -> Value {
-    let results: Value = answer.results.iter().map(step_to_json).collect();
-    json!({ "succeeded": answer.succeeded, "results": results })
+    json!({ "succeeded": answer.succeeded, "results": array(&answer.results, step_to_json) })
 }
 
 fn gets_to_json(answer: &TransactResponse) -> Value {
-    let results: Value = answer.results.iter().map(step_to_json).collect();
-    json!({ "results": results })
+    json!({ "results": array(&answer.results, step_to_json) })
 }
 
 fn write_to_json(result: &WriteResult) -> Value {
@@ -114,5 +112,5 @@ fn step_to_json(result: &TransactResult) -> Value {
 }
 
 fn expire_to_json(answer: &ExpireResponse) -> Value {
-    json!({ "applied": answer.applied, "version": answer.version })
+    json_object!(answer { applied, version })
 }

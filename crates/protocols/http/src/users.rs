@@ -2,8 +2,9 @@
 
 use axum::response::{IntoResponse, Response};
 use cirrus_proto::json::insert_bytes;
+use cirrus_proto::json_object;
 use cirrus_proto::v1::{DeleteUserRequest, ListUsersRequest};
-use serde_json::{Map, json};
+use serde_json::Map;
 
 use super::conditions::refuse_conditions;
 use super::key_ranges::cursor_object;
@@ -42,11 +43,11 @@ pub(super) async fn delete(request: ApiRequest) -> Result<Response, Problem> {
         request_id: request.request_id()?,
     };
     let step = request.serve(operation).await?;
-    let object = json!({
-        "keys": step.keys,
-        "databases": step.databases,
-        "timers": step.timers,
-        "more": step.more,
+    let object = json_object!(step {
+        keys,
+        databases,
+        timers,
+        more
     });
     Ok(json_line(&object).into_response())
 }

@@ -1,5 +1,7 @@
-//! Converts keys and values to and from JSON, for the command line and HTTP.
+//! Converts keys, values and messages to and from JSON, for the command line and HTTP.
 
+mod messages;
+mod object;
 pub mod sql;
 mod surrogates;
 
@@ -8,6 +10,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use serde_json::{Map, Number, Value};
 
+pub use self::object::{ToJson, array, joined, null_if_unset};
 pub use self::surrogates::replace_lone_surrogates;
 use crate::v1::lua_value::Kind;
 use crate::v1::{KeyValuePair, LuaMap, LuaValue};

@@ -4,9 +4,9 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 
-use super::{base64_of, decode_base64, integer_or_double};
+use super::{ToJson, base64_of, decode_base64, integer_or_double};
 use crate::v1::sql_cell::Kind;
-use crate::v1::{SqlCell, SqlColumn, SqlNull, SqlResult, SqlRow};
+use crate::v1::{SqlCell, SqlNull, SqlResult, SqlRow};
 
 /// Converts a statement's parameter. A boolean becomes 0 or 1, and `{"base64": "…"}` a blob.
 ///
@@ -33,20 +33,7 @@ pub fn cell_from_json(value: Value) -> Result<SqlCell, String> {
 /// Returns `{"results": [{"columns": […], "rows": [[…], …], "affected_rows": …,
 /// "last_insert_rowid": …}, …]}`.
 pub fn results_to_json(results: &[SqlResult]) -> Value {
-    let object = |result: &SqlResult| {
-        json!({
-            "columns": result.columns.iter().map(column_to_json).collect::<Value>(),
-            "rows": result.rows.iter().map(row_to_json).collect::<Value>(),
-            "affected_rows": result.affected_rows,
-            "last_insert_rowid": result.last_insert_rowid,
-        })
-    };
-    json!({ "results": results.iter().map(object).collect::<Value>() })
-}
-
-/// Returns a column's name and declared type.
-pub fn column_to_json(column: &SqlColumn) -> Value {
-    json!({ "name": column.name, "declared_type": column.declared_type })
+    json!({ "results": results.to_json() })
 }
 
 /// Returns a list. Blobs become `{"base64": "…"}`; doubles that JSON cannot express become strings.

@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 
 use cirrus_client::Client;
 use cirrus_client::v1::{Backup, BackupTargetStatus, CreateBackupRequest, CreateBackupResponse};
+use cirrus_proto::json::ToJson;
 use serde_json::json;
 
-use super::{backup_object, print_result, progress_bar};
+use super::{print_result, progress_bar};
 use crate::arguments::{Format, Global};
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, size, time_with_ms};
@@ -57,7 +58,7 @@ pub(super) async fn begin_and_wait(global: &Global, request: CreateBackupRequest
         ));
     }
 
-    let mut object = backup_object(&backup);
+    let mut object = backup.to_json();
     object["is_archive"] = begun.is_archive.into();
     print_result(global, &text, &object)
 }

@@ -6,10 +6,11 @@ use std::process::ExitCode;
 
 use cirrus_archive::{Archive, Pruned, Restorable, Span, Verified};
 use cirrus_client::v1::{Backup, Retention};
-use cirrus_proto::counted;
+use cirrus_proto::json::{ToJson, array};
+use cirrus_proto::{counted, json_object};
 use serde_json::{Value, json};
 
-use super::{backup_object, print_result, progress_bar};
+use super::{print_result, progress_bar};
 use crate::arguments::{Format, Global};
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, on_one_line, size, time_with_ms};
@@ -85,12 +86,12 @@ fn reach_text(spans: &[Span]) -> String {
 }
 
 fn list_object(cluster_id: &str, backups: &[Backup], restorable: &Restorable) -> Value {
-    let span_object = |span: &Span| json!({ "from_ms": span.from_ms, "until_ms": span.until_ms });
+    let span_object = |span: &Span| json_object!(span { from_ms, until_ms });
     let last_span = restorable.spans.last();
     json!({
         "cluster_id": cluster_id,
-        "backups": backups.iter().map(backup_object).collect::<Value>(),
-        "spans": restorable.spans.iter().map(span_object).collect::<Value>(),
+        "backups": backups.to_json(),
+        "spans": array(&restorable.spans, span_object),
         // These name the last span, so that every moment between them can be restored.
         "from_ms": last_span.map(|span| span.from_ms),
         "until_ms": last_span.map(|span| span.until_ms),
@@ -113,13 +114,13 @@ pub(super) async fn verify(global: &Global, url: &str) -> Outcome {
 }
 
 fn verified_object(verified: &Verified) -> Value {
-    json!({
-        "backups": verified.backups,
-        "files": verified.files,
-        "bytes": verified.bytes,
-        "damage": verified.damage,
-        "gaps": verified.gaps,
-        "interruption": verified.interruption,
+    json_object!(verified {
+        backups,
+        files,
+        bytes,
+        damage,
+        gaps,
+        interruption
     })
 }
 

@@ -7,7 +7,7 @@ mod status;
 
 use std::process::ExitCode;
 
-use cirrus_client::v1::{Backup, BackupSchedule, CreateBackupRequest, Retention};
+use cirrus_client::v1::{BackupSchedule, CreateBackupRequest, Retention};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 
@@ -108,18 +108,6 @@ fn print_result(global: &Global, text: &str, object: &Value) -> Outcome {
         Format::Json => output::json(object)?,
     }
     Ok(ExitCode::SUCCESS)
-}
-
-fn backup_object(backup: &Backup) -> Value {
-    json!({
-        "url": backup.url,
-        "number": backup.number,
-        "at_ms": backup.at_ms,
-        "bytes": backup.bytes,
-        "new_bytes": backup.new_bytes,
-        "shard_count": backup.shard_count,
-        "automatic": backup.automatic,
-    })
 }
 
 /// Returns a function that shows how many bytes are done of how many, if standard error is a

@@ -6,12 +6,13 @@ use std::time::Duration;
 use cirrus_client::v1::retention::Rule;
 use cirrus_client::v1::{BackupSchedule, BackupTargetStatus, GetBackupStatusResponse, Origin};
 use cirrus_proto::change_json::transaction_text;
-use cirrus_proto::counted;
+use cirrus_proto::json::{ToJson, array};
+use cirrus_proto::{counted, json_object};
 use comfy_table::Table;
 use humantime::format_duration;
 use serde_json::{Value, json};
 
-use super::{backup_object, print_result};
+use super::print_result;
 use crate::arguments::Global;
 use crate::failure::Outcome;
 use crate::output::{self, on_one_line, size, time, time_with_ms};
@@ -19,8 +20,8 @@ use crate::output::{self, on_one_line, size, time, time_with_ms};
 pub(super) async fn run(global: &Global) -> Outcome {
     let status = global.client().await?.admin().backup_status().await?;
     let object = json!({
-        "targets": status.targets.iter().map(target_object).collect::<Value>(),
-        "recent": status.recent.iter().map(backup_object).collect::<Value>(),
+        "targets": array(&status.targets, target_object),
+        "recent": status.recent.to_json(),
         "origin": status.origin.as_ref().map(origin_object),
     });
     print_result(global, &text(&status), &object)
@@ -122,26 +123,26 @@ pub(super) fn schedule_object(schedule: &BackupSchedule) -> Value {
 
 pub(super) fn origin_object(origin: &Origin) -> Value {
     let torn_ids = origin.torn_transaction_ids.iter().copied();
-    json!({
-        "cluster_id": origin.cluster_id,
-        "url": origin.url,
-        "backup_number": origin.backup_number,
-        "at_ms": origin.at_ms,
-        "timer_count": origin.timer_count,
-        "torn_transaction_count": origin.torn_transaction_count,
-        "torn_transaction_ids": torn_ids.map(transaction_text).collect::<Value>(),
+    json_object!(origin {
+        cluster_id,
+        url,
+        backup_number,
+        at_ms,
+        timer_count,
+        torn_transaction_count,
+        torn_transaction_ids: torn_ids.map(transaction_text).collect::<Value>()
     })
 }
 
 fn target_object(target: &BackupTargetStatus) -> Value {
-    json!({
-        "url": target.url,
-        "is_archive": target.is_archive,
-        "running": target.running,
-        "copied_bytes": target.copied_bytes,
-        "total_bytes": target.total_bytes,
-        "archived_until_ms": target.archived_until_ms,
-        "schedule": schedule_object(&target.schedule.unwrap_or_default()),
-        "problems": target.problems,
+    json_object!(target {
+        url,
+        is_archive,
+        running,
+        copied_bytes,
+        total_bytes,
+        archived_until_ms,
+        schedule: schedule_object(&target.schedule.unwrap_or_default()),
+        problems
     })
 }

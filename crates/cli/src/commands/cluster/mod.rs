@@ -9,9 +9,11 @@ mod verify;
 
 use std::process::ExitCode;
 
-use cirrus_client::v1::{ClusterEvent, DrainNodeRequest, PauseMovesRequest, RemoveNodeRequest};
+use cirrus_client::v1::{DrainNodeRequest, PauseMovesRequest, RemoveNodeRequest};
+use cirrus_proto::json::ToJson;
+use cirrus_proto::json_object;
 use cirrus_proto::routing::slot;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use self::plan::{Change, Goal};
 use super::status;
@@ -125,11 +127,11 @@ async fn locate(global: &Global, key: &[u8]) -> Outcome {
         .ok_or_else(|| CommandError::local("the node does not know the cluster's shards yet"))?;
 
     if global.output == Format::Json {
-        output::json(&json!({
-            "slot": slot,
-            "shard_id": shard.shard_id,
-            "leader_node_id": shard.leader_node_id,
-            "voters": shard.voters,
+        output::json(&json_object!(shard {
+            slot: u32::from(slot),
+            shard_id,
+            leader_node_id,
+            voters
         }))?;
         return Ok(ExitCode::SUCCESS);
     }
@@ -156,8 +158,7 @@ async fn events(global: &Global, limit: usize) -> Outcome {
     let latest = &events[omitted..];
 
     if global.output == Format::Json {
-        let objects: Value = latest.iter().map(event_object).collect();
-        output::json(&json!({ "events": objects, "omitted": omitted }))?;
+        output::json(&json!({ "events": latest.to_json(), "omitted": omitted }))?;
     } else {
         let mut table = output::table(["TIME", "EVENT"]);
         for event in latest {
@@ -170,10 +171,6 @@ async fn events(global: &Global, limit: usize) -> Outcome {
         }
     }
     Ok(ExitCode::SUCCESS)
-}
-
-pub(super) fn event_object(event: &ClusterEvent) -> Value {
-    json!({ "number": event.number, "at_ms": event.at_ms, "text": event.text })
 }
 
 /// Pauses or resumes moves and splits.

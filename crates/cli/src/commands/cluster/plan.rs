@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 
 use cirrus_client::v1::{Move, NodeState, Plan, Split};
 use cirrus_client::{Client, ClientError};
-use cirrus_proto::counted;
+use cirrus_proto::json::ToJson;
+use cirrus_proto::{counted, json_object};
 use indicatif::ProgressBar;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::arguments::{ChangeOptions, Format, Global};
 use crate::failure::{CommandError, Outcome};
@@ -27,7 +28,7 @@ pub(super) async fn run(global: &Global, waits: bool) -> Outcome {
 
     let plan = current(&client).await?;
     match global.output {
-        Format::Json => output::json(&object(&plan))?,
+        Format::Json => output::json(&plan.to_json())?,
         Format::Table => print(&plan)?,
     }
     Ok(ExitCode::SUCCESS)
@@ -93,11 +94,11 @@ impl Change {
     }
 
     fn object(&self, options: ChangeOptions) -> Value {
-        json!({
-            "node_id": self.node_id,
-            "command": self.command,
-            "dry_run": options.dry_run,
-            "plan": object(&self.plan),
+        json_object!(self {
+            node_id,
+            command,
+            dry_run: options.dry_run,
+            plan
         })
     }
 
@@ -323,35 +324,4 @@ fn node_cell(node_id: u64) -> String {
     } else {
         node_id.to_string()
     }
-}
-
-pub(super) fn object(plan: &Plan) -> Value {
-    json!({
-        "moves": plan.moves.iter().map(move_object).collect::<Value>(),
-        "splits": plan.splits.iter().map(split_object).collect::<Value>(),
-        "seconds_left": plan.seconds_left,
-        "obstacles": plan.obstacles,
-        "expected_nodes": plan.expected_nodes,
-    })
-}
-
-fn move_object(step: &Move) -> Value {
-    json!({
-        "shard_id": step.shard_id,
-        "from_node_id": step.from_node_id,
-        "to_node_id": step.to_node_id,
-        "bytes": step.bytes,
-        "running": step.running,
-        "reason": step.reason,
-    })
-}
-
-fn split_object(split: &Split) -> Value {
-    json!({
-        "shard_id": split.shard_id,
-        "new_shard_id": split.new_shard_id,
-        "slots": split.slots.map(|slots| json!({ "first": slots.first, "last": slots.last })),
-        "running": split.running,
-        "reason": split.reason,
-    })
 }

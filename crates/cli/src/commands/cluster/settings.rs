@@ -6,6 +6,8 @@ use std::process::ExitCode;
 use cirrus_client::v1::change_settings_request::Change;
 use cirrus_client::v1::{ChangeSettingsRequest, ClusterSettings, Setting};
 use cirrus_client::{Client, ClientError};
+use cirrus_proto::json::array;
+use cirrus_proto::json_object;
 use cirrus_proto::settings::{ALL, Definition, find};
 use serde_json::{Map, Value, json};
 
@@ -87,10 +89,10 @@ pub(in crate::commands) fn object(settings: &ClusterSettings) -> Value {
     for setting in ALL.iter() {
         values.insert(setting.name.to_owned(), json!(value(settings, setting)));
     }
-    json!({
-        "version": settings.version,
-        "changed_at_ms": settings.changed_at_ms,
-        "values": values,
+    json_object!(settings {
+        version,
+        changed_at_ms,
+        values: Value::Object(values)
     })
 }
 
@@ -115,8 +117,7 @@ fn print(settings: &ClusterSettings, format: Format) -> io::Result<()> {
 
 fn print_history(versions: &[ClusterSettings], format: Format) -> io::Result<()> {
     if format == Format::Json {
-        let objects: Value = versions.iter().map(object).collect();
-        return output::json(&json!({ "versions": objects }));
+        return output::json(&json!({ "versions": array(versions, object) }));
     }
 
     let mut table = output::table(["VERSION", "CHANGED", "VALUES"]);

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use cirrus_client::v1::{Plan, SplitShardsRequest};
 use cirrus_client::{Client, ClientError};
 use cirrus_proto::counted;
+use cirrus_proto::json::ToJson;
 use cirrus_proto::settings::too_many_shards;
 use serde_json::json;
 
@@ -109,7 +110,7 @@ fn print_plan(planned: &Plan, options: ChangeOptions, format: Format) -> io::Res
         Format::Json => output::json(&json!({
             "shard_count": planned_count(planned),
             "dry_run": options.dry_run,
-            "plan": plan::object(planned),
+            "plan": planned.to_json(),
         })),
         Format::Table if planned.splits.is_empty() => Ok(()),
         Format::Table => plan::print(planned),

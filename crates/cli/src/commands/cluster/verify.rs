@@ -3,6 +3,8 @@
 use std::process::ExitCode;
 
 use cirrus_client::v1::{VerifiedReplica, VerifyOutcome, VerifyRequest, VerifyResponse};
+use cirrus_proto::json::array;
+use cirrus_proto::json_object;
 use serde_json::{Value, json};
 
 use crate::arguments::{Format, Global, VerifyArgs};
@@ -117,28 +119,28 @@ fn object(shards: &[VerifyResponse]) -> Value {
         .all(|shard| shard.outcome() == VerifyOutcome::Identical);
     json!({
         "identical": identical,
-        "shards": shards.iter().map(shard_object).collect::<Value>(),
+        "shards": array(shards, shard_object),
     })
 }
 
 fn shard_object(shard: &VerifyResponse) -> Value {
-    json!({
-        "shard_id": shard.shard_id,
-        "outcome": outcome_name(shard.outcome()),
-        "log_index": shard.log_index,
-        "replicas": shard.replicas.iter().map(replica_object).collect::<Value>(),
+    json_object!(shard {
+        shard_id,
+        outcome: outcome_name(shard.outcome()),
+        log_index,
+        replicas: array(&shard.replicas, replica_object)
     })
 }
 
 fn replica_object(replica: &VerifiedReplica) -> Value {
     if !replica.problem.is_empty() {
-        return json!({ "node_id": replica.node_id, "problem": replica.problem });
+        return json_object!(replica { node_id, problem });
     }
-    json!({
-        "node_id": replica.node_id,
-        "hash": cirrus_proto::hex(&replica.hash),
-        "keys": replica.keys,
-        "bytes": replica.bytes,
+    json_object!(replica {
+        node_id,
+        hash: cirrus_proto::hex(&replica.hash),
+        keys,
+        bytes
     })
 }
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use cirrus_client::v1::{GetDiagnosticsRequest, GetDiagnosticsResponse};
-use cirrus_proto::status::to_json;
+use cirrus_proto::json::{ToJson, array};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::{Value, json};
@@ -14,7 +14,7 @@ use tempfile::NamedTempFile;
 
 use super::nodes::{Answers, Nodes};
 use crate::arguments::{Format, Global};
-use crate::commands::cluster::{event_object, settings};
+use crate::commands::cluster::settings;
 use crate::failure::{CommandError, Outcome, exit_code_of_list};
 use crate::output;
 
@@ -105,18 +105,17 @@ impl Bundle {
             return;
         }
 
-        let events: Value = answer.events.iter().map(event_object).collect();
-        self.add_json("events.json", &events);
+        self.add_json("events.json", &answer.events.to_json());
 
         let current = answer.settings.last().cloned().unwrap_or_default();
-        let history: Value = answer.settings.iter().map(settings::object).collect();
+        let history = array(&answer.settings, settings::object);
         let versions = json!({ "current": settings::object(&current), "history": history });
         self.add_json("settings.json", &versions);
     }
 
     fn add_node(&mut self, node_id: u64, answer: GetDiagnosticsResponse) {
         let path = |name: &str| format!("node-{node_id}/{name}");
-        let status = to_json(&answer.status.unwrap_or_default());
+        let status = answer.status.unwrap_or_default().to_json();
         self.add_json(&path("status.json"), &status);
         self.files.insert(path("config.json"), answer.config_json);
         self.files.insert(path("metrics.txt"), answer.metrics);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cirrus_client::v1::{GetLogFilterRequest, LogFilter, SetLogFilterRequest};
 use cirrus_client::{Client, ClientError};
+use cirrus_proto::json_object;
 use serde_json::{Value, json};
 
 use super::nodes::{Answers, Nodes};
@@ -51,11 +52,11 @@ async fn send(
 
 fn to_json(answers: &Answers<LogFilter>) -> Value {
     let nodes = answers.received.iter().map(|(node_id, filter)| {
-        json!({
-            "node_id": node_id,
-            "configured": filter.configured,
-            "overrides": filter.overrides,
-            "expires_in_ms": filter.expires_in_ms,
+        json_object!(filter {
+            node_id: node_id,
+            configured,
+            overrides,
+            expires_in_ms
         })
     });
     let missing = answers

@@ -3,11 +3,12 @@
 use std::io;
 
 use cirrus_client::v1::{Partner, Partners};
-use cirrus_proto::counted;
-use serde_json::{Map, Value, json};
+use cirrus_proto::json::{array, null_if_unset};
+use cirrus_proto::{counted, json_object};
+use serde_json::{Value, json};
 
 use crate::arguments::Format;
-use crate::output::{self, cell, insert_bytes, time_with_ms};
+use crate::output::{self, cell, time_with_ms};
 
 /// What a restore does with the partners: the other users who took part in the transactions that it
 /// undoes.
@@ -113,29 +114,22 @@ fn misfits(partner: &Partner) -> Vec<String> {
 }
 
 fn partners_object(partners: &Partners, treatment: Treatment) -> Value {
-    let problem = (!partners.problem.is_empty()).then_some(&partners.problem);
     json!({
         "partner_count": partners.count,
-        "partners": partners.users.iter().map(partner_object).collect::<Value>(),
+        "partners": array(&partners.users, partner_object),
         "with_partners": treatment == Treatment::Restored,
         "are_late": partners.are_late,
-        "problem": problem,
+        "problem": null_if_unset(&partners.problem),
     })
 }
 
 fn partner_object(partner: &Partner) -> Value {
-    let mut object = Map::new();
-    insert_bytes(&mut object, "user", &partner.user);
-    object.insert(
-        "transaction_count".to_owned(),
-        partner.transaction_count.into(),
-    );
-    object.insert("lacking_count".to_owned(), partner.lacking_count.into());
-    object.insert("handler_count".to_owned(), partner.handler_count.into());
-    object.insert(
-        "lost_handler_count".to_owned(),
-        partner.lost_handler_count.into(),
-    );
-    object.insert("first_at_ms".to_owned(), first_ms(partner).into());
-    object.into()
+    json_object!(partner {
+        user,
+        transaction_count,
+        lacking_count,
+        handler_count,
+        lost_handler_count,
+        first_at_ms: first_ms(partner)
+    })
 }

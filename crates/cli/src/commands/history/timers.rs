@@ -1,9 +1,11 @@
 //! Tells what `cirrus restore-user` and `cirrus fork-user` do to timers and messages.
 
 use cirrus_client::v1::{TimerDifference, UserDifference};
-use serde_json::{Map, Value};
+use cirrus_proto::json::joined;
+use cirrus_proto::json_object;
+use serde_json::Value;
 
-use crate::output::{self, cell, insert_bytes, time_with_ms};
+use crate::output::{self, cell, time_with_ms};
 
 pub(super) fn count_text(count: u64) -> String {
     match count {
@@ -80,43 +82,21 @@ pub(super) fn warning_lines(difference: &UserDifference) -> Vec<String> {
     lines
 }
 
-/// Adds the fields about timers and messages to a user's JSON object.
-pub(super) fn insert_fields(object: &mut Map<String, Value>, difference: &UserDifference) {
-    let counts = [
-        ("timer_count", difference.timer_count),
-        ("due_timer_count", difference.due_timer_count),
-        ("repeated_timer_count", difference.repeated_timer_count),
-        ("paused_timer_count", difference.paused_timer_count),
-        ("uncopied_timer_count", difference.uncopied_timer_count),
-    ];
-    for (name, count) in counts {
-        object.insert(name.to_owned(), count.into());
-    }
-
-    let timers: Value = difference.timers.iter().map(timer_object).collect();
-    object.insert("timers".to_owned(), timers);
-}
-
-fn timer_object(timer: &TimerDifference) -> Value {
+pub(super) fn object(timer: &TimerDifference) -> Value {
     let id = timer.id.clone().unwrap_or_default();
-    let mut object = Map::new();
-    if id.receiver.is_empty() {
-        insert_bytes(&mut object, "name", &id.name);
+    let identity = if id.receiver.is_empty() {
+        json_object!(id { name })
     } else {
-        insert_bytes(&mut object, "receiver", &id.receiver);
-    }
-    object.insert("procedure".to_owned(), timer.procedure.clone().into());
-    object.insert("at_ms".to_owned(), timer.at_ms.into());
-
-    let flags = [
-        ("is_present", timer.is_present),
-        ("is_restored", timer.is_restored),
-        ("runs_at_once", timer.runs_at_once),
-        ("runs_twice", timer.runs_twice),
-        ("reaches_erased_user", timer.reaches_erased_user),
-    ];
-    for (name, flag) in flags {
-        object.insert(name.to_owned(), flag.into());
-    }
-    object.into()
+        json_object!(id { receiver })
+    };
+    let fields = json_object!(timer {
+        procedure,
+        at_ms,
+        is_present,
+        is_restored,
+        runs_at_once,
+        runs_twice,
+        reaches_erased_user
+    });
+    joined(identity, fields)
 }

@@ -7,12 +7,13 @@ use std::process::ExitCode;
 use bytes::Bytes;
 use cirrus_client::v1::{
     DatabaseDifference, KeyDifference, Moment, RestoreUsersRequest, RestoreUsersResponse,
-    SearchResult, TableDifference, UserDifference, UserToRestore,
+    SearchResult, UserDifference, UserToRestore,
 };
 use cirrus_client::{Client, ClientError};
 use cirrus_proto::change_json::transaction_text;
-use cirrus_proto::counted;
-use serde_json::{Map, Value, json};
+use cirrus_proto::json::{array, null_if_unset};
+use cirrus_proto::{counted, json_object};
+use serde_json::{Map, Value};
 
 use super::partners::{self, Treatment};
 use super::search::{self, search_of};
@@ -382,21 +383,21 @@ fn database_text(database: &DatabaseDifference) -> String {
 }
 
 fn difference_object(difference: &UserDifference, dry_run: bool, restore_id: Option<u64>) -> Value {
-    let keys: Value = difference.keys.iter().map(key_object).collect();
-    let databases: Value = difference.databases.iter().map(database_object).collect();
-
-    let mut object = Map::new();
-    insert_bytes(&mut object, "user", &difference.user);
-    object.insert("key_count".to_owned(), difference.key_count.into());
-    object.insert("keys".to_owned(), keys);
-    object.insert("databases".to_owned(), databases);
-    timers::insert_fields(&mut object, difference);
-    let is_too_large = difference.is_too_large_to_undo;
-    object.insert("is_too_large_to_undo".to_owned(), is_too_large.into());
-    object.insert("dry_run".to_owned(), dry_run.into());
-    let restore_id = restore_id.map(transaction_text);
-    object.insert("restore_id".to_owned(), restore_id.into());
-    object.into()
+    json_object!(difference {
+        user,
+        key_count,
+        keys: array(&difference.keys, key_object),
+        databases: array(&difference.databases, database_object),
+        timer_count,
+        due_timer_count,
+        repeated_timer_count,
+        paused_timer_count,
+        uncopied_timer_count,
+        timers: array(&difference.timers, timers::object),
+        is_too_large_to_undo,
+        dry_run: dry_run,
+        restore_id: restore_id.map(transaction_text)
+    })
 }
 
 fn key_object(key: &KeyDifference) -> Value {
@@ -413,21 +414,13 @@ fn key_object(key: &KeyDifference) -> Value {
 
 fn database_object(difference: &DatabaseDifference) -> Value {
     let name = difference.database.clone().unwrap_or_default();
-    let problem = (!difference.problem.is_empty()).then_some(&difference.problem);
-    json!({
-        "dbname": name.dbname,
-        "dbfile": name.dbfile,
-        "is_present": difference.is_present,
-        "is_restored": difference.is_restored,
-        "tables": difference.tables.iter().map(table_object).collect::<Value>(),
-        "problem": problem,
-    })
-}
 
-fn table_object(table: &TableDifference) -> Value {
-    json!({
-        "table": table.table,
-        "rows_going": table.rows_going,
-        "rows_returning": table.rows_returning,
+    json_object!(difference {
+        dbname: name.dbname,
+        dbfile: name.dbfile,
+        is_present,
+        is_restored,
+        tables,
+        problem: null_if_unset(&difference.problem)
     })
 }

@@ -3,8 +3,9 @@
 
 use std::time::{Duration, Instant};
 
+use cirrus_proto::json_object;
 use indicatif::{ProgressBar, ProgressStyle};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::source::{Progress, Refusal, Stored};
 use crate::arguments::{Format, ImportOptions};
@@ -143,15 +144,15 @@ impl Summary {
     fn totals_object(&self, elapsed: Duration) -> Value {
         let accepted = self.total.stored;
         let stored = if self.options.dry_run { 0 } else { accepted };
-        json!({
-            "stored": stored,
-            "accepted": accepted,
-            "existing": self.total.existing,
-            "expired": self.total.expired,
-            "refused": self.refused,
-            "through": self.through,
-            "elapsed_ms": elapsed.as_millis() as u64,
-            "dry_run": self.options.dry_run,
+        json_object!(self {
+            stored: stored,
+            accepted: accepted,
+            existing: self.total.existing,
+            expired: self.total.expired,
+            refused,
+            through,
+            elapsed_ms: elapsed.as_millis() as u64,
+            dry_run: self.options.dry_run
         })
     }
 

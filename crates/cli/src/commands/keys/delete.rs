@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use cirrus_client::raw::previous_value;
 use cirrus_client::v1::{DeleteRequest, GetResponse, WriteCondition, write_condition};
-use serde_json::json;
+use cirrus_proto::json_object;
 
 use super::get::{answer_object, print_previous};
 use super::put::condition_failed;
@@ -29,7 +29,7 @@ pub(crate) async fn run(global: &Global, arguments: DeleteArgs) -> Outcome {
     };
     let answer = global.client().await?.raw().send(request).await?;
 
-    let mut object = json!({ "deleted": answer.deleted, "version": answer.version });
+    let mut object = json_object!(answer { deleted, version });
     let mut previous = GetResponse::default();
     if arguments.return_previous {
         previous = previous_value(answer.previous)?;

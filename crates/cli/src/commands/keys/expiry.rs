@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use cirrus_client::v1::expire_request::Expiry;
 use cirrus_client::v1::{ExpireRequest, WriteCondition, write_condition};
-use serde_json::json;
+use cirrus_proto::json_object;
 
 use super::put::condition_failed;
 use crate::arguments::{ExpiryArgs, Format, Global};
@@ -32,9 +32,7 @@ async fn set_expiry(global: &Global, arguments: ExpiryArgs, expiry: Expiry) -> O
     let answer = global.client().await?.raw().send(request).await?;
 
     match global.output {
-        Format::Json => {
-            output::json(&json!({ "applied": answer.applied, "version": answer.version }))?
-        }
+        Format::Json => output::json(&json_object!(answer { applied, version }))?,
         Format::Table if answer.applied => output::line(format!("version {}", answer.version))?,
         Format::Table => return Err(condition_failed(answer.version)),
     }

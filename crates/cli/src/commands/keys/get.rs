@@ -7,11 +7,13 @@ use std::process::ExitCode;
 use bytes::Bytes;
 use cirrus_client::ClientError;
 use cirrus_client::v1::{GetRequest, GetResponse, HistoryGetRequest, Moment, ReadConsistency};
-use serde_json::{Map, Value};
+use cirrus_proto::json::joined;
+use cirrus_proto::json_object;
+use serde_json::Value;
 
 use crate::arguments::{Format, GetArgs, Global};
 use crate::failure::{Outcome, exit_code_of_list};
-use crate::output::{self, argument_bytes, insert_bytes, shell_cell};
+use crate::output::{self, argument_bytes, shell_cell};
 
 /// Runs the command. The exit status is 1 if the key has no value.
 pub(crate) async fn run(global: &Global, arguments: GetArgs) -> Outcome {
@@ -98,15 +100,16 @@ async fn get_past(global: &Global, key: Bytes, at_ms: u64) -> Result<GetResponse
     })
 }
 
-pub(super) fn answer_object(key: &[u8], answer: &GetResponse) -> Value {
-    let mut object = Map::new();
-    insert_bytes(&mut object, "key", key);
-    object.insert("found".to_owned(), answer.found.into());
-    if answer.found {
-        insert_bytes(&mut object, "value", &answer.value);
-        object.insert("version".to_owned(), answer.version.into());
-        object.insert("expires_at_ms".to_owned(), answer.expires_at_ms.into());
-        object.insert("flags".to_owned(), answer.flags.into());
+pub(super) fn answer_object(key: &Bytes, answer: &GetResponse) -> Value {
+    let object = json_object!(answer { key: key, found });
+    if !answer.found {
+        return object;
     }
-    object.into()
+    let entry = json_object!(answer {
+        value,
+        version,
+        expires_at_ms,
+        flags
+    });
+    joined(object, entry)
 }

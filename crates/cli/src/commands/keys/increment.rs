@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use cirrus_client::v1::IncrementRequest;
-use serde_json::json;
+use cirrus_proto::json_object;
 
 use crate::arguments::{Format, Global, IncrementArgs};
 use crate::failure::Outcome;
@@ -19,7 +19,7 @@ pub(crate) async fn run(global: &Global, arguments: IncrementArgs) -> Outcome {
     let answer = global.client().await?.raw().send(request).await?;
     match global.output {
         Format::Table => output::line(answer.value.to_string())?,
-        Format::Json => output::json(&json!({ "value": answer.value, "version": answer.version }))?,
+        Format::Json => output::json(&json_object!(answer { value, version }))?,
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use cirrus_client::raw::previous_value;
 use cirrus_client::v1::{GetResponse, PutRequest, WriteCondition, write_condition};
 use cirrus_client::{ClientError, Failure};
-use serde_json::json;
+use cirrus_proto::json_object;
 
 use super::get::{answer_object, print_previous};
 use crate::arguments::{Format, Global, PutArgs};
@@ -36,7 +36,7 @@ pub(crate) async fn run(global: &Global, arguments: PutArgs) -> Outcome {
     };
     let answer = global.client().await?.raw().send(request).await?;
 
-    let mut object = json!({ "applied": answer.applied, "version": answer.version });
+    let mut object = json_object!(answer { applied, version });
     let mut previous = GetResponse::default();
     if arguments.return_previous {
         previous = previous_value(answer.previous)?;

@@ -3,9 +3,9 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use cirrus_proto::counted;
+use cirrus_proto::{counted, json_object};
 use futures::TryStreamExt as _;
-use serde_json::{Map, json};
+use serde_json::Map;
 
 use crate::arguments::{Format, Global};
 use crate::confirmation::confirm;
@@ -44,10 +44,10 @@ pub(crate) async fn delete(global: &Global, user: OsString, is_confirmed: bool) 
             counted(deleted.databases, "database"),
             counted(deleted.timers, "timer")
         ))?,
-        Format::Json => output::json(&json!({
-            "keys": deleted.keys,
-            "databases": deleted.databases,
-            "timers": deleted.timers,
+        Format::Json => output::json(&json_object!(deleted {
+            keys,
+            databases,
+            timers
         }))?,
     }
     Ok(ExitCode::SUCCESS)

@@ -4,14 +4,14 @@ use std::io;
 use std::process::ExitCode;
 
 use bytes::Bytes;
-use cirrus_client::json::{from_json, to_json};
+use cirrus_client::json::{ToJson, array, from_json, joined, to_json};
 use cirrus_client::v1::lua_value::Kind;
 use cirrus_client::v1::{
     self, CallEffect, CallRequest, CallResponse, CallStep, DatabaseEffect, DryRun, LuaValue,
     ReadConsistency, Timer, TimerId,
 };
 use cirrus_client::{ClientError, Failure, Reason};
-use cirrus_proto::counted;
+use cirrus_proto::{counted, json_object};
 use comfy_table::Table;
 use serde_json::{Map, Value, json};
 
@@ -19,7 +19,7 @@ use super::timers;
 use crate::arguments::{CallArguments, Format, Global};
 use crate::failure::{CommandError, Outcome};
 use crate::json_arguments;
-use crate::output::{self, argument_bytes, cell, insert_bytes};
+use crate::output::{self, argument_bytes, cell};
 
 /// Calls a procedure. With text output, only the result goes to standard output; the details of a
 /// dry run or trace go to standard error.
@@ -258,85 +258,45 @@ fn details(answer: &CallResponse, with_steps: bool) -> Map<String, Value> {
     object.insert("cpu_us".to_owned(), Value::from(answer.cpu_us));
     object.insert("memory_bytes".to_owned(), Value::from(answer.memory_bytes));
     if with_steps {
-        let steps = answer.steps.iter().map(step_object);
-        object.insert("steps".to_owned(), steps.collect());
+        object.insert("steps".to_owned(), answer.steps.to_json());
     }
     object
 }
 
-fn step_object(step: &CallStep) -> Value {
-    let mut object = Map::new();
-    object.insert("operation".to_owned(), Value::from(step.operation.as_str()));
-    insert_bytes(&mut object, "key", &step.key);
-    object.insert("at_us".to_owned(), Value::from(step.at_us));
-    object.insert("took_us".to_owned(), Value::from(step.took_us));
-    object.insert("text".to_owned(), Value::from(step.text.as_str()));
-    Value::from(object)
-}
-
 fn object(answer: &CallResponse, with_steps: bool) -> Value {
-    let mut object = Map::new();
-    match &answer.value {
-        Some(value) => {
-            object.insert("value".to_owned(), to_json(value));
-        }
-        None => insert_bytes(&mut object, "result", &answer.result),
+    let result = match &answer.value {
+        Some(value) => json!({ "value": to_json(value) }),
+        None => json_object!(answer { result }),
+    };
+    let object = joined(result, details(answer, with_steps).into());
+    match &answer.dry_run {
+        Some(dry_run) => joined(object, dry_run_fields(dry_run)),
+        None => object,
     }
-
-    object.extend(details(answer, with_steps));
-    if let Some(dry_run) = &answer.dry_run {
-        object.extend(dry_run_fields(dry_run));
-    }
-    Value::from(object)
 }
 
-fn dry_run_fields(dry_run: &DryRun) -> Map<String, Value> {
-    let effects = dry_run.effects.iter().map(write_object);
-    let databases = dry_run.databases.iter().map(database_object);
-    let set_timers = dry_run.timers.iter().map(timers::object);
-    let cancelled_timers = dry_run.cancelled_timers.iter().map(timer_id_object);
-
-    let mut fields = Map::new();
-    fields.insert("effects".to_owned(), effects.collect());
-    fields.insert("databases".to_owned(), databases.collect());
-    fields.insert("timers".to_owned(), set_timers.collect());
-    fields.insert("cancelled_timers".to_owned(), cancelled_timers.collect());
+fn dry_run_fields(dry_run: &DryRun) -> Value {
+    let id_object = |id: &TimerId| json_object!(id { user, name });
+    let mut fields = json_object!(dry_run {
+        effects,
+        databases: array(&dry_run.databases, database_object),
+        timers: array(&dry_run.timers, timers::object),
+        cancelled_timers: array(&dry_run.cancelled_timers, id_object)
+    });
     if let Some(failure) = &dry_run.failure {
-        fields.insert("error".to_owned(), failure_object(failure));
+        fields["error"] = failure_object(failure);
     }
     fields
 }
 
-fn write_object(effect: &CallEffect) -> Value {
-    let mut object = Map::new();
-    insert_bytes(&mut object, "key", &effect.key);
-    object.insert("deleted".to_owned(), effect.deleted.into());
-    insert_bytes(&mut object, "value", &effect.value);
-    object.insert("expires_at_ms".to_owned(), effect.expires_at_ms.into());
-    Value::from(object)
-}
-
 fn database_object(effect: &DatabaseEffect) -> Value {
     let database = effect.database.clone().unwrap_or_default();
-    let mut object = Map::new();
-    object.insert("dbfile".to_owned(), Value::from(database.dbfile));
-    insert_bytes(&mut object, "user", &database.user);
-    object.insert("dbname".to_owned(), Value::from(database.dbname));
-    object.insert("pages".to_owned(), Value::from(effect.pages));
-    object.insert("bytes".to_owned(), Value::from(effect.bytes));
-    Value::from(object)
-}
-
-fn timer_id_object(id: &TimerId) -> Value {
-    let mut object = Map::new();
-    insert_bytes(&mut object, "user", &id.user);
-    insert_bytes(&mut object, "name", &id.name);
-    Value::from(object)
+    joined(database.to_json(), json_object!(effect { pages, bytes }))
 }
 
 /// Formats a failure that is part of a response.
 pub(super) fn failure_object(failure: &v1::Failure) -> Value {
-    let mut object = json!({ "reason": failure.reason, "message": failure.message });
+    let mut object = json_object!(failure { reason, message });
     if let Some(reason) = failure.metadata.get("procedure_reason") {
         object["procedure_reason"] = Value::from(reason.as_str());
     }

@@ -3,12 +3,13 @@
 use std::io;
 
 use cirrus_client::v1::{CallErrorGroup, ListCallErrorsResponse, LuaFrame};
-use cirrus_proto::time;
-use serde_json::{Map, Value, json};
+use cirrus_proto::json::array;
+use cirrus_proto::{json_object, time};
+use serde_json::Value;
 
 use crate::arguments::{Format, Global};
 use crate::failure::{Outcome, exit_code_of_list};
-use crate::output::{self, cell, insert_bytes, on_one_line};
+use crate::output::{self, cell, on_one_line};
 
 /// Lists the groups. The exit status is 1 if a node does not answer.
 pub(super) async fn list(global: &Global, library: Option<String>) -> Outcome {
@@ -21,11 +22,10 @@ pub(super) async fn list(global: &Global, library: Option<String>) -> Outcome {
         .await?;
     match global.output {
         Format::Json => {
-            let groups: Vec<Value> = answer.groups.iter().map(object).collect();
-            output::json(&json!({
-                "groups": groups,
-                "omitted_groups": answer.omitted_groups,
-                "unreachable_node_ids": answer.unreachable_node_ids,
+            output::json(&json_object!(answer {
+                groups: array(&answer.groups, object),
+                omitted_groups,
+                unreachable_node_ids
             }))?;
         }
         Format::Table => print_all(&answer)?,
@@ -99,31 +99,25 @@ fn describe_frame(frame: &LuaFrame) -> String {
 }
 
 fn object(group: &CallErrorGroup) -> Value {
-    let mut latest = Map::new();
-    latest.insert("at_ms".to_owned(), json!(group.last_at_ms));
-    latest.insert("node_id".to_owned(), json!(group.node_id));
-    latest.insert("message".to_owned(), json!(group.message));
-    latest.insert(
-        "stack".to_owned(),
-        group.stack.iter().map(frame_object).collect(),
-    );
-    insert_bytes(&mut latest, "user", &group.user);
-    latest.insert("caller".to_owned(), json!(group.caller));
-    insert_bytes(&mut latest, "end_user", &group.end_user);
-    latest.insert("request_id".to_owned(), json!(group.request_id));
+    let latest = json_object!(group {
+        at_ms: group.last_at_ms,
+        node_id,
+        message,
+        stack,
+        user,
+        caller,
+        end_user,
+        request_id
+    });
 
-    json!({
-        "library": group.library,
-        "library_version": group.library_version,
-        "function": group.function,
-        "reason": group.reason,
-        "chosen_code": group.chosen_code,
-        "count": group.count,
-        "first_at_ms": group.first_at_ms,
-        "latest": latest,
+    json_object!(group {
+        library,
+        library_version,
+        function,
+        reason,
+        chosen_code,
+        count,
+        first_at_ms,
+        latest: latest
     })
-}
-
-fn frame_object(frame: &LuaFrame) -> Value {
-    json!({ "library": frame.library, "line": frame.line, "function": frame.function })
 }

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use cirrus_client::v1::{LibraryLimits, SetLibraryLimitsRequest};
 use cirrus_proto::counted;
-use serde_json::{Value, json};
+use cirrus_proto::json::ToJson;
 
 use crate::arguments::{Author, Format, Global};
 use crate::failure::Outcome;
@@ -37,7 +37,7 @@ pub(super) async fn run(
         client.admin().set_library_limits(request).await?
     };
     match global.output {
-        Format::Json => output::json(&object(&limits))?,
+        Format::Json => output::json(&limits.to_json())?,
         Format::Table => output::line(format!("{name}: {}", sentence(&limits)))?,
     }
     Ok(ExitCode::SUCCESS)
@@ -55,16 +55,6 @@ pub(super) fn sentence(limits: &LibraryLimits) -> String {
             calls(count)
         ),
     }
-}
-
-/// Returns the limits as JSON, for programs.
-pub(super) fn object(limits: &LibraryLimits) -> Value {
-    json!({
-        "concurrency": limits.concurrency,
-        "cpu_percent": limits.cpu_percent,
-        "set_at_ms": limits.set_at_ms,
-        "set_by": limits.set_by,
-    })
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use cirrus_lua::{LibrarySource, inspect};
 use cirrus_lua_lint::Warning;
+use cirrus_proto::json::{array, null_if_unset};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason};
 use serde_json::{Value, json};
@@ -68,8 +69,7 @@ pub(super) fn run(format: Format, paths: &[PathBuf]) -> Outcome {
             }
         }
         Format::Json => {
-            let objects: Value = linted.iter().map(file_object).collect();
-            output::json(&json!({ "files": objects }))?;
+            output::json(&json!({ "files": array(&linted, file_object) }))?;
         }
     }
 
@@ -82,8 +82,7 @@ pub(super) fn run(format: Format, paths: &[PathBuf]) -> Outcome {
 }
 
 fn file_object(file: &LintedFile) -> Value {
-    let warnings: Value = file.warnings.iter().map(warning_object).collect();
-    json!({ "file": file.path, "warnings": warnings })
+    json!({ "file": file.path, "warnings": array(&file.warnings, warning_object) })
 }
 
 /// Lints a source, and returns the warnings. If the syntax is valid but an upload would refuse the
@@ -163,10 +162,5 @@ pub(super) fn location(name: &str, line: u32, column: u32) -> String {
 
 /// Returns a warning as JSON. The column is 0 if it is unknown.
 pub(super) fn object(line: u32, column: u32, code: &str, message: &str) -> Value {
-    let column = if column == 0 {
-        Value::Null
-    } else {
-        Value::from(column)
-    };
-    json!({ "line": line, "column": column, "code": code, "message": message })
+    json!({ "line": line, "column": null_if_unset(&column), "code": code, "message": message })
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use cirrus_client::admin::LogEvent;
 use cirrus_client::v1::{FollowLogsRequest, LogLevel, LogLine};
-use cirrus_proto::counted;
+use cirrus_proto::{counted, json_object};
 use futures::StreamExt as _;
 use serde_json::{Value, json};
 
@@ -103,15 +103,15 @@ fn level_name(line: &LogLine) -> &'static str {
 
 fn object(event: &LogEvent) -> Value {
     match event {
-        LogEvent::Line(line) => json!({
-            "time_ms": line.time_ms,
-            "level": level_name(line),
-            "node_id": line.node_id,
-            "shard_id": line.shard_id,
-            "library": line.library,
-            "library_version": line.library_version,
-            "function": line.function,
-            "text": line.text,
+        LogEvent::Line(line) => json_object!(line {
+            time_ms,
+            level: level_name(line),
+            node_id,
+            shard_id,
+            library,
+            library_version,
+            function,
+            text
         }),
         LogEvent::Dropped(dropped) => {
             json!({ "node_id": dropped.node_id, "dropped": dropped.lines })
@@ -120,7 +120,11 @@ fn object(event: &LogEvent) -> Value {
             json!({ "node_id": node.node_id, "followed": true })
         }
         LogEvent::Node(node) => {
-            json!({ "node_id": node.node_id, "followed": false, "problem": node.problem })
+            json_object!(node {
+                node_id,
+                followed: false,
+                problem
+            })
         }
         LogEvent::Interrupted(problem) => json!({ "interrupted": problem }),
     }

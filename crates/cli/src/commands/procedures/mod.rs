@@ -23,11 +23,13 @@ use cirrus_client::v1::{
 };
 use cirrus_client::{ClientError, Failure, Reason};
 use cirrus_lua_tools::shipped;
-use serde_json::{Map, Value, json};
+use cirrus_proto::json::{ToJson, array, joined};
+use cirrus_proto::json_object;
+use serde_json::{Value, json};
 
 use crate::arguments::{Format, Global, LibraryName, PinnedLibrary, ProcedureCommand};
 use crate::failure::{CommandError, Outcome};
-use crate::output::{self, insert_bytes};
+use crate::output;
 use lint::NamedSource;
 
 pub(crate) async fn run(global: &Global, command: ProcedureCommand) -> Outcome {
@@ -120,11 +122,10 @@ async fn upload(global: &Global, request: UploadLibraryRequest) -> Outcome {
     match global.output {
         Format::Table => print_upload(&library, active_version, &answer.warnings)?,
         Format::Json => {
-            let warnings = answer.warnings.iter().map(warning_object).collect();
             let mut object = object(&library);
-            object.insert("active_version".to_owned(), Value::from(active_version));
-            object.insert("warnings".to_owned(), warnings);
-            output::json(&Value::from(object))?;
+            object["active_version"] = active_version.into();
+            object["warnings"] = array(&answer.warnings, warning_object);
+            output::json(&object)?;
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -182,9 +183,8 @@ async fn list(global: &Global) -> Outcome {
         Format::Json => {
             let mut objects = Vec::new();
             for library in &libraries {
-                let limits = limits_by_name.get(&library.name).map(limits::object);
                 let mut object = object(library);
-                object.insert("limits".to_owned(), limits.into());
+                object["limits"] = limits_by_name.get(&library.name).to_json();
                 objects.push(object);
             }
             output::json(&json!({ "libraries": objects }))?;
@@ -231,9 +231,8 @@ async fn show(global: &Global, library: LibraryName) -> Outcome {
             output::bytes(&answer.source, needs_newline)?;
         }
         Format::Json => {
-            let mut object = object(&answer.library.unwrap_or_default());
-            insert_bytes(&mut object, "source", &answer.source);
-            output::json(&Value::from(object))?;
+            let library = object(&answer.library.unwrap_or_default());
+            output::json(&joined(library, json_object!(answer { source })))?;
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -273,21 +272,17 @@ async fn delete(global: &Global, library: LibraryName) -> Outcome {
     })
 }
 
-pub(super) fn object(library: &Library) -> Map<String, Value> {
-    let fields = [
-        ("name", Value::from(library.name.as_str())),
-        ("version", Value::from(library.version)),
-        ("sha256", Value::from(library.sha256.as_str())),
-        ("functions", Value::from(library.functions.clone())),
-        ("uploaded_at_ms", Value::from(library.uploaded_at_ms)),
-        ("source_bytes", Value::from(library.source_bytes)),
-        ("uploaded_by", Value::from(library.uploaded_by.as_str())),
-        ("requires", Value::from(required_versions(library))),
-    ];
-    fields
-        .into_iter()
-        .map(|(name, value)| (name.to_owned(), value))
-        .collect()
+pub(super) fn object(library: &Library) -> Value {
+    json_object!(library {
+        name,
+        version,
+        sha256,
+        functions,
+        uploaded_at_ms,
+        source_bytes,
+        uploaded_by,
+        requires: required_versions(library)
+    })
 }
 
 /// Returns the libraries that this one requires, each as NAME@VERSION.

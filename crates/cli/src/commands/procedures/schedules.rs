@@ -4,20 +4,19 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_client::json::to_json;
+use cirrus_client::json::{ToJson, array, joined, to_json};
 use cirrus_client::v1::lua_value::Kind;
 use cirrus_client::v1::{
-    LuaValue, MissedTicks, Schedule, ScheduleProcedureRequest, ScheduleProgress, ScheduleRun,
-    ScheduleStatus,
+    MissedTicks, Schedule, ScheduleProcedureRequest, ScheduleProgress, ScheduleRun, ScheduleStatus,
 };
-use cirrus_proto::counted;
+use cirrus_proto::{counted, json_object};
 use humantime::format_duration;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::call::{failure_object, typed};
 use crate::arguments::{Format, Global, ScheduleArguments};
 use crate::failure::{CommandError, Outcome, exit_code_of_list};
-use crate::output::{self, argument_bytes, cell, insert_bytes};
+use crate::output::{self, argument_bytes, cell};
 
 pub(super) async fn create(global: &Global, arguments: ScheduleArguments) -> Outcome {
     let request = request(arguments)?;
@@ -28,8 +27,8 @@ pub(super) async fn create(global: &Global, arguments: ScheduleArguments) -> Out
     match global.output {
         Format::Json => {
             let mut object = schedule_object(&schedule);
-            object.insert("created".to_owned(), Value::from(answer.created));
-            output::json(&Value::from(object))?;
+            object["created"] = answer.created.into();
+            output::json(&object)?;
         }
         Format::Table => {
             let name = &schedule.name;
@@ -80,9 +79,8 @@ pub(super) async fn list(global: &Global) -> Outcome {
     let is_complete = answer.unreachable_shard_ids.is_empty();
     match global.output {
         Format::Json => {
-            let schedules: Vec<Value> = answer.schedules.iter().map(status_object).collect();
             output::json(&json!({
-                "schedules": schedules,
+                "schedules": array(&answer.schedules, status_object),
                 "unreachable_shard_ids": answer.unreachable_shard_ids,
             }))?;
         }
@@ -212,73 +210,66 @@ fn missed(schedule: &Schedule) -> &'static str {
     }
 }
 
-fn schedule_object(schedule: &Schedule) -> Map<String, Value> {
-    let bytes_to_json = |bytes: &Bytes| to_json(&LuaValue::from(bytes.clone()));
-    let more_keys: Value = schedule.more_keys.iter().map(bytes_to_json).collect();
+fn schedule_object(schedule: &Schedule) -> Value {
     // A schedule has its arguments either as plain strings, or as typed values.
-    let mut arguments: Vec<Value> = schedule.args.iter().map(bytes_to_json).collect();
+    let mut arguments: Vec<Value> = schedule.args.iter().map(Bytes::to_json).collect();
     arguments.extend(schedule.values.iter().map(to_json));
 
-    let mut object = Map::new();
-    object.insert("name".to_owned(), schedule.name.as_str().into());
-    object.insert("id".to_owned(), schedule.id.into());
-    object.insert("procedure".to_owned(), schedule.procedure.as_str().into());
-    insert_bytes(&mut object, "key", &schedule.key);
-    object.insert("more_keys".to_owned(), more_keys);
-    object.insert("args".to_owned(), arguments.into());
-    object.insert("every_ms".to_owned(), schedule.every_ms.into());
-    object.insert("missed".to_owned(), missed(schedule).into());
-    object.insert("created_at_ms".to_owned(), schedule.created_at_ms.into());
-    object.insert("created_by".to_owned(), schedule.created_by.as_str().into());
-    object
+    json_object!(schedule {
+        name,
+        id,
+        procedure,
+        key,
+        more_keys,
+        args: arguments,
+        every_ms,
+        missed: missed(schedule),
+        created_at_ms,
+        created_by
+    })
 }
 
 fn status_object(status: &ScheduleStatus) -> Value {
-    // These three are null if the schedule's shard does not answer.
-    let progress = status.progress.as_ref().map(progress_object);
-    let is_known = progress.is_some();
-    let next_tick = is_known.then_some(status.next_tick);
-    let next_due_at_ms = is_known.then_some(status.next_due_at_ms);
+    // The progress is missing if the schedule's shard does not answer.
+    let is_known = status.progress.is_some();
+    let fields = json_object!(status {
+        shard_id,
+        progress: status.progress.as_ref().map(progress_object),
+        next_tick: is_known.then_some(status.next_tick),
+        next_due_at_ms: is_known.then_some(status.next_due_at_ms)
+    });
 
-    let mut object = schedule_object(&status.schedule.clone().unwrap_or_default());
-    object.insert("shard_id".to_owned(), status.shard_id.into());
-    object.insert("progress".to_owned(), progress.into());
-    object.insert("next_tick".to_owned(), next_tick.into());
-    object.insert("next_due_at_ms".to_owned(), next_due_at_ms.into());
-    Value::from(object)
+    let schedule = status.schedule.clone().unwrap_or_default();
+    joined(schedule_object(&schedule), fields)
 }
 
 fn progress_object(progress: &ScheduleProgress) -> Value {
-    json!({
-        "runs": progress.runs,
-        "failures": progress.failures,
-        "skipped": progress.skipped,
-        "last_run": progress.last_run.as_ref().map(run_object),
+    json_object!(progress {
+        runs,
+        failures,
+        skipped,
+        last_run: progress.last_run.as_ref().map(run_object)
     })
 }
 
 fn run_object(run: &ScheduleRun) -> Value {
-    let mut object = Map::new();
-    object.insert("tick".to_owned(), Value::from(run.tick));
-    object.insert("due_at_ms".to_owned(), Value::from(run.due_at_ms));
-    object.insert("ran_at_ms".to_owned(), Value::from(run.ran_at_ms));
-    object.insert(
-        "library_version".to_owned(),
-        Value::from(run.library_version),
-    );
+    let mut object = json_object!(run {
+        tick,
+        due_at_ms,
+        ran_at_ms,
+        library_version
+    });
     match &run.failure {
-        None => {
-            object.insert("result".to_owned(), run.result.as_ref().map(to_json).into());
-        }
-        Some(failure) => {
-            object.insert("error".to_owned(), failure_object(failure));
-        }
+        None => object["result"] = run.result.as_ref().map(to_json).into(),
+        Some(failure) => object["error"] = failure_object(failure),
     }
-    Value::from(object)
+    object
 }
 
 #[cfg(test)]
 mod tests {
+    use cirrus_client::v1::LuaValue;
+
     use super::*;
     use cirrus_client::v1::Failure;
 

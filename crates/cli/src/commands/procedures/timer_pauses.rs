@@ -5,10 +5,10 @@ use std::process::ExitCode;
 use cirrus_client::Client;
 use cirrus_client::v1::{Library, PauseTimersRequest, TimerPause};
 use cirrus_kv::users::DELETION_TIMER;
-use serde_json::{Value, json};
+use cirrus_proto::json::ToJson;
+use serde_json::json;
 
 use crate::arguments::{Format, Global, TimerArguments};
-use crate::export_format::Text;
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, argument_bytes, cell, on_one_line};
 
@@ -76,8 +76,7 @@ pub(super) async fn list(global: &Global, arguments: TimerArguments) -> Outcome 
 
     match global.output {
         Format::Json => {
-            let objects: Value = pauses.iter().map(object).collect();
-            output::json(&json!({ "pauses": objects }))?;
+            output::json(&json!({ "pauses": pauses.to_json() }))?;
         }
         Format::Table => {
             let mut table = output::table(["PAUSE", "COVERS", "SINCE", "UNTIL", "BY", "REASON"]);
@@ -209,22 +208,6 @@ fn row(pause: &TimerPause) -> [String; 6] {
         on_one_line(&pause.created_by),
         cell(pause.reason.as_bytes()),
     ]
-}
-
-fn object(pause: &TimerPause) -> Value {
-    let users: Vec<Text> = pause.users.iter().cloned().map(Text).collect();
-    let if_set = |at_ms: u64| (at_ms != 0).then_some(at_ms);
-    json!({
-        "name": pause.name,
-        "all": pause.all,
-        "users": users,
-        "procedure": pause.procedure,
-        "exported_at_ms": if_set(pause.exported_at_ms),
-        "reason": pause.reason,
-        "created_by": pause.created_by,
-        "created_at_ms": pause.created_at_ms,
-        "expires_at_ms": if_set(pause.expires_at_ms),
-    })
 }
 
 #[cfg(test)]

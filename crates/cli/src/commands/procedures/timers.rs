@@ -6,17 +6,18 @@ use std::process::ExitCode;
 
 use bytes::Bytes;
 use cirrus_client::Advice;
-use cirrus_client::json::to_json;
+use cirrus_client::json::{ToJson, array, joined, null_if_unset, to_json};
 use cirrus_client::v1::{
     ChangeMatchingTimersRequest, ListTimersRequest, Timer, TimerAction, TimerId, TimerState,
 };
-use serde_json::{Map, Value, json};
+use cirrus_proto::json_object;
+use serde_json::{Value, json};
 
 use super::call::failure_object;
 use super::{timer_jobs, timer_pauses};
 use crate::arguments::{Format, Global, TimerArguments, TimerVerb};
 use crate::failure::{CommandError, Outcome};
-use crate::output::{self, argument_bytes, cell, insert_bytes, on_one_line};
+use crate::output::{self, argument_bytes, cell, on_one_line};
 
 const PAGE_SIZE: usize = 1000;
 const LISTED_BY_DEFAULT: usize = 100;
@@ -115,8 +116,7 @@ impl Listing {
     }
 
     fn print_json(&self, to_object: fn(&Timer) -> Value) -> std::io::Result<()> {
-        let objects: Value = self.timers.iter().map(to_object).collect();
-        output::json(&json!({ "timers": objects, "more": self.has_more }))
+        output::json(&json!({ "timers": array(&self.timers, to_object), "more": self.has_more }))
     }
 
     fn explain_if_cut_off(&self) {
@@ -333,33 +333,33 @@ fn whole_object(timer: &Timer) -> Value {
 
 pub(super) fn object(timer: &Timer) -> Value {
     let id = timer.id.clone().unwrap_or_default();
-    let mut object = Map::new();
-    insert_bytes(&mut object, "user", &id.user);
-    insert_bytes(&mut object, "key", &timer.key);
-    if is_message(&id) {
-        object.insert("sequence".to_owned(), id.sequence.into());
-        object.insert("kind".to_owned(), "message".into());
+    let identity = if is_message(&id) {
+        json_object!(id {
+            user,
+            key: timer.key,
+            sequence,
+            kind: "message"
+        })
     } else {
-        insert_bytes(&mut object, "name", &id.name);
-        object.insert("kind".to_owned(), "timer".into());
-    }
-
-    let due_at_ms = match timer.due_at_ms {
-        0 => Value::Null,
-        at_ms => Value::from(at_ms),
+        json_object!(id {
+            user,
+            key: timer.key,
+            name,
+            kind: "timer"
+        })
     };
-    let fields = [
-        ("procedure", Value::from(timer.procedure.as_str())),
-        ("state", state(timer).into()),
-        ("created_at_ms", timer.created_at_ms.into()),
-        ("at_ms", timer.at_ms.into()),
-        ("due_at_ms", due_at_ms),
-        ("attempts", timer.attempts.into()),
-        ("error", timer.failure.as_ref().map(failure_object).into()),
-    ];
-    object.extend(fields.map(|(name, value)| (name.to_owned(), value)));
+
+    let mut fields = json_object!(timer {
+        procedure,
+        state: state(timer),
+        created_at_ms,
+        at_ms,
+        due_at_ms: null_if_unset(&timer.due_at_ms),
+        attempts,
+        error: timer.failure.as_ref().map(failure_object)
+    });
     if !timer.pause.is_empty() {
-        object.insert("pause".to_owned(), timer.pause.as_str().into());
+        fields["pause"] = timer.pause.to_json();
     }
-    object.into()
+    joined(identity, fields)
 }

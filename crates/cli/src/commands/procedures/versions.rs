@@ -5,7 +5,9 @@ use std::process::ExitCode;
 use cirrus_client::v1::{
     ActivateLibraryRequest, Library, LibraryActivation, RollbackLibraryRequest,
 };
-use serde_json::{Value, json};
+use cirrus_proto::json::{ToJson, array};
+use cirrus_proto::json_object;
+use serde_json::json;
 use similar::TextDiff;
 
 use super::{limits, object, required_versions};
@@ -23,13 +25,11 @@ pub(super) async fn list(global: &Global, name: String) -> Outcome {
 
     match global.output {
         Format::Json => {
-            let versions: Vec<_> = answer.versions.iter().map(object).collect();
-            let previous: Vec<_> = answer.previous.iter().map(activation_object).collect();
-            output::json(&json!({
-                "versions": versions,
-                "activation": activation_object(&activation),
-                "previous": previous,
-                "limits": answer.limits.as_ref().map(limits::object),
+            output::json(&json_object!(answer {
+                versions: array(&answer.versions, object),
+                activation: activation,
+                previous,
+                limits
             }))?;
         }
         Format::Table => {
@@ -95,7 +95,7 @@ pub(super) async fn activate(
         .await?;
     let activation = answer.activation.unwrap_or_default();
     match global.output {
-        Format::Json => output::json(&activation_object(&activation))?,
+        Format::Json => output::json(&activation.to_json())?,
         Format::Table => {
             output::line(now_runs(&library.name, &activation))?;
             output::line(format!("to undo: cirrus proc rollback {}", library.name))?;
@@ -120,8 +120,8 @@ pub(super) async fn rollback(global: &Global, name: String, author: Author) -> O
     let undone = answer.undone.unwrap_or_default();
     match global.output {
         Format::Json => output::json(&json!({
-            "activation": activation_object(&activation),
-            "undone": activation_object(&undone),
+            "activation": activation.to_json(),
+            "undone": undone.to_json(),
         }))?,
         Format::Table => output::line(now_runs(&name, &activation))?,
     }
@@ -179,15 +179,5 @@ pub(super) async fn diff(
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
-    })
-}
-
-fn activation_object(activation: &LibraryActivation) -> Value {
-    json!({
-        "active_version": activation.active_version,
-        "canary_version": activation.canary_version,
-        "canary_percent": activation.canary_percent,
-        "activated_at_ms": activation.activated_at_ms,
-        "activated_by": activation.activated_by,
     })
 }

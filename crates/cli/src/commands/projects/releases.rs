@@ -3,11 +3,11 @@
 use std::process::ExitCode;
 
 use cirrus_client::Client;
-use cirrus_client::v1::{ListReleasesResponse, Release};
-use serde_json::{Value, json};
+use cirrus_client::v1::ListReleasesResponse;
+use cirrus_proto::json_object;
 
 use super::named_or_local;
-use super::report::{plan_object, summary};
+use super::report::summary;
 use crate::arguments::{Format, Global};
 use crate::failure::{CommandError, Outcome};
 use crate::output;
@@ -24,10 +24,10 @@ pub(super) async fn list(global: &Global, project: Option<String>) -> Outcome {
 
     match global.output {
         Format::Table => print_table(&listing)?,
-        Format::Json => output::json(&json!({
-            "project": project,
-            "current_release": listing.current_release,
-            "releases": Value::from_iter(listing.releases.iter().map(object)),
+        Format::Json => output::json(&json_object!(listing {
+            project: project,
+            current_release,
+            releases
         }))?,
     }
     Ok(ExitCode::SUCCESS)
@@ -77,14 +77,4 @@ fn print_table(listing: &ListReleasesResponse) -> std::io::Result<()> {
         ]);
     }
     output::print_table(&table)
-}
-
-fn object(release: &Release) -> Value {
-    json!({
-        "plan": release.plan.as_ref().map(plan_object),
-        "created_at_ms": release.created_at_ms,
-        "created_by": release.created_by,
-        "rolled_back_at_ms": release.rolled_back_at_ms,
-        "rolled_back_by": release.rolled_back_by,
-    })
 }

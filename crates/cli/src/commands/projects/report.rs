@@ -8,7 +8,8 @@ use cirrus_client::v1::{
     ReleaseAction, ReleaseChange, ReleaseCheck, ReleaseOutcome, ReleasePlan, ReleaseProblem,
     ReleaseReport,
 };
-use serde_json::{Value, json};
+use cirrus_proto::json_object;
+use serde_json::Value;
 
 use crate::arguments::Format;
 use crate::failure::Outcome;
@@ -179,44 +180,14 @@ pub(super) fn object(report: &ReleaseReport, direction: Direction) -> Value {
         ReleaseOutcome::Shadowing => "stopped",
         ReleaseOutcome::Refused | ReleaseOutcome::Unspecified => "refused",
     };
-    let objects =
-        |problems: &[ReleaseProblem]| Value::from_iter(problems.iter().map(problem_object));
-    json!({
-        "outcome": outcome,
-        "plan": report.plan.as_ref().map(plan_object),
-        "summaries": report.summaries,
-        "problems": objects(&report.problems),
-        "warnings": report.warnings,
-        "rollback_problems": objects(&report.rollback_problems),
-        "undo": Vec::from_iter(undo(report, direction)),
-    })
-}
 
-pub(super) fn plan_object(plan: &ReleasePlan) -> Value {
-    let change_object = |change: &ReleaseChange| {
-        json!({
-            "kind": change.kind().name(),
-            "name": change.name,
-            "action": change.action().name(),
-            "version_before": change.version_before,
-            "version_after": change.version_after,
-            "detail": change.detail,
-            "taken_from": change.taken_from,
-        })
-    };
-    json!({
-        "project": plan.project,
-        "release_before": plan.release_before,
-        "release_after": plan.release_after,
-        "changes": Value::from_iter(plan.changes.iter().map(change_object)),
-    })
-}
-
-fn problem_object(problem: &ReleaseProblem) -> Value {
-    json!({
-        "check": problem.check().name(),
-        "subject": problem.subject,
-        "message": problem.message,
-        "reason": problem.reason,
+    json_object!(report {
+        outcome: outcome,
+        plan,
+        summaries,
+        problems,
+        warnings,
+        rollback_problems,
+        undo: Vec::from_iter(undo(report, direction))
     })
 }

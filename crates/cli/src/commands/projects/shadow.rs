@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use cirrus_client::Client;
 use cirrus_client::v1::{
-    DeployRequest, GetShadowResponse, ReleaseOutcome, ReleaseReport, ShadowDifference,
-    ShadowExample, ShadowFunctionReport,
+    DeployRequest, GetShadowResponse, ReleaseOutcome, ReleaseReport, ShadowExample,
 };
+use cirrus_proto::json_object;
 use serde_json::{Value, json};
 
 use super::releases::choose_project;
@@ -322,51 +322,23 @@ fn print_example(procedure: &str, example: &ShadowExample) -> io::Result<()> {
 
 fn findings_object(findings: &GetShadowResponse) -> Value {
     let shadow = findings.shadow.clone().unwrap_or_default();
-    json!({
-        "id": shadow.id,
-        "plan": shadow.plan.as_ref().map(report::plan_object),
-        "percent": shadow.percent,
-        "started_at_ms": shadow.started_at_ms,
-        "started_by": shadow.started_by,
-        "ends_at_ms": shadow.ends_at_ms,
-        "running": shadow.running,
-        "functions": Value::from_iter(findings.functions.iter().map(function_object)),
-        "gaps": findings.gaps,
-    })
-}
-
-fn function_object(function: &ShadowFunctionReport) -> Value {
-    let difference_object = |difference: &ShadowDifference| {
-        json!({
-            "subject": difference.subject,
-            "active": difference.active,
-            "candidate": difference.candidate,
-        })
-    };
-    let example_object = |example: &ShadowExample| {
-        json!({
-            "call": example.call,
-            "at_ms": example.at_ms,
-            "differences": Value::from_iter(example.differences.iter().map(difference_object)),
-        })
-    };
-    json!({
-        "procedure": function.procedure,
-        "equal": function.equal,
-        "both_failed": function.both_failed,
-        "different": function.different,
-        "failed": function.failed,
-        "slower": function.slower,
-        "skipped_for_load": function.skipped_for_load,
-        "skipped_incomparable": function.skipped_incomparable,
-        "active_cpu_us": function.active_cpu_us,
-        "candidate_cpu_us": function.candidate_cpu_us,
-        "examples": Value::from_iter(function.examples.iter().map(example_object)),
+    json_object!(shadow {
+        id,
+        plan,
+        percent,
+        started_at_ms,
+        started_by,
+        ends_at_ms,
+        running,
+        functions: findings.functions,
+        gaps: findings.gaps
     })
 }
 
 #[cfg(test)]
 mod tests {
+    use cirrus_client::v1::ShadowFunctionReport;
+
     use super::*;
 
     #[test]

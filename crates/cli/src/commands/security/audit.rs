@@ -7,8 +7,9 @@ use std::time::Duration;
 use cirrus_client::v1::{AuditEvent, FollowAuditRequest, NodeStatus};
 use cirrus_client::{Advice, Client};
 use cirrus_platform::retry::RetryPolicy;
+use cirrus_proto::json_object;
 use futures::future::try_join_all;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::sync::mpsc;
 
 use crate::arguments::{Format, Global};
@@ -195,17 +196,17 @@ fn object(event: &AuditEvent) -> Value {
         .map(|id| format!("{id:016x}"))
         .collect();
 
-    json!({
-        "at_ms": event.at_ms,
-        "node_id": event.node_id,
-        "caller": event.caller,
-        "user": user,
-        "token_id": token_id,
-        "parent_token_ids": parent_token_ids,
-        "action": event.action,
-        "resource": event.resource,
-        "allowed": event.allowed,
-        "rule": event.rule,
-        "dropped": event.dropped,
+    json_object!(event {
+        at_ms,
+        node_id,
+        caller,
+        user: user,
+        token_id: token_id,
+        parent_token_ids: parent_token_ids,
+        action,
+        resource,
+        allowed,
+        rule,
+        dropped
     })
 }

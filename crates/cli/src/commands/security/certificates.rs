@@ -8,6 +8,8 @@ use cirrus_client::v1::{
     GetSecurityStatusRequest, GetSecurityStatusResponse, InviteNodeRequest,
     IssueCertificateRequest, NodeSecurity, RotateAuthorityRequest,
 };
+use cirrus_proto::json::array;
+use cirrus_proto::json_object;
 use cirrus_tls::{Files, Holder, NewKey, Tls};
 use serde_json::{Value, json};
 
@@ -190,11 +192,10 @@ fn print_status(global: &Global, status: &GetSecurityStatusResponse) -> Outcome 
     let summary = authority_summary(status);
     let text = format!("{}\n\n{summary}", output::table_text(&table));
 
-    let nodes: Value = status.nodes.iter().map(node_object).collect();
-    let object = json!({
-        "authority": status.authority,
-        "rotating": status.rotating,
-        "nodes": nodes,
+    let object = json_object!(status {
+        authority,
+        rotating,
+        nodes: array(&status.nodes, node_object)
     });
 
     let is_good = status.nodes.iter().all(|node| node.problem.is_empty());
@@ -234,11 +235,11 @@ fn node_row(node: &NodeSecurity) -> [String; 4] {
 }
 
 fn node_object(node: &NodeSecurity) -> Value {
-    json!({
-        "node_id": node.node_id,
-        "authority": node.authority,
-        "expires_at_ms": node.certificate_expires_at_ms,
-        "problem": node.problem,
+    json_object!(node {
+        node_id,
+        authority,
+        expires_at_ms: node.certificate_expires_at_ms,
+        problem
     })
 }
 
@@ -259,9 +260,9 @@ pub(super) async fn invite(global: &Global, node_id: u64, ttl_ms: u64) -> Outcom
         ));
     }
 
-    let object = json!({
-        "invitation": invited.invitation,
-        "expires_at_ms": invited.expires_at_ms,
+    let object = json_object!(invited {
+        invitation,
+        expires_at_ms
     });
     conclude(global, &invited.invitation, &object)
 }

@@ -6,8 +6,9 @@ use cirrus_client::v1::{
     AbandonedKey, Backup, EraseUsersRequest, EraseUsersResponse, ForgetClusterKeyRequest,
     GetSecurityStatusRequest, GetSecurityStatusResponse, NodeSecurity, RotateClusterKeysRequest,
 };
-use cirrus_proto::counted;
-use serde_json::{Value, json};
+use cirrus_proto::json::array;
+use cirrus_proto::{counted, json_object};
+use serde_json::Value;
 
 use super::conclude_with_verdict;
 use crate::arguments::{Global, KeyCommand};
@@ -40,18 +41,14 @@ fn abandoned_key_paragraph(key: &AbandonedKey) -> String {
     )
 }
 
-fn abandoned_key_object(key: &AbandonedKey) -> Value {
-    json!({ "cluster_key_id": key.cluster_key_id, "node_id": key.node_id })
-}
-
 fn node_object(node: &NodeSecurity) -> Value {
-    json!({
-        "node_id": node.node_id,
-        "key_ring_id": node.key_ring_id,
-        "version": node.key_ring_version,
-        "cluster_key_id": node.cluster_key_id,
-        "problem": node.problem,
-        "warning": node.warning,
+    json_object!(node {
+        node_id,
+        key_ring_id,
+        version: node.key_ring_version,
+        cluster_key_id,
+        problem,
+        warning
     })
 }
 
@@ -148,13 +145,11 @@ fn status_text(status: &GetSecurityStatusResponse, advice: Option<&str>) -> Stri
 }
 
 fn status_object(status: &GetSecurityStatusResponse) -> Value {
-    let nodes: Value = status.nodes.iter().map(node_object).collect();
-    let abandoned_keys = status.abandoned_keys.iter().map(abandoned_key_object);
-    json!({
-        "version": status.key_ring_version,
-        "erased_users": status.erased_users,
-        "nodes": nodes,
-        "abandoned_keys": abandoned_keys.collect::<Value>(),
+    json_object!(status {
+        version: status.key_ring_version,
+        erased_users,
+        nodes: array(&status.nodes, node_object),
+        abandoned_keys
     })
 }
 
@@ -230,17 +225,12 @@ fn erasure_text(names: &str, erased: &EraseUsersResponse, backups: &[Backup]) ->
 }
 
 fn erasure_object(erased: &EraseUsersResponse, backups: &[Backup]) -> Value {
-    let backup_objects = backups
-        .iter()
-        .map(|backup| json!({ "url": backup.url, "number": backup.number, "at_ms": backup.at_ms }));
-    let pending_nodes = erased.pending_nodes.iter().map(node_object);
-    let abandoned_keys = erased.abandoned_keys.iter().map(abandoned_key_object);
-
-    json!({
-        "keys": erased.keys,
-        "databases": erased.databases,
-        "backups": backup_objects.collect::<Value>(),
-        "pending_nodes": pending_nodes.collect::<Value>(),
-        "abandoned_keys": abandoned_keys.collect::<Value>(),
+    let backup_object = |backup: &Backup| json_object!(backup { url, number, at_ms });
+    json_object!(erased {
+        keys,
+        databases,
+        backups: array(backups, backup_object),
+        pending_nodes: array(&erased.pending_nodes, node_object),
+        abandoned_keys
     })
 }

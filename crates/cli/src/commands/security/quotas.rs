@@ -4,12 +4,14 @@ use std::ffi::OsString;
 
 use cirrus_client::v1::change_access_request::Change;
 use cirrus_client::v1::{GetAccessRequest, GetUsageRequest, Quota, Usage};
-use serde_json::{Map, Value, json};
+use cirrus_proto::json::ToJson;
+use cirrus_proto::json_object;
+use serde_json::json;
 
 use super::{change, conclude, conclude_with_verdict};
 use crate::arguments::{Global, QuotaCommand};
 use crate::failure::Outcome;
-use crate::output::{self, argument_bytes, cell, insert_bytes};
+use crate::output::{self, argument_bytes, cell};
 
 fn size(bytes: u64) -> String {
     if bytes < 1_000_000 {
@@ -36,23 +38,6 @@ impl Limits {
             cpu: number(quota.cpu_percent),
         }
     }
-}
-
-/// Returns an object with the user as its first field, and then the others.
-fn with_user(user: &[u8], fields: Value) -> Value {
-    let mut object = Map::new();
-    insert_bytes(&mut object, "user", user);
-    object.extend(fields.as_object().cloned().unwrap_or_default());
-    object.into()
-}
-
-fn quota_object(quota: &Quota) -> Value {
-    let fields = json!({
-        "stored_bytes": quota.stored_bytes,
-        "requests_per_second": quota.requests_per_second,
-        "cpu_percent": quota.cpu_percent,
-    });
-    with_user(&quota.user, fields)
 }
 
 pub(super) async fn quota(global: &Global, command: QuotaCommand) -> Outcome {
@@ -84,8 +69,7 @@ async fn list_quotas(global: &Global) -> Outcome {
 
     let mut table = output::table(["USER", "STORED", "REQUESTS/S", "CPU %"]);
     table.add_rows(quotas.iter().map(quota_row));
-    let objects: Value = quotas.iter().map(quota_object).collect();
-    let object = json!({ "quotas": objects });
+    let object = json!({ "quotas": quotas.to_json() });
     conclude(global, &output::table_text(&table), &object)
 }
 
@@ -124,8 +108,10 @@ pub(super) async fn usage(global: &Global, user: Option<OsString>) -> Outcome {
         );
     }
 
-    let users: Value = answer.users.iter().map(usage_object).collect();
-    let object = json!({ "users": users, "unreachable_node_ids": answer.unreachable_node_ids });
+    let object = json_object!(answer {
+        users,
+        unreachable_node_ids
+    });
     let is_complete = answer.unreachable_node_ids.is_empty();
     conclude_with_verdict(global, &text, &object, is_complete)
 }
@@ -144,15 +130,4 @@ fn usage_row(usage: &Usage) -> [String; 5] {
         of_limit(format!("{:.1}", usage.cpu_percent), limits.cpu),
         format!("{:.1}", usage.refused_per_second),
     ]
-}
-
-fn usage_object(usage: &Usage) -> Value {
-    let fields = json!({
-        "stored_bytes": usage.stored_bytes,
-        "requests_per_second": usage.requests_per_second,
-        "cpu_percent": usage.cpu_percent,
-        "refused_per_second": usage.refused_per_second,
-        "quota": usage.quota.as_ref().map(quota_object),
-    });
-    with_user(&usage.user, fields)
 }

@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal as _};
 
 use cirrus_client::v1::change_access_request::Change;
 use cirrus_client::v1::{GetAccessRequest, LibraryRoles, Role, SetAccount};
-use serde_json::json;
+use cirrus_proto::json_object;
 
 use super::{change, conclude};
 use crate::arguments::{AccountCommand, Global, RoleCommand};
@@ -44,19 +44,15 @@ async fn list_roles(global: &Global) -> Outcome {
     let access = client.admin().get_access(GetAccessRequest {}).await?;
 
     let mut role_table = output::table(["ROLE", "RULE"]);
-    let mut role_objects = Vec::new();
     for role in &access.roles {
         for rule in &role.rules {
             role_table.add_row([role.name.clone(), rule.clone()]);
         }
-        role_objects.push(json!({ "name": role.name, "rules": role.rules }));
     }
 
     let mut library_table = output::table(["LIBRARY", "ROLES"]);
-    let mut library_objects = Vec::new();
     for LibraryRoles { library, roles } in &access.libraries {
         library_table.add_row([library.clone(), roles.join(",")]);
-        library_objects.push(json!({ "library": library, "roles": roles }));
     }
 
     let mut text = output::table_text(&role_table);
@@ -64,7 +60,7 @@ async fn list_roles(global: &Global) -> Outcome {
         text += "\n\n";
         text += &output::table_text(&library_table);
     }
-    let object = json!({ "roles": role_objects, "libraries": library_objects });
+    let object = json_object!(access { roles, libraries });
     conclude(global, &text, &object)
 }
 
@@ -136,7 +132,6 @@ async fn list_accounts(global: &Global) -> Outcome {
     let access = client.admin().get_access(GetAccessRequest {}).await?;
 
     let mut table = output::table(["ACCOUNT", "ROLES", "PASSWORD"]);
-    let mut objects = Vec::new();
     for account in &access.accounts {
         let has_password = if account.has_password { "yes" } else { "no" };
         table.add_row([
@@ -144,13 +139,8 @@ async fn list_accounts(global: &Global) -> Outcome {
             account.roles.join(","),
             has_password.to_owned(),
         ]);
-        objects.push(json!({
-            "name": account.name,
-            "roles": account.roles,
-            "has_password": account.has_password,
-        }));
     }
 
-    let object = json!({ "accounts": objects, "enforced": access.enforced });
+    let object = json_object!(access { accounts, enforced });
     conclude(global, &output::table_text(&table), &object)
 }

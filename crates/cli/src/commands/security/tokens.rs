@@ -6,7 +6,8 @@ use bytes::Bytes;
 use cirrus_client::v1::change_access_request::Change;
 use cirrus_client::v1::test_access_request::Subject;
 use cirrus_client::v1::{CreateTokenRequest, SqlDatabase, TestAccessRequest, TestAccessResponse};
-use serde_json::{Value, json};
+use cirrus_proto::json_object;
+use serde_json::Value;
 
 use super::{change, conclude, conclude_with_verdict};
 use crate::arguments::{AuthCommand, Global, TokenArgs, TokenCommand};
@@ -35,10 +36,10 @@ async fn create(global: &Global, arguments: TokenArgs) -> Outcome {
     };
     let created = global.client().await?.admin().create_token(request).await?;
 
-    let object = json!({
-        "token": created.token,
-        "id": format!("{:016x}", created.id),
-        "expires_at_ms": created.expires_at_ms,
+    let object = json_object!(created {
+        token,
+        id: format!("{:016x}", created.id),
+        expires_at_ms
     });
     conclude(global, &created.token, &object)
 }
@@ -170,18 +171,15 @@ fn identity_text(identity: &TestAccessResponse) -> String {
 }
 
 fn identity_object(identity: &TestAccessResponse) -> Value {
-    let mut object = json!({
-        "caller": identity.caller,
-        "roles": identity.roles,
-        "expires_at_ms": identity.expires_at_ms,
-        "token_id": token_id(identity),
-        "only_roles": identity.only_roles,
-        "read_only": identity.read_only,
-    });
-    if let Some(fields) = object.as_object_mut() {
-        output::insert_bytes(fields, "only_user", &identity.only_user);
-    }
-    object
+    json_object!(identity {
+        caller,
+        roles,
+        expires_at_ms,
+        token_id: token_id(identity),
+        only_roles,
+        read_only,
+        only_user
+    })
 }
 
 /// Says whether a token or an account may make a request. `words` are its verb, which the command
@@ -211,6 +209,10 @@ async fn test(global: &Global, who: String, words: Vec<OsString>) -> Outcome {
     let verdict = if answer.allowed { "allowed" } else { "denied" };
     let rule = on_one_line(&answer.rule);
     let text = format!("{verdict} for {}: {rule}", answer.caller);
-    let object = json!({ "allowed": answer.allowed, "caller": answer.caller, "rule": answer.rule });
+    let object = json_object!(answer {
+        allowed,
+        caller,
+        rule
+    });
     conclude_with_verdict(global, &text, &object, answer.allowed)
 }

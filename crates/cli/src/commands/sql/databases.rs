@@ -10,12 +10,14 @@ use cirrus_client::v1::{
     ReadConsistency, SqlDatabase, SqlDatabaseInfo, SqlExportRequest, SqlListRequest,
     SqlSchemaObject,
 };
-use serde_json::{Map, Value, json};
+use cirrus_proto::json::{ToJson, array, joined};
+use cirrus_proto::json_object;
+use serde_json::{Value, json};
 
 use crate::arguments::{Consistency, Format, Global};
 use crate::exported_database::ExportedDatabase;
 use crate::failure::{CommandError, Outcome};
-use crate::output::{self, cell, insert_bytes, time};
+use crate::output::{self, cell, time};
 use crate::sqlite_file;
 
 /// Maximum size of a file to import, in bytes. The cluster has its own limit. SQLite cannot hold a
@@ -53,8 +55,7 @@ pub(super) async fn list(
 
     match global.output {
         Format::Json => {
-            let objects: Vec<_> = databases.iter().map(object).collect();
-            output::json(&json!({ "databases": objects }))?;
+            output::json(&json!({ "databases": array(&databases, object) }))?;
         }
         Format::Table => {
             let mut table = output::table([
@@ -90,28 +91,21 @@ fn row(info: &SqlDatabaseInfo) -> [String; 8] {
     ]
 }
 
-pub(super) fn object(info: &SqlDatabaseInfo) -> Map<String, Value> {
-    let database = info.database.clone().unwrap_or_default();
-    let mut object = Map::new();
-    object.insert("dbfile".to_owned(), database.dbfile.into());
-    insert_bytes(&mut object, "user", &database.user);
-    object.insert("dbname".to_owned(), database.dbname.into());
-    object.insert("size_bytes".to_owned(), info.size_bytes.into());
-    object.insert("stored_bytes".to_owned(), info.stored_bytes.into());
-    object.insert("created_at_ms".to_owned(), info.created_at_ms.into());
-    object.insert("changed_at_ms".to_owned(), info.changed_at_ms.into());
-    object.insert("schema_version".to_owned(), info.schema_version.into());
-    object.insert("busy".to_owned(), info.busy.into());
+pub(super) fn object(info: &SqlDatabaseInfo) -> Value {
+    let mut fields = json_object!(info {
+        size_bytes,
+        stored_bytes,
+        created_at_ms,
+        changed_at_ms,
+        schema_version,
+        busy
+    });
     if let Some(failure) = &info.upgrade_failure {
-        let failure = json!({
-            "schema_version": failure.schema_version,
-            "step": failure.step,
-            "message": failure.message,
-            "failed_at_ms": failure.failed_at_ms,
-        });
-        object.insert("upgrade_failure".to_owned(), failure);
+        fields["upgrade_failure"] = failure.to_json();
     }
-    object
+
+    let database = info.database.clone().unwrap_or_default();
+    joined(database.to_json(), fields)
 }
 
 pub(super) async fn describe(global: &Global, database: SqlDatabase) -> Outcome {
@@ -121,10 +115,7 @@ pub(super) async fn describe(global: &Global, database: SqlDatabase) -> Outcome 
 
     match global.output {
         Format::Json => {
-            let schema_objects: Value = answer.objects.iter().map(schema_object).collect();
-            let mut description = object(&info);
-            description.insert("objects".to_owned(), schema_objects);
-            output::json(&Value::from(description))?;
+            output::json(&joined(object(&info), json_object!(answer { objects })))?;
         }
         Format::Table => {
             print_properties(&info)?;
@@ -154,10 +145,6 @@ fn print_properties(info: &SqlDatabaseInfo) -> io::Result<()> {
         table.add_row(["failed".to_owned(), cell(text.as_bytes())]);
     }
     output::print_table(&table)
-}
-
-fn schema_object(object: &SqlSchemaObject) -> Value {
-    json!({ "kind": object.kind, "name": object.name, "table": object.table, "sql": object.sql })
 }
 
 /// Returns an object's statement. An index that a constraint creates has none, and gets a comment.

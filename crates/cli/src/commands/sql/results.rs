@@ -4,10 +4,10 @@ use std::io;
 
 use cirrus_client::ClientError;
 use cirrus_client::v1::{SqlCell, SqlColumn, SqlQueryStreamResponse, SqlResult, SqlRow, sql_cell};
-use cirrus_proto::json::sql::{column_to_json, results_to_json, row_to_json};
+use cirrus_proto::json::ToJson;
+use cirrus_proto::json::sql::{results_to_json, row_to_json};
 use comfy_table::{Attribute, Cell, Table};
 use futures::{Stream, StreamExt as _};
-use serde_json::Value;
 
 use crate::arguments::Format;
 use crate::output::{self, cell};
@@ -94,7 +94,7 @@ impl Printer {
                 None => text.push_str("{\"results\":["),
                 Some(_) => text.push(','),
             }
-            let columns: Value = part.columns.iter().map(column_to_json).collect();
+            let columns = part.columns.to_json();
             text.push_str(&format!("{{\"columns\":{columns},\"rows\":["));
             self.statement = Some(part.statement);
             self.has_json_row = false;

@@ -8,7 +8,8 @@ use cirrus_client::v1::{
     SqlChangeRolloutRequest, SqlRollout, SqlRolloutOptions, SqlRolloutState as State,
     SqlTrySchemaRequest, SqlTrySchemaResponse, SqlUpgradeTrial,
 };
-use cirrus_proto::counted;
+use cirrus_proto::json::array;
+use cirrus_proto::{counted, json_object};
 use indicatif::{ProgressBar, ProgressFinish};
 use serde_json::{Value, json};
 
@@ -138,16 +139,16 @@ pub(super) fn print(dbname: &str, rollout: &SqlRollout) -> std::io::Result<()> {
 
 pub(super) fn object(rollout: &SqlRollout) -> Value {
     let options = rollout.options.unwrap_or_default();
-    json!({
-        "version": rollout.version,
-        "state": state_name(rollout),
-        "note": rollout.note,
-        "examined": rollout.examined,
-        "upgraded": rollout.upgraded,
-        "failed": rollout.failed,
-        "percent": options.percent,
-        "databases_per_second": options.databases_per_second,
-        "failures_max": options.failures_max,
+    json_object!(rollout {
+        version,
+        state: state_name(rollout),
+        note,
+        examined,
+        upgraded,
+        failed,
+        percent: options.percent,
+        databases_per_second: options.databases_per_second,
+        failures_max: options.failures_max
     })
 }
 
@@ -164,11 +165,10 @@ pub(super) async fn dry_run(global: &Global, request: SqlTrySchemaRequest) -> Ou
     let failed = failed_trials.count();
     match global.output {
         Format::Json => {
-            let trials: Value = answer.trials.iter().map(trial_object).collect();
             output::json(&json!({
                 "databases": answer.databases,
                 "failed": failed,
-                "trials": trials,
+                "trials": array(&answer.trials, trial_object),
             }))?;
         }
         Format::Table => print_trials(&answer)?,
@@ -221,11 +221,11 @@ fn trial_name(trial: &SqlUpgradeTrial) -> String {
 }
 
 fn trial_object(trial: &SqlUpgradeTrial) -> Value {
-    json!({
-        "database": trial_name(trial),
-        "size_before_bytes": trial.size_before_bytes,
-        "size_after_bytes": trial.size_after_bytes,
-        "took_ms": trial.took_ms,
-        "failure": trial.failure.as_ref().map(|failure| &failure.message),
+    json_object!(trial {
+        database: trial_name(trial),
+        size_before_bytes,
+        size_after_bytes,
+        took_ms,
+        failure: trial.failure.as_ref().map(|failure| &failure.message)
     })
 }

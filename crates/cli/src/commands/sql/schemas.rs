@@ -11,7 +11,8 @@ use cirrus_client::v1::{
     SqlPutSchemaResponse, SqlSchema, SqlSchemaStatusResponse, SqlTrySchemaRequest,
 };
 use cirrus_client::{Client, ClientError};
-use cirrus_proto::counted;
+use cirrus_proto::json::array;
+use cirrus_proto::{counted, json_object};
 use cirrus_sql::{FolderRole, SphivedbConfig};
 use serde_json::{Value, json};
 
@@ -69,7 +70,7 @@ async fn set(global: &Global, arguments: SetSchemaArguments) -> Outcome {
         output::line(set_line(dbname, answer.version, answer.changed))?;
     }
 
-    let mut object = json!({ "version": answer.version, "changed": answer.changed });
+    let mut object = json_object!(answer { version, changed });
     if answer.withdrawn_version > 0 {
         object["withdrawn_version"] = answer.withdrawn_version.into();
     }
@@ -165,10 +166,10 @@ async fn show(global: &Global, dbname: String) -> Outcome {
 fn schema_object(schema: &SqlSchema) -> Value {
     let mut migrations = Vec::new();
     for migration in &schema.migrations {
-        let mut object = json!({
-            "number": migration.number,
-            "sql": migration.sql,
-            "on_new": migration.on_new,
+        let mut object = json_object!(migration {
+            number,
+            sql,
+            on_new
         });
         if !migration.name.is_empty() {
             object["name"] = json!(migration.name);
@@ -177,13 +178,13 @@ fn schema_object(schema: &SqlSchema) -> Value {
         migrations.push(object);
     }
 
-    json!({
-        "dbname": schema.dbname,
-        "version": schema.version,
-        "created_at_ms": schema.created_at_ms,
-        "ddl": schema.ddl,
-        "foreign_keys": schema.foreign_keys,
-        "migrations": migrations,
+    json_object!(schema {
+        dbname,
+        version,
+        created_at_ms,
+        ddl,
+        foreign_keys,
+        migrations: migrations
     })
 }
 
@@ -217,15 +218,14 @@ async fn list(global: &Global) -> Outcome {
     let schemas = global.client().await?.admin().list_schemas().await?;
     match global.output {
         Format::Json => {
-            let mut objects = Vec::new();
-            for schema in &schemas {
-                objects.push(json!({
-                    "dbname": schema.dbname,
-                    "version": schema.version,
-                    "created_at_ms": schema.created_at_ms,
-                }));
-            }
-            output::json(&json!({ "schemas": objects }))?;
+            let summary = |schema: &SqlSchema| {
+                json_object!(schema {
+                    dbname,
+                    version,
+                    created_at_ms
+                })
+            };
+            output::json(&json!({ "schemas": array(&schemas, summary) }))?;
         }
         Format::Table => {
             let mut table = output::table(["DBNAME", "VERSION", "SINCE"]);
@@ -269,7 +269,11 @@ async fn import(global: &Global, path: &Path) -> Outcome {
     match global.output {
         Format::Json => {
             let schemas = imported.iter().map(|(dbname, answer)| {
-                json!({ "dbname": dbname, "version": answer.version, "changed": answer.changed })
+                json_object!(answer {
+                    dbname: dbname,
+                    version,
+                    changed
+                })
             });
             output::json(&json!({
                 "first_dbfile": first_dbfile,
@@ -323,23 +327,14 @@ async fn status(global: &Global, dbname: String) -> Outcome {
 }
 
 fn status_object(status: &SqlSchemaStatusResponse) -> Value {
-    let versions: Value = status
-        .versions
-        .iter()
-        .map(|count| json!({ "version": count.version, "databases": count.databases }))
-        .collect();
-    let failures: Vec<_> = status.failures.iter().map(databases::object).collect();
-    let withdrawn_versions = status.withdrawn_versions.iter();
-    let withdrawn_databases = status.withdrawn_databases.iter();
-
-    json!({
-        "current_version": status.current_version,
-        "versions": versions,
-        "failed": status.failed,
-        "rollout": status.rollout.as_ref().map(rollouts::object),
-        "failures": failures,
-        "withdrawn_versions": withdrawn_versions.map(withdrawals::object).collect::<Value>(),
-        "withdrawn_databases": withdrawn_databases.map(databases::object).collect::<Value>(),
+    json_object!(status {
+        current_version,
+        versions,
+        failed,
+        rollout: status.rollout.as_ref().map(rollouts::object),
+        failures: array(&status.failures, databases::object),
+        withdrawn_versions,
+        withdrawn_databases: array(&status.withdrawn_databases, databases::object)
     })
 }
 

@@ -5,8 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use cirrus_client::v1::{SqlSchemaStatusResponse, SqlWithdrawSchemaRequest, SqlWithdrawnVersion};
-use cirrus_proto::counted;
-use serde_json::{Value, json};
+use cirrus_proto::{counted, json_object};
 
 use crate::arguments::{Format, Global};
 use crate::failure::{CommandError, Outcome};
@@ -36,9 +35,9 @@ pub(super) async fn withdraw(
     let answer = client.admin().withdraw_schema(request).await?;
     let current_version = answer.current_version;
     if global.output == Format::Json {
-        output::json(&json!({
-            "current_version": current_version,
-            "withdrawn_versions": answer.withdrawn_versions,
+        output::json(&json_object!(answer {
+            current_version,
+            withdrawn_versions
         }))?;
         return Ok(ExitCode::SUCCESS);
     }
@@ -121,14 +120,4 @@ fn outlook(dbname: &str, withdrawn: &SqlWithdrawnVersion, current_version: u64) 
         "{state}. To go back, use `cirrus sql schema restore {dbname} {version}`, or `cirrus sql \
          schema withdraw {dbname} {version} --undo FILE`"
     )
-}
-
-pub(super) fn object(withdrawn: &SqlWithdrawnVersion) -> Value {
-    let rejoins_at_version = Some(withdrawn.rejoins_at_version).filter(|version| *version > 0);
-    json!({
-        "version": withdrawn.version,
-        "previous_version": withdrawn.previous_version,
-        "withdrawn_at_ms": withdrawn.withdrawn_at_ms,
-        "rejoins_at_version": rejoins_at_version,
-    })
 }

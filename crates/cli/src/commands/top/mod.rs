@@ -1,6 +1,5 @@
 //! `cirrus top`: shows what keeps the cluster busy, and ends it.
 
-mod json;
 mod tables;
 
 use std::io;
@@ -8,6 +7,7 @@ use std::process::ExitCode;
 
 use cirrus_client::Client;
 use cirrus_client::v1::{TopRequest, TopResponse};
+use cirrus_proto::json::ToJson;
 
 use super::status::{WATCH_INTERVAL, begin_screen};
 use crate::arguments::{Format, Global, TopArguments};
@@ -56,7 +56,7 @@ async fn print_repeatedly(format: Format, client: &Client, request: TopRequest) 
 
 fn print(format: Format, top: &TopResponse) -> io::Result<()> {
     match format {
-        Format::Json => output::json(&json::of_response(top)),
+        Format::Json => output::json(&top.to_json()),
         Format::Table => tables::print(top),
     }
 }

@@ -7,7 +7,6 @@ use cirrus_client::v1::{
 };
 use comfy_table::Table;
 
-use super::json::kind_name;
 use crate::output::{self, cell, on_one_line};
 
 /// A scan of fewer rows is hardly slower than a search.
@@ -185,7 +184,7 @@ fn activities(rows: &[Activity]) -> Table {
     for row in rows {
         table.add_row([
             row.id.clone(),
-            kind_name(row),
+            row.kind().name(),
             owner(&row.user, &row.dbname),
             or_dash(&row.account),
             milliseconds(row.age_us),
