@@ -38,9 +38,10 @@ const LOCAL: &str = "LOCAL";
 /// code 1.
 pub(crate) const EXIT_ERROR: u8 = 2;
 
-/// Returns the exit code of a command that has printed a list: 1 if a part of it is missing.
-pub(crate) fn exit_code_of_list(is_complete: bool) -> ExitCode {
-    if is_complete {
+/// Returns the exit code of a command that has printed its answer: 1 if that answer is a no, or if
+/// a part of it is missing.
+pub(crate) fn success_if(is_good: bool) -> ExitCode {
+    if is_good {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE

@@ -3,11 +3,15 @@
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write as _};
 use std::os::unix::ffi::OsStringExt as _;
+use std::process::ExitCode;
 
 use bytes::Bytes;
 use cirrus_client::v1::SqlDatabase;
 use comfy_table::{ContentArrangement, Table, presets};
 use serde_json::Value;
+
+use crate::arguments::Format;
+use crate::failure::Outcome;
 
 pub(crate) use cirrus_client::json::insert_bytes;
 pub(crate) use cirrus_proto::{time, time_with_ms};
@@ -43,6 +47,15 @@ pub(crate) fn bytes(bytes: &[u8], newline: bool) -> io::Result<()> {
 /// Prints a JSON value on one line.
 pub(crate) fn json(value: &Value) -> io::Result<()> {
     line(value.to_string())
+}
+
+/// Prints the text or the object, as the format asks, and succeeds.
+pub(crate) fn conclude(format: Format, text: &str, object: &Value) -> Outcome {
+    match format {
+        Format::Table => line(text)?,
+        Format::Json => json(object)?,
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Creates an empty table. It separates columns by spaces only, so that `awk` and `cut` can read

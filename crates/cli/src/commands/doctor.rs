@@ -1,13 +1,12 @@
 //! `cirrus doctor`: checks the data directory of a stopped node.
 
 use std::path::Path;
-use std::process::ExitCode;
 
 use cirrus_server::doctor::{Finding, examine};
 use serde_json::json;
 
 use crate::arguments::Format;
-use crate::failure::Outcome;
+use crate::failure::{Outcome, success_if};
 use crate::output;
 
 pub(super) fn run(format: Format, directory: &Path) -> Outcome {
@@ -37,9 +36,5 @@ pub(super) fn run(format: Format, directory: &Path) -> Outcome {
             output::json(&json!({ "is_sound": is_sound, "findings": findings, "advice": advice }))?
         }
     }
-    Ok(if is_sound {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    Ok(success_if(is_sound))
 }

@@ -1,7 +1,6 @@
 //! `cirrus health`: asks a node's probes, for containers that have no curl.
 
 use std::net::SocketAddr;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use cirrus_client::Failure;
@@ -10,7 +9,7 @@ use serde_json::json;
 
 use crate::arguments::{Format, Global};
 use crate::dev_socket::DevConnection;
-use crate::failure::{CommandError, Outcome};
+use crate::failure::{CommandError, Outcome, success_if};
 use crate::output;
 use crate::target::DEFAULT_ENDPOINT;
 
@@ -41,11 +40,7 @@ pub(super) async fn run(global: &Global, address: Option<String>, live: bool) ->
         Format::Json => output::json(&json!({ "healthy": is_healthy, "reason": reason }))?,
         Format::Table => output::line(output::on_one_line(&reason))?,
     }
-    Ok(if is_healthy {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    Ok(success_if(is_healthy))
 }
 
 /// Returns the HTTP addresses of the nodes of `cirrus dev` to which other commands would go, or

@@ -15,7 +15,7 @@ use cirrus_proto::{counted, json_object};
 use serde_json::{Value, json};
 
 use crate::arguments::{Format, Global};
-use crate::failure::{CommandError, Outcome, exit_code_of_list};
+use crate::failure::{CommandError, Outcome, success_if};
 use crate::output::{self, shell_cell, time_with_ms};
 
 /// A recovery waits for several elections.
@@ -85,7 +85,7 @@ pub(super) async fn list_torn(global: &Global, lost_since_ms: u64) -> Outcome {
         Format::Json => output::json(&json!({ "torn": torn_object(&torn) }))?,
         Format::Table => output::line(torn_lines(&torn).join("\n"))?,
     }
-    Ok(exit_code_of_list(names_all_users(&torn)))
+    Ok(success_if(names_all_users(&torn)))
 }
 
 async fn connect(global: &Global) -> Result<Client, CommandError> {

@@ -1,7 +1,6 @@
 //! `cirrus status`: prints the state of the cluster's nodes and shards.
 
 use std::io::{self, IsTerminal as _};
-use std::process::ExitCode;
 use std::time::Duration;
 
 use cirrus_client::v1::{NodeDetails, NodeStatus, ShardStatus, StatusResponse, StatusScope};
@@ -9,7 +8,7 @@ use cirrus_client::{Client, ClientError};
 use cirrus_proto::json::ToJson;
 
 use crate::arguments::{Format, Global};
-use crate::failure::{CommandError, Outcome};
+use crate::failure::{CommandError, Outcome, success_if};
 use crate::output::{self, size};
 
 pub(super) const WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,11 +25,7 @@ pub(crate) async fn run(global: &Global, watch: bool, check: bool) -> Outcome {
     print(global.output, &status)?;
 
     let is_well = status.warnings.is_empty() && status.not_ready.is_empty();
-    Ok(if check && !is_well {
-        ExitCode::FAILURE
-    } else {
-        ExitCode::SUCCESS
-    })
+    Ok(success_if(is_well || !check))
 }
 
 /// Prints the status again and again, and goes on if no node answers.

@@ -2,7 +2,6 @@
 //! nodes may all run the previous version.
 
 use std::collections::BTreeMap;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use cirrus_client::Client;
@@ -17,7 +16,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::arguments::{Format, Global, UpgradeCommand};
-use crate::failure::{CommandError, Outcome};
+use crate::failure::{CommandError, Outcome, success_if};
 use crate::output;
 use crate::version::VERSION;
 
@@ -50,13 +49,7 @@ pub(crate) async fn run(global: &Global, command: UpgradeCommand) -> Outcome {
     let nodes = Nodes::ask(&client).await?;
     match command {
         UpgradeCommand::Check => check(global.output, &nodes.await_catch_up(&client).await?),
-        UpgradeCommand::Status => {
-            match global.output {
-                Format::Json => output::json(&nodes.object())?,
-                Format::Table => output::line(nodes.text())?,
-            }
-            Ok(ExitCode::SUCCESS)
-        }
+        UpgradeCommand::Status => output::conclude(global.output, &nodes.text(), &nodes.object()),
         UpgradeCommand::Finalize => finalize(global.output, &client, &nodes).await,
     }
 }
@@ -76,11 +69,7 @@ fn check(format: Format, nodes: &Nodes) -> Outcome {
         ))?,
     }
 
-    Ok(if problems.is_empty() {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    Ok(success_if(problems.is_empty()))
 }
 
 /// Returns the sentence that says how to keep the way back to the old version open. It is empty if
@@ -105,11 +94,8 @@ async fn finalize(format: Format, client: &Client, nodes: &Nodes) -> Outcome {
     }
 
     let level = client.admin().finalize_upgrade().await?.feature_level;
-    match format {
-        Format::Json => output::json(&json!({ "feature_level": level }))?,
-        Format::Table => output::line(format!("The cluster is at feature level {level}."))?,
-    }
-    Ok(ExitCode::SUCCESS)
+    let text = format!("The cluster is at feature level {level}.");
+    output::conclude(format, &text, &json!({ "feature_level": level }))
 }
 
 /// Returns the problems of the other nodes that make it unsafe to stop this node now. Unlike

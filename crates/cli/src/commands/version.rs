@@ -1,7 +1,5 @@
 //! `cirrus version`.
 
-use std::process::ExitCode;
-
 use cirrus_proto::feature_level::MAX as FEATURE_LEVEL;
 use cirrus_server::DATA_FORMAT;
 use serde_json::json;
@@ -12,15 +10,13 @@ use crate::output;
 use crate::version::{API, COMMIT, VERSION, line};
 
 pub(super) fn print(format: Format) -> Outcome {
-    match format {
-        Format::Table => output::line(format!("cirrus {}", line()))?,
-        Format::Json => output::json(&json!({
-            "version": VERSION,
-            "commit": COMMIT,
-            "api": API,
-            "feature_level": FEATURE_LEVEL,
-            "data_format": DATA_FORMAT,
-        }))?,
-    }
-    Ok(ExitCode::SUCCESS)
+    let text = format!("cirrus {}", line());
+    let object = json!({
+        "version": VERSION,
+        "commit": COMMIT,
+        "api": API,
+        "feature_level": FEATURE_LEVEL,
+        "data_format": DATA_FORMAT,
+    });
+    output::conclude(format, &text, &object)
 }

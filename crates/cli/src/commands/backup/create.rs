@@ -9,7 +9,7 @@ use cirrus_client::v1::{Backup, BackupTargetStatus, CreateBackupRequest, CreateB
 use cirrus_proto::json::ToJson;
 use serde_json::json;
 
-use super::{print_result, progress_bar};
+use super::progress_bar;
 use crate::arguments::{Format, Global};
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, size, time_with_ms};
@@ -32,7 +32,7 @@ pub(super) async fn begin(global: &Global, request: CreateBackupRequest) -> Outc
 
     let text = format!("Backup {number} to {url} is running: see `cirrus backup status`.");
     let object = json!({ "url": url, "number": number, "is_archive": is_archive });
-    print_result(global, &text, &object)
+    output::conclude(global.output, &text, &object)
 }
 
 /// Begins a backup, and describes it when it is complete.
@@ -60,7 +60,7 @@ pub(super) async fn begin_and_wait(global: &Global, request: CreateBackupRequest
 
     let mut object = backup.to_json();
     object["is_archive"] = begun.is_archive.into();
-    print_result(global, &text, &object)
+    output::conclude(global.output, &text, &object)
 }
 
 /// Shows a backup's progress until it is complete. Fails if it is stopped, or is stuck.

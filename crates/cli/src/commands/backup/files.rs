@@ -10,7 +10,7 @@ use cirrus_proto::json::{ToJson, array};
 use cirrus_proto::{counted, json_object};
 use serde_json::{Value, json};
 
-use super::{print_result, progress_bar};
+use super::progress_bar;
 use crate::arguments::{Format, Global};
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, on_one_line, size, time_with_ms};
@@ -47,7 +47,7 @@ pub(super) async fn list(global: &Global, url: &str) -> Outcome {
 
     let mut object = list_object(&cluster_id, &backups, &restorable);
     object["damaged_backups"] = json!(damaged_numbers);
-    print_result(global, &text, &object)
+    output::conclude(global.output, &text, &object)
 }
 
 fn backups_table(backups: &[Backup]) -> String {
@@ -195,5 +195,5 @@ pub(super) async fn prune(global: &Global, url: &str, keep: Retention, dry_run: 
         "from_ms": reaches_back_to_ms,
         "dry_run": dry_run,
     });
-    print_result(global, &text, &object)
+    output::conclude(global.output, &text, &object)
 }

@@ -5,13 +5,11 @@ mod files;
 pub(super) mod restore;
 mod status;
 
-use std::process::ExitCode;
-
 use cirrus_client::v1::{BackupSchedule, CreateBackupRequest, Retention};
 use indicatif::{ProgressBar, ProgressStyle};
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::arguments::{BackupCommand, Format, Global};
+use crate::arguments::{BackupCommand, Global};
 use crate::failure::{CommandError, Outcome};
 use crate::output;
 
@@ -68,7 +66,7 @@ async fn set_schedule(global: &Global, every_ms: Option<u64>, keep: Option<Reten
     client.admin().schedule_backups(schedule).await?;
 
     let text = format!("Scheduled backups: {}.", status::schedule_text(&schedule));
-    print_result(global, &text, &status::schedule_object(&schedule))
+    output::conclude(global.output, &text, &status::schedule_object(&schedule))
 }
 
 /// Makes the cluster stop writing to a URL or, without one, to its archive.
@@ -79,10 +77,10 @@ async fn stop(global: &Global, url: Option<String>) -> Outcome {
     let stopped_url = answer.url;
     if stopped_url.is_empty() {
         let text = "The cluster was not writing there.";
-        return print_result(global, text, &json!({ "stopped": null }));
+        return output::conclude(global.output, text, &json!({ "stopped": null }));
     }
     let text = format!("The cluster no longer writes to {stopped_url}. The backups there stay.");
-    print_result(global, &text, &json!({ "stopped": stopped_url }))
+    output::conclude(global.output, &text, &json!({ "stopped": stopped_url }))
 }
 
 /// Returns the URL that the user has named, or else asks the cluster for that of its archive.
@@ -99,15 +97,6 @@ async fn url_or_archive(global: &Global, url: Option<String>) -> Result<String, 
             "the cluster has no archive, so name a URL",
         )),
     }
-}
-
-/// Prints the text or the object, as `--output` says.
-fn print_result(global: &Global, text: &str, object: &Value) -> Outcome {
-    match global.output {
-        Format::Table => output::line(text)?,
-        Format::Json => output::json(object)?,
-    }
-    Ok(ExitCode::SUCCESS)
 }
 
 /// Returns a function that shows how many bytes are done of how many, if standard error is a

@@ -8,8 +8,8 @@ use cirrus_client::v1::{Origin, RestoreRequest};
 use cirrus_proto::change_json::transaction_text;
 use cirrus_proto::counted;
 
+use super::progress_bar;
 use super::status::origin_object;
-use super::{print_result, progress_bar};
 use crate::arguments::{Global, RestoreArgs};
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, on_one_line, time_with_ms};
@@ -42,7 +42,7 @@ pub(crate) async fn run(global: &Global, arguments: RestoreArgs) -> Outcome {
     let mut object = origin_object(&origin);
     object["torn_users"] = torn_user_names(&origin).into();
     object["torn_users_problem"] = origin.torn_users_problem.as_str().into();
-    print_result(global, &text, &object)?;
+    output::conclude(global.output, &text, &object)?;
 
     if arguments.at.is_some_and(|at_ms| origin.at_ms < at_ms) {
         output::explain(

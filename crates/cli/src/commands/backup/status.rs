@@ -12,7 +12,6 @@ use comfy_table::Table;
 use humantime::format_duration;
 use serde_json::{Value, json};
 
-use super::print_result;
 use crate::arguments::Global;
 use crate::failure::Outcome;
 use crate::output::{self, on_one_line, size, time, time_with_ms};
@@ -24,7 +23,7 @@ pub(super) async fn run(global: &Global) -> Outcome {
         "recent": status.recent.to_json(),
         "origin": status.origin.as_ref().map(origin_object),
     });
-    print_result(global, &text(&status), &object)
+    output::conclude(global.output, &text(&status), &object)
 }
 
 fn text(status: &GetBackupStatusResponse) -> String {

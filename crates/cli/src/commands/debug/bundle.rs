@@ -15,7 +15,7 @@ use tempfile::NamedTempFile;
 use super::nodes::{Answers, Nodes};
 use crate::arguments::{Format, Global};
 use crate::commands::cluster::settings;
-use crate::failure::{CommandError, Outcome, exit_code_of_list};
+use crate::failure::{CommandError, Outcome, success_if};
 use crate::output;
 
 /// The directory in the archive that has all files.
@@ -50,7 +50,7 @@ pub(super) async fn run(global: &Global, file: Option<PathBuf>) -> Outcome {
             }
         }
     }
-    Ok(exit_code_of_list(bundle.missing.is_empty()))
+    Ok(success_if(bundle.missing.is_empty()))
 }
 
 #[derive(Default)]

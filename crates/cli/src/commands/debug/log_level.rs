@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::nodes::{Answers, Nodes};
 use crate::arguments::{Format, Global, LogLevelArgs};
-use crate::failure::{Outcome, exit_code_of_list};
+use crate::failure::{Outcome, success_if};
 use crate::output;
 
 pub(super) async fn run(global: &Global, arguments: LogLevelArgs) -> Outcome {
@@ -26,7 +26,7 @@ pub(super) async fn run(global: &Global, arguments: LogLevelArgs) -> Outcome {
         Format::Json => output::json(&to_json(&answers))?,
         Format::Table => print(&answers)?,
     }
-    Ok(exit_code_of_list(answers.missing.is_empty()))
+    Ok(success_if(answers.missing.is_empty()))
 }
 
 async fn send(

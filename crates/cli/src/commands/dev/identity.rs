@@ -5,7 +5,6 @@ use std::fs::OpenOptions;
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
@@ -99,11 +98,7 @@ pub(super) fn print_token(arguments: &DevTokenArgs, format: Format) -> Outcome {
     let signature = key_pair(&data_dir)?.sign(message.as_bytes());
     let token = format!("{message}.{}", BASE64.encode(signature));
 
-    match format {
-        Format::Table => output::line(token)?,
-        Format::Json => output::json(&json!({ "token": token }))?,
-    }
-    Ok(ExitCode::SUCCESS)
+    output::conclude(format, &token, &json!({ "token": token }))
 }
 
 fn claims(arguments: &DevTokenArgs) -> Result<Value, CommandError> {

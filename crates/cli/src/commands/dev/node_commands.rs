@@ -1,7 +1,6 @@
 //! `cirrus dev start-node` and `stop-node`, which send their requests to a running `cirrus dev`.
 
 use std::path::Path;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use cirrus_client::v1::StatusResponse;
@@ -45,11 +44,8 @@ pub(super) async fn start(
         sleep(POLL_INTERVAL).await;
     }
 
-    match format {
-        Format::Table => output::line(format!("node {node_id} runs again (pid {pid})"))?,
-        Format::Json => output::json(&json!({ "node_id": node_id, "pid": pid }))?,
-    }
-    Ok(ExitCode::SUCCESS)
+    let text = format!("node {node_id} runs again (pid {pid})");
+    output::conclude(format, &text, &json!({ "node_id": node_id, "pid": pid }))
 }
 
 /// Has a node stopped or killed, and waits until its process has ended.
@@ -67,11 +63,8 @@ pub(super) async fn stop(request: NodeRequest, data_dir: Option<&Path>, format: 
         sleep(POLL_INTERVAL).await;
     }
 
-    match format {
-        Format::Table => output::line(format!("node {node_id} has ended"))?,
-        Format::Json => output::json(&json!({ "node_id": node_id, "pid": pid }))?,
-    }
-    Ok(ExitCode::SUCCESS)
+    let text = format!("node {node_id} has ended");
+    output::conclude(format, &text, &json!({ "node_id": node_id, "pid": pid }))
 }
 
 fn has_ended(pid: u32) -> bool {

@@ -1,14 +1,12 @@
 //! Stores a source's windows in a sink, one after the other, until the source ends, an error
 //! occurs, or a signal arrives.
 
-use std::process::ExitCode;
-
 use super::source::{Sink, Source, Stored};
 use super::summary::Summary;
 use super::windows::{self, SourceState};
 use crate::arguments::{Format, ImportOptions};
 use crate::commands::signals::StopSignals;
-use crate::failure::{CommandError, Outcome};
+use crate::failure::{CommandError, Outcome, success_if};
 
 /// Imports a source, and prints the totals. The exit status is 1 if an entry was refused.
 pub(super) async fn run<S: Source>(
@@ -49,11 +47,7 @@ pub(super) async fn run<S: Source>(
     }
 
     summary.print()?;
-    if summary.is_complete() {
-        Ok(ExitCode::SUCCESS)
-    } else {
-        Ok(ExitCode::FAILURE)
-    }
+    Ok(success_if(summary.is_complete()))
 }
 
 /// The outcome of storing a window.

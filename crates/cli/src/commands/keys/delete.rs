@@ -1,7 +1,5 @@
 //! `cirrus delete`: removes a key.
 
-use std::process::ExitCode;
-
 use cirrus_client::raw::previous_value;
 use cirrus_client::v1::{DeleteRequest, GetResponse, WriteCondition, write_condition};
 use cirrus_proto::json_object;
@@ -9,7 +7,7 @@ use cirrus_proto::json_object;
 use super::get::{answer_object, print_previous};
 use super::put::condition_failed;
 use crate::arguments::{DeleteArgs, Format, Global};
-use crate::failure::Outcome;
+use crate::failure::{Outcome, success_if};
 use crate::output::{self, argument_bytes};
 
 /// Runs the command. Without a condition, deleting a missing key succeeds.
@@ -46,9 +44,5 @@ pub(crate) async fn run(global: &Global, arguments: DeleteArgs) -> Outcome {
         }
         Format::Table => output::line("no value to delete")?,
     }
-    Ok(if refused {
-        ExitCode::FAILURE
-    } else {
-        ExitCode::SUCCESS
-    })
+    Ok(success_if(!refused))
 }

@@ -1,6 +1,5 @@
 //! `cirrus delete` for a prefix or a range.
 
-use std::process::ExitCode;
 use std::time::Duration;
 
 use cirrus_client::DeleteRange;
@@ -45,20 +44,14 @@ pub(super) async fn run(global: &Global, arguments: DeleteArgs) -> Outcome {
     let deletion = global.client().await?.raw().delete_range(request);
     let deleted = run_steps(deletion, global.output).await?;
 
-    match global.output {
-        Format::Table => output::line(format!("deleted {}", counted(deleted, "key")))?,
-        Format::Json => output::json(&json!({ "deleted": deleted }))?,
-    }
-    Ok(ExitCode::SUCCESS)
+    let text = format!("deleted {}", counted(deleted, "key"));
+    output::conclude(global.output, &text, &json!({ "deleted": deleted }))
 }
 
 async fn dry_run(global: &Global, range: ScanRequest) -> Outcome {
     let count = global.client().await?.raw().count(range).await?;
-    match global.output {
-        Format::Table => output::line(format!("would delete {}", counted(count, "key")))?,
-        Format::Json => output::json(&json!({ "would_delete": count }))?,
-    }
-    Ok(ExitCode::SUCCESS)
+    let text = format!("would delete {}", counted(count, "key"));
+    output::conclude(global.output, &text, &json!({ "would_delete": count }))
 }
 
 /// Runs all steps, shows the progress, and returns the number of deleted keys.

@@ -1,14 +1,12 @@
 //! `cirrus expire` and `cirrus persist`: change a key's TTL.
 
-use std::process::ExitCode;
-
 use cirrus_client::v1::expire_request::Expiry;
 use cirrus_client::v1::{ExpireRequest, WriteCondition, write_condition};
 use cirrus_proto::json_object;
 
 use super::put::condition_failed;
 use crate::arguments::{ExpiryArgs, Format, Global};
-use crate::failure::Outcome;
+use crate::failure::{Outcome, success_if};
 use crate::output::{self, argument_bytes};
 
 pub(crate) async fn expire(global: &Global, arguments: ExpiryArgs, ttl_ms: u64) -> Outcome {
@@ -36,9 +34,5 @@ async fn set_expiry(global: &Global, arguments: ExpiryArgs, expiry: Expiry) -> O
         Format::Table if answer.applied => output::line(format!("version {}", answer.version))?,
         Format::Table => return Err(condition_failed(answer.version)),
     }
-    Ok(if answer.applied {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    Ok(success_if(answer.applied))
 }

@@ -2,7 +2,6 @@
 
 use std::ffi::OsString;
 use std::io;
-use std::process::ExitCode;
 
 use bytes::Bytes;
 use cirrus_client::ClientError;
@@ -12,7 +11,7 @@ use cirrus_proto::json_object;
 use serde_json::Value;
 
 use crate::arguments::{Format, GetArgs, Global};
-use crate::failure::{Outcome, exit_code_of_list};
+use crate::failure::{Outcome, success_if};
 use crate::output::{self, argument_bytes, shell_cell};
 
 /// Runs the command. The exit status is 1 if the key has no value.
@@ -28,11 +27,7 @@ pub(crate) async fn run(global: &Global, arguments: GetArgs) -> Outcome {
         Format::Table => {}
         Format::Json => output::json(&answer_object(&key, &answer))?,
     }
-    if answer.found {
-        Ok(ExitCode::SUCCESS)
-    } else {
-        Ok(ExitCode::FAILURE)
-    }
+    Ok(success_if(answer.found))
 }
 
 /// Runs `cirrus get-many`. The table leaves out the keys without a value.
@@ -55,7 +50,7 @@ pub(crate) async fn many(global: &Global, keys: Vec<OsString>) -> Outcome {
             output::print_table(&table)?;
         }
     }
-    Ok(exit_code_of_list(answers.iter().all(|answer| answer.found)))
+    Ok(success_if(answers.iter().all(|answer| answer.found)))
 }
 
 /// Prints the value that a write has replaced or removed, if there was one.

@@ -1,11 +1,9 @@
 //! `cirrus incr`: adds to the number stored under a key.
 
-use std::process::ExitCode;
-
 use cirrus_client::v1::IncrementRequest;
 use cirrus_proto::json_object;
 
-use crate::arguments::{Format, Global, IncrementArgs};
+use crate::arguments::{Global, IncrementArgs};
 use crate::failure::Outcome;
 use crate::output::{self, argument_bytes};
 
@@ -17,9 +15,9 @@ pub(crate) async fn run(global: &Global, arguments: IncrementArgs) -> Outcome {
         request_id: None,
     };
     let answer = global.client().await?.raw().send(request).await?;
-    match global.output {
-        Format::Table => output::line(answer.value.to_string())?,
-        Format::Json => output::json(&json_object!(answer { value, version }))?,
-    }
-    Ok(ExitCode::SUCCESS)
+    output::conclude(
+        global.output,
+        &answer.value.to_string(),
+        &json_object!(answer { value, version }),
+    )
 }

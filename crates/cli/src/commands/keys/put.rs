@@ -4,7 +4,6 @@ use std::ffi::OsStr;
 use std::io::Read as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
-use std::process::ExitCode;
 
 use bytes::Bytes;
 use cirrus_client::raw::previous_value;
@@ -14,7 +13,7 @@ use cirrus_proto::json_object;
 
 use super::get::{answer_object, print_previous};
 use crate::arguments::{Format, Global, PutArgs};
-use crate::failure::{CommandError, Outcome};
+use crate::failure::{CommandError, Outcome, success_if};
 use crate::output::{self, argument_bytes};
 
 pub(crate) async fn run(global: &Global, arguments: PutArgs) -> Outcome {
@@ -49,11 +48,7 @@ pub(crate) async fn run(global: &Global, arguments: PutArgs) -> Outcome {
         Format::Table if arguments.return_previous => print_previous(&previous)?,
         Format::Table => output::line(format!("version {}", answer.version))?,
     }
-    Ok(if answer.applied {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    Ok(success_if(answer.applied))
 }
 
 /// Creates the error for a write whose condition did not hold.

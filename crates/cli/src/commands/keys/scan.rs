@@ -46,11 +46,11 @@ pub(crate) async fn run(global: &Global, arguments: ScanArgs) -> Outcome {
 pub(crate) async fn count(global: &Global, range: RangeArgs) -> Outcome {
     let client = global.client().await?;
     let count = client.raw().count(scan_request(range)).await?;
-    match global.output {
-        Format::Table => output::line(count.to_string())?,
-        Format::Json => output::json(&json!({ "count": count }))?,
-    }
-    Ok(ExitCode::SUCCESS)
+    output::conclude(
+        global.output,
+        &count.to_string(),
+        &json!({ "count": count }),
+    )
 }
 
 /// An empty bound or prefix restricts nothing.

@@ -37,18 +37,16 @@ pub(crate) async fn delete(global: &Global, user: OsString, is_confirmed: bool) 
     }
 
     let deleted = global.client().await?.delete_user(user).await?;
-    match global.output {
-        Format::Table => output::line(format!(
-            "deleted {}, {} and {}",
-            counted(deleted.keys, "key"),
-            counted(deleted.databases, "database"),
-            counted(deleted.timers, "timer")
-        ))?,
-        Format::Json => output::json(&json_object!(deleted {
-            keys,
-            databases,
-            timers
-        }))?,
-    }
-    Ok(ExitCode::SUCCESS)
+    let text = format!(
+        "deleted {}, {} and {}",
+        counted(deleted.keys, "key"),
+        counted(deleted.databases, "database"),
+        counted(deleted.timers, "timer")
+    );
+    let object = json_object!(deleted {
+        keys,
+        databases,
+        timers
+    });
+    output::conclude(global.output, &text, &object)
 }

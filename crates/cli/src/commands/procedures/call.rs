@@ -17,7 +17,7 @@ use serde_json::{Map, Value, json};
 
 use super::timers;
 use crate::arguments::{CallArguments, Format, Global};
-use crate::failure::{CommandError, Outcome};
+use crate::failure::{CommandError, Outcome, success_if};
 use crate::json_arguments;
 use crate::output::{self, argument_bytes, cell};
 
@@ -51,10 +51,7 @@ pub(super) async fn run(global: &Global, arguments: CallArguments) -> Outcome {
     if global.output == Format::Json {
         output::json(&object(&answer, wants_steps))?;
         // The JSON object already contains the failure.
-        return Ok(match dry_run_failure {
-            Some(_) => ExitCode::FAILURE,
-            None => ExitCode::SUCCESS,
-        });
+        return Ok(success_if(dry_run_failure.is_none()));
     }
 
     if dry_run_failure.is_none() {

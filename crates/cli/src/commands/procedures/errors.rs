@@ -8,7 +8,7 @@ use cirrus_proto::{json_object, time};
 use serde_json::Value;
 
 use crate::arguments::{Format, Global};
-use crate::failure::{Outcome, exit_code_of_list};
+use crate::failure::{Outcome, success_if};
 use crate::output::{self, cell, on_one_line};
 
 /// Lists the groups. The exit status is 1 if a node does not answer.
@@ -30,7 +30,7 @@ pub(super) async fn list(global: &Global, library: Option<String>) -> Outcome {
         }
         Format::Table => print_all(&answer)?,
     }
-    Ok(exit_code_of_list(answer.unreachable_node_ids.is_empty()))
+    Ok(success_if(answer.unreachable_node_ids.is_empty()))
 }
 
 fn print_all(answer: &ListCallErrorsResponse) -> io::Result<()> {

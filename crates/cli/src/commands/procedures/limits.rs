@@ -1,12 +1,10 @@
 //! `cirrus proc limit`: shows or changes the limits on a library's calls.
 
-use std::process::ExitCode;
-
 use cirrus_client::v1::{LibraryLimits, SetLibraryLimitsRequest};
 use cirrus_proto::counted;
 use cirrus_proto::json::ToJson;
 
-use crate::arguments::{Author, Format, Global};
+use crate::arguments::{Author, Global};
 use crate::failure::Outcome;
 use crate::output;
 
@@ -36,11 +34,8 @@ pub(super) async fn run(
         };
         client.admin().set_library_limits(request).await?
     };
-    match global.output {
-        Format::Json => output::json(&limits.to_json())?,
-        Format::Table => output::line(format!("{name}: {}", sentence(&limits)))?,
-    }
-    Ok(ExitCode::SUCCESS)
+    let text = format!("{name}: {}", sentence(&limits));
+    output::conclude(global.output, &text, &limits.to_json())
 }
 
 /// Describes the limits in words. A limit of 0 is none.

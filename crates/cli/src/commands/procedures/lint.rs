@@ -1,7 +1,6 @@
 //! `cirrus proc lint`, which needs no server.
 
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 
 use cirrus_lua::{LibrarySource, inspect};
 use cirrus_lua_lint::Warning;
@@ -11,7 +10,7 @@ use cirrus_proto::{Failure, Reason};
 use serde_json::{Value, json};
 
 use crate::arguments::Format;
-use crate::failure::{CommandError, Outcome};
+use crate::failure::{CommandError, Outcome, success_if};
 use crate::library_directory::{LibraryDirectory, is_test};
 use crate::output;
 
@@ -74,11 +73,7 @@ pub(super) fn run(format: Format, paths: &[PathBuf]) -> Outcome {
     }
 
     let is_clean = linted.iter().all(|file| file.warnings.is_empty());
-    Ok(if is_clean {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    Ok(success_if(is_clean))
 }
 
 fn file_object(file: &LintedFile) -> Value {

@@ -9,7 +9,7 @@ use futures::StreamExt as _;
 use serde_json::{Value, json};
 
 use crate::arguments::{Format, Global, LogsArgs};
-use crate::failure::{Outcome, exit_code_of_list};
+use crate::failure::{Outcome, success_if};
 use crate::output;
 
 /// Prints the lines. The exit status is 1 if those of a node are missing.
@@ -34,7 +34,7 @@ pub(super) async fn run(global: &Global, arguments: LogsArgs) -> Outcome {
             Format::Table => print(event, &mut silent_nodes)?,
         }
     }
-    Ok(exit_code_of_list(is_complete))
+    Ok(success_if(is_complete))
 }
 
 fn reports_outage(event: &LogEvent) -> bool {

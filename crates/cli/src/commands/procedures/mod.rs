@@ -28,7 +28,7 @@ use cirrus_proto::json_object;
 use serde_json::{Value, json};
 
 use crate::arguments::{Format, Global, LibraryName, PinnedLibrary, ProcedureCommand};
-use crate::failure::{CommandError, Outcome};
+use crate::failure::{CommandError, Outcome, success_if};
 use crate::output;
 use lint::NamedSource;
 
@@ -265,11 +265,7 @@ async fn delete(global: &Global, library: LibraryName) -> Outcome {
             return Err(CommandError::from(ClientError::from(failure)).into_answer());
         }
     }
-    Ok(if deleted {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    Ok(success_if(deleted))
 }
 
 pub(super) fn object(library: &Library) -> Value {

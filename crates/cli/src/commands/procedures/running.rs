@@ -7,7 +7,7 @@ use comfy_table::Table;
 use serde_json::{Map, Value, json};
 
 use crate::arguments::{Format, Global};
-use crate::failure::{Outcome, exit_code_of_list};
+use crate::failure::{Outcome, success_if};
 use crate::output::{self, cell, insert_bytes};
 
 /// Lists the running calls. The exit status is 1 if a node does not answer.
@@ -35,7 +35,7 @@ pub(super) async fn list(global: &Global) -> Outcome {
             }
         }
     }
-    Ok(exit_code_of_list(is_complete))
+    Ok(success_if(is_complete))
 }
 
 fn calls_table(calls: Vec<RunningCall>) -> Table {

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::call::{failure_object, typed};
 use crate::arguments::{Format, Global, ScheduleArguments};
-use crate::failure::{CommandError, Outcome, exit_code_of_list};
+use crate::failure::{CommandError, Outcome, success_if};
 use crate::output::{self, argument_bytes, cell};
 
 pub(super) async fn create(global: &Global, arguments: ScheduleArguments) -> Outcome {
@@ -107,7 +107,7 @@ pub(super) async fn list(global: &Global) -> Outcome {
             }
         }
     }
-    Ok(exit_code_of_list(is_complete))
+    Ok(success_if(is_complete))
 }
 
 /// Deletes a schedule. The exit status is 1 if it did not exist.
@@ -128,11 +128,7 @@ pub(super) async fn delete(global: &Global, name: String) -> Outcome {
         }
         Format::Table => output::line(ended_line(&name, answer.progress.as_ref()))?,
     }
-    Ok(if answer.deleted {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    Ok(success_if(answer.deleted))
 }
 
 fn ended_line(name: &str, progress: Option<&ScheduleProgress>) -> String {

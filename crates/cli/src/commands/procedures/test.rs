@@ -2,10 +2,9 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 
 use crate::arguments::{Format, Global, TestArguments};
-use crate::failure::{CommandError, Outcome};
+use crate::failure::{CommandError, Outcome, success_if};
 use crate::library_directory::LibraryDirectory;
 use crate::library_tests::{self, Progress, TestOptions};
 use crate::output::{self, at};
@@ -37,11 +36,7 @@ pub(super) fn run(global: &Global, arguments: &TestArguments) -> Outcome {
         Format::Table => output::line(run.summary(options.coloured))?,
         Format::Json => output::json(&run.object())?,
     }
-    Ok(if run.failed() == 0 {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    Ok(success_if(run.failed() == 0))
 }
 
 /// Returns the test files that the paths name, without duplicates.

@@ -44,14 +44,12 @@ pub(super) async fn cancel(global: &Global, job_id: Option<String>) -> Outcome {
         )));
     }
 
-    match global.output {
-        Format::Json => output::json(&json!({ "cancelled": job_id, "changed_at_most": changed }))?,
-        Format::Table => output::line(format!(
-            "cancelled {}, which has changed at most {changed}",
-            on_one_line(&job_id)
-        ))?,
-    }
-    Ok(ExitCode::SUCCESS)
+    let text = format!(
+        "cancelled {}, which has changed at most {changed}",
+        on_one_line(&job_id)
+    );
+    let object = json!({ "cancelled": job_id, "changed_at_most": changed });
+    output::conclude(global.output, &text, &object)
 }
 
 fn action_name(action: TimerAction) -> &'static str {

@@ -188,11 +188,8 @@ fn missing_part(libraries: &[Library], procedure: &str) -> Option<String> {
 }
 
 fn print_outcome(format: Format, verb: &str, name: &str) -> Outcome {
-    match format {
-        Format::Json => output::json(&json!({ verb: name }))?,
-        Format::Table => output::line(format!("{verb} {}", on_one_line(name)))?,
-    }
-    Ok(ExitCode::SUCCESS)
+    let text = format!("{verb} {}", on_one_line(name));
+    output::conclude(format, &text, &json!({ verb: name }))
 }
 
 fn row(pause: &TimerPause) -> [String; 6] {

@@ -218,11 +218,8 @@ async fn change(
         TimerAction::Drop => "dropped",
         _ => "retried",
     };
-    match global.output {
-        Format::Json => output::json(&json!({ verb: changed }))?,
-        Format::Table => output::line(format!("{verb} {changed}"))?,
-    }
-    Ok(ExitCode::SUCCESS)
+    let text = format!("{verb} {changed}");
+    output::conclude(global.output, &text, &json!({ verb: changed }))
 }
 
 /// Whether this is the id of a message. A timer has no receiver.

@@ -12,7 +12,7 @@ use similar::TextDiff;
 
 use super::{limits, object, required_versions};
 use crate::arguments::{Author, Format, Global, LibraryName};
-use crate::failure::Outcome;
+use crate::failure::{Outcome, success_if};
 use crate::output;
 
 /// The table shows only the beginning of each source's hash.
@@ -118,14 +118,11 @@ pub(super) async fn rollback(global: &Global, name: String, author: Author) -> O
         .await?;
     let activation = answer.activation.unwrap_or_default();
     let undone = answer.undone.unwrap_or_default();
-    match global.output {
-        Format::Json => output::json(&json!({
-            "activation": activation.to_json(),
-            "undone": undone.to_json(),
-        }))?,
-        Format::Table => output::line(now_runs(&name, &activation))?,
-    }
-    Ok(ExitCode::SUCCESS)
+    let object = json!({
+        "activation": activation.to_json(),
+        "undone": undone.to_json(),
+    });
+    output::conclude(global.output, &now_runs(&name, &activation), &object)
 }
 
 fn now_runs(name: &str, activation: &LibraryActivation) -> String {
@@ -175,9 +172,5 @@ pub(super) async fn diff(
         Format::Json => output::json(&json!({ "from": from, "to": to, "diff": text }))?,
         Format::Table => output::bytes(text.as_bytes(), false)?,
     }
-    Ok(if old == new {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    Ok(success_if(old == new))
 }

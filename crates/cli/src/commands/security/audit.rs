@@ -1,7 +1,6 @@
 //! `cirrus audit follow`: merges the decisions of all nodes. Each node keeps only its own.
 
 use std::collections::BTreeSet;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use cirrus_client::v1::{AuditEvent, FollowAuditRequest, NodeStatus};
@@ -13,7 +12,7 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 
 use crate::arguments::{Format, Global};
-use crate::failure::{CommandError, Outcome};
+use crate::failure::{CommandError, Outcome, success_if};
 use crate::moments::now_ms;
 use crate::output::{self, on_one_line, time_with_ms};
 
@@ -57,11 +56,7 @@ pub(super) async fn follow(
 
     let printing = print_merged(receiver, &nodes, global.output);
     let (completeness, ()) = futures::try_join!(try_join_all(followers), printing)?;
-    Ok(if completeness.contains(&false) {
-        ExitCode::FAILURE
-    } else {
-        ExitCode::SUCCESS
-    })
+    Ok(success_if(!completeness.contains(&false)))
 }
 
 /// Prints the nodes' events. Holds them back until all nodes have sent their past ones, so that

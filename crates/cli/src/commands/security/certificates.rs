@@ -13,9 +13,8 @@ use cirrus_proto::json_object;
 use cirrus_tls::{Files, Holder, NewKey, Tls};
 use serde_json::{Value, json};
 
-use super::{conclude, conclude_with_verdict};
 use crate::arguments::{CertCommand, Format, Global};
-use crate::failure::{CommandError, Outcome};
+use crate::failure::{CommandError, Outcome, success_if};
 use crate::first_certificates::{self, ACCOUNT_LIFETIME_MS, ADMIN_DIRECTORY};
 use crate::output::{self, on_one_line, time};
 
@@ -60,7 +59,7 @@ pub(super) async fn run(global: &Global, command: CertCommand) -> Outcome {
             let admin = directory.join(ADMIN_DIRECTORY);
             if if_missing && Files::at(&admin).has_certificate() {
                 let text = format!("{} has its certificates already.", directory.display());
-                return conclude(global, &text, &json!({ "admin": admin }));
+                return output::conclude(global.output, &text, &json!({ "admin": admin }));
             }
             init(global, &directory, nodes)
         }
@@ -77,7 +76,7 @@ pub(super) async fn run(global: &Global, command: CertCommand) -> Outcome {
                 time(expires_at_ms)
             );
             let object = json!({ "directory": directory, "expires_at_ms": expires_at_ms });
-            conclude(global, &text, &object)
+            output::conclude(global.output, &text, &object)
         }
         CertCommand::Status => {
             let client = global.client().await?;
@@ -109,7 +108,7 @@ fn init(global: &Global, directory: &Path, nodes: u64) -> Outcome {
         .map(|node_id| node_directory(&absolute, node_id))
         .collect();
     let object = json!({ "cluster_id": cluster_id, "admin": admin, "nodes": node_directories });
-    conclude(global, &text, &object)
+    output::conclude(global.output, &text, &object)
 }
 
 async fn rotate(global: &Global, request: RotateAuthorityRequest) -> Outcome {
@@ -199,7 +198,8 @@ fn print_status(global: &Global, status: &GetSecurityStatusResponse) -> Outcome 
     });
 
     let is_good = status.nodes.iter().all(|node| node.problem.is_empty());
-    conclude_with_verdict(global, &text, &object, is_good)
+    output::conclude(global.output, &text, &object)?;
+    Ok(success_if(is_good))
 }
 
 fn authority_summary(status: &GetSecurityStatusResponse) -> String {
@@ -264,5 +264,5 @@ pub(super) async fn invite(global: &Global, node_id: u64, ttl_ms: u64) -> Outcom
         invitation,
         expires_at_ms
     });
-    conclude(global, &invited.invitation, &object)
+    output::conclude(global.output, &invited.invitation, &object)
 }

@@ -10,10 +10,9 @@ use cirrus_proto::json::array;
 use cirrus_proto::{counted, json_object};
 use serde_json::Value;
 
-use super::conclude_with_verdict;
 use crate::arguments::{Global, KeyCommand};
 use crate::confirmation::confirm;
-use crate::failure::{CommandError, Outcome};
+use crate::failure::{CommandError, Outcome, success_if};
 use crate::output::{self, argument_bytes, cell, on_one_line, time};
 
 const COPY_AGAIN: &str = "\n\n\
@@ -121,7 +120,8 @@ fn print_status(
     let is_good = all_are_current && status.abandoned_keys.is_empty();
 
     let text = status_text(status, advice);
-    conclude_with_verdict(global, &text, &status_object(status), is_good)
+    output::conclude(global.output, &text, &status_object(status))?;
+    Ok(success_if(is_good))
 }
 
 fn status_text(status: &GetSecurityStatusResponse, advice: Option<&str>) -> String {
@@ -180,7 +180,8 @@ pub(super) async fn erase(global: &Global, users: Vec<OsString>, is_confirmed: b
     let text = erasure_text(&names, &erased, &backups);
     let object = erasure_object(&erased, &backups);
     let is_complete = erased.pending_nodes.is_empty() && erased.abandoned_keys.is_empty();
-    conclude_with_verdict(global, &text, &object, is_complete)
+    output::conclude(global.output, &text, &object)?;
+    Ok(success_if(is_complete))
 }
 
 fn erasure_text(names: &str, erased: &EraseUsersResponse, backups: &[Backup]) -> String {

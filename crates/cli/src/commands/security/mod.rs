@@ -7,13 +7,11 @@ mod quotas;
 mod roles;
 mod tokens;
 
-use std::process::ExitCode;
-
 use cirrus_client::v1::ChangeAccessRequest;
 use cirrus_client::v1::change_access_request::Change;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::arguments::{AuditCommand, Format, Global, NodeCommand, SecurityCommand};
+use crate::arguments::{AuditCommand, Global, NodeCommand, SecurityCommand};
 use crate::failure::Outcome;
 use crate::output;
 
@@ -39,25 +37,6 @@ pub(crate) async fn run(global: &Global, command: SecurityCommand) -> Outcome {
     }
 }
 
-/// Prints the text or the object, as the output format asks, and succeeds.
-fn conclude(global: &Global, text: &str, object: &Value) -> Outcome {
-    match global.output {
-        Format::Table => output::line(text)?,
-        Format::Json => output::json(object)?,
-    }
-    Ok(ExitCode::SUCCESS)
-}
-
-/// Like [`conclude`], but the exit status is 1 unless `is_good`.
-fn conclude_with_verdict(global: &Global, text: &str, object: &Value, is_good: bool) -> Outcome {
-    conclude(global, text, object)?;
-    Ok(if is_good {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
-}
-
 /// Makes a change, and prints `confirmation` once it is in force.
 async fn change(global: &Global, change: Change, confirmation: &str) -> Outcome {
     let concerns_rights = !matches!(change, Change::SetQuota(_));
@@ -71,5 +50,5 @@ async fn change(global: &Global, change: Change, confirmation: &str) -> Outcome 
     if concerns_rights && !enforced {
         text += " No rights are checked until an account has the role admin.";
     }
-    conclude(global, &text, &json!({ "enforced": enforced }))
+    output::conclude(global.output, &text, &json!({ "enforced": enforced }))
 }

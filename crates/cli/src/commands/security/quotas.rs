@@ -8,9 +8,9 @@ use cirrus_proto::json::ToJson;
 use cirrus_proto::json_object;
 use serde_json::json;
 
-use super::{change, conclude, conclude_with_verdict};
+use super::change;
 use crate::arguments::{Global, QuotaCommand};
-use crate::failure::Outcome;
+use crate::failure::{Outcome, success_if};
 use crate::output::{self, argument_bytes, cell};
 
 fn size(bytes: u64) -> String {
@@ -70,7 +70,7 @@ async fn list_quotas(global: &Global) -> Outcome {
     let mut table = output::table(["USER", "STORED", "REQUESTS/S", "CPU %"]);
     table.add_rows(quotas.iter().map(quota_row));
     let object = json!({ "quotas": quotas.to_json() });
-    conclude(global, &output::table_text(&table), &object)
+    output::conclude(global.output, &output::table_text(&table), &object)
 }
 
 fn quota_row(quota: &Quota) -> [String; 4] {
@@ -113,7 +113,8 @@ pub(super) async fn usage(global: &Global, user: Option<OsString>) -> Outcome {
         unreachable_node_ids
     });
     let is_complete = answer.unreachable_node_ids.is_empty();
-    conclude_with_verdict(global, &text, &object, is_complete)
+    output::conclude(global.output, &text, &object)?;
+    Ok(success_if(is_complete))
 }
 
 fn usage_row(usage: &Usage) -> [String; 5] {

@@ -6,7 +6,7 @@ use cirrus_client::v1::change_access_request::Change;
 use cirrus_client::v1::{GetAccessRequest, LibraryRoles, Role, SetAccount};
 use cirrus_proto::json_object;
 
-use super::{change, conclude};
+use super::change;
 use crate::arguments::{AccountCommand, Global, RoleCommand};
 use crate::failure::{CommandError, Outcome};
 use crate::output;
@@ -61,7 +61,7 @@ async fn list_roles(global: &Global) -> Outcome {
         text += &output::table_text(&library_table);
     }
     let object = json_object!(access { roles, libraries });
-    conclude(global, &text, &object)
+    output::conclude(global.output, &text, &object)
 }
 
 fn read_password() -> Result<String, CommandError> {
@@ -142,5 +142,5 @@ async fn list_accounts(global: &Global) -> Outcome {
     }
 
     let object = json_object!(access { accounts, enforced });
-    conclude(global, &output::table_text(&table), &object)
+    output::conclude(global.output, &output::table_text(&table), &object)
 }

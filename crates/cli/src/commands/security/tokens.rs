@@ -9,9 +9,9 @@ use cirrus_client::v1::{CreateTokenRequest, SqlDatabase, TestAccessRequest, Test
 use cirrus_proto::json_object;
 use serde_json::Value;
 
-use super::{change, conclude, conclude_with_verdict};
+use super::change;
 use crate::arguments::{AuthCommand, Global, TokenArgs, TokenCommand};
-use crate::failure::{CommandError, Outcome};
+use crate::failure::{CommandError, Outcome, success_if};
 use crate::output::{self, argument_bytes, on_one_line, time};
 
 /// An argument of up to this length is taken as an account's name, and a longer one as a token.
@@ -41,7 +41,7 @@ async fn create(global: &Global, arguments: TokenArgs) -> Outcome {
         id: format!("{:016x}", created.id),
         expires_at_ms
     });
-    conclude(global, &created.token, &object)
+    output::conclude(global.output, &created.token, &object)
 }
 
 async fn revoke(global: &Global, token_or_id: String) -> Outcome {
@@ -133,7 +133,7 @@ async fn whoami(global: &Global) -> Outcome {
     let identity = global.client().await?.admin().test_access(request).await?;
 
     let text = identity_text(&identity);
-    conclude(global, &text, &identity_object(&identity))
+    output::conclude(global.output, &text, &identity_object(&identity))
 }
 
 /// Returns the id of the caller's token, if it has one.
@@ -214,5 +214,6 @@ async fn test(global: &Global, who: String, words: Vec<OsString>) -> Outcome {
         caller,
         rule
     });
-    conclude_with_verdict(global, &text, &object, answer.allowed)
+    output::conclude(global.output, &text, &object)?;
+    Ok(success_if(answer.allowed))
 }

@@ -165,11 +165,8 @@ pub(super) async fn remove(global: &Global, database: SqlDatabase) -> Outcome {
         .in_dbfile(database.dbfile)
         .remove()
         .await?;
-    match global.output {
-        Format::Json => output::json(&json!({ "removed": true }))?,
-        Format::Table => output::line(format!("removed {name}"))?,
-    }
-    Ok(ExitCode::SUCCESS)
+    let text = format!("removed {name}");
+    output::conclude(global.output, &text, &json!({ "removed": true }))
 }
 
 pub(super) async fn export(
@@ -248,9 +245,10 @@ pub(super) async fn import(
         .admin()
         .import_migrated_database(database, file, last_migration)
         .await?;
-    match global.output {
-        Format::Json => output::json(&json!({ "size_bytes": answer.size_bytes }))?,
-        Format::Table => output::line(format!("{} bytes stored", answer.size_bytes))?,
-    }
-    Ok(ExitCode::SUCCESS)
+    let text = format!("{} bytes stored", answer.size_bytes);
+    output::conclude(
+        global.output,
+        &text,
+        &json!({ "size_bytes": answer.size_bytes }),
+    )
 }

@@ -14,7 +14,7 @@ use indicatif::{ProgressBar, ProgressFinish};
 use serde_json::{Value, json};
 
 use crate::arguments::{Format, Global, RolloutAction, RolloutArguments};
-use crate::failure::{CommandError, Outcome};
+use crate::failure::{CommandError, Outcome, success_if};
 use crate::output;
 
 const POLL: Duration = Duration::from_millis(250);
@@ -95,11 +95,7 @@ pub(super) async fn watch(
 }
 
 pub(super) fn exit_code(rollout: &SqlRollout) -> ExitCode {
-    if rollout.state() == State::Stopped {
-        ExitCode::FAILURE
-    } else {
-        ExitCode::SUCCESS
-    }
+    success_if(rollout.state() != State::Stopped)
 }
 
 fn state_name(rollout: &SqlRollout) -> String {
@@ -174,11 +170,7 @@ pub(super) async fn dry_run(global: &Global, request: SqlTrySchemaRequest) -> Ou
         Format::Table => print_trials(&answer)?,
     }
 
-    Ok(if failed == 0 {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    Ok(success_if(failed == 0))
 }
 
 fn print_trials(answer: &SqlTrySchemaResponse) -> std::io::Result<()> {

@@ -3,7 +3,6 @@
 mod tables;
 
 use std::io;
-use std::process::ExitCode;
 
 use cirrus_client::Client;
 use cirrus_client::v1::{TopRequest, TopResponse};
@@ -11,7 +10,7 @@ use cirrus_proto::json::ToJson;
 
 use super::status::{WATCH_INTERVAL, begin_screen};
 use crate::arguments::{Format, Global, TopArguments};
-use crate::failure::{CommandError, Outcome, exit_code_of_list};
+use crate::failure::{CommandError, Outcome, success_if};
 use crate::output;
 
 /// The exit status is 1 if the answer is incomplete.
@@ -34,7 +33,7 @@ pub(crate) async fn run(global: &Global, arguments: TopArguments) -> Outcome {
 
     let top = client.admin().top(request).await?;
     print(global.output, &top)?;
-    Ok(exit_code_of_list(top.gaps.is_empty()))
+    Ok(success_if(top.gaps.is_empty()))
 }
 
 /// Goes on if no node answers.
@@ -70,9 +69,5 @@ async fn kill(global: &Global, id: &str) -> Outcome {
             output::line(format!("{id} was not killed: it is over, or is committing"))?
         }
     }
-    Ok(if killed {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    Ok(success_if(killed))
 }
