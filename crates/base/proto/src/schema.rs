@@ -10,6 +10,13 @@ impl StoredSchema {
         withdrawn.filter_map(|record| record.summary).collect()
     }
 
+    /// Returns the highest number that a version has had, even if that is withdrawn.
+    pub fn last_number(&self) -> u64 {
+        let withdrawn = self.withdrawn_versions();
+        let last_withdrawn = withdrawn.last().map_or(0, |summary| summary.version);
+        self.version.max(last_withdrawn)
+    }
+
     /// Returns the DDL with the order of columns that the databases have; `None` if that is the
     /// order in the DDL itself.
     fn reordered_ddl(&self) -> Option<String> {

@@ -12,7 +12,7 @@ use cirrus_proto::feature_level::ClusterLevel;
 use cirrus_proto::internal::v1::{StoredBackups, StoredCluster, StoredLayout};
 use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_replication::{Replication, Shard};
-use cirrus_routing::{CatalogSnapshot, ClusterView, Router};
+use cirrus_routing::{ClusterSnapshot, ClusterView, Router};
 use tokio::time::Instant;
 
 use crate::identity::IdentityFile;
@@ -102,7 +102,7 @@ impl CatalogWatcher {
 
         // The map comes first, so that it is never older than the layout.
         self.router.notice_splits(&records.layout);
-        self.cluster.advance(CatalogSnapshot {
+        self.cluster.advance(ClusterSnapshot {
             layout: Arc::new(records.layout),
             backups: records.backups,
             read_at: records.read_at,
@@ -159,6 +159,9 @@ impl Task for Watch {
 
     async fn run(&mut self) -> Result<Next, Failure> {
         let refreshed = self.watcher.refresh().await;
+        if let Some(replica) = self.watcher.replication.shard(CATALOG_SHARD) {
+            replica.reclaim_snapshots();
+        }
 
         // The new shard of a running split can appear without any change in the catalog.
         let layout = self.watcher.cluster.layout();

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use cirrus_auth::Policy;
 use cirrus_catalog::libraries::REMOVED_SOURCE;
-use cirrus_catalog::releases::{Budget, ReleaseEpoch};
-use cirrus_catalog::{Committed, Reads, access, releases, schedules, schemas};
+use cirrus_catalog::releases::Budget;
+use cirrus_catalog::{Committed, Reads, SchemaEngine, access, releases, schedules, schemas};
 use cirrus_kv::{Savepoint, ShardHead, Transaction, View};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{RollBackRelease, StoredSchema, Table, TestJob, TestRights};
@@ -39,7 +39,7 @@ pub struct Preview {
     /// What it does to roles, as single requests would.
     pub access_changes: Vec<Change>,
     /// That of the catalog on which it was checked.
-    pub(crate) epoch: ReleaseEpoch,
+    pub(crate) release_count: u64,
     /// The tests that must pass, with all that they run on.
     pub tests: Option<TestJob>,
     /// The versions that it stores.
@@ -55,6 +55,7 @@ pub(crate) struct Previewer<'a> {
     pub(crate) now_ms: u64,
     pub(crate) limits: Limits,
     pub(crate) sql_limits: SqlLimits,
+    pub(crate) schema_engine: &'a dyn SchemaEngine,
     pub(crate) cancelled: &'a AtomicBool,
 }
 
@@ -63,20 +64,24 @@ impl Previewer<'_> {
     pub(crate) fn run(&self) -> Result<Preview, Failure> {
         let mut preview = Preview {
             findings: Findings::skipping(&self.request.skipped_checks),
-            epoch: ReleaseEpoch::read(&Committed(self.catalog))?,
+            release_count: releases::count(&Committed(self.catalog))?,
             ..Preview::default()
         };
         let mut after = self.begin(&self.limits)?;
         let start = after.savepoint();
         let budget = Budget::begin(Budget::CHANGES);
-        let plan =
-            match releases::apply(&self.request.command, &mut after, &self.sql_limits, budget) {
-                Ok(plan) => plan,
-                Err(failure) => {
-                    refuse_definition(failure, &mut preview.findings)?;
-                    return Ok(preview);
-                }
-            };
+        let plan = match releases::apply(
+            &self.request.command,
+            &mut after,
+            self.schema_engine,
+            budget,
+        ) {
+            Ok(plan) => plan,
+            Err(failure) => {
+                refuse_definition(failure, &mut preview.findings)?;
+                return Ok(preview);
+            }
+        };
 
         if let Some(problem) = self.objection_to(&plan) {
             preview

@@ -209,6 +209,7 @@ impl Releases {
         let request = request.clone();
         let now_ms = self.cluster.now_ms();
         let sql_limits = *self.cluster.sql_limits();
+        let schema_engine = self.evaluators.catalog().schema_engine().clone();
         let quarantine = self.evaluators.quarantine().clone();
         let cancellation = KillOnDrop::default();
         let cancelled = cancellation.flag();
@@ -220,6 +221,7 @@ impl Releases {
                 now_ms,
                 limits,
                 sql_limits,
+                schema_engine: &*schema_engine,
                 cancelled: &cancelled,
             };
             let code = request.command.code();
@@ -325,7 +327,7 @@ impl Releases {
             .collect();
         let mut verdict = ReleaseVerdict {
             approved: report.plan.clone().filter(|_| failed_checks.is_empty()),
-            epoch: preview.epoch.0,
+            epoch: preview.release_count,
             failed_checks: Vec::from_iter(failed_checks),
             rollback_problems: report.rollback_problems.clone(),
             shadow_id: 0,

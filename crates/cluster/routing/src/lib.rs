@@ -40,4 +40,4 @@ pub use replica_reader::{REQUEST_TIMEOUT, ReplicaReader, check_cursor, read_page
 pub use request_stream::{RequestHandler, RequestReceiver};
 pub use router::{Queued, Route, Routed, Router, unexpected};
 pub use top::Top;
-pub use view::{CatalogSnapshot, ClusterInfo, ClusterView};
+pub use view::{ClusterInfo, ClusterSnapshot, ClusterView};

@@ -35,7 +35,7 @@ pub struct ClusterInfo {
 
 /// What this node has read from its replica of the catalog, all at one index.
 #[derive(Clone, Default)]
-pub struct CatalogSnapshot {
+pub struct ClusterSnapshot {
     /// Which nodes should hold and lead each shard.
     pub layout: Arc<StoredLayout>,
     /// Where backups go, and how far they have come.
@@ -60,7 +60,7 @@ pub struct ClusterView {
     info: OnceLock<ClusterInfo>,
     /// Why the node is not in a cluster yet.
     waits_for: Mutex<String>,
-    snapshot: RwLock<CatalogSnapshot>,
+    snapshot: RwLock<ClusterSnapshot>,
     /// A copy of the layout's field, which every request needs. 0 unless a restore is running.
     restore_token: AtomicU64,
 }
@@ -289,7 +289,7 @@ impl ClusterView {
     }
 
     /// Returns what this node has last read from the catalog.
-    pub fn snapshot(&self) -> CatalogSnapshot {
+    pub fn snapshot(&self) -> ClusterSnapshot {
         self.snapshot.read().clone()
     }
 
@@ -309,7 +309,7 @@ impl ClusterView {
 
     /// Puts a snapshot into force, unless it is older than the present one. A replica that is
     /// filled again passes through earlier layouts.
-    pub fn advance(&self, snapshot: CatalogSnapshot) {
+    pub fn advance(&self, snapshot: ClusterSnapshot) {
         let mut current = self.snapshot.write();
         if snapshot.read_at <= current.read_at {
             return;

@@ -13,8 +13,9 @@ use std::collections::BTreeMap;
 use cirrus_proto::Failure;
 use parking_lot::Mutex;
 
-use crate::reads::Reads;
 use crate::schemas;
+use crate::snapshot::CatalogSnapshot;
+use crate::view::not_ready;
 
 /// A version of a schema, by its dbname.
 pub type VersionsByDbname = BTreeMap<String, u64>;
@@ -22,32 +23,48 @@ pub type VersionsByDbname = BTreeMap<String, u64>;
 /// The schema versions that calls on this node may meet in databases.
 #[derive(Default)]
 pub struct KnownSchemaVersions {
-    /// Up to these, no version is a sign of a lagging catalog.
-    accepted: Mutex<VersionsByDbname>,
+    /// By dbname.
+    accepted: Mutex<BTreeMap<String, Accepted>>,
     /// The highest versions that calls have met, and the catalog did not have.
     unknown: Mutex<VersionsByDbname>,
 }
 
+/// Up to `version`, no version is a sign of lag in a snapshot that has reached `applied_next`.
+#[derive(Default)]
+struct Accepted {
+    version: u64,
+    applied_next: u64,
+}
+
 impl KnownSchemaVersions {
-    /// Whether a call may use a database with this version. If not, notes it as unknown.
-    pub(crate) fn admit(
+    /// Checks that a call with this snapshot may use a database that has a higher version than the
+    /// call's schema. That is normal during a rollout, and after a withdrawal.
+    ///
+    /// # Errors
+    /// NOT_READY if the version may come from a later release. It is then noted as unknown.
+    pub fn check(
         &self,
-        reads: &dyn Reads,
+        catalog: &CatalogSnapshot,
         dbname: &str,
         version: u64,
-    ) -> Result<bool, Failure> {
-        if self.accepted.lock().get(dbname) >= Some(&version) {
-            return Ok(true);
+    ) -> Result<(), Failure> {
+        if let Some(accepted) = self.accepted.lock().get(dbname)
+            && version <= accepted.version
+            && catalog.applied_next >= accepted.applied_next
+        {
+            return Ok(());
         }
 
-        let is_in_catalog = version <= schemas::last_number(reads, dbname)?;
-        let list = if is_in_catalog {
-            &self.accepted
-        } else {
-            &self.unknown
-        };
-        raise(&mut list.lock(), dbname, version);
-        Ok(is_in_catalog)
+        if version <= catalog.read(|reads| schemas::last_number(reads, dbname))? {
+            self.accept(dbname, version, catalog.applied_next);
+            return Ok(());
+        }
+
+        let mut unknown = self.unknown.lock();
+        let highest = unknown.entry(dbname.to_owned()).or_default();
+        *highest = version.max(*highest);
+        let problem = format!("this node's catalog lacks version {version} of {dbname}");
+        Err(not_ready(&problem))
     }
 
     /// Returns the unknown versions that calls have met since this was last called.
@@ -55,38 +72,36 @@ impl KnownSchemaVersions {
         std::mem::take(&mut self.unknown.lock())
     }
 
-    /// Accepts unknown versions. The node must have caught up with the catalog since it took them.
-    pub fn accept(&self, versions: &VersionsByDbname) {
-        let mut accepted = self.accepted.lock();
-        for (dbname, version) in versions {
-            raise(&mut accepted, dbname, *version);
-        }
+    /// Accepts a version for the snapshots that have reached `applied_next`. For an unknown one,
+    /// that must cover what the catalog's leader had after the version was taken.
+    pub fn accept(&self, dbname: &str, version: u64, applied_next: u64) {
+        let mut by_dbname = self.accepted.lock();
+        let accepted = by_dbname.entry(dbname.to_owned()).or_default();
+        accepted.version = version.max(accepted.version);
+        accepted.applied_next = applied_next.max(accepted.applied_next);
     }
-}
-
-fn raise(versions: &mut VersionsByDbname, dbname: &str, version: u64) {
-    let highest = versions.entry(dbname.to_owned()).or_default();
-    *highest = version.max(*highest);
 }
 
 #[cfg(test)]
 mod tests {
-    use cirrus_kv::MemoryShard;
-
     use super::*;
-    use crate::reads::Committed;
+    use crate::snapshot::tests::Replica;
 
     #[test]
     fn a_version_that_the_catalog_has_lost_is_only_refused_until_the_node_has_caught_up() {
-        let shard = MemoryShard::default();
+        let mut replica = Replica::default();
+        let lagging = replica.snapshot();
+        let caught_up = replica.snapshot();
         let known = KnownSchemaVersions::default();
-        let admit = |version| known.admit(&Committed(&shard.view), "desk", version);
-        assert_eq!(admit(5), Ok(false));
+        let admits =
+            |catalog: &CatalogSnapshot, version| known.check(catalog, "desk", version).is_ok();
+        assert!(!admits(&lagging, 5));
 
         let unknown = known.take_unknown();
-        assert_eq!(admit(6), Ok(false));
-        known.accept(&unknown);
-        assert_eq!(admit(5), Ok(true));
-        assert_eq!(admit(6), Ok(false));
+        assert!(!admits(&lagging, 6));
+        known.accept("desk", unknown["desk"], caught_up.applied_next);
+        assert!(admits(&caught_up, 5));
+        assert!(!admits(&caught_up, 6));
+        assert!(!admits(&lagging, 5), "a running call has not caught up");
     }
 }

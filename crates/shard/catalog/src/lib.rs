@@ -15,7 +15,7 @@
 //! | roles, secrets, erasures | `security` |
 //!
 //! `view` waits until this node's replica is new enough, and `known_versions` notices if it is not.
-//! `library_cache` and `schema_cache` keep recently read entries.
+//! Requests read one `snapshot` of it. SQL attaches through `schema_engine`.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod backups;
@@ -24,15 +24,16 @@ mod events;
 mod known_versions;
 mod layout;
 pub mod libraries;
-mod library_cache;
 pub mod library_changes;
 mod reads;
 pub mod releases;
 pub mod rollouts;
+mod runnable;
 pub mod schedules;
-mod schema_cache;
+mod schema_engine;
 pub mod schemas;
 mod security;
+mod snapshot;
 mod terms;
 pub mod timer_controls;
 mod view;
@@ -46,12 +47,14 @@ pub use events::events;
 pub use known_versions::{KnownSchemaVersions, VersionsByDbname};
 pub use layout::change_layout;
 pub use layout::layout;
-pub use library_cache::Runnable;
 pub use reads::{Committed, Reads};
 pub use rollouts::running_rollouts;
+pub use runnable::{Found, Runnable};
 pub use schedules::schedules;
-pub use schemas::{is_unchanged, offers_dbfile};
+pub use schema_engine::{CompiledSchema, SchemaEngine, WithoutSql};
+pub use schemas::offers_dbfile;
 pub use security::replace_record;
 pub use security::{Record, access, record};
+pub use snapshot::CatalogSnapshot;
 pub use terms::{Called, Terms};
-pub use view::{ANY_INDEX, CATALOG_WAIT, CatalogHandle, Found};
+pub use view::{ANY_INDEX, CATALOG_WAIT, CatalogHandle};

@@ -44,7 +44,7 @@ pub(super) fn stored(reads: &dyn Reads, dbname: &str) -> Result<StoredRollout, F
 
 /// Returns the stable version of a dbname's schema, which requests use while a newer version is
 /// being rolled out. Returns `None` if no rollout is unfinished.
-pub(super) fn stable(reads: &dyn Reads, dbname: &str) -> Result<Option<StoredSchema>, Failure> {
+pub fn stable(reads: &dyn Reads, dbname: &str) -> Result<Option<StoredSchema>, Failure> {
     let Some(bytes) = reads.get(&key(STABLE_PREFIX, dbname))? else {
         return Ok(None);
     };
@@ -69,7 +69,7 @@ pub fn running_rollouts(view: &dyn View) -> Result<Vec<(String, StoredRollout)>,
 
 /// Begins the rollout of the schema version `next`, if `options` ask for one, or if the rollout of
 /// the previous version, `before`, is unfinished. Otherwise requests use `next` at once.
-pub(super) fn begin(
+pub fn begin(
     before: &StoredSchema,
     next: &StoredSchema,
     options: Option<SqlRolloutOptions>,
@@ -109,7 +109,7 @@ pub(super) fn begin(
 /// Ends a dbname's rollout if all its versions are withdrawn. Otherwise pauses it, so that it can
 /// go on with `current_version`. That differs from `last_remaining`, the newest version that was
 /// not withdrawn, if an undo was stored after it.
-pub(super) fn follow_withdrawal(
+pub fn follow_withdrawal(
     dbname: &str,
     last_remaining: u64,
     current_version: u64,

@@ -3,27 +3,22 @@
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use arc_swap::ArcSwapOption;
 use cirrus_kv::{ShardHead, describe};
 use cirrus_proto::internal::v1::Command;
-use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::name::ProcedureName;
-use cirrus_proto::v1::{ProcedureDeclaration, Schedule, SlotRange};
-use cirrus_proto::{Failure, Principal, Reason};
-use cirrus_quarantine::Quarantine;
-use cirrus_replication::{Replication, Shard, StateView};
-use cirrus_sql::Schema;
-use cirrus_storage::ShardState;
+use cirrus_proto::v1::{ProcedureDeclaration, SlotRange};
+use cirrus_proto::{Failure, Reason};
+use cirrus_replication::{Replication, Shard};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::CATALOG_SHARD;
 use super::known_versions::KnownSchemaVersions;
-use super::library_cache::{LibraryCache, Runnable};
-use super::reads::{Committed, Reads};
-use super::releases::{ReleaseEpoch, Stamped};
-use super::schema_cache::SchemaCache;
-use super::terms::{Called, Terms};
-use super::timer_controls::TimerControls;
-use super::{CATALOG_SHARD, schedules};
+use super::reads::Reads;
+use super::runnable::Found;
+use super::schema_engine::SchemaEngine;
+use super::snapshot::{CatalogSnapshot, Decoded};
 
 /// Maximum time that a call or request waits for this node's catalog to catch up. While it waits,
 /// its shard evaluates nothing else.
@@ -42,17 +37,12 @@ pub const ANY_INDEX: u64 = 0;
 /// Access to this node's replica of the catalog, which exists once the node belongs to a cluster.
 pub struct CatalogHandle {
     membership: OnceLock<Membership>,
-    libraries: LibraryCache,
-    schemas: SchemaCache,
+    schema_engine: Arc<dyn SchemaEngine>,
+    /// The last snapshot that was taken.
+    published: ArcSwapOption<CatalogSnapshot>,
+    /// The highest `applied_next` of all snapshots. It is locked while one is taken.
+    highest_next: Mutex<u64>,
     known_versions: KnownSchemaVersions,
-    timer_controls: Mutex<Option<CachedTimerControls>>,
-}
-
-/// The pauses and jobs of timers, as they were last read.
-struct CachedTimerControls {
-    /// The index of the entry that the replica was to apply next.
-    applied_next: u64,
-    controls: Arc<TimerControls>,
 }
 
 /// What is known once the node belongs to a cluster.
@@ -62,55 +52,21 @@ struct Membership {
     first_shard_count: u32,
 }
 
-/// The library version that a call runs, according to this node's catalog.
-#[derive(Clone)]
-pub struct Found {
-    /// The library's version, with all that it requires.
-    pub runnable: Arc<Runnable>,
-    /// The epoch in which it was chosen. All else that the call uses must have the same.
-    pub epoch: ReleaseEpoch,
-    /// The library's canary, whichever version this call runs. 0: it has none.
-    pub canary_version: u64,
-    /// The library's limits, and when it was activated.
-    pub terms: Terms,
-}
-
-impl Found {
-    /// Describes the called function for the governor. Functions that the library does not export
-    /// share one name, since clients could make up any number of names.
-    pub fn called<'a>(
-        &'a self,
-        function: &'a str,
-        principal: Principal<'a>,
-        key: &'a [u8],
-    ) -> Called<'a> {
-        let source = &self.runnable.source;
-        let function = if self.runnable.exports(function) {
-            function
-        } else {
-            "other"
-        };
-        Called {
-            principal,
-            library: &source.name,
-            version: source.version,
-            function,
-            user: principal.payer(cirrus_proto::routing::routing_key(key)),
-            terms: self.terms,
-        }
-    }
-}
-
 impl CatalogHandle {
     /// Creates a handle that is empty until [`Self::set`] is called.
-    pub fn new(quarantine: Arc<Quarantine>) -> Self {
+    pub fn new(schema_engine: Arc<dyn SchemaEngine>) -> Self {
         CatalogHandle {
             membership: OnceLock::new(),
-            libraries: LibraryCache::default(),
-            schemas: SchemaCache::new(quarantine),
+            schema_engine,
+            published: ArcSwapOption::empty(),
+            highest_next: Mutex::new(0),
             known_versions: KnownSchemaVersions::default(),
-            timer_controls: Mutex::new(None),
         }
+    }
+
+    /// Returns what checks and compiles schemas on this node.
+    pub fn schema_engine(&self) -> &Arc<dyn SchemaEngine> {
+        &self.schema_engine
     }
 
     /// Connects the handle to the node's replicas. Called once the node knows its cluster.
@@ -202,9 +158,77 @@ impl CatalogHandle {
         self.replica_at_least(index, Duration::ZERO).map(drop)
     }
 
-    /// Returns the library version that runs when this procedure is called with this key. First
-    /// blocks, for at most `wait`, until this node has applied the catalog up to `index`, since no
-    /// call may use a catalog that is older than an acknowledged upload.
+    /// Returns a snapshot of this node's catalog. First blocks, for at most `wait`, until that has
+    /// applied the entry `index`, since no request may miss an acknowledged change.
+    ///
+    /// # Errors
+    /// NOT_READY if the replica lags, or is missing.
+    pub fn snapshot(&self, index: u64, wait: Duration) -> Result<Arc<CatalogSnapshot>, Failure> {
+        let replica = self.replica_at_least(index, wait)?;
+        match self.published_from(&replica, replica.applied_next()) {
+            Some(snapshot) => Ok(snapshot),
+            None => Ok(self.publish(&replica)),
+        }
+    }
+
+    /// Like [`Self::snapshot`], but requires no entry, and so never waits.
+    pub fn current(&self) -> Result<Arc<CatalogSnapshot>, Failure> {
+        self.snapshot(ANY_INDEX, Duration::ZERO)
+    }
+
+    /// Like [`Self::snapshot`], but has all that anybody may have read from the replica's state,
+    /// which is a moment ahead of the replica's index. This takes locks.
+    pub fn newest(&self, index: u64, wait: Duration) -> Result<Arc<CatalogSnapshot>, Failure> {
+        Ok(self.publish(&self.replica_at_least(index, wait)?))
+    }
+
+    /// Makes the next reader take a new snapshot. Only the simulator calls this, since its damage
+    /// does not reach earlier ones.
+    pub fn forget_snapshot(&self) {
+        self.published.store(None);
+    }
+
+    /// Returns the last snapshot, if it is from this replica, and has the entries below an index.
+    #[inline]
+    fn published_from(&self, replica: &Shard, applied_next: u64) -> Option<Arc<CatalogSnapshot>> {
+        let snapshot = self.published.load_full()?;
+        let is_same_replica = std::ptr::eq(snapshot.replica.as_ptr(), replica);
+        (is_same_replica && snapshot.applied_next >= applied_next).then_some(snapshot)
+    }
+
+    /// Takes a snapshot of the replica's state, unless there is one. Reads nothing from the disk.
+    #[cold]
+    fn publish(&self, replica: &Arc<Shard>) -> Arc<CatalogSnapshot> {
+        let mut highest_next = self.highest_next.lock();
+        loop {
+            let applied = replica.state().applied_log_id();
+            let applied_next = applied.map_or(0, |applied| applied.index + 1);
+            if let Some(snapshot) = self.published_from(replica, applied_next) {
+                return snapshot;
+            }
+
+            // If an entry is applied in between, it is unknown whether the snapshot has it.
+            let state = replica.lend_snapshot();
+            if replica.state().applied_log_id() != applied {
+                continue;
+            }
+
+            *highest_next = applied_next.max(*highest_next);
+            let snapshot = Arc::new(CatalogSnapshot {
+                replica: Arc::downgrade(replica),
+                state,
+                applied_next,
+                is_behind: applied_next < *highest_next,
+                schema_engine: self.schema_engine.clone(),
+                decoded: Decoded::default(),
+            });
+            self.published.store(Some(snapshot.clone()));
+            return snapshot;
+        }
+    }
+
+    /// Finds a procedure in a [snapshot](Self::snapshot). See [`CatalogSnapshot::runnable`].
+    #[inline]
     pub fn runnable(
         &self,
         procedure: &ProcedureName<'_>,
@@ -212,55 +236,7 @@ impl CatalogHandle {
         index: u64,
         wait: Duration,
     ) -> Result<Found, Failure> {
-        self.read_at_least(index, wait, |state, applied_next| {
-            let view = StateView(state);
-            self.libraries
-                .runnable(&Committed(&view), applied_next, procedure, key)
-        })
-    }
-
-    /// Returns the schedule with this name if its key is in `slots`, and a catalog index that
-    /// includes it. First blocks, for at most `wait`, until this node has applied the catalog up to
-    /// `index`.
-    pub fn schedule(
-        &self,
-        name: &str,
-        slots: SlotRange,
-        index: u64,
-        wait: Duration,
-    ) -> Result<(Option<Schedule>, u64), Failure> {
-        self.read_at_least(index, wait, |state, _| {
-            let schedule = schedules::find(&Committed(&StateView(state)), name)?;
-            let schedule = schedule.filter(|schedule| slots.has_key(&schedule.key));
-
-            // Read the index after the schedule, so that it covers the state from which the
-            // schedule was read.
-            let catalog_index = state.applied().log_id.map_or(0, |applied| applied.index);
-            Ok((schedule, catalog_index))
-        })
-    }
-
-    /// Returns the pauses and jobs of timers. First blocks, for at most `wait`, until this node has
-    /// applied the catalog up to `index`. They are read again only after the catalog has changed.
-    pub fn timer_controls(
-        &self,
-        index: u64,
-        wait: Duration,
-    ) -> Result<Arc<TimerControls>, Failure> {
-        self.read_at_least(index, wait, |state, applied_next| {
-            if let Some(cached) = &*self.timer_controls.lock()
-                && cached.applied_next == applied_next
-            {
-                return Ok(cached.controls.clone());
-            }
-
-            let controls = Arc::new(TimerControls::read(&Committed(&StateView(state)))?);
-            *self.timer_controls.lock() = Some(CachedTimerControls {
-                applied_next,
-                controls: controls.clone(),
-            });
-            Ok(controls)
-        })
+        self.snapshot(index, wait)?.runnable(procedure, key)
     }
 
     /// Whether the procedure is declared read-only, according to this node's current catalog.
@@ -294,102 +270,17 @@ impl CatalogHandle {
         Ok(declaration.is_some_and(holds))
     }
 
-    /// Returns the schema of a dbname, if it has one. First blocks, for at most `wait`, until this
-    /// node has applied the catalog up to `index`. If the schema is new to this node, its DDL must
-    /// run, which takes longer.
-    pub fn schema(
-        &self,
-        dbname: &str,
-        index: u64,
-        wait: Duration,
-        limits: &SqlLimits,
-    ) -> Result<Option<Arc<Schema>>, Failure> {
-        Ok(self.stamped_schema(dbname, index, wait, limits)?.value)
-    }
-
-    /// Like [`Self::schema`], for a call, which must compare the epoch with its own.
-    #[inline]
-    pub fn stamped_schema(
-        &self,
-        dbname: &str,
-        index: u64,
-        wait: Duration,
-        limits: &SqlLimits,
-    ) -> Result<Stamped<Option<Arc<Schema>>>, Failure> {
-        self.read_at_least(index, wait, |state, applied_next| {
-            self.schemas
-                .schema(&Committed(&StateView(state)), applied_next, dbname, limits)
-        })
-    }
-
-    /// Checks that a call of this epoch may use a database that has a higher version than the
-    /// call's schema. That is normal during a rollout, and after a withdrawal.
-    ///
-    /// # Errors
-    /// NOT_READY if the version may come from a later release.
-    pub fn check_database_version(
-        &self,
-        dbname: &str,
-        version: u64,
-        epoch: ReleaseEpoch,
-    ) -> Result<(), Failure> {
-        self.read(|reads| {
-            if !self.known_versions.admit(reads, dbname, version)? {
-                let problem = format!("this node's catalog lacks version {version} of {dbname}");
-                return Err(Failure::new(Reason::NotReady, problem).retry_after(RETRY_DELAY));
-            }
-            epoch.check_same(ReleaseEpoch::read(reads)?)
-        })
-    }
-
     /// Returns the record of the schema versions that calls have met.
     pub fn known_versions(&self) -> &KnownSchemaVersions {
         &self.known_versions
     }
 
-    /// Returns the current epoch, once no cache can answer with an earlier one. Blocks and fails
-    /// like [`Self::read_at_least`].
-    pub fn await_epoch(&self, index: u64, wait: Duration) -> Result<ReleaseEpoch, Failure> {
-        self.read_at_least(index, wait, |state, _| {
-            let epoch = ReleaseEpoch::read(&Committed(&StateView(state)))?;
-
-            // The caches go by the replica's index, which follows its state a moment later.
-            let applied = state.applied_log_id();
-            self.replica_at_least(applied.map_or(ANY_INDEX, |applied| applied.index), wait)?;
-            Ok(epoch)
-        })
-    }
-
-    /// Calls `read` with this node's current replica of the catalog.
+    /// Calls `read` with the [current](Self::current) snapshot. See [`CatalogSnapshot::read`].
     pub fn read<T>(
         &self,
         read: impl FnOnce(&dyn Reads) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        self.read_at_least(ANY_INDEX, Duration::ZERO, |state, _| {
-            read(&Committed(&StateView(state)))
-        })
-    }
-
-    /// Blocks, for at most `wait`, until this node has applied the catalog up to `index`. Then
-    /// calls `read` with the catalog's state, and with an index below which that has all entries.
-    ///
-    /// # Errors
-    /// Those of `read`; NOT_READY if the replica lags, or if `read` has met a damaged block that
-    /// another node can repair. Both pass by themselves, and say nothing about the request.
-    pub fn read_at_least<T>(
-        &self,
-        index: u64,
-        wait: Duration,
-        read: impl FnOnce(&ShardState, u64) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
-        let catalog = self.replica_at_least(index, wait)?;
-
-        // Read the index first, so that the state is at least as new.
-        let applied_next = catalog.applied_next();
-        match read(catalog.state(), applied_next) {
-            Err(failure) if catalog.is_repairable_damage(&failure) => Err(not_rebuilt()),
-            outcome => outcome,
-        }
+        self.current()?.read(|reads| read(reads))
     }
 
     /// Returns this node's replica of the catalog, once it has applied the entry `index`. Blocks
@@ -405,15 +296,14 @@ impl CatalogHandle {
     }
 }
 
-fn not_rebuilt() -> Failure {
-    let problem = "this node's catalog has a damaged block, and has not been rebuilt yet";
-    Failure::new(Reason::NotReady, problem).retry_after(RETRY_DELAY)
-}
-
 fn not_reached(index: u64, wait: Duration) -> Failure {
-    let problem = format!(
+    not_ready(&format!(
         "this node's catalog has not reached entry {index} in {} ms",
         wait.as_millis()
-    );
+    ))
+}
+
+/// Returns the failure for a problem of this node's catalog that passes by itself.
+pub(crate) fn not_ready(problem: &str) -> Failure {
     Failure::new(Reason::NotReady, problem).retry_after(RETRY_DELAY)
 }

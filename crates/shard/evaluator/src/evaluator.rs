@@ -576,7 +576,7 @@ impl ShardEvaluator {
         let definition = request.encode_to_vec();
         let suspect = Suspect::definition(&definition);
         self.quarantine.run(&suspect, || {
-            schemas::put(request, transaction, self.sql.limits())
+            self.catalog.schema_engine().put(request, transaction)
         })?
     }
 
@@ -589,7 +589,7 @@ impl ShardEvaluator {
         let definition = change.code();
         let suspect = Suspect::definition(&definition);
         self.quarantine.run(&suspect, || {
-            catalog::releases::commit(change, transaction, self.sql.limits())
+            catalog::releases::commit(change, transaction, &**self.catalog.schema_engine())
         })?
     }
 
@@ -602,7 +602,7 @@ impl ShardEvaluator {
         let definition = request.encode_to_vec();
         let suspect = Suspect::definition(&definition);
         self.quarantine.run(&suspect, || {
-            schemas::withdraw(request, transaction, self.sql.limits())
+            self.catalog.schema_engine().withdraw(request, transaction)
         })?
     }
 }

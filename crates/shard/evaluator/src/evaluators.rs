@@ -177,8 +177,7 @@ impl Evaluators {
     /// # Errors
     /// NOT_READY before the node has the catalog; INTERNAL if the stored data is unreadable.
     pub fn timer_controls(&self) -> Result<Arc<TimerControls>, Failure> {
-        let catalog = &self.context.catalog;
-        catalog.timer_controls(ANY_INDEX, Duration::ZERO)
+        self.context.catalog.current()?.timer_controls()
     }
 
     /// Returns the rights and keys that are in force.
@@ -431,8 +430,8 @@ impl Evaluators {
         // The digest depends neither on the databases' order, nor on how many share a dbname.
         let dbnames: BTreeSet<_> = databases.iter().map(|database| &database.dbname).collect();
         for dbname in dbnames {
-            let catalog = &self.context.catalog;
-            let schema = catalog.schema(dbname, ANY_INDEX, Duration::ZERO, &self.settings.sql);
+            let catalog = self.context.catalog.current();
+            let schema = catalog.and_then(|catalog| databases::schema_of(&catalog, dbname));
             let version = match schema {
                 Ok(Some(schema)) => Some(schema.version()),
                 Ok(None) | Err(_) => None,
@@ -486,9 +485,9 @@ impl Evaluators {
         &self,
         dbname: &str,
         now_ms: u64,
-    ) -> Result<schemas::SchemaChange, Failure> {
+    ) -> Result<databases::SchemaChange, Failure> {
         let catalog = &self.context.catalog;
-        catalog.read(|reads| schemas::SchemaChange::begin(reads, dbname, now_ms))
+        catalog.read(|reads| databases::SchemaChange::begin(reads, dbname, now_ms))
     }
 
     /// Returns how many calls each version of each library has run since this was last called.
@@ -553,7 +552,8 @@ fn new_call_context(
     quarantine: Arc<Quarantine>,
 ) -> CallContext {
     let limits = settings.limits;
-    let catalog = Arc::new(CatalogHandle::new(quarantine.clone()));
+    let schema_engine = databases::SqliteSchemas::new(settings.sql, quarantine.clone());
+    let catalog = Arc::new(CatalogHandle::new(Arc::new(schema_engine)));
     let procedures = Arc::new(KnownProcedures::default());
     let governor = Arc::new(Governor::new(settings.procedures, procedures.clone()));
     let rights = Arc::new(Rights::new(rights, catalog.clone()));

@@ -12,8 +12,7 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, Guard};
 use cirrus_auth::needs::Check;
 use cirrus_auth::{Action, Audit, AuditLevel, Decision, Policy, Resource};
-use cirrus_catalog::releases::{ReleaseEpoch, Stamped};
-use cirrus_catalog::{ANY_INDEX, CatalogHandle, Committed, access, record};
+use cirrus_catalog::{CatalogHandle, CatalogSnapshot, record};
 use cirrus_encryption::Keys;
 use cirrus_kv::ShardHead;
 use cirrus_platform::threads;
@@ -21,7 +20,6 @@ use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1::{AuditEvent, ReadConsistency};
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{NodeClock, Shard, StateView};
-use cirrus_storage::ShardState;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -52,8 +50,6 @@ pub struct Rights {
     settings: RightsSettings,
     catalog: Arc<CatalogHandle>,
     policy: ArcSwap<Policy>,
-    /// The same policy, with the last epoch in which it was read.
-    stamped_policy: ArcSwap<Stamped<Arc<Policy>>>,
     /// The catalog's entries below this index are in force.
     applied_next: AtomicU64,
     /// Whether the node has caught up with the catalog's leader since it started.
@@ -70,7 +66,6 @@ impl Rights {
             settings,
             catalog,
             policy: ArcSwap::default(),
-            stamped_policy: ArcSwap::default(),
             applied_next: AtomicU64::new(0),
             has_caught_up: AtomicBool::new(false),
             refreshing: Mutex::default(),
@@ -122,24 +117,15 @@ impl Rights {
         Some(keys.held().map_or(0, |ring| ring.version()))
     }
 
-    /// Reloads the access policy and the encryption keys from this node's replica of the catalog.
-    /// First blocks, for at most `wait`, until the replica has applied `index`.
+    /// Reloads the access policy and the encryption keys from this node's replica of the catalog,
+    /// unless newer ones are in force. First blocks, for at most `wait`, until the replica has
+    /// applied `index`.
     ///
     /// # Errors
     /// NOT_READY; INTERNAL if the records are unreadable.
     pub fn refresh(&self, index: u64, wait: Duration) -> Result<(), Failure> {
-        self.catalog
-            .read_at_least(index, wait, |state, _| self.load(state))
-    }
-
-    /// Adopts the access policy and the encryption keys in a state of the catalog, unless newer
-    /// ones are in force.
-    fn load(&self, state: &ShardState) -> Result<(), Failure> {
-        // The index is read first, so that the records are at least as new.
-        let applied_next = state
-            .applied()
-            .log_id
-            .map_or(0, |applied| applied.index + 1);
+        let catalog = self.catalog.newest(index, wait)?;
+        let applied_next = catalog.applied_next;
 
         let _one_at_a_time = self.refreshing.lock();
         // Never go back to older rights: a replica that is being rebuilt passes through earlier
@@ -148,22 +134,9 @@ impl Rights {
             return Ok(());
         }
 
-        let view = StateView(state);
-        let reads = Committed(&view);
-        let stored = Stamped::read(&reads, || access(&reads))?;
-        let mut policy = self.policy();
-        if stored.value.version != policy.stored().version {
-            policy = Arc::new(Policy::new(stored.value)?);
-        }
-        // A call that the new policy has admitted must not run under the old one.
-        self.stamped_policy.store(Arc::new(Stamped {
-            value: policy.clone(),
-            epoch: stored.epoch,
-        }));
-        self.policy.store(policy);
-
+        self.policy.store(catalog.policy(&self.policy())?);
         if self.keys().encrypts() {
-            let (key_record, _) = record(&view)?;
+            let (key_record, _) = catalog.read(|reads| record(reads.0))?;
             self.keys().follow(key_record);
         }
 
@@ -213,21 +186,27 @@ impl Rights {
         Ok(self.policy.load())
     }
 
-    /// Returns the policy for a call whose library is from this epoch; `None` if the cluster checks
-    /// no rights. Fails like [`ReleaseEpoch::check_same`].
+    /// Returns the policy for a call that uses this snapshot; `None` if the cluster checks no
+    /// rights. The policy that has admitted the call is from the same snapshot, or an earlier one.
+    ///
+    /// # Errors
+    /// NOT_READY if a replica that is being rebuilt would bring back old rights.
     #[inline]
-    pub(crate) fn for_call(&self, epoch: ReleaseEpoch) -> Result<Option<Arc<Policy>>, Failure> {
-        let mut policy = self.stamped_policy.load();
-        if !policy.value.is_enforced() {
+    pub(crate) fn for_call(
+        &self,
+        catalog: &CatalogSnapshot,
+    ) -> Result<Option<Arc<Policy>>, Failure> {
+        let in_force = self.policy.load();
+        if !in_force.is_enforced() {
             return Ok(None);
         }
 
-        if policy.epoch != epoch {
-            self.refresh(ANY_INDEX, Duration::ZERO)?;
-            policy = self.stamped_policy.load();
+        let policy = catalog.policy(&in_force)?;
+        if catalog.is_behind && policy.stored().version != in_force.stored().version {
+            let text = "this node's catalog is being rebuilt, and lacks the latest rights";
+            return Err(Failure::new(Reason::NotReady, text).retry_after(RETRY_DELAY));
         }
-        epoch.check_same(policy.epoch)?;
-        Ok(Some(policy.value.clone()))
+        Ok(policy.is_enforced().then_some(policy))
     }
 
     /// Returns the policy for a read of a replica, once its consistency allows the read.

@@ -40,7 +40,11 @@ impl Task for SchemaCatchUp {
         let end = self.reader.log_end(CATALOG_SHARD).await?;
         let deadline = Instant::now() + Self::CADENCE.period();
         catalog.applied(end.index, deadline).await?;
-        catalog.known_versions().accept(&unknown);
+        for (dbname, version) in unknown {
+            catalog
+                .known_versions()
+                .accept(&dbname, version, end.index + 1);
+        }
         Ok(Next::Period)
     }
 }

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_catalog::offers_dbfile;
-use cirrus_catalog::schemas::{SchemaChange, not_found};
+use cirrus_catalog::schemas::not_found;
+use cirrus_evaluator::databases::SchemaChange;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{self as pb, StoredSchema, query, query_result, reply};

@@ -11,7 +11,7 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, RequireCatalog, SplitShard};
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{MemoryView, Node, Quiesced, Replication, Shard, ShardReport, StateView};
-use cirrus_routing::{CatalogSnapshot, ClusterView, Router};
+use cirrus_routing::{ClusterSnapshot, ClusterView, Router};
 use tokio::time::Instant;
 
 use super::failed_splits::FailedSplits;
@@ -70,7 +70,7 @@ impl Reconciler {
     }
 
     /// Connects to all members, and returns what this node then knows about them.
-    fn observe_nodes(&mut self, catalog: &CatalogSnapshot) -> NodeObservations {
+    fn observe_nodes(&mut self, catalog: &ClusterSnapshot) -> NodeObservations {
         let members = self.cluster.learn_members();
         self.connect_to(&members);
 
@@ -141,7 +141,7 @@ impl Reconciler {
     /// that sleep.
     fn shards_to_check(
         &mut self,
-        catalog: &CatalogSnapshot,
+        catalog: &ClusterSnapshot,
         observations: &NodeObservations,
     ) -> BTreeMap<u32, Arc<Shard>> {
         let checks_all = self.round.is_multiple_of(SLEEPING_ROUNDS);
@@ -174,7 +174,7 @@ impl Reconciler {
     async fn step_of(
         &self,
         shard: &Shard,
-        catalog: &CatalogSnapshot,
+        catalog: &ClusterSnapshot,
         observations: &NodeObservations,
     ) -> Option<Step> {
         let report = shard.report();
@@ -201,7 +201,7 @@ impl Reconciler {
     }
 
     /// Returns the running split if it concerns this shard, and the new shard does not exist yet.
-    fn announced_split(&self, shard: &Shard, catalog: &CatalogSnapshot) -> Option<SplitShard> {
+    fn announced_split(&self, shard: &Shard, catalog: &ClusterSnapshot) -> Option<SplitShard> {
         let split = catalog.layout.running_split()?;
         if split.shard_id != shard.id() {
             return None;
@@ -227,7 +227,7 @@ impl Reconciler {
 
     /// Returns the voters and the leader that a shard should have. A shard that is not in the
     /// layout yet keeps its voters.
-    fn goal(shard_id: u32, report: &ShardReport, catalog: &CatalogSnapshot) -> Goal {
+    fn goal(shard_id: u32, report: &ShardReport, catalog: &ClusterSnapshot) -> Goal {
         match catalog.layout.shards.get(&shard_id) {
             Some(wanted) => Goal {
                 voters: wanted.voters.iter().copied().collect(),
@@ -343,7 +343,7 @@ async fn take_step(
     replication: &Replication,
     shard: &Shard,
     step: Step,
-    catalog: &CatalogSnapshot,
+    catalog: &ClusterSnapshot,
     observations: &NodeObservations,
 ) -> Result<(), Failure> {
     tracing::info!(shard = shard.id(), ?step, "placement");

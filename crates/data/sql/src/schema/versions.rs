@@ -64,9 +64,7 @@ impl SchemaVersions {
 
     /// Returns the highest number that a version has had, even if that is withdrawn.
     pub fn last_number(&self) -> u64 {
-        let withdrawn = self.current.withdrawn_versions();
-        let last_withdrawn = withdrawn.last().map_or(0, |summary| summary.version);
-        self.current.version.max(last_withdrawn)
+        self.current.last_number()
     }
 
     /// Returns the numbers of the versions that are not withdrawn, the oldest first.

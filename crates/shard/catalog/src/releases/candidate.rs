@@ -6,22 +6,20 @@ use std::sync::Arc;
 use cirrus_kv::{Overlay, View};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::definition::Value;
-use cirrus_proto::internal::v1::{Definition, StoredAccess, StoredCandidate};
-use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::internal::v1::{Definition, StoredAccess, StoredCandidate, StoredSchema};
 use cirrus_proto::v1::{DefinitionKind, ReleasePlan};
-use cirrus_sql::Schema;
 
 use super::shadows::candidate_key;
-use crate::library_cache::Runnable;
 use crate::reads::{Committed, Reads, decode};
+use crate::runnable::Runnable;
 use crate::{libraries, schemas};
 
 /// The definitions that a release would put in place of the active ones.
 pub struct Candidate {
     /// The libraries whose calls are compared; `None` for those that the release removes.
     libraries: BTreeMap<String, Option<Arc<Runnable>>>,
-    /// The schemas that it adds or changes, by dbname.
-    pub schemas: Arc<BTreeMap<String, Arc<Schema>>>,
+    /// The schemas that it adds or changes.
+    pub schemas: Vec<StoredSchema>,
     rights: Vec<Definition>,
 }
 
@@ -30,11 +28,7 @@ impl Candidate {
     ///
     /// # Errors
     /// LIBRARY_NOT_FOUND if a version that it requires has been deleted since; INTERNAL.
-    pub fn load(
-        catalog: &dyn View,
-        plan: &ReleasePlan,
-        limits: &SqlLimits,
-    ) -> Result<Self, Failure> {
+    pub fn load(catalog: &dyn View, plan: &ReleasePlan) -> Result<Self, Failure> {
         let Some(stored) = Committed(catalog).get(&candidate_key(&plan.project))? else {
             return Err(Failure::internal("a running shadow has no candidate"));
         };
@@ -51,14 +45,13 @@ impl Candidate {
             runnables.insert(name, runnable.transpose()?);
         }
 
-        let mut altered_schemas = BTreeMap::new();
+        let mut altered_schemas = Vec::new();
         for change in plan.altered(DefinitionKind::Schema) {
-            let schema = Schema::load(schemas::required(&after, &change.name)?, limits)?;
-            altered_schemas.insert(change.name.clone(), Arc::new(schema));
+            altered_schemas.push(schemas::required(&after, &change.name)?);
         }
         Ok(Candidate {
             libraries: runnables,
-            schemas: Arc::new(altered_schemas),
+            schemas: altered_schemas,
             rights: stored.rights,
         })
     }

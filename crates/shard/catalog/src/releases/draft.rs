@@ -6,7 +6,6 @@ use cirrus_kv::Transaction;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::definition::Value;
 use cirrus_proto::internal::v1::{Definition, SchemaPosition, StoredAccess, StoredRelease};
-use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::releases::DEFAULT_PROJECT;
 use cirrus_proto::v1::{
     DefinitionKind as Kind, Project, ReleaseAction, ReleaseChange, SourceFile, SqlPutSchemaRequest,
@@ -16,7 +15,7 @@ use super::definitions::{self, blame};
 use super::{Budget, owners, uploads};
 use crate::reads::Reads;
 use crate::security::{access, write_access};
-use crate::{schedules, schemas};
+use crate::{SchemaEngine, schedules, schemas};
 
 /// A release that is being made.
 pub(super) struct Draft<'a, 'v> {
@@ -70,7 +69,11 @@ impl<'a, 'v> Draft<'a, 'v> {
     }
 
     /// Stores what a project lists, and removes what it no longer does.
-    pub(super) fn deploy(&mut self, project: &Project, limits: &SqlLimits) -> Result<(), Failure> {
+    pub(super) fn deploy(
+        &mut self,
+        project: &Project,
+        engine: &dyn SchemaEngine,
+    ) -> Result<(), Failure> {
         let mut targets = definitions::listed_in(project)?;
         let mut removals = owners::all(self.transaction)?;
         removals.retain(|owned| owned.owner == self.project);
@@ -82,7 +85,7 @@ impl<'a, 'v> Draft<'a, 'v> {
         self.upload_all(&project.libraries)?;
         for schema in &project.schemas {
             self.budget.check()?;
-            self.put_schema(schema, limits)
+            self.put_schema(schema, engine)
                 .map_err(|failure| blame(Kind::Schema, &schema.dbname, failure))?;
         }
         Ok(())
@@ -199,10 +202,10 @@ impl<'a, 'v> Draft<'a, 'v> {
     fn put_schema(
         &mut self,
         request: &SqlPutSchemaRequest,
-        limits: &SqlLimits,
+        engine: &dyn SchemaEngine,
     ) -> Result<(), Failure> {
         let before = schema_position(self.transaction, &request.dbname)?;
-        schemas::put(request, self.transaction, limits)?;
+        engine.put(request, self.transaction)?;
         let after = schema_position(self.transaction, &request.dbname)?;
 
         self.changes

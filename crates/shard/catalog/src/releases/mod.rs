@@ -6,7 +6,7 @@
 //! | `project/` + name | `StoredProject` |
 //! | `project-release/` + name + `/` + number, big-endian | `StoredRelease`, for the latest ones |
 //! | `project-owner/` + kind + a definition's name | the project to which that belongs |
-//! | `project-epoch` | the [`ReleaseEpoch`], big-endian |
+//! | `project-epoch` | the [`count`] of releases, big-endian |
 //!
 //! [`apply`] runs twice for each request: on a snapshot, where its result is checked and dropped,
 //! and then in the catalog's executor, where [`commit`] accepts only the same plan.
@@ -15,27 +15,30 @@ mod budget;
 mod candidate;
 mod definitions;
 mod draft;
-mod epoch;
 pub(crate) mod owners;
 mod pruning;
 mod records;
 pub mod shadows;
 mod uploads;
 
+use std::time::Duration;
+
 use cirrus_kv::Transaction;
 use cirrus_proto::internal::v1::change_release::Change;
 use cirrus_proto::internal::v1::{
     ChangeRelease, RollBackRelease, SchemaPosition, StoredProject, StoredRelease, reply,
 };
-use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{Project, Release, ReleaseAction, ReleaseChange, ReleasePlan};
 use cirrus_proto::{Failure, Reason};
 
 pub use self::budget::Budget;
 pub use self::candidate::Candidate;
 use self::draft::Draft;
-pub use self::epoch::{ReleaseEpoch, Stamped};
-pub use self::records::{list, release};
+pub use self::records::{count, list, release};
+use crate::SchemaEngine;
+
+/// How soon a release should be checked again if another one came first.
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Applies a deploy or a rollback if it was approved, and still has the approved effect. If the
 /// command asks for a shadow, starts that instead.
@@ -46,19 +49,22 @@ pub use self::records::{list, release};
 pub fn commit(
     command: &ChangeRelease,
     transaction: &mut Transaction<'_>,
-    limits: &SqlLimits,
+    engine: &dyn SchemaEngine,
 ) -> Result<reply::Kind, Failure> {
     let mut verdict = command.verdict.clone().unwrap_or_default();
     if let Some(approved) = &verdict.approved {
-        let epoch = ReleaseEpoch::read(transaction)?;
+        let count_before = count(transaction)?;
         let before = transaction.savepoint();
         // This node may be slower than the one that has checked the release.
         let budget = Budget::begin(2 * Budget::CHANGES);
-        if apply(command, transaction, limits, budget)? != *approved {
+        if apply(command, transaction, engine, budget)? != *approved {
             let problem = "the project's definitions were changed during its checks; try again";
             return Err(Failure::new(Reason::ChangeRefused, problem));
         }
-        ReleaseEpoch(verdict.epoch).check_same(epoch)?;
+        if verdict.epoch != count_before {
+            let problem = "a release has come into force during the request";
+            return Err(Failure::new(Reason::NotReady, problem).retry_after(RETRY_DELAY));
+        }
 
         if let Some(settings) = command.shadow
             && !approved.changes_nothing()
@@ -78,12 +84,12 @@ pub fn commit(
 pub fn apply(
     command: &ChangeRelease,
     transaction: &mut Transaction<'_>,
-    limits: &SqlLimits,
+    engine: &dyn SchemaEngine,
     budget: Budget,
 ) -> Result<ReleasePlan, Failure> {
     match &command.change {
         Some(Change::Deploy(project)) => {
-            deploy(project, &command.author, transaction, limits, budget)
+            deploy(project, &command.author, transaction, engine, budget)
         }
         Some(Change::RollBack(request)) => roll_back(request, &command.author, transaction, budget),
         None => Err(Failure::invalid_field("project", "must be set")),
@@ -94,12 +100,12 @@ fn deploy(
     project: &Project,
     author: &str,
     transaction: &mut Transaction<'_>,
-    limits: &SqlLimits,
+    engine: &dyn SchemaEngine,
     budget: Budget,
 ) -> Result<ReleasePlan, Failure> {
     let mut record = records::project(transaction, &project.name)?;
     let mut draft = Draft::begin(&project.name, author, budget, transaction)?;
-    draft.deploy(project, limits)?;
+    draft.deploy(project, engine)?;
     let changes = draft.finish()?;
 
     let mut plan = ReleasePlan {
@@ -208,7 +214,7 @@ fn make_current(
     transaction: &mut Transaction<'_>,
 ) -> Result<(), Failure> {
     record.current_release = plan.release_after;
-    ReleaseEpoch::advance(transaction)?;
+    records::increase_count(transaction)?;
     shadows::end(&plan.project, transaction)?;
     pruning::prune(plan, &mut record, transaction)?;
     records::write_project(&plan.project, &record, transaction)

@@ -10,12 +10,13 @@ use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
 use super::shadows;
-use crate::reads::{Reads, decode};
+use crate::reads::{Reads, decode, read_number};
 
 const PROJECTS_MAX: usize = 1024;
 /// How many of a project's latest releases can be listed and rolled back.
 pub(super) const RELEASES_KEPT: u64 = 16;
 
+const COUNT_KEY: &[u8] = b"project-epoch";
 const PROJECT_PREFIX: &[u8] = b"project/";
 const RELEASE_PREFIX: &[u8] = b"project-release/";
 
@@ -31,6 +32,18 @@ fn release_key(project: &str, number: u64) -> Bytes {
     let mut key = releases_prefix(project);
     key.extend(number.to_be_bytes());
     key.into()
+}
+
+/// Returns the number of deploys and rollbacks, of all projects together. Fails with INTERNAL if it
+/// is unreadable.
+pub fn count(reads: &dyn Reads) -> Result<u64, Failure> {
+    read_number(reads, COUNT_KEY, "release epoch")
+}
+
+pub(super) fn increase_count(transaction: &mut Transaction<'_>) -> Result<(), Failure> {
+    let next = count(transaction)? + 1;
+    let value = Bytes::copy_from_slice(&next.to_be_bytes());
+    transaction.write(Table::Catalog, Bytes::from_static(COUNT_KEY), value)
 }
 
 /// Returns a project's record, which is empty before its first release.

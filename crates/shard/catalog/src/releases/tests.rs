@@ -16,7 +16,7 @@ use super::pruning::VERSIONS_KEPT;
 use super::records::RELEASES_KEPT;
 use super::*;
 use crate::reads::Committed;
-use crate::{access, libraries, library_changes, schedules};
+use crate::{WithoutSql, access, libraries, library_changes, schedules};
 
 const FUNCTION: &str = "function f() end";
 
@@ -56,15 +56,8 @@ type Observed = BTreeMap<String, String>;
 
 impl Catalog {
     fn deploy(&mut self, project: &Project) -> Result<ReleasePlan, Failure> {
-        self.memory.try_run(|transaction| {
-            deploy(
-                project,
-                "ada",
-                transaction,
-                &SqlLimits::DEFAULT,
-                unlimited(),
-            )
-        })
+        self.memory
+            .try_run(|transaction| deploy(project, "ada", transaction, &WithoutSql, unlimited()))
     }
 
     fn roll_back(&mut self, project: &str) -> Result<ReleasePlan, Failure> {
@@ -277,27 +270,32 @@ fn a_project_removes_only_what_belongs_to_it() {
 #[test]
 fn a_plan_is_not_committed_after_another_release() {
     let mut catalog = Catalog::default();
-    let limits = SqlLimits::DEFAULT;
     let mut command = ChangeRelease {
         change: Some(Change::Deploy(project("shop", &[("a", FUNCTION)]))),
         ..ChangeRelease::default()
     };
     command.verdict = Some(ReleaseVerdict {
-        approved: apply(&command, &mut catalog.memory.begin(), &limits, unlimited()).ok(),
+        approved: apply(
+            &command,
+            &mut catalog.memory.begin(),
+            &WithoutSql,
+            unlimited(),
+        )
+        .ok(),
         ..ReleaseVerdict::default()
     });
-    assert!(commit(&command, &mut catalog.memory.begin(), &limits).is_ok());
+    assert!(commit(&command, &mut catalog.memory.begin(), &WithoutSql).is_ok());
 
     catalog
         .deploy(&project("desk", &[("c", FUNCTION)]))
         .unwrap();
-    let failure = commit(&command, &mut catalog.memory.begin(), &limits).unwrap_err();
+    let failure = commit(&command, &mut catalog.memory.begin(), &WithoutSql).unwrap_err();
     assert!(failure.is_safe_to_retry(), "{failure}");
 
     catalog
         .deploy(&project("shop", &[("b", FUNCTION)]))
         .unwrap();
-    let failure = commit(&command, &mut catalog.memory.begin(), &limits).unwrap_err();
+    let failure = commit(&command, &mut catalog.memory.begin(), &WithoutSql).unwrap_err();
     assert_eq!(failure.reason, Reason::ChangeRefused);
 }
 
@@ -344,20 +342,19 @@ fn a_release_ends_when_its_time_is_used_up() {
     let shop = project("shop", &[("a", FUNCTION), ("b", FUNCTION)]);
     let memory = MemoryShard::default();
     let budget = Budget::begin(Duration::ZERO);
-    let outcome = deploy(&shop, "", &mut memory.begin(), &SqlLimits::DEFAULT, budget);
+    let outcome = deploy(&shop, "", &mut memory.begin(), &WithoutSql, budget);
     assert!(outcome.unwrap_err().message.contains("of processor time"));
 }
 
 /// Starts a project as a shadow, and returns its id.
 fn start_shadow(catalog: &mut Catalog, project: Project) -> Result<u64, Failure> {
-    let limits = SqlLimits::DEFAULT;
     let settings = cirrus_proto::v1::ShadowSettings {
         percent: 100,
         duration_ms: 60_000,
     };
     catalog.memory.try_run(|transaction| {
         let before = transaction.savepoint();
-        let plan = deploy(&project, "", transaction, &limits, unlimited())?;
+        let plan = deploy(&project, "", transaction, &WithoutSql, unlimited())?;
         shadows::start(&plan, settings, "", transaction, before)
     })
 }
@@ -368,14 +365,14 @@ fn a_shadow_deploys_nothing_and_the_next_release_ends_it() {
     start_shadow(&mut catalog, project("shop", &[("a", FUNCTION)])).unwrap();
     let reads = Committed(&catalog.memory.view);
     assert!(crate::libraries::find(&reads, "a").unwrap().is_none());
-    assert_eq!(ReleaseEpoch::read(&reads), Ok(ReleaseEpoch::FIRST));
+    assert_eq!(count(&reads), Ok(0));
 
     let plan = shadows::find(&reads, "shop")
         .unwrap()
         .unwrap()
         .plan
         .unwrap();
-    let candidate = Candidate::load(reads.0, &plan, &SqlLimits::DEFAULT).unwrap();
+    let candidate = Candidate::load(reads.0, &plan).unwrap();
     assert_eq!(candidate.runnable("a").unwrap().source.source, FUNCTION);
 
     catalog

@@ -2,10 +2,9 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
 
-use cirrus_catalog::releases::{Candidate, ReleaseEpoch};
-use cirrus_catalog::{ANY_INDEX, CatalogHandle, Runnable};
+use cirrus_catalog::releases::Candidate;
+use cirrus_catalog::{CatalogSnapshot, Runnable};
 use cirrus_lua::{CallScope as _, Handlers, check_trigger};
 use cirrus_proto::Failure;
 use cirrus_proto::name::ProcedureName;
@@ -15,9 +14,8 @@ use super::library_scope::LibraryScope;
 
 /// The handlers in this node's catalog, as one running call may use them.
 pub(super) struct CatalogHandlers<'a> {
-    pub(super) catalog: &'a CatalogHandle,
     /// That of the running call.
-    pub(super) epoch: ReleaseEpoch,
+    pub(super) catalog: &'a Arc<CatalogSnapshot>,
     /// `None` if the cluster checks no rights.
     pub(super) scope: Option<&'a LibraryScope<'a>>,
     /// In a shadow: the release whose libraries replace the active ones.
@@ -33,15 +31,7 @@ impl CatalogHandlers<'_> {
             return candidate.runnable(name.library);
         }
 
-        // The running call has already waited for the catalog that its shard requires.
-        let found = self.catalog.runnable(name, key, ANY_INDEX, Duration::ZERO);
-        let epoch = match &found {
-            Ok(found) => found.epoch,
-            // A later release may have removed the library.
-            Err(_) => self.catalog.read(ReleaseEpoch::read)?,
-        };
-        self.epoch.check_same(epoch)?;
-        Ok(found?.runnable)
+        Ok(self.catalog.clone().runnable(name, key)?.runnable)
     }
 }
 
@@ -53,8 +43,7 @@ impl fmt::Debug for CatalogHandlers<'_> {
 
 impl Handlers for CatalogHandlers<'_> {
     fn running_drops(&self) -> Result<Vec<u64>, Failure> {
-        // The running call has already waited for the catalog that its shard requires.
-        let controls = self.catalog.timer_controls(ANY_INDEX, Duration::ZERO)?;
+        let controls = self.catalog.timer_controls()?;
         Ok(controls.holds.drop_tokens())
     }
 

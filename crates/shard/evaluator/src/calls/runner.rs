@@ -6,8 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_auth::{Policy, needs};
-use cirrus_catalog::releases::ReleaseEpoch;
-use cirrus_catalog::{ANY_INDEX, CATALOG_WAIT, CatalogHandle};
+use cirrus_catalog::{CATALOG_WAIT, CatalogHandle, CatalogSnapshot};
 use cirrus_kv::schedules::{Tick, call_at};
 use cirrus_kv::timers::{self, Timer};
 use cirrus_kv::{Savepoint, Transaction};
@@ -144,36 +143,8 @@ impl CallRunner {
         thread: ThreadKind,
         sql: &mut SqlCommands,
     ) -> Result<CallResponse, Stopped> {
-        self.within_one_release(transaction, thread, |runner, transaction| {
-            let callee = runner.resolve(principal, request, transaction, thread)?;
-            runner.answer(request, &callee, transaction, thread, sql)
-        })
-    }
-
-    /// Makes a call, and begins again if a release has come into force in the meantime.
-    #[inline]
-    fn within_one_release<'v, T>(
-        &mut self,
-        transaction: &mut Transaction<'v>,
-        thread: ThreadKind,
-        mut call: impl FnMut(&mut Self, &mut Transaction<'v>) -> Result<T, Stopped>,
-    ) -> Result<T, Stopped> {
-        let before = transaction.savepoint();
-        let outcome = call(self, transaction);
-        let is_interrupted = match &outcome {
-            Err(Stopped::Failed(failure)) => ReleaseEpoch::has_interrupted(failure),
-            _ => false,
-        };
-        if !is_interrupted || transaction.is_discarded() {
-            return outcome;
-        }
-        if thread == ThreadKind::Shared {
-            return Err(Deferral::OwnThread.into());
-        }
-
-        transaction.rollback_to(before);
-        self.catalog.await_epoch(ANY_INDEX, CATALOG_WAIT)?;
-        call(self, transaction)
+        let callee = self.resolve(principal, request, transaction, thread)?;
+        self.answer(request, &callee, transaction, thread, sql)
     }
 
     /// Like [`call`](Self::call), but the procedure must be declared read-only. If `reports_reads`
@@ -192,24 +163,23 @@ impl CallRunner {
         } else {
             ThreadKind::Own
         };
-        self.within_one_release(transaction, thread, |runner, transaction| {
-            let mut callee = runner.resolve(principal, request, transaction, thread)?;
-            callee.reads = reports_reads.then(RefCell::default);
-            if !callee.is_read_only() {
-                return Err(not_read_only(request).into());
-            }
+        let mut callee = self.resolve(principal, request, transaction, thread)?;
+        callee.reads = reports_reads.then(RefCell::default);
+        if !callee.is_read_only() {
+            return Err(not_read_only(request).into());
+        }
 
-            let response = runner.answer(request, &callee, transaction, thread, sql)?;
-            let read_set = callee.reads.map(|reads| reads.into_inner().into_message());
-            Ok((response, read_set))
-        })
+        let response = self.answer(request, &callee, transaction, thread, sql)?;
+        let read_set = callee.reads.map(|reads| reads.into_inner().into_message());
+        Ok((response, read_set))
     }
 
     /// Like [`call`](Self::call), but for a schedule's tick, on the shard's own thread. Returns the
     /// version that ran and the call's outcome. Fails only if the call could not start, or
-    /// because of this node.
+    /// because of this node. `catalog` must be the snapshot that has the schedule.
     pub(crate) fn tick(
         &mut self,
+        catalog: Arc<CatalogSnapshot>,
         schedule: &Schedule,
         tick: Tick,
         transaction: &mut Transaction<'_>,
@@ -217,13 +187,8 @@ impl CallRunner {
     ) -> Result<(u64, Result<CallResponse, Failure>), Stopped> {
         // The arguments depend on the procedure's declaration, so a first request only finds that.
         let lookup = call_at(schedule, tick, None);
-        let callee = self.resolve_for(
-            Origin::Tick(schedule, tick),
-            Principal::Cluster,
-            &lookup,
-            transaction,
-            ThreadKind::Own,
-        )?;
+        let origin = Origin::Tick(schedule, tick);
+        let callee = self.resolve_in(catalog, origin, Principal::Cluster, &lookup)?;
         let request = callee.origin.request_for(&lookup, callee.declaration())?;
 
         self.handler_seeds
@@ -249,13 +214,10 @@ impl CallRunner {
     ) -> Result<u64, Stopped> {
         // The arguments depend on the procedure's declaration, so a first request only finds that.
         let lookup = timer.call()?;
-        let mut callee = self.resolve_for(
-            Origin::Timer(timer),
-            Principal::Cluster,
-            &lookup,
-            transaction,
-            ThreadKind::Own,
-        )?;
+        let index = transaction.head().catalog_index;
+        let catalog = self.catalog.snapshot(index, CATALOG_WAIT)?;
+        let mut callee =
+            self.resolve_in(catalog, Origin::Timer(timer), Principal::Cluster, &lookup)?;
         // If the call is killed, whoever has set the timer or sent the message is to blame.
         callee.user = &timer.id.user;
 
@@ -314,7 +276,8 @@ impl CallRunner {
         Ok(response)
     }
 
-    /// Finds the procedure for a call that a request has made.
+    /// Finds the procedure for a call that a request has made, in a catalog that is as new as the
+    /// shard's log requires.
     fn resolve<'r>(
         &mut self,
         principal: Principal<'r>,
@@ -322,38 +285,32 @@ impl CallRunner {
         transaction: &Transaction<'_>,
         thread: ThreadKind,
     ) -> Result<Callee<'r>, Stopped> {
-        self.resolve_for(Origin::Request, principal, request, transaction, thread)
+        // Only the shard's own thread may wait for this node's catalog to catch up.
+        let index = transaction.head().catalog_index;
+        let catalog = match thread {
+            ThreadKind::Own => self.catalog.snapshot(index, CATALOG_WAIT)?,
+            ThreadKind::Shared => match self.catalog.snapshot(index, Duration::ZERO) {
+                Ok(catalog) => catalog,
+                Err(_) => return Err(self.move_to_own_thread(request)),
+            },
+        };
+        self.resolve_in(catalog, Origin::Request, principal, request)
     }
 
-    /// Finds the procedure in a catalog that is as new as the shard's log requires, and checks that
-    /// it accepts calls of this origin.
-    fn resolve_for<'r>(
-        &mut self,
+    /// Finds the procedure, and checks that it accepts calls of this origin.
+    fn resolve_in<'r>(
+        &self,
+        catalog: Arc<CatalogSnapshot>,
         origin: Origin<'r>,
         principal: Principal<'r>,
         request: &'r CallRequest,
-        transaction: &Transaction<'_>,
-        thread: ThreadKind,
     ) -> Result<Callee<'r>, Stopped> {
         let procedure = ProcedureName::parse(&request.procedure)?;
-
-        // Only the shard's own thread may wait for this node's catalog to catch up.
-        let wait = match thread {
-            ThreadKind::Own => CATALOG_WAIT,
-            ThreadKind::Shared => Duration::ZERO,
-        };
-        let index = transaction.head().catalog_index;
-        let found = match self.catalog.runnable(&procedure, &request.key, index, wait) {
-            Ok(found) => found,
-            Err(failure) if failure.reason == Reason::NotReady && thread == ThreadKind::Shared => {
-                return Err(self.move_to_own_thread(request));
-            }
-            Err(failure) => return Err(failure.into()),
-        };
+        let found = catalog.runnable(&procedure, &request.key)?;
 
         let callee = Callee {
             procedure,
-            policy: self.rights.for_call(found.epoch)?,
+            policy: self.rights.for_call(&found.catalog)?,
             found,
             principal,
             origin,
@@ -396,7 +353,7 @@ impl CallRunner {
             return check(&demoted);
         }
         // Only a release changes a library and its callers' roles together.
-        if callee.found.epoch != ReleaseEpoch::FIRST {
+        if callee.found.catalog.has_releases()? {
             return check(caller);
         }
         Ok(())
@@ -478,8 +435,7 @@ impl CallRunner {
             scope = &recorder;
         }
         let handlers = CatalogHandlers {
-            catalog: &self.catalog,
-            epoch: callee.found.epoch,
+            catalog: &callee.found.catalog,
             scope: library_scope.as_ref(),
             candidate: None,
         };
@@ -494,8 +450,7 @@ impl CallRunner {
         } else {
             self.governor.begin(called, began)?
         };
-        let mut databases =
-            CallDatabases::new(sql, callee.found.runnable.double_quotes, callee.found.epoch);
+        let mut databases = CallDatabases::new(sql, &callee.found);
         let outcome = self
             .runtime
             .call(invocation, transaction, scope, Some(&mut databases));
@@ -507,8 +462,7 @@ impl CallRunner {
             permit.give_up(cpu, began + took);
             return Err(self.move_to_own_thread(request));
         }
-        if transaction.is_discarded() || outcome.as_ref().is_err_and(ReleaseEpoch::has_interrupted)
-        {
+        if transaction.is_discarded() {
             permit.give_up(cpu, began + took);
             // A killed call does not run again.
             if let Err(failure) = &outcome

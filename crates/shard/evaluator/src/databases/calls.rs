@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cirrus_catalog::releases::ReleaseEpoch;
+use cirrus_catalog::{CatalogSnapshot, Found};
 use cirrus_kv::Transaction;
 use cirrus_lua::{SqlDatabases, SqlOutcome, SqlRequest, SqlStore};
 use cirrus_proto::limits::SqlLimits;
@@ -17,7 +17,7 @@ use super::metrics::{Owner, RequestKind};
 pub(crate) struct CallDatabases<'a> {
     sql: &'a mut SqlCommands,
     double_quotes: DoubleQuotes,
-    epoch: ReleaseEpoch,
+    catalog: Option<&'a CatalogSnapshot>,
     /// Resources that the call's earlier requests used. Only the time for schema upgrades is set:
     /// it is not charged to the call, but has its own limit.
     spent: Spent,
@@ -26,15 +26,20 @@ pub(crate) struct CallDatabases<'a> {
 }
 
 impl<'a> CallDatabases<'a> {
-    pub(crate) fn new(
-        sql: &'a mut SqlCommands,
-        double_quotes: DoubleQuotes,
-        epoch: ReleaseEpoch,
-    ) -> Self {
+    pub(crate) fn new(sql: &'a mut SqlCommands, found: &'a Found) -> Self {
+        let double_quotes = DoubleQuotes::with_strings_if(!found.runnable.strict_quotes);
+        let mut databases = CallDatabases::without_catalog(sql, double_quotes);
+        databases.catalog = Some(&*found.catalog);
+        databases
+    }
+
+    /// Like [`Self::new`], for a call whose schemas are fixed.
+    #[inline]
+    fn without_catalog(sql: &'a mut SqlCommands, double_quotes: DoubleQuotes) -> Self {
         CallDatabases {
             sql,
             double_quotes,
-            epoch,
+            catalog: None,
             spent: Spent::default(),
             changes: CommandChanges::default(),
             was_used: false,
@@ -54,7 +59,7 @@ impl SqlDatabases for CallDatabases<'_> {
             kind: RequestKind::Call,
             distinct_columns: true,
             double_quotes: self.double_quotes,
-            epoch: Some(self.epoch),
+            catalog: self.catalog,
             read_only: request.read_only,
             cpu: Some(request.cpu),
             spent: self.spent,
@@ -92,10 +97,9 @@ pub fn databases_in_memory(schemas: SchemasByDbname) -> Box<dyn SqlStore> {
 
     impl SqlStore for InMemory {
         fn begin_call(&mut self) -> Box<dyn SqlDatabases + '_> {
-            Box::new(CallDatabases::new(
+            Box::new(CallDatabases::without_catalog(
                 &mut self.0,
                 DoubleQuotes::Names,
-                ReleaseEpoch::FIRST,
             ))
         }
     }

@@ -6,8 +6,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_catalog::releases::ReleaseEpoch;
-use cirrus_catalog::{ANY_INDEX, CATALOG_WAIT, CatalogHandle};
+use cirrus_catalog::{CATALOG_WAIT, CatalogHandle, CatalogSnapshot};
 use cirrus_kv::{Transaction, evaluate_batch, named_database};
 use cirrus_proto::internal::v1::sql_commit::Step;
 use cirrus_proto::internal::v1::{self as pb, reply};
@@ -28,6 +27,7 @@ use tokio::time::Instant;
 
 use super::messages::{self, database_id, import_part, results};
 use super::metrics::{Owner, RequestKind, SqlMeters};
+use super::schema_of;
 use crate::sql_transactions::Gate;
 
 /// Where the databases' schemas come from.
@@ -37,7 +37,7 @@ pub(crate) enum Schemas {
     Fixed(SchemasByDbname),
     /// For a shadow's run: those of the catalog, except for the ones that its release changes.
     Shadow {
-        catalog: Arc<CatalogHandle>,
+        catalog: Arc<CatalogSnapshot>,
         changed: SchemasByDbname,
     },
 }
@@ -286,35 +286,16 @@ impl SqlCommands {
         transaction: &Transaction<'_>,
     ) -> Result<Option<Arc<Schema>>, Failure> {
         match &self.schemas {
-            Schemas::Catalog(catalog) => catalog.schema(
-                dbname,
-                transaction.head().catalog_index,
-                CATALOG_WAIT,
-                &self.limits,
-            ),
+            Schemas::Catalog(catalog) => {
+                let snapshot = catalog.snapshot(transaction.head().catalog_index, CATALOG_WAIT)?;
+                schema_of(&snapshot, dbname)
+            }
             Schemas::Fixed(schemas) => Ok(schemas.get(dbname).cloned()),
             Schemas::Shadow { catalog, changed } => match changed.get(dbname) {
                 Some(schema) => Ok(Some(schema.clone())),
-                None => catalog.schema(dbname, ANY_INDEX, Duration::ZERO, &self.limits),
+                None => schema_of(catalog, dbname),
             },
         }
-    }
-
-    /// Like [`Self::schema`]. For a call, which has an epoch, fails if the schema is from another.
-    fn schema_in_epoch(
-        &self,
-        dbname: &str,
-        epoch: Option<ReleaseEpoch>,
-        transaction: &Transaction<'_>,
-    ) -> Result<Option<Arc<Schema>>, Failure> {
-        let (Schemas::Catalog(catalog), Some(epoch)) = (&self.schemas, epoch) else {
-            return self.schema(dbname, transaction);
-        };
-
-        let index = transaction.head().catalog_index;
-        let schema = catalog.stamped_schema(dbname, index, CATALOG_WAIT, &self.limits)?;
-        epoch.check_same(schema.epoch)?;
-        Ok(schema.value)
     }
 
     pub(crate) fn databases(&mut self) -> Result<&mut Databases, Failure> {
@@ -397,7 +378,10 @@ impl SqlCommands {
         }
 
         let statements = messages::statements(statements, options.scripts)?;
-        let schema = self.schema_in_epoch(&id.dbname, options.epoch, transaction)?;
+        let schema = match options.catalog {
+            Some(snapshot) if !self.is_shadow() => schema_of(snapshot, &id.dbname)?,
+            _ => self.schema(&id.dbname, transaction)?,
+        };
         let request = Request::new(&id, &statements);
         let request = Request {
             schema: schema.as_deref(),
@@ -455,9 +439,11 @@ impl SqlCommands {
         let found_version = databases.take_found_version();
         if found_version > request.schema.map_or(0, Schema::version)
             && let Schemas::Catalog(catalog) = &self.schemas
-            && let Some(epoch) = options.epoch
+            && let Some(snapshot) = options.catalog
         {
-            catalog.check_database_version(&id.dbname, found_version, epoch)?;
+            catalog
+                .known_versions()
+                .check(snapshot, &id.dbname, found_version)?;
         }
 
         match outcome {
@@ -709,7 +695,7 @@ pub(super) struct RunOptions<'a> {
     /// See [`Request::killed`]. With `None`, the statements cannot be killed.
     pub(super) killed: Option<&'a AtomicBool>,
     /// That of the call which makes the request, if one does.
-    pub(super) epoch: Option<ReleaseEpoch>,
+    pub(super) catalog: Option<&'a CatalogSnapshot>,
 }
 
 fn required<T>(request: Option<&T>) -> Result<&T, Failure> {

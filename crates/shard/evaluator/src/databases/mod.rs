@@ -6,6 +6,8 @@ mod commands;
 pub(crate) mod messages;
 pub(crate) mod metrics;
 pub(crate) mod one_shot;
+mod schema_changes;
+mod schema_engine;
 
 pub(crate) use self::calls::CallDatabases;
 pub use self::calls::databases_in_memory;
@@ -13,3 +15,5 @@ pub use self::commands::SchemasByDbname;
 pub(crate) use self::commands::{CallUpgrades, Schemas, SqlCommands};
 pub use self::messages::{database_id, database_message, result_sets, results, statements};
 pub(crate) use self::metrics::{Owner, describe};
+pub use self::schema_changes::SchemaChange;
+pub use self::schema_engine::{SqliteSchemas, schema_of};

@@ -1,8 +1,9 @@
 //! One turn of a schedule. If one of its calls (a tick) is due, runs it, and records the run in the
 //! same transaction.
 
-use cirrus_catalog::CATALOG_WAIT;
-use cirrus_catalog::releases::ReleaseEpoch;
+use std::sync::Arc;
+
+use cirrus_catalog::{CATALOG_WAIT, CatalogSnapshot};
 use cirrus_diagnosis::HandlerRun;
 use cirrus_kv::Transaction;
 use cirrus_kv::schedules::{self, Next, Tick};
@@ -38,11 +39,11 @@ impl ShardEvaluator {
         transaction.require_catalog(request.catalog_index);
         let required = transaction.head().catalog_index;
         let slots = self.catalog.slots_of(self.shard_id, transaction.head())?;
-        let epoch = self.catalog.await_epoch(required, CATALOG_WAIT)?;
-        let (schedule, catalog_index) =
-            self.catalog
-                .schedule(&request.name, slots, required, CATALOG_WAIT)?;
-        let Some(schedule) = schedule else {
+        let catalog = self.catalog.snapshot(required, CATALOG_WAIT)?;
+        let catalog_index = catalog.applied_next.saturating_sub(1);
+        let schedule =
+            catalog.read(|reads| cirrus_catalog::schedules::find(reads, &request.name))?;
+        let Some(schedule) = schedule.filter(|schedule| slots.has_key(&schedule.key)) else {
             // The schedule was deleted while this command waited. Keep its progress, since the
             // request that deletes the schedule removes and returns it.
             if !request.forget {
@@ -69,9 +70,8 @@ impl ShardEvaluator {
             transaction.require_catalog(catalog_index);
         }
 
-        let run = self.run_tick(&schedule, tick, transaction)?;
         // A schedule must not call the library of a release that has replaced it.
-        epoch.check_same(self.catalog.read(ReleaseEpoch::read)?)?;
+        let run = self.run_tick(catalog, &schedule, tick, transaction)?;
 
         let procedure = if run.failure.is_none() {
             Some((schedule.procedure.clone(), run.library_version))
@@ -91,6 +91,7 @@ impl ShardEvaluator {
     /// retried. Errors from the procedure or the catalog are the tick's outcome.
     fn run_tick(
         &mut self,
+        catalog: Arc<CatalogSnapshot>,
         schedule: &Schedule,
         tick: Tick,
         transaction: &mut Transaction<'_>,
@@ -106,7 +107,8 @@ impl ShardEvaluator {
         // retried. The check then refuses it, and that refusal is recorded as its outcome.
         let ticked = match self.quarantine.check(&suspect) {
             Ok(()) => self.supervised(&suspect, |this| {
-                this.calls.tick(schedule, tick, transaction, &mut this.sql)
+                this.calls
+                    .tick(catalog, schedule, tick, transaction, &mut this.sql)
             })?,
             Err(refusal) => Err(refusal.into()),
         };

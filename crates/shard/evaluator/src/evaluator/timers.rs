@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_catalog::{ANY_INDEX, CATALOG_WAIT};
+use cirrus_catalog::CATALOG_WAIT;
 use cirrus_diagnosis::HandlerRun;
 use cirrus_kv::timers::{self, Holds, Timer};
 use cirrus_kv::{Savepoint, Transaction, users};
@@ -166,8 +166,8 @@ fn required_holds(
     transaction: &Transaction<'_>,
 ) -> Result<Arc<Holds>, Failure> {
     let index = transaction.head().catalog_index;
-    let controls = evaluator.catalog.timer_controls(index, CATALOG_WAIT)?;
-    Ok(controls.holds.clone())
+    let catalog = evaluator.catalog.snapshot(index, CATALOG_WAIT)?;
+    Ok(catalog.timer_controls()?.holds.clone())
 }
 
 /// Whether a command is the step of a drop that was cancelled while the command waited for this
@@ -179,9 +179,7 @@ pub(super) fn is_cancelled(
     if command.drop_token == timers::NO_DROP {
         return Ok(false);
     }
-    let controls = evaluator
-        .catalog
-        .timer_controls(ANY_INDEX, Duration::ZERO)?;
+    let controls = evaluator.catalog.current()?.timer_controls()?;
     Ok(controls.is_cancelled(command.drop_token))
 }
 
@@ -191,9 +189,7 @@ pub(super) fn advance(
     evaluator: &ShardEvaluator,
     transaction: &mut Transaction<'_>,
 ) -> Result<reply::Kind, Failure> {
-    let controls = evaluator
-        .catalog
-        .timer_controls(ANY_INDEX, Duration::ZERO)?;
+    let controls = evaluator.catalog.current()?.timer_controls()?;
     let done = timers::advance(transaction, &controls.holds)?;
     Ok(reply::Kind::Done(done))
 }

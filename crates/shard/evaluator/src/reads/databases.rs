@@ -32,6 +32,7 @@ use crate::databases::messages::{
     database_id, database_message, description_message, info_message, results, statements,
 };
 use crate::databases::metrics::{Owner, RequestKind, SqlMeters};
+use crate::databases::schema_of;
 use crate::pool::ReadPool;
 use crate::quotas::{Claim, Shares};
 use crate::sql_transactions::LargeChanges;
@@ -299,12 +300,8 @@ fn answer(
             let id = database_id(named_database(request.database.as_ref())?);
             let statements = statements(&request.statements, false)?;
             let head = clock.head_now(view)?;
-            let schema = catalog.schema(
-                &id.dbname,
-                head.catalog_index,
-                CATALOG_WAIT,
-                databases.limits(),
-            )?;
+            let catalog = catalog.snapshot(head.catalog_index, CATALOG_WAIT)?;
+            let schema = schema_of(&catalog, &id.dbname)?;
             let request = Request {
                 schema: schema.as_deref(),
                 staging,

@@ -19,6 +19,7 @@ use prost::Message as _;
 use tokio::time::Instant;
 
 use crate::databases::messages::{database_id, database_message, results, statements};
+use crate::databases::schema_of;
 
 /// A page ends at the first of these bounds, so that other reads get its thread, and its caller's
 /// share is checked again.
@@ -39,7 +40,8 @@ pub(super) fn query_page(
     let (Some(request), Some(range)) = (&page.request, &page.range) else {
         return Err(Failure::invalid_field("request", "must be set"));
     };
-    let schema = catalog.schema(&request.dbname, head.catalog_index, CATALOG_WAIT, &limits)?;
+    let catalog = catalog.snapshot(head.catalog_index, CATALOG_WAIT)?;
+    let schema = schema_of(&catalog, &request.dbname)?;
     let schema = schema.as_deref();
     query_range(request, range, view, head.clock_ms, schema, limits, killed)
 }

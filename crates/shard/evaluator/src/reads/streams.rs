@@ -18,6 +18,7 @@ use super::databases::{check_user, staging_for_reads};
 use super::outcome::SqlAttempt;
 use crate::databases::messages::{column_message, database_id, row_message, statements};
 use crate::databases::metrics::{Owner, RequestKind, SqlMeters};
+use crate::databases::schema_of;
 use crate::sql_transactions::LargeChanges;
 
 /// Maximum size of the rows in one message, in bytes. A single row that is larger gets its own
@@ -91,7 +92,11 @@ impl QueryStream<'_> {
         check_user(shard, &id.user)?;
         let head = shard.clock().head_now(&view)?;
 
-        let schema = catalog.schema(&id.dbname, head.catalog_index, CATALOG_WAIT, limits)?;
+        let catalog = catalog.snapshot(head.catalog_index, CATALOG_WAIT)?;
+        let schema = schema_of(&catalog, &id.dbname)?;
+        // A stream lasts as long as its client likes.
+        drop(catalog);
+
         let request = Request {
             schema: schema.as_deref(),
             staging,

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_catalog::ANY_INDEX;
 use cirrus_kv::transactions::lock_name_of_user;
 use cirrus_kv::{Transaction, deferred};
 use cirrus_proto::internal::v1::{Command, Lock, Table};
@@ -14,6 +13,7 @@ use cirrus_replication::{Deferral, WaitLimit};
 use cirrus_sql::{DatabaseId, database_of_entry, decode_entry, entry_key};
 
 use super::large::{LargeChanges, Upgrade};
+use crate::databases::schema_of;
 
 /// How long a rollout waits for one database. It then leaves the upgrade to that database's
 /// requests, so that nobody can hold it up.
@@ -184,12 +184,8 @@ impl Gate {
 
         // This thread must not wait for the catalog. If that lags, the transaction finds the
         // database outdated, and is retried.
-        let context = &self.large_changes.context;
-        let schema =
-            context
-                .catalog
-                .schema(&id.dbname, ANY_INDEX, Duration::ZERO, &context.limits)?;
-        let Some(schema) = schema else {
+        let catalog = self.large_changes.context.catalog.current()?;
+        let Some(schema) = schema_of(&catalog, &id.dbname)? else {
             return Ok(false);
         };
         Ok(schema.needs_large_upgrade(&entry, transaction.now_ms()))

@@ -25,6 +25,7 @@ use tokio::time::Instant;
 
 use super::idle_connections::IdleConnections;
 use crate::databases::messages::database_message;
+use crate::databases::schema_of;
 use crate::pool::ReadPool;
 use crate::quotas::{Claim, Shares, StoredBytes};
 use crate::rights::Rights;
@@ -336,7 +337,8 @@ impl Target {
             own_slots.check([SlotRange::of_user(&self.id.user)])?;
         }
 
-        let schema = catalog.schema(&self.id.dbname, head.catalog_index, CATALOG_WAIT, limits)?;
+        let catalog = catalog.snapshot(head.catalog_index, CATALOG_WAIT)?;
+        let schema = schema_of(&catalog, &self.id.dbname)?;
         let copy = PrivateCopy::open(Arc::new(snapshot), self.id.clone(), *limits, head.clock_ms)?;
         Ok(CopyAndSchema { copy, schema })
     }

@@ -19,6 +19,7 @@ mod leader_view;
 mod leadership;
 mod lifecycle;
 pub(crate) mod load;
+mod loans;
 mod lock_waits;
 pub(crate) mod mailbox;
 mod membership;
@@ -115,6 +116,7 @@ pub struct Shard {
     waves: Arc<Waves>,
     applied: Arc<AppliedIndex>,
     head: reads::CachedHead,
+    loans: loans::Loans,
     history: History,
     apply_stops: Arc<ApplyStops>,
     leader: watch::Receiver<LeaderView>,
@@ -332,6 +334,7 @@ impl Shard {
             waves: context.waves.clone(),
             applied,
             head: Default::default(),
+            loans: loans::Loans::default(),
             apply_stops,
             leader,
             caught_up_index,

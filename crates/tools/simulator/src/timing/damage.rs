@@ -233,6 +233,7 @@ pub(super) fn in_the_catalog_under_calls(cluster: &mut Cluster) -> Result<()> {
         damage_catalog(cluster, leader, block)?;
     }
     let node = cluster.host(leader).running().context("the node is down")?;
+    node.evaluators().catalog().forget_snapshot();
     let members = node.cluster().members();
     ensure!(members.len() == NODES.len(), "the members are {members:?}");
 

@@ -29,9 +29,10 @@ use cirrus_platform::threads;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::ShadowFindings;
 use cirrus_proto::limits::{Limits, SqlLimits};
-use cirrus_proto::v1::{CallRequest, Shadow, ShadowFunctionReport};
+use cirrus_proto::v1::{CallRequest, ReleasePlan, Shadow, ShadowFunctionReport};
 use cirrus_quarantine::Quarantine;
 use cirrus_replication::OwnedSnapshot;
+use cirrus_sql::Schema;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc;
 
@@ -39,6 +40,7 @@ use self::job::Job;
 pub use self::tally::ShadowTally;
 use self::tally::Skip;
 use super::callee::Callee;
+use crate::databases::SchemasByDbname;
 use crate::rights::Rights;
 
 /// Maximum number of calls that wait for their comparison.
@@ -71,6 +73,8 @@ struct LocalShadow {
     ends_at_ms: u64,
     /// Empty once the shadow has ended.
     candidate: ArcSwapOption<Candidate>,
+    /// Those that the candidate adds or changes.
+    schemas: SchemasByDbname,
     /// What this node's counts lack.
     gaps: Vec<String>,
     tally: Mutex<ShadowTally>,
@@ -225,19 +229,35 @@ impl LocalShadow {
             percent: stored.percent,
             ends_at_ms: stored.ends_at_ms,
             candidate: ArcSwapOption::empty(),
+            schemas: Arc::default(),
             gaps: Vec::new(),
             tally: Mutex::default(),
         };
 
-        if let Some(plan) = stored.plan.as_ref().filter(|_| stored.runs_at(now_ms)) {
-            match Candidate::load(catalog, plan, &context.sql_limits) {
-                Ok(candidate) => shadow.candidate.store(Some(Arc::new(candidate))),
-                Err(failure) => shadow
-                    .gaps
-                    .push(format!("node {node_id} compares nothing: {failure}")),
-            }
+        if let Some(plan) = stored.plan.as_ref().filter(|_| stored.runs_at(now_ms))
+            && let Err(failure) = shadow.load_candidate(catalog, plan, &context.sql_limits)
+        {
+            shadow
+                .gaps
+                .push(format!("node {node_id} compares nothing: {failure}"));
         }
         shadow
+    }
+
+    fn load_candidate(
+        &mut self,
+        catalog: &dyn View,
+        plan: &ReleasePlan,
+        limits: &SqlLimits,
+    ) -> Result<(), Failure> {
+        let mut candidate = Candidate::load(catalog, plan)?;
+        let schemas = Arc::make_mut(&mut self.schemas);
+        for stored in candidate.schemas.drain(..) {
+            let dbname = stored.dbname.clone();
+            schemas.insert(dbname, Arc::new(Schema::load(stored, limits)?));
+        }
+        self.candidate.store(Some(Arc::new(candidate)));
+        Ok(())
     }
 
     /// Returns the candidate, if a call of this library is to be compared this time.

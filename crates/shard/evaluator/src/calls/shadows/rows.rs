@@ -8,7 +8,6 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_catalog::ANY_INDEX;
 use cirrus_kv::{Transaction, View, ViewError, Visit};
 use cirrus_platform::threads::CpuTimer;
 use cirrus_proto::internal::v1::Table;
@@ -18,6 +17,7 @@ use cirrus_proto::{Failure, Reason};
 use cirrus_sql::{Cell, DatabaseId, Databases, Request, Rowids, Statement, database_of_page};
 
 use super::comparison::{Comparison, NOTHING, Run, difference};
+use crate::databases::schema_of;
 
 /// Maximum memory for the rows of all databases that one call's comparison reads.
 const ROWS_BYTES_MAX: usize = 32 << 20;
@@ -100,11 +100,9 @@ impl RowReader<'_> {
     fn read(&mut self, run: &Run<'_>, id: &DatabaseId) -> Result<RowsByTable, Failure> {
         let Comparison { context, job, .. } = self.comparison;
         let limits = context.sql_limits;
-        let schema = match job.candidate.schemas.get(&id.dbname) {
+        let schema = match job.shadow.schemas.get(&id.dbname) {
             Some(schema) => Some(schema.clone()),
-            None => context
-                .catalog
-                .schema(&id.dbname, ANY_INDEX, Duration::ZERO, &limits)?,
+            None => schema_of(&job.active.catalog, &id.dbname)?,
         };
         let request = Request {
             schema: schema.as_deref(),

@@ -297,7 +297,6 @@ impl Version<'_> {
         callee: &Callee<'_>,
         transaction: &mut Transaction<'_>,
     ) -> Result<CallOutcome, Failure> {
-        let catalog = &self.context.catalog;
         let found = &callee.found;
         let library_scope = callee.library_scope(self.request, None);
         let scope: &dyn KeyScope = match &library_scope {
@@ -305,8 +304,7 @@ impl Version<'_> {
             None => &AnyKey,
         };
         let handlers = CatalogHandlers {
-            catalog,
-            epoch: found.epoch,
+            catalog: &found.catalog,
             scope: library_scope.as_ref(),
             candidate: self.candidate,
         };
@@ -316,15 +314,16 @@ impl Version<'_> {
         };
 
         // Each run opens its own databases, since their caches keep pages that are never committed.
+        let changed = match self.candidate {
+            Some(_) => self.job.shadow.schemas.clone(),
+            None => Arc::default(),
+        };
         let schemas = Schemas::Shadow {
-            catalog: catalog.clone(),
-            changed: self
-                .candidate
-                .map(|candidate| candidate.schemas.clone())
-                .unwrap_or_default(),
+            catalog: found.catalog.clone(),
+            changed,
         };
         let mut sql = SqlCommands::for_preparation(self.context.sql_limits, schemas);
-        let mut databases = CallDatabases::new(&mut sql, found.runnable.double_quotes, found.epoch);
+        let mut databases = CallDatabases::new(&mut sql, found);
         runtime.call(invocation, transaction, scope, Some(&mut databases))
     }
 }

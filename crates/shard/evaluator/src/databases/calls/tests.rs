@@ -122,11 +122,7 @@ impl Shard {
                 invocation,
                 transaction,
                 &scope,
-                Some(&mut CallDatabases::new(
-                    sql,
-                    double_quotes,
-                    super::ReleaseEpoch::FIRST,
-                )),
+                Some(&mut CallDatabases::without_catalog(sql, double_quotes)),
             )
         });
         match answered?.result {

@@ -56,6 +56,8 @@ async fn the_last_reader_does_not_close_a_state_that_is_being_deleted() {
         .unwrap();
     let shard = std::sync::Arc::downgrade(&node.shard());
     let state = node.shard().state().clone();
+    // A lent snapshot is no reader: it goes with its replica.
+    let lent = node.shard().lend_snapshot();
     let reader = async {
         until("the replica has stopped", || shard.strong_count() == 0).await;
         assert!(std::sync::Arc::into_inner(state).is_none());
@@ -64,6 +66,7 @@ async fn the_last_reader_does_not_close_a_state_that_is_being_deleted() {
         .0
         .unwrap();
     assert!(!node.replication.files.state_of(1).exists());
+    assert!(lent.upgrade().is_none());
 }
 
 #[tokio::test(flavor = "multi_thread")]
