@@ -46,7 +46,7 @@ pub fn backups(view: &dyn View) -> Result<StoredBackups, Failure> {
 
 /// Replaces the record, and adds the events. Fails with NOT_READY if the change is based on an
 /// earlier record.
-pub fn change_backups(
+pub(crate) fn change_backups(
     command: &pb::ChangeBackups,
     transaction: &mut Transaction<'_>,
 ) -> Result<reply::Kind, Failure> {

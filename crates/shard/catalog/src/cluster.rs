@@ -98,7 +98,7 @@ pub fn nodes(view: &dyn View) -> Result<BTreeMap<u64, KnownNode>, Failure> {
 }
 
 /// Creates the cluster with its first nodes. Does nothing if it already exists.
-pub fn create_cluster(
+pub(crate) fn create_cluster(
     command: &pb::CreateCluster,
     transaction: &mut Transaction<'_>,
 ) -> Result<reply::Kind, Failure> {
@@ -137,7 +137,7 @@ pub fn create_cluster(
 
 /// Adds a node, or records that a known node has restarted. A node that restarts without its data
 /// is a new incarnation, which permanently replaces the previous one.
-pub fn register_node(
+pub(crate) fn register_node(
     command: &pb::RegisterNode,
     transaction: &mut Transaction<'_>,
 ) -> Result<reply::Kind, Failure> {

@@ -31,7 +31,7 @@ pub fn layout(view: &dyn View) -> Result<StoredLayout, Failure> {
 
 /// Replaces the layout, records the events, and deletes the entries of removed nodes. Fails with
 /// NOT_READY if the change is based on an earlier layout.
-pub fn change_layout(
+pub(crate) fn change_layout(
     command: &pb::ChangeLayout,
     transaction: &mut Transaction<'_>,
 ) -> Result<reply::Kind, Failure> {

@@ -14,12 +14,15 @@
 //! | schemas of databases, SPHiveDB's settings | `schemas` |
 //! | roles, secrets, erasures | `security` |
 //!
+//! `evaluator` passes each command and query to one of these files.
+//!
 //! `view` waits until this node's replica is new enough, and `known_versions` notices if it is not.
 //! Requests read one `snapshot` of it. SQL attaches through `schema_engine`.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod backups;
 mod cluster;
+mod evaluator;
 mod events;
 mod known_versions;
 mod layout;
@@ -39,13 +42,11 @@ pub mod timer_controls;
 mod view;
 
 pub use backups::backups;
-pub use backups::change_backups;
 pub use cirrus_proto::CATALOG_SHARD;
 pub use cluster::{KnownNode, cluster, nodes};
-pub use cluster::{create_cluster, register_node};
+pub use evaluator::CatalogEvaluator;
 pub use events::events;
 pub use known_versions::{KnownSchemaVersions, VersionsByDbname};
-pub use layout::change_layout;
 pub use layout::layout;
 pub use reads::{Committed, Reads};
 pub use rollouts::running_rollouts;
@@ -53,7 +54,6 @@ pub use runnable::{Found, Runnable};
 pub use schedules::schedules;
 pub use schema_engine::{CompiledSchema, SchemaEngine, WithoutSql};
 pub use schemas::offers_dbfile;
-pub use security::replace_record;
 pub use security::{Record, access, record};
 pub use snapshot::CatalogSnapshot;
 pub use terms::{Called, Terms};

@@ -62,7 +62,7 @@ pub(crate) fn write_access(
 
 /// Replaces one of the records for rights, secrets or encryption. Fails with CONDITION_FAILED if it
 /// has changed since the command's sender read it.
-pub fn replace_record(
+pub(crate) fn replace_record(
     command: &ReplaceRecord,
     transaction: &mut Transaction<'_>,
 ) -> Result<reply::Kind, Failure> {

@@ -25,9 +25,7 @@ mod yielding;
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use cirrus_catalog::{
-    self as catalog, CATALOG_SHARD, CatalogHandle, library_changes, rollouts, schedules, schemas,
-};
+use cirrus_catalog::{CATALOG_SHARD, CatalogEvaluator, CatalogHandle};
 use cirrus_kv::sessions::{self, Admission};
 use cirrus_kv::transactions::forecasts::{self, CallKind, Forecasts};
 use cirrus_kv::{
@@ -39,17 +37,13 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{self as pb, Command, RedisExecute, Reply, reply};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::routing::routing_key;
-use cirrus_proto::v1::{
-    CallRequest, DeleteRangeRequest, RedisExecuteResponse, SlotRange, SqlPutSchemaRequest,
-    SqlWithdrawSchemaRequest,
-};
+use cirrus_proto::v1::{CallRequest, DeleteRangeRequest, RedisExecuteResponse, SlotRange};
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_quarantine::{Leak, Quarantine, Suspect};
 use cirrus_redis_commands::RunMode;
 use cirrus_replication::{
     Attempt, Deferral, Evaluated, Evaluator, Outcome, Stopped, ThreadKind, WaitLimit,
 };
-use prost::Message as _;
 
 use self::fences::Fences;
 use self::participant::Participant;
@@ -73,6 +67,7 @@ pub(crate) struct ShardEvaluator {
     /// Created for the first of Redis's commands.
     redis: Option<Box<crate::redis::Runner>>,
     catalog: Arc<CatalogHandle>,
+    catalog_evaluator: CatalogEvaluator,
     rights: Arc<Rights>,
     shares: Arc<Shares>,
     stored: Arc<StoredBytes>,
@@ -104,6 +99,7 @@ impl ShardEvaluator {
             sql,
             redis: None,
             catalog: context.catalog.clone(),
+            catalog_evaluator: CatalogEvaluator::new(&context.catalog, &context.quarantine),
             rights: context.rights.clone(),
             shares: context.shares.clone(),
             stored: context.stored.clone(),
@@ -226,7 +222,6 @@ impl ShardEvaluator {
     }
 
     /// Passes a command to the code for its kind.
-    #[deny(clippy::wildcard_enum_match_arm)]
     fn run(
         &mut self,
         command: &Command,
@@ -325,30 +320,8 @@ impl ShardEvaluator {
                 restores::remove_erased(request, transaction)?
             }
 
-            // The catalog.
-            Kind::CreateCluster(request) => catalog::create_cluster(request, transaction)?,
-            Kind::RegisterNode(request) => catalog::register_node(request, transaction)?,
-            Kind::ChangeLayout(request) => catalog::change_layout(request, transaction)?,
-            Kind::ChangeBackups(request) => catalog::change_backups(request, transaction)?,
-            Kind::ReplaceRecord(request) => catalog::replace_record(request, transaction)?,
-            Kind::UploadLibrary(request) => library_changes::upload(request, transaction)?,
-            Kind::DeleteLibrary(request) => library_changes::delete(request, transaction)?,
-            Kind::ActivateLibrary(request) => library_changes::activate(request, transaction)?,
-            Kind::RollbackLibrary(request) => library_changes::rollback(request, transaction)?,
-            Kind::EndCanary(request) => library_changes::end_canary(request, transaction)?,
-            Kind::SetLibraryLimits(request) => library_changes::set_limits(request, transaction)?,
-            Kind::ScheduleProcedure(request) => schedules::create(request, transaction)?,
-            Kind::DeleteSchedule(request) => schedules::delete(request, transaction)?,
-            Kind::ControlTimers(request) => catalog::timer_controls::change(request, transaction)?,
-            Kind::SqlPutSchema(request) => self.put_schema(request, transaction)?,
-            Kind::SqlWithdrawSchema(request) => self.withdraw_schema(request, transaction)?,
-            Kind::ChangeRelease(change) => self.change_release(change, transaction)?,
-            Kind::StopShadow(request) => catalog::releases::shadows::stop(request, transaction)?,
-            Kind::SqlChangeRollout(request) => rollouts::change(request, transaction)?,
-            Kind::SqlAdvanceRollout(page) => rollouts::advance(page, transaction)?,
-            Kind::SqlPutSphivedbSettings(request) => {
-                schemas::put_sphivedb_settings(request, transaction)?
-            }
+            // All others are the catalog's.
+            _ => self.catalog_evaluator.evaluate(kind, transaction)?,
         };
         Ok(evaluated(reply))
     }
@@ -565,45 +538,6 @@ impl ShardEvaluator {
         self.stored
             .count_swept(self.shard_id, &policy, transaction, before)?;
         Ok(reply::Kind::Sweep(outcome))
-    }
-
-    /// Stores a schema. Its statements are users' code, so this runs through the quarantine.
-    fn put_schema(
-        &self,
-        request: &SqlPutSchemaRequest,
-        transaction: &mut Transaction<'_>,
-    ) -> Result<reply::Kind, Failure> {
-        let definition = request.encode_to_vec();
-        let suspect = Suspect::definition(&definition);
-        self.quarantine.run(&suspect, || {
-            self.catalog.schema_engine().put(request, transaction)
-        })?
-    }
-
-    /// Commits a deploy or a rollback. Its libraries and schemas are users' code.
-    fn change_release(
-        &self,
-        change: &pb::ChangeRelease,
-        transaction: &mut Transaction<'_>,
-    ) -> Result<reply::Kind, Failure> {
-        let definition = change.code();
-        let suspect = Suspect::definition(&definition);
-        self.quarantine.run(&suspect, || {
-            catalog::releases::commit(change, transaction, &**self.catalog.schema_engine())
-        })?
-    }
-
-    /// Withdraws a version of a schema. That tries its undo, which is users' code, too.
-    fn withdraw_schema(
-        &self,
-        request: &SqlWithdrawSchemaRequest,
-        transaction: &mut Transaction<'_>,
-    ) -> Result<reply::Kind, Failure> {
-        let definition = request.encode_to_vec();
-        let suspect = Suspect::definition(&definition);
-        self.quarantine.run(&suspect, || {
-            self.catalog.schema_engine().withdraw(request, transaction)
-        })?
     }
 }
 

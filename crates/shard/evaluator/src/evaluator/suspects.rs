@@ -9,7 +9,8 @@ use crate::databases::one_shot;
 use crate::quotas::Claim;
 
 /// Describes the users' code that a command runs, for the quarantine. Returns `None` if it runs
-/// none, or if only its evaluation finds out which, as for timers, schedules and scripts.
+/// none, or if only its evaluation finds out which, as for timers, schedules and scripts. The
+/// catalog's evaluator uses the quarantine itself.
 #[inline]
 pub(super) fn of_command(command: &Command) -> Option<Suspect<'_>> {
     let code = match command.kind.as_ref()? {
@@ -20,7 +21,6 @@ pub(super) fn of_command(command: &Command) -> Option<Suspect<'_>> {
         Kind::SqlOneShotBatch(batch) => Code::Sql(&batch.statements),
         Kind::Batch(batch) if has_sql(batch) => Code::Sql(&[]),
         Kind::SqlUpgrade(upgrade) => Code::Upgrade(&upgrade.database.as_ref()?.dbname),
-        Kind::UploadLibrary(request) => return Some(Suspect::definition(&request.source)),
         _ => return None,
     };
     Some(Claim::of_command(command).suspect(code))

@@ -3,19 +3,15 @@
 use std::sync::Arc;
 
 use cirrus_auth::{Action, Resource, needs};
-use cirrus_catalog::{CATALOG_SHARD, Committed, libraries, schedules, schemas};
+use cirrus_catalog::{CATALOG_SHARD, CatalogEvaluator, schedules};
 use cirrus_kv::{
     ExpiryCheck, Source, View, describe_query, footprint_of_query, get, shard_scan, slots_of_query,
 };
 use cirrus_platform::chance::Seed;
 use cirrus_proto::internal::v1::query::Kind;
-use cirrus_proto::internal::v1::{
-    Query, QueryResult, ScheduleList, ScheduleProgressResult, SqlGetSchemaResult, query_result,
-};
+use cirrus_proto::internal::v1::{Query, QueryResult, ScheduleProgressResult, query_result};
 use cirrus_proto::limits::Limits;
-use cirrus_proto::v1::{
-    GetLibraryResponse, ReadConsistency, SqlDbfileRange, SqlListSchemasResponse,
-};
+use cirrus_proto::v1::ReadConsistency;
 use cirrus_proto::{Failure, Principal};
 use cirrus_replication::{BriefView, MemoryView, Shard, SnapshotView, StateView};
 use cirrus_storage::ShardState;
@@ -310,33 +306,6 @@ fn query_state(
         Some(Kind::Scan(request)) => {
             query_result::Kind::Scan(shard_scan(view, expiry, request, limits)?)
         }
-        Some(Kind::ListLibraries(_)) if shard_id == CATALOG_SHARD => {
-            query_result::Kind::ListLibraries(libraries::libraries(&Committed(view))?)
-        }
-        Some(Kind::GetLibrary(request)) if shard_id == CATALOG_SHARD => {
-            let reads = Committed(view);
-            let name = &request.name;
-            let found = match request.version {
-                // The request names no version.
-                0 => libraries::active(&reads, name)?.versioned,
-                version => libraries::version(&reads, name, version)?,
-            };
-            query_result::Kind::GetLibrary(Box::new(GetLibraryResponse {
-                library: Some(found.header),
-                source: found.source,
-            }))
-        }
-        Some(Kind::ListLibraryVersions(request)) if shard_id == CATALOG_SHARD => {
-            query_result::Kind::ListLibraryVersions(Box::new(libraries::versions(
-                &Committed(view),
-                &request.name,
-            )?))
-        }
-        Some(Kind::ListSchedules(_)) if shard_id == CATALOG_SHARD => {
-            query_result::Kind::ListSchedules(ScheduleList {
-                schedules: schedules::all(&Committed(view))?,
-            })
-        }
         Some(Kind::ScheduleProgress(request)) if request.names.len() > schedules::SCHEDULES_MAX => {
             let actual = request.names.len();
             let limit = schedules::SCHEDULES_MAX;
@@ -360,58 +329,8 @@ fn query_state(
         Some(Kind::Timers(request)) => {
             query_result::Kind::Timers(cirrus_kv::timers::list(view, request)?)
         }
-        Some(Kind::TimerJobs(_)) if shard_id == CATALOG_SHARD => {
-            let jobs = cirrus_catalog::timer_controls::running_jobs(&Committed(view))?;
-            query_result::Kind::TimerJobs(cirrus_proto::v1::ListTimerJobsResponse { jobs })
-        }
-        Some(Kind::TimerPauses(_)) if shard_id == CATALOG_SHARD => {
-            let pauses = cirrus_catalog::timer_controls::pauses(&Committed(view))?;
-            query_result::Kind::TimerPauses(cirrus_proto::v1::ListTimerPausesResponse { pauses })
-        }
-        Some(Kind::SqlGetSchema(request)) if shard_id == CATALOG_SHARD => {
-            let schema = schemas::required(&Committed(view), &request.dbname)?;
-            query_result::Kind::SqlGetSchema(Box::new(SqlGetSchemaResult {
-                schema: Some(schema),
-            }))
-        }
-        Some(Kind::SqlListSchemas(_)) if shard_id == CATALOG_SHARD => {
-            let schemas = schemas::all(&Committed(view))?;
-            let range = schemas::sphivedb_settings(&Committed(view))?;
-            let sphivedb_dbfiles = range.is_set.then_some(SqlDbfileRange {
-                first: range.first_dbfile,
-                last: range.last_dbfile,
-            });
-            query_result::Kind::SqlListSchemas(SqlListSchemasResponse {
-                schemas,
-                sphivedb_dbfiles,
-            })
-        }
-        Some(Kind::SqlGetSphivedbSettings(_)) if shard_id == CATALOG_SHARD => {
-            query_result::Kind::SqlGetSphivedbSettings(schemas::sphivedb_settings(&Committed(
-                view,
-            ))?)
-        }
-        Some(
-            Kind::Call(_)
-            | Kind::SqlQuery(_)
-            | Kind::SqlDescribe(_)
-            | Kind::SqlList(_)
-            | Kind::SqlQueryAll(_)
-            | Kind::SqlTryUpgrade(_)
-            | Kind::Fetch(_)
-            | Kind::Validate(_)
-            | Kind::CountKeys(_)
-            | Kind::ListLibraries(_)
-            | Kind::GetLibrary(_)
-            | Kind::ListLibraryVersions(_)
-            | Kind::ListSchedules(_)
-            | Kind::TimerPauses(_)
-            | Kind::TimerJobs(_)
-            | Kind::SqlGetSchema(_)
-            | Kind::SqlListSchemas(_)
-            | Kind::SqlGetSphivedbSettings(_),
-        )
-        | None => {
+        Some(kind) if shard_id == CATALOG_SHARD => CatalogEvaluator::answer(kind, view)?,
+        _ => {
             let problem = format!("shard {shard_id} does not answer this query");
             return Err(Failure::internal(problem));
         }
