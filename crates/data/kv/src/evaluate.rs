@@ -32,7 +32,6 @@ fn no_sql(_: &SqlExecuteRequest, _: &mut Transaction<'_>) -> Result<SqlExecuteRe
     Err(Failure::internal("SQL is not the engine's to evaluate"))
 }
 
-#[deny(clippy::wildcard_enum_match_arm)]
 fn run(command: &Command, transaction: &mut Transaction<'_>) -> Result<reply::Kind, Failure> {
     Ok(match &command.kind {
         Some(Kind::Put(request)) => reply::Kind::Put(single_key::put(request, transaction)?),
@@ -71,56 +70,7 @@ fn run(command: &Command, transaction: &mut Transaction<'_>) -> Result<reply::Ki
         Some(Kind::ForgetCommit(request)) => {
             reply::Kind::Done(commits::forget(request, transaction)?)
         }
-        Some(
-            Kind::Call(_)
-            | Kind::DeleteRange(_)
-            | Kind::ReadCall(_)
-            | Kind::Redis(_)
-            | Kind::RedisCommit(_)
-            | Kind::Lock(_)
-            | Kind::Release(_)
-            | Kind::UploadLibrary(_)
-            | Kind::DeleteLibrary(_)
-            | Kind::ActivateLibrary(_)
-            | Kind::RollbackLibrary(_)
-            | Kind::ScheduleProcedure(_)
-            | Kind::DeleteSchedule(_)
-            | Kind::RunSchedule(_)
-            | Kind::RunTimer(_)
-            | Kind::AdvanceTimers(_)
-            | Kind::ImportTimers(_)
-            | Kind::ControlTimers(_)
-            | Kind::SetLibraryLimits(_)
-            | Kind::SqlExecute(_)
-            | Kind::SqlRemove(_)
-            | Kind::SqlImport(_)
-            | Kind::SqlPutSchema(_)
-            | Kind::SqlWithdrawSchema(_)
-            | Kind::ChangeRelease(_)
-            | Kind::StopShadow(_)
-            | Kind::EndCanary(_)
-            | Kind::SqlPutSphivedbSettings(_)
-            | Kind::SqlUpgrade(_)
-            | Kind::SqlRun(_)
-            | Kind::SqlCommit(_)
-            | Kind::SqlOneShotStatement(_)
-            | Kind::SqlOneShotBatch(_)
-            | Kind::SqlChangeRollout(_)
-            | Kind::SqlAdvanceRollout(_)
-            | Kind::RegisterNode(_)
-            | Kind::CreateCluster(_)
-            | Kind::ChangeLayout(_)
-            | Kind::ChangeBackups(_)
-            | Kind::ReplaceRecord(_)
-            | Kind::RemoveErased(_)
-            | Kind::SweepLeftovers(_)
-            | Kind::SweepPages(_)
-            | Kind::Load(_)
-            | Kind::RestoreUser(_)
-            | Kind::DeleteUser(_)
-            | Kind::FenceUsers(_)
-            | Kind::RequireCatalog(_),
-        ) => {
+        Some(_) => {
             return Err(Failure::internal(
                 "the command is not the engine's to evaluate",
             ));
