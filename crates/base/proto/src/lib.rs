@@ -40,6 +40,7 @@ mod security_records;
 pub mod settings;
 mod shard_map;
 mod slots;
+pub mod sql_tokens;
 pub mod status;
 mod time;
 mod unsent;

@@ -22,6 +22,7 @@ pub mod needs;
 pub mod password;
 mod policy;
 mod rule;
+mod schema_changes;
 #[cfg(test)]
 mod tests;
 pub mod token;

@@ -5,8 +5,8 @@ use cirrus_kv::{Right, describe, describe_query};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Command, Query};
 use cirrus_proto::v1::{CallRequest, SqlDatabase};
-use cirrus_sql::text::{may_change_schema, script_may_change_schema};
 
+use crate::schema_changes::{may_change_schema, script_may_change_schema};
 use crate::{Action, Resource};
 
 /// Decides about one need.

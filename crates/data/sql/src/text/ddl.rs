@@ -4,7 +4,7 @@
 //! SQLite has no function that returns it. This module therefore splits the text at its commas. The
 //! text is valid SQL, since SQLite has already compiled it.
 
-use super::tokens::{Token, leading_tokens};
+use cirrus_proto::sql_tokens::{Token, leading_tokens};
 
 /// Returns a column's type as it is spelled in CREATE TABLE, if the type is the single word
 /// `standard`, in upper or lower case. SQLite returns its standard types in capitals, however they

@@ -1,6 +1,6 @@
 //! Tells from its first words what a statement needs of a connection.
 
-use super::tokens::{Token, leading_tokens, tokens};
+use cirrus_proto::sql_tokens::{Token, leading_tokens, tokens};
 
 /// The words with which a statement that modifies rows begins, apart from a WITH clause.
 const MODIFYING_WORDS: &[&str] = &["insert", "update", "delete", "replace"];

@@ -3,16 +3,14 @@
 pub(crate) mod ddl;
 mod kind;
 mod normalize;
-mod schema_changes;
 mod script;
-mod tokens;
+
+pub(crate) use cirrus_proto::sql_tokens::behind_empty_statements;
+pub use cirrus_proto::sql_tokens::{Token, Tokens, behind_comments, tokens};
 
 pub use self::kind::{
     StatementKind, intends_write, is_creation, is_query, only_adds, only_uses_rows,
 };
 pub use self::normalize::{normalize, normalized_part};
-pub use self::schema_changes::{may_change_schema, script_may_change_schema};
 pub(crate) use self::script::has_no_statement;
 pub use self::script::{is_blank, split, statements};
-pub(crate) use self::tokens::behind_empty_statements;
-pub use self::tokens::{Token, Tokens, behind_comments, tokens};

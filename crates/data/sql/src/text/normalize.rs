@@ -1,6 +1,7 @@
 //! Removes the values from SQL, so that operators may see it, and similar statements look alike.
 
-use super::tokens::{Token, behind_comments, tokens};
+use cirrus_proto::sql_tokens::{Token, behind_comments, tokens};
+
 use crate::sqlite::quotes::DoubleQuotes;
 
 /// Only this much of a text is read, since a client may send megabytes.

@@ -1,6 +1,6 @@
 //! Finds where each statement of a script ends, like SQLite's own shell.
 
-use super::tokens::{Token, behind_comments, behind_empty_statements, tokens};
+use cirrus_proto::sql_tokens::{Token, behind_comments, behind_empty_statements, tokens};
 
 /// Splits text into its complete statements, without their semicolons, and the text after the last
 /// one.

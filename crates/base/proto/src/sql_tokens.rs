@@ -1,4 +1,4 @@
-//! Splits SQL text into tokens.
+//! Splits the SQL text of a request into tokens. `cirrus-auth` and `cirrus-sql` must agree on them.
 //!
 //! Rights are decided from a statement's first tokens, on a thread that others wait for. A client
 //! can put megabytes of comments or semicolons before them, so these are skipped by plain loops
@@ -59,7 +59,7 @@ pub fn tokens(text: &str) -> Tokens<'_> {
 }
 
 /// Returns the first few tokens of a text that are no semicolons.
-pub(super) fn leading_tokens(text: &str) -> impl Iterator<Item = Token<'_>> {
+pub fn leading_tokens(text: &str) -> impl Iterator<Item = Token<'_>> {
     let mut tokens = tokens(text);
     let next = move || {
         tokens.rest = behind_empty_statements(tokens.rest);
@@ -130,7 +130,7 @@ pub fn behind_comments(text: &str) -> &str {
 }
 
 /// Like [`behind_comments`], but also skips semicolons.
-pub(crate) fn behind_empty_statements(text: &str) -> &str {
+pub fn behind_empty_statements(text: &str) -> &str {
     let mut rest = skip_comments(text.as_bytes());
     while let [b';', behind @ ..] = rest {
         rest = skip_comments(behind);

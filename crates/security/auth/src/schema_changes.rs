@@ -4,7 +4,7 @@
 //! a trigger can contain DDL. Only words that are known to be harmless pass, so text that this
 //! module does not understand counts as a change.
 
-use super::tokens::{Token, behind_empty_statements, tokens};
+use cirrus_proto::sql_tokens::{Token, behind_empty_statements, tokens};
 
 const SEMICOLON: Token<'static> = Token::Symbol(b';');
 
@@ -36,7 +36,7 @@ const PRAGMA_TOKENS_MAX: usize = 16;
 
 /// Whether a single statement may change the schema. If the text has further statements, none of
 /// them will run.
-pub fn may_change_schema(statement: &str) -> bool {
+pub(crate) fn may_change_schema(statement: &str) -> bool {
     let mut words = tokens(behind_empty_statements(statement));
     let Some(first) = words.next() else {
         return false;
@@ -45,7 +45,7 @@ pub fn may_change_schema(statement: &str) -> bool {
 }
 
 /// Whether any statement of a script may change the schema.
-pub fn script_may_change_schema(script: &str) -> bool {
+pub(crate) fn script_may_change_schema(script: &str) -> bool {
     // SQLite's text ends at a NUL, and that of `tokens` does not, so the two could disagree.
     if script.contains('\0') {
         return true;
