@@ -37,7 +37,7 @@ pub enum Uncertainty {
     /// It asked for a lock, and only the transaction's coordinator knows the request.
     PartOfTransaction,
     /// It had several Redis commands, and nobody knows which of them the operator means.
-    RedisBatch,
+    JoinedRequests,
 }
 
 impl Uncertainty {
@@ -49,7 +49,9 @@ impl Uncertainty {
             }
             Uncertainty::OtherAttempt => "it may have been sent more than once",
             Uncertainty::PartOfTransaction => "this was only one step of a transaction",
-            Uncertainty::RedisBatch => "it had several Redis commands, which now run separately",
+            Uncertainty::JoinedRequests => {
+                "it had several Redis commands, which now run separately"
+            }
         };
         let text = format!(
             "this attempt was killed, but the request may go on or have taken effect, since \

@@ -4,7 +4,8 @@
 //! | --- | --- |
 //! | this one | runs commands and queries, here or by forwarding them |
 //! | `leaders` | finds a shard's leader, and waits for one during an election |
-//! | `large_replies` | fetches a large Redis reply from the node that holds it, whoever leads |
+//! | `services` | passes commands to the features that run them beside the executor |
+//! | `large_replies` | fetches a large reply from the node that holds it, whoever leads |
 //! | `kills` | finds out whether a killed request may have gone to another leader |
 //! | `load_shedding` | refuses the requests that would not be answered in time |
 //! | `lock_free` | answers reads that need several shards without locks, if it can |
@@ -23,6 +24,7 @@ mod large_replies;
 mod leaders;
 mod load_shedding;
 mod lock_free;
+mod services;
 mod shard_map;
 
 use std::sync::atomic::AtomicBool;
@@ -31,13 +33,13 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use cirrus_evaluator::{Claim, Evaluators, ReadOutcome, ReadRun, Running};
-use cirrus_kv::{sessions, slots_of_command, slots_of_query};
+use cirrus_kv::{Dispatch, describe, sessions, slots_of_command, slots_of_query};
 use cirrus_platform::chance::Seed;
 use cirrus_proto::internal::v1::{
     Caller, Command, ExecuteRequest, ExecuteResponse, Query, QueryResult, ReadCall, RemoteRead,
     Reply, command, execute_request, execute_response, query, query_result, reply,
 };
-use cirrus_proto::v1::{ReadConsistency, RedisRoute};
+use cirrus_proto::v1::ReadConsistency;
 use cirrus_proto::{
     CALLER_METADATA, CATALOG_SHARD, FORWARDED_METADATA, Failure, Principal, Reason, ShardMap,
 };
@@ -302,47 +304,25 @@ impl Router {
 
         let shares = self.evaluators.shares();
         let policy = self.evaluators.rights().policy();
-        let running = match &command.kind {
-            Some(command::Kind::SqlRun(_) | command::Kind::SqlOneShotBatch(_)) => {
-                // A client's SQL connection sends commands of its own.
-                let connections = self.evaluators.sql_connections();
-                let reply = connections.run(shard, &command, deadline).await?;
-                return Ok(without_log_entry(reply));
-            }
-            Some(command::Kind::Redis(request)) if request.route() == RedisRoute::Large => {
-                let large_units = self.evaluators.large_units();
-                let node_id = self.cluster.node_id();
-                let response =
-                    Box::pin(large_units.serve(node_id, shard, &command, request, deadline))
-                        .await?;
-                return Ok(without_log_entry(reply::Kind::Redis(response)));
-            }
-            // `None` means that the command does not wait for its caller's share. The later parts
-            // of an import skip that wait, since the import must finish before its deadline. The
-            // caller is charged afterwards.
-            Some(command::Kind::SqlImport(part)) if part.first_page > 1 => None,
-            // This call has already waited for its share when it ran as a query. If it waited
-            // again, the time charged for that run could keep it from ever finishing.
-            Some(command::Kind::ReadCall(_)) => None,
-            _ => {
+        let dispatch = describe(&command).properties().dispatch;
+        let running = match dispatch {
+            Dispatch::Executor | Dispatch::ReadFirst => {
                 let claim = Claim::of_command(&command);
                 Some(shares.enter(claim, &policy, deadline).await?)
             }
+            Dispatch::Continuation => None,
+            Dispatch::Service => {
+                let reply = self.run_in_service(shard, &command, deadline).await?;
+                return Ok(without_log_entry(reply));
+            }
         };
 
-        // If Redis's commands are brief reads, they need not pass the shard's executor.
         let mut seed = None;
         let mut needs_of_read = None;
-        if let Some(command::Kind::Redis(request)) = &command.kind
-            && request.request_id.is_none()
-        {
+        if dispatch == Dispatch::ReadFirst {
             let drawn = Seed::draw();
             seed = Some(drawn);
-            let limits = self.cluster.limits();
-            let read =
-                self.evaluators
-                    .read_for_redis(shard, (&command, request), drawn, limits, deadline);
-            match read.await? {
+            match self.try_as_read(shard, &command, drawn, deadline).await? {
                 ReadRun::Done(reply) => return Ok(without_log_entry(reply)),
                 ReadRun::Incomplete(needs) => needs_of_read = Some(Box::new(needs)),
                 ReadRun::Blocked(_) | ReadRun::NeedsExecutor => {}

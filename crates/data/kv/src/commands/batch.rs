@@ -53,7 +53,9 @@ impl Description for BatchRequest {
             Space::Needed
         };
 
-        Properties::new(Cause::Batch, Shards::Data, cost, space).storing_refusals()
+        Properties::new(Cause::Batch, Shards::Data, cost, space)
+            .seeded()
+            .storing_refusals()
     }
 
     fn scope(&self) -> Scope<'_> {

@@ -22,7 +22,12 @@ impl Description for CallRequest {
 
     fn properties(&self) -> Properties {
         Properties::new(Cause::Call, Shards::Data, Cost::Procedure, Space::Needed)
+            .seeded()
             .storing_refusals()
+    }
+
+    fn label(&self) -> Option<&str> {
+        Some(&self.procedure)
     }
 
     fn scope(&self) -> Scope<'_> {

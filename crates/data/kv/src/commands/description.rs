@@ -39,6 +39,16 @@ pub trait Description {
     /// nothing here, since their [`rights`](Self::rights) include reading whatever they show.
     fn redact(&self, _reply: &mut reply::Kind, _may_read: MayRead<'_>) {}
 
+    /// Returns what operators see while the command waits, if its cause says too little.
+    fn label(&self) -> Option<&str> {
+        None
+    }
+
+    /// Whether a node has joined several requests in this command. A kill only takes it apart.
+    fn joins_requests(&self) -> bool {
+        false
+    }
+
     /// Returns the id under which the reply is stored.
     fn request_id(&self) -> Option<&RequestId>;
 
@@ -75,6 +85,12 @@ pub struct Properties {
     pub cost: Cost,
     /// Whether it needs free disk space.
     pub space: Space,
+    /// How the leader's router passes it on.
+    pub dispatch: Dispatch,
+    /// Whether it can draw random numbers, so that all its runs need the same seed.
+    pub needs_seed: bool,
+    /// Whether it is a step of work that takes a lock in the leader's memory.
+    pub uses_local_lock: bool,
     /// Whether only a shard's leader may send it, and only to itself.
     pub is_leaders_own: bool,
     /// Whether it may run while the cluster is being restored.
@@ -101,11 +117,32 @@ impl Properties {
             shards,
             cost,
             space,
+            dispatch: Dispatch::Executor,
+            needs_seed: false,
+            uses_local_lock: false,
             is_leaders_own: false,
             runs_during_restore: false,
             isolated: matches!(shards, Shards::Data) && !is_maintenance,
             stores_refusals: false,
             catalog_index: None,
+        }
+    }
+
+    pub(super) const fn dispatched(self, dispatch: Dispatch) -> Self {
+        Properties { dispatch, ..self }
+    }
+
+    pub(super) const fn seeded(self) -> Self {
+        Properties {
+            needs_seed: true,
+            ..self
+        }
+    }
+
+    pub(super) const fn under_local_lock(self) -> Self {
+        Properties {
+            uses_local_lock: true,
+            ..self
         }
     }
 
@@ -143,6 +180,19 @@ impl Properties {
             ..self
         }
     }
+}
+
+/// How the router of a shard's leader passes a command on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Dispatch {
+    /// It waits for its caller's share, and goes to the shard's executor.
+    Executor,
+    /// The same, but it is first tried as a brief read, which needs no executor.
+    ReadFirst,
+    /// It continues work that has already waited for the share. The caller is charged afterwards.
+    Continuation,
+    /// A service beside the executor runs it, and sends commands of its own.
+    Service,
 }
 
 /// The shards that evaluate a command.

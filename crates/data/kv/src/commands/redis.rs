@@ -6,11 +6,11 @@ use cirrus_proto::internal::v1::{RedisCommit, RedisExecute};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::routing::{key_of_user, routing_key};
 use cirrus_proto::v1::{Cause, RedisRoute, RequestId};
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, is_redis_batch};
 use prost::Message as _;
 
 use super::batch::check_count;
-use super::description::{Cost, Description, Properties, Require, Right, Shards, Space};
+use super::description::{Cost, Description, Dispatch, Properties, Require, Right, Shards, Space};
 use super::scope::Scope;
 use crate::check_key;
 
@@ -43,7 +43,24 @@ impl Description for RedisExecute {
         } else {
             Space::Needed
         };
+        let dispatch = if self.route() == RedisRoute::Large {
+            Dispatch::Service
+        } else if self.request_id.is_none() {
+            Dispatch::ReadFirst
+        } else {
+            Dispatch::Executor
+        };
         Properties::new(Cause::Redis, Shards::Data, Cost::Procedure, space)
+            .dispatched(dispatch)
+            .seeded()
+    }
+
+    fn label(&self) -> Option<&str> {
+        self.joins_requests().then_some("batch of redis commands")
+    }
+
+    fn joins_requests(&self) -> bool {
+        is_redis_batch(self.route(), &self.jobs)
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -101,7 +118,13 @@ impl Description for RedisCommit {
         } else {
             Space::Needed
         };
-        Properties::new(Cause::Redis, Shards::Data, Cost::Long, space).leaders_own()
+        Properties::new(Cause::Redis, Shards::Data, Cost::Long, space)
+            .leaders_own()
+            .under_local_lock()
+    }
+
+    fn label(&self) -> Option<&str> {
+        Some("large redis command")
     }
 
     fn scope(&self) -> Scope<'_> {

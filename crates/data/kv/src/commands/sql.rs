@@ -15,7 +15,7 @@ use cirrus_proto::v1::{
 use prost::Message;
 
 use super::description::{
-    Cost, Description, Properties, Require, Right, Shards, Space, has_request_id,
+    Cost, Description, Dispatch, Properties, Require, Right, Shards, Space, has_request_id,
 };
 use super::scope::Scope;
 use crate::state::bounds::{check_total_bytes, check_write_set};
@@ -37,7 +37,9 @@ impl Description for SqlExecute {
     }
 
     fn properties(&self) -> Properties {
-        Properties::new(Cause::Sql, Shards::Data, Cost::Sql, Space::Needed).storing_refusals()
+        Properties::new(Cause::Sql, Shards::Data, Cost::Sql, Space::Needed)
+            .seeded()
+            .storing_refusals()
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -99,7 +101,14 @@ impl Description for SqlImport {
     has_request_id!(SqlImport);
 
     fn properties(&self) -> Properties {
+        // An import that has begun must finish before its deadline.
+        let dispatch = if self.first_page > 1 {
+            Dispatch::Continuation
+        } else {
+            Dispatch::Executor
+        };
         Properties::new(Cause::SqlImport, Shards::Data, Cost::Long, Space::Needed)
+            .dispatched(dispatch)
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -133,6 +142,7 @@ impl Description for SqlRunRequest {
 
     fn properties(&self) -> Properties {
         Properties::new(Cause::Sql, Shards::Data, Cost::Sql, Space::NotNeeded)
+            .dispatched(Dispatch::Service)
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -220,6 +230,7 @@ impl Description for SqlOneShotBatch {
 
     fn properties(&self) -> Properties {
         Properties::new(Cause::Sql, Shards::Data, Cost::Sql, Space::Needed)
+            .dispatched(Dispatch::Service)
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -269,7 +280,13 @@ impl Description for SqlCommit {
             }
             _ => (Cost::Small, Space::NotNeeded),
         };
-        Properties::new(cause, Shards::Data, cost, space).leaders_own()
+        Properties::new(cause, Shards::Data, cost, space)
+            .leaders_own()
+            .under_local_lock()
+    }
+
+    fn label(&self) -> Option<&str> {
+        Some("sql transaction")
     }
 
     fn scope(&self) -> Scope<'_> {

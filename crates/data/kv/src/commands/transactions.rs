@@ -6,7 +6,7 @@ use cirrus_proto::internal::v1::{ForgetCommit, Lock, ReadCall, Release, Resolve}
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{CallRequest, Cause, RequestId, SlotRange};
 
-use super::description::{Cost, Description, Properties, Require, Right, Shards, Space};
+use super::description::{Cost, Description, Dispatch, Properties, Require, Right, Shards, Space};
 use super::internal::Internal;
 use super::scope::Scope;
 
@@ -75,7 +75,11 @@ fn request_of(call: &ReadCall) -> Result<&CallRequest, Failure> {
 
 impl Description for ReadCall {
     fn properties(&self) -> Properties {
+        // The call has waited for its share when it ran as a query. If it waited again, the time
+        // charged for that run could keep it from ever finishing.
         Properties::new(Cause::Call, Shards::Data, Cost::Procedure, Space::NotNeeded)
+            .dispatched(Dispatch::Continuation)
+            .seeded()
     }
 
     fn scope(&self) -> Scope<'_> {

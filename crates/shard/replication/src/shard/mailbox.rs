@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_diagnosis::{KillableWork, NAME_BYTES_MAX, Uncertainty, visible_user};
+use cirrus_kv::describe;
 use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Reply};
 use cirrus_proto::v1::SlotRange;
-use cirrus_proto::{Failure, Reason, is_redis_batch};
+use cirrus_proto::{Failure, Reason};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -127,13 +128,13 @@ impl Envelope {
     pub(crate) fn user(&self) -> &[u8] {
         match &self.on_behalf_of {
             Some(user) => user,
-            None => cirrus_kv::describe(&self.command).scope().user(),
+            None => describe(&self.command).scope().user(),
         }
     }
 
     /// Returns the user whom operators see; empty if that could be a key without a hash tag.
     pub(crate) fn visible_user(&self) -> &[u8] {
-        let scope = cirrus_kv::describe(&self.command).scope();
+        let scope = describe(&self.command).scope();
         match scope.keys().next() {
             Some(key) => visible_user(key).unwrap_or_default(),
             None => scope.user(),
@@ -156,45 +157,30 @@ impl Envelope {
     pub(crate) fn uncertainty_of_kill(&self) -> Option<Uncertainty> {
         match &self.command.kind {
             Some(Kind::Lock(_)) => Some(Uncertainty::PartOfTransaction),
-            Some(Kind::Redis(request)) if is_redis_batch(request.route(), &request.jobs) => {
-                Some(Uncertainty::RedisBatch)
-            }
+            _ if describe(&self.command).joins_requests() => Some(Uncertainty::JoinedRequests),
             _ => None,
         }
     }
 
     /// Names the command's procedure or kind for operators.
     pub(crate) fn summary(&self) -> String {
-        match &self.command.kind {
-            Some(Kind::Call(request)) => {
-                // Only the size of a request limits the name.
-                let name = &request.procedure;
-                name[..name.floor_char_boundary(NAME_BYTES_MAX)].to_owned()
-            }
-            Some(Kind::Lock(_)) => "transaction across shards".to_owned(),
-            Some(Kind::SqlCommit(_)) => "sql transaction".to_owned(),
-            Some(Kind::Redis(request)) if is_redis_batch(request.route(), &request.jobs) => {
-                "batch of redis commands".to_owned()
-            }
-            Some(Kind::RedisCommit(_)) => "large redis command".to_owned(),
-            _ => {
-                let cause = cirrus_kv::describe(&self.command).properties().cause;
-                cause
-                    .as_str_name()
-                    .trim_start_matches("CAUSE_")
-                    .to_lowercase()
-            }
+        if let Some(Kind::Lock(_)) = self.command.kind {
+            return "transaction across shards".to_owned();
         }
+
+        let description = describe(&self.command);
+        if let Some(label) = description.label() {
+            // Only the size of a request limits a procedure's name.
+            return label[..label.floor_char_boundary(NAME_BYTES_MAX)].to_owned();
+        }
+        let cause = description.properties().cause.as_str_name();
+        cause.trim_start_matches("CAUSE_").to_lowercase()
     }
 
-    /// Whether this is a later step of a SQL transaction or a large Redis unit. Such a step
-    /// is exempt from the limits on waiting commands, since those commands may be waiting for this
-    /// transaction to end.
+    /// Whether this is a later step of work that has taken a local lock. Such a step is exempt from
+    /// the limits on waiting commands, since those commands may be waiting for this work to end.
     pub(crate) fn holds_local_lock(&self) -> bool {
-        matches!(
-            self.command.kind,
-            Some(Kind::SqlCommit(_) | Kind::RedisCommit(_))
-        ) && self.acquires.is_none()
+        describe(&self.command).properties().uses_local_lock && self.acquires.is_none()
     }
 
     /// Whether this is a later step of a transaction of either kind. Others may be waiting for the

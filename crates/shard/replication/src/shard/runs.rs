@@ -1,6 +1,6 @@
 //! What stays the same when a command is evaluated again, for whatever reason.
 
-use cirrus_kv::Transaction;
+use cirrus_kv::{Transaction, describe};
 use cirrus_platform::chance::Seed;
 use cirrus_proto::internal::v1::Command;
 use cirrus_proto::internal::v1::command::Kind;
@@ -34,11 +34,10 @@ impl Runs {
 /// of timers, messages and schedules, which may take several commands.
 #[inline]
 fn first_seed(command: &Command) -> Option<Seed> {
-    match &command.kind {
-        Some(Kind::Call(_) | Kind::Redis(_) | Kind::SqlExecute(_) | Kind::Batch(_)) => {
-            Some(Seed::draw())
-        }
-        Some(Kind::ReadCall(call)) => Some(Seed::from_slice(&call.seed).unwrap_or_else(Seed::draw)),
-        _ => None,
+    if let Some(Kind::ReadCall(call)) = &command.kind
+        && let Some(seed_of_query) = Seed::from_slice(&call.seed)
+    {
+        return Some(seed_of_query);
     }
+    describe(command).properties().needs_seed.then(Seed::draw)
 }
