@@ -119,6 +119,12 @@ impl Failure {
         Failure::new(Reason::Internal, message.to_string())
     }
 
+    /// Creates the error that unwinds a run, also through Lua or SQLite, once it has been noted
+    /// what its command must wait for. The executor takes it as a deferral, never as an answer.
+    pub fn deferred() -> Self {
+        Failure::new(Reason::Deferred, String::new())
+    }
+
     /// Adds a detail for programs.
     #[must_use]
     pub fn with(mut self, name: &str, value: impl fmt::Display) -> Self {
@@ -276,6 +282,12 @@ mod tests {
             Failure::new(Reason::ProcedureFailed, "l:1: x").to_string(),
             "PROCEDURE_FAILED: l:1: x"
         );
+    }
+
+    #[test]
+    fn a_deferral_cannot_cross_the_wire() {
+        let sent = crate::v1::Failure::from(Failure::deferred());
+        assert_eq!(Failure::from(sent).reason, Reason::Internal);
     }
 
     #[test]

@@ -49,10 +49,13 @@ impl Failure {
         )
     }
 
-    /// Whether a command has failed because of the node that evaluates it. Such a failure says
-    /// nothing about the command, so it must not become its result.
+    /// Whether a command has failed because of the node that evaluates it, or is deferred. Such a
+    /// failure says nothing about the command, so it must not become its result.
     pub fn is_node_fault(&self) -> bool {
-        matches!(self.reason, Reason::Internal | Reason::NotReady)
+        matches!(
+            self.reason,
+            Reason::Internal | Reason::NotReady | Reason::Deferred
+        )
     }
 }
 

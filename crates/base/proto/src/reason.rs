@@ -23,25 +23,41 @@ macro_rules! reasons {
         /// The reason in a failure's `google.rpc.ErrorInfo` (domain "cirrus"). Programs can rely on
         /// its name; messages are for people and may change.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-        pub enum Reason { $($(#[$doc])* $variant,)* }
+        pub enum Reason {
+            $($(#[$doc])* $variant,)*
+            /// Ends a run that does not count, within a node: see
+            /// [`Failure::deferred`](crate::Failure::deferred). It has no name of its own, so it
+            /// can be neither sent nor stored. To try that is a bug, and gives INTERNAL.
+            #[doc(hidden)]
+            Deferred,
+        }
 
         impl Reason {
-            /// Every reason.
+            /// Every reason that a client can get.
             pub const ALL: &'static [Reason] = &[$(Reason::$variant,)*];
 
             /// Returns the name that is sent to clients.
             pub const fn as_str(self) -> &'static str {
-                match self { $(Reason::$variant => $name,)* }
+                match self {
+                    $(Reason::$variant => $name,)*
+                    Reason::Deferred => Reason::Internal.as_str(),
+                }
             }
 
             /// Returns the gRPC status code for this reason.
             pub const fn code(self) -> Code {
-                match self { $(Reason::$variant => Code::$code,)* }
+                match self {
+                    $(Reason::$variant => Code::$code,)*
+                    Reason::Deferred => Code::Internal,
+                }
             }
 
             /// Returns the advice to the sender.
             pub const fn advice(self) -> Advice {
-                match self { $(Reason::$variant => Advice::$advice,)* }
+                match self {
+                    $(Reason::$variant => Advice::$advice,)*
+                    Reason::Deferred => Advice::Report,
+                }
             }
 
             /// Returns the reason with this name, if there is one.

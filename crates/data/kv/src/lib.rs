@@ -92,7 +92,7 @@ pub use state::head::{Guard, Moment, ShardHead};
 pub use state::memory::MemoryView;
 pub use state::memory_shard::MemoryShard;
 pub use state::overlay::{Overlaid, Overlay};
-pub use state::scheduling::{Scheduling, deferred};
+pub use state::scheduling::Scheduling;
 pub use state::transaction::{Savepoint, Transaction};
 pub use state::value::Value;
 pub use state::view::{View, ViewError, Visit};

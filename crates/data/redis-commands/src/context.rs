@@ -195,7 +195,7 @@ impl Context<'_, '_> {
             self.check_memory()?;
         } else if work_spent > self.work_max {
             // A shared thread has lower limits, so the request may still succeed on its own thread.
-            self.require_own_thread()?;
+            self.transaction.require_own_thread()?;
             let failure = Failure::too_large(
                 Reason::ResultTooLarge,
                 "the data that the request processes",
@@ -262,19 +262,8 @@ impl Context<'_, '_> {
         if let Some(time_limit) = self.time_limit
             && let Err(failure) = time_limit.check(work)
         {
-            self.require_own_thread()?;
+            self.transaction.require_own_thread()?;
             return Err(failure.into());
-        }
-        Ok(())
-    }
-
-    /// If other tasks wait for this thread, ends the run, and has the executor repeat it on the
-    /// shard's own.
-    pub(crate) fn require_own_thread(&self) -> Result<()> {
-        let scheduling = self.transaction.scheduling();
-        if scheduling.is_thread_shared() {
-            scheduling.request_own_thread();
-            return Err(cirrus_kv::deferred().into());
         }
         Ok(())
     }

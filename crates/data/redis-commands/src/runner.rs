@@ -537,7 +537,7 @@ impl UnitRun<'_> {
     ) -> Result<Reply> {
         let run = self.run;
         let Some(scripts) = &mut self.scripts else {
-            context.require_own_thread()?;
+            context.transaction().require_own_thread()?;
             return Err(Failure::internal("only the executor runs scripts").into());
         };
 

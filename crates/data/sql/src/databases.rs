@@ -141,7 +141,7 @@ impl Databases {
     /// Notes the work that the caller must stage, and returns the error that ends the request.
     fn defer(&mut self, needed: Staging) -> Failure {
         self.needed_staging = needed;
-        cirrus_kv::deferred()
+        Failure::deferred()
     }
 
     /// Begins to record the outcomes of requests, until [`Databases::take_prepared`].

@@ -29,8 +29,8 @@ use cirrus_catalog::{CATALOG_SHARD, CatalogEvaluator, CatalogHandle};
 use cirrus_kv::sessions::{self, Admission};
 use cirrus_kv::transactions::forecasts::{self, CallKind, Forecasts};
 use cirrus_kv::{
-    AnyKey, Cost, KeyScope, Savepoint, ShardHead, Transaction, deferred, describe, erasures,
-    evaluate, has_sql, split,
+    AnyKey, Cost, KeyScope, Savepoint, ShardHead, Transaction, describe, erasures, evaluate,
+    has_sql, split,
 };
 use cirrus_lua::CallControl;
 use cirrus_proto::internal::v1::command::Kind;
@@ -242,7 +242,7 @@ impl ShardEvaluator {
                 // Without statements, a discarded run costs no more than this check.
                 forecasts::skip_if_remote(describe(command).scope(), transaction);
                 if transaction.is_discarded() {
-                    return Err(deferred().into());
+                    return Err(Deferral::Noted.into());
                 }
                 self.sql.batch(request, transaction)?
             }
@@ -364,7 +364,7 @@ impl ShardEvaluator {
         self.forecasts
             .skip_if_foreseen(kind, request, transaction)?;
         if transaction.is_discarded() {
-            return Err(deferred().into());
+            return Err(Deferral::Noted.into());
         }
 
         let outcome = self.call(command, request, transaction, thread);

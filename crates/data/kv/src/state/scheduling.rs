@@ -42,9 +42,3 @@ impl Scheduling for Unscheduled {
         false
     }
 }
-
-/// Returns an error that only ends a run whose deferral has been noted. The scheduler discards that
-/// run, so no client sees it.
-pub fn deferred() -> cirrus_proto::Failure {
-    cirrus_proto::Failure::internal("the request was deferred")
-}

@@ -15,7 +15,7 @@ use crate::sessions::{Admitted, OpenSessions, Remembered};
 use crate::state::bounds::{check_key, check_value};
 use crate::state::encoding::{decode_header, decode_value, encode_value, expiry_key};
 use crate::state::isolated::{IsolatedView, Reach, Within};
-use crate::state::scheduling::{Scheduling, Unscheduled, deferred};
+use crate::state::scheduling::{Scheduling, Unscheduled};
 use crate::state::view::WithErased;
 use crate::state::write_set::{TooLarge, WriteSet};
 use crate::tables::collection_keys::PageSet;
@@ -54,7 +54,7 @@ pub struct Transaction<'v> {
     limits: Limits,
     writes: WriteSet,
     read_only: bool,
-    is_discarded: bool,
+    is_deferred: bool,
     is_repeated: bool,
     /// An expiry after this time may not count yet: see [`Self::set_durable_clock`].
     durable_clock_ms: u64,
@@ -100,7 +100,7 @@ impl<'v> Transaction<'v> {
             limits: *limits,
             writes: WriteSet::default(),
             read_only: false,
-            is_discarded: false,
+            is_deferred: false,
             is_repeated: false,
             durable_clock_ms: u64::MAX,
             seed: None,
@@ -128,14 +128,27 @@ impl<'v> Transaction<'v> {
     /// traces.
     #[inline]
     pub fn is_discarded(&self) -> bool {
-        self.is_discarded
+        self.is_deferred
             || self.isolation.is_some_and(IsolatedView::is_discarded)
             || self.scheduling.needs_own_thread()
     }
 
-    /// Notes that this run will be thrown away, since the command must wait.
-    pub fn discard(&mut self) {
-        self.is_discarded = true;
+    /// Discards this run, since the command must wait, and returns the error that unwinds it. A
+    /// script may catch that error, but the run stays discarded. The evaluator must tell the
+    /// executor what to wait for.
+    pub fn defer(&mut self) -> Failure {
+        self.is_deferred = true;
+        Failure::deferred()
+    }
+
+    /// If other tasks wait for this thread, discards the run, and has it repeated on the shard's
+    /// own. Fails with [`Failure::deferred`] in that case.
+    pub fn require_own_thread(&self) -> Result<(), Failure> {
+        if self.scheduling.is_thread_shared() {
+            self.scheduling.request_own_thread();
+            return Err(Failure::deferred());
+        }
+        Ok(())
     }
 
     /// Notes that the request has run before, and that this run only continues it.
@@ -369,9 +382,8 @@ impl<'v> Transaction<'v> {
     /// again on its shard's own thread. Above a large one, it fails with `RESULT_TOO_LARGE`.
     pub(crate) fn check_reads(&self) -> Result<(), Failure> {
         let read_bytes = self.read_bytes();
-        if read_bytes > SHARED_READ_BYTES_MAX && self.scheduling.is_thread_shared() {
-            self.scheduling.request_own_thread();
-            return Err(deferred());
+        if read_bytes > SHARED_READ_BYTES_MAX {
+            self.require_own_thread()?;
         }
 
         let write_set_bytes = self.limits.write_set_bytes;

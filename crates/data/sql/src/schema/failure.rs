@@ -11,10 +11,10 @@ const MESSAGE_CHARACTERS: usize = 300;
 /// this time.
 const RETRY_AFTER_MS: u64 = 60_000;
 
-/// Returns the failure of an upgrade whose step has failed. An internal error stays as it is, since
-/// it is not the step's fault.
+/// Returns the failure of an upgrade whose step has failed. An internal error or a deferral stays
+/// as it is, since it is not the step's fault.
 pub(crate) fn of_step(version: u64, step: &str, cause: Failure) -> Failure {
-    if cause.reason == Reason::Internal {
+    if matches!(cause.reason, Reason::Internal | Reason::Deferred) {
         return cause;
     }
 

@@ -132,7 +132,7 @@ mod tests {
 
         let mut discarded = shard.begin();
         seeds.lend("reminder", b"ada", &mut discarded);
-        discarded.discard();
+        discarded.defer();
         seeds.end_command(&done, &discarded);
         let first = discarded.seed();
 

@@ -226,7 +226,7 @@ impl SqlCommands {
             .map_or(Staging::Nothing, Databases::take_needed_staging);
         // A real call would wait for its large upgrade, and then succeed. A shadow cannot.
         if needed != Staging::Nothing && self.is_shadow() {
-            transaction.discard();
+            return transaction.defer();
         }
         match (&mut self.gate, needed) {
             (Some(gate), Staging::Upgrade) => {

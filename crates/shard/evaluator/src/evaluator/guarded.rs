@@ -47,7 +47,6 @@ impl ShardEvaluator {
 
         let is_of_large_unit = matches!(command.kind, Some(Kind::RedisCommit(_)));
         if !is_of_large_unit && let Some(deferral) = self.wait_for_large_unit(transaction, before) {
-            transaction.discard();
             return Err(deferral.into());
         }
 
@@ -91,7 +90,6 @@ impl ShardEvaluator {
         let is_handler = matches!(command.kind, Some(Kind::RunTimer(_) | Kind::RunSchedule(_)));
         if is_handler && let Some(deferral) = self.wait_for_large_unit(transaction, before) {
             self.uncount_stored(command, transaction, before)?;
-            transaction.discard();
             return Err(deferral.into());
         }
         Ok(evaluated)

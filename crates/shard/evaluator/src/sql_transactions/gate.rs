@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_kv::Transaction;
 use cirrus_kv::transactions::lock_name_of_user;
-use cirrus_kv::{Transaction, deferred};
 use cirrus_proto::internal::v1::{Command, Lock, Table};
 use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{Failure, Reason};
@@ -205,8 +205,7 @@ impl Gate {
         if self.need.is_none() {
             self.need = Some(need);
         }
-        transaction.discard();
-        deferred()
+        transaction.defer()
     }
 }
 

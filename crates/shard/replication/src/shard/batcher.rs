@@ -610,6 +610,10 @@ fn run_command(
     batch.expiry_ms = batch.expiry_ms.max(transaction.expiry().latest_ms());
 
     let evaluated = outcome?;
+    // A script may have caught the error that was to end its run.
+    if transaction.is_discarded() {
+        return Err(Deferral::Noted.into());
+    }
     if let Some(isolation) = &isolation
         && isolation.would_be_cut_by_split()
     {

@@ -7,9 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_kv::transactions::{Blocked, Needs};
 use cirrus_kv::{ShardHead, Transaction};
-use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Command, Effect, Reply};
 use cirrus_proto::v1::SlotRange;
+use cirrus_proto::{Failure, Reason};
 use futures::future::BoxFuture;
 
 /// Runs commands. Owns the tools that they need, such as Luau VMs and SQLite connections.
@@ -83,7 +83,10 @@ pub enum Stopped {
 
 impl From<Failure> for Stopped {
     fn from(failure: Failure) -> Self {
-        Stopped::Failed(failure)
+        match failure.reason {
+            Reason::Deferred => Deferral::Noted.into(),
+            _ => Stopped::Failed(failure),
+        }
     }
 }
 
@@ -95,6 +98,9 @@ impl From<Deferral> for Stopped {
 
 /// What a deferred command needs.
 pub enum Deferral {
+    /// What was noted when its run was [discarded](Transaction::is_discarded). Whoever has that
+    /// note, the evaluator or the executor, puts the actual need in its place.
+    Noted,
     /// The shard's own thread.
     OwnThread,
     /// The node's new key ring, which the next batch has.

@@ -14,8 +14,8 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::{
-    DiskStall, HALF_WRITTEN, QUICK, REFUSED, SLOW, Settings, TestNode, increment, incremented, put,
-    soon, until, value,
+    DISCARDED, DiskStall, HALF_WRITTEN, QUICK, REFUSED, SLOW, Settings, TestNode, increment,
+    incremented, put, soon, until, value,
 };
 use crate::raft::state_machine::read_fence;
 use crate::raft::types::{ApplyOutcome, Completion, ProposalBytes};
@@ -128,12 +128,14 @@ async fn a_command_that_fails_leaves_nothing_and_its_neighbours_take_effect() {
     let node = TestNode::lead_alone(Settings::default()).await;
     let shard = node.shard();
     node.evaluations.hold();
-    let keys = ["first", "before", REFUSED, "after"];
+    let keys = ["first", "before", REFUSED, DISCARDED, "after"];
     let submitted = keys.map(|key| shard.submit(put(key, "v"), soon(), None).unwrap());
     node.evaluations.release();
 
-    let [first, before, refused, after] = submitted.map(|submitted| submitted.outcome());
+    let [first, before, refused, discarded, after] = submitted.map(|submitted| submitted.outcome());
     assert_eq!(refused.await.unwrap_err().reason, Reason::ProcedureFailed);
+    let failure = discarded.await.unwrap_err();
+    assert!(failure.message.contains("without a cause"), "{failure}");
     for succeeded in [first, before, after] {
         succeeded.await.unwrap();
     }

@@ -101,6 +101,8 @@ fn value(shard: &Shard, key: &str) -> Option<Bytes> {
 
 /// A put to this key writes [`HALF_WRITTEN`], then fails.
 const REFUSED: &str = "refused";
+/// A put to this key writes [`HALF_WRITTEN`], discards its run, and succeeds all the same.
+const DISCARDED: &str = "discarded";
 const HALF_WRITTEN: &str = "half-written";
 
 /// A put to this key begins on the runtime's thread.
@@ -211,6 +213,13 @@ impl Evaluator for TestEvaluator {
         {
             transaction.put(HALF_WRITTEN.into(), "x".into(), 0, 0)?;
             return Err(Failure::new(Reason::ProcedureFailed, "as asked").into());
+        }
+        if let Some(Kind::Put(request)) = &command.kind
+            && request.key == DISCARDED
+        {
+            transaction.put(HALF_WRITTEN.into(), "x".into(), 0, 0)?;
+            let stopped = crate::Stopped::from(transaction.defer());
+            assert!(matches!(stopped, crate::Stopped::Deferred(_)));
         }
         if let Some(Kind::RequireCatalog(request)) = &command.kind {
             transaction.require_catalog(request.catalog_index);

@@ -66,6 +66,10 @@ impl Scheduler {
             }
             Deferral::NewTransaction => self.return_to_coordinator(envelope, RunOutcome::Closed),
             Deferral::Offload(work) => self.offload(envelope, work),
+            Deferral::Noted => {
+                let problem = "the request was deferred without a cause; nothing was written";
+                self.fail(envelope, Failure::internal(problem));
+            }
         }
     }
 
