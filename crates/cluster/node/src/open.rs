@@ -142,6 +142,7 @@ fn create_evaluators(config: &NodeConfig, keys: &Keys) -> Result<Arc<Evaluators>
         limits: config.limits,
         sql: config.sql,
         procedures: config.procedures,
+        lua_extensions: cirrus_lua_extensions::EXTENSIONS,
     };
     let rights = RightsSettings {
         needs_administrator: config.security.needs_tls,

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::sync::{Arc, OnceLock};
 
 use cirrus_lua::sandbox::{Platform, VirtualMachine, signatures};
-use cirrus_lua_tyrant::EXTENSION;
+use cirrus_lua_extensions::EXTENSIONS;
 use mlua::{Table, Value};
 
 use super::scan::Path;
@@ -69,7 +69,7 @@ impl Sandbox {
     }
 
     fn new() -> mlua::Result<Self> {
-        let machine = VirtualMachine::new(Arc::default(), Platform::default(), &EXTENSION)?;
+        let machine = VirtualMachine::new(Arc::default(), Platform::default(), EXTENSIONS)?;
         let mut globals = HashMap::new();
         for pair in machine.shared_globals()?.pairs::<mlua::LuaString, Value>() {
             let (name, value) = pair?;
@@ -87,7 +87,7 @@ impl Sandbox {
         }
 
         let mut arguments = HashMap::new();
-        for (table, name, counts) in signatures(&EXTENSION) {
+        for (table, name, counts) in signatures(EXTENSIONS) {
             arguments.insert(joined(table.unwrap_or(""), name), counts);
         }
         Ok(Sandbox { globals, arguments })

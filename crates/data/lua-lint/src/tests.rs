@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use cirrus_lua::sandbox::{Platform, VirtualMachine};
-use cirrus_lua_tyrant::EXTENSION;
+use cirrus_lua_extensions::EXTENSIONS;
 use cirrus_proto::limits::Limits;
 use proptest::prelude::*;
 
@@ -434,9 +434,9 @@ fn every_function_is_known_to_have_an_effect_or_not() {
 /// Lint expects the same numbers of arguments as `tyrant.luau`.
 #[test]
 fn scripted_functions_check_the_numbers_that_lint_knows() {
-    let machine = VirtualMachine::new(Arc::default(), Platform::default(), &EXTENSION).unwrap();
+    let machine = VirtualMachine::new(Arc::default(), Platform::default(), EXTENSIONS).unwrap();
     machine.begin(&Limits::DEFAULT, None).unwrap();
-    for (name, arguments) in EXTENSION.scripted {
+    for (name, arguments) in EXTENSIONS.iter().flat_map(|extension| extension.scripted) {
         for count in [arguments.start() - 1, arguments.end() + 1] {
             let given = vec!["print"; count].join(", ");
             let source =

@@ -3,6 +3,8 @@
 //! | file | does |
 //! | --- | --- |
 //! | `scripts`, `functions` | EVAL and FCALL, and the commands that load code |
+//! | `extension` | gives procedures `redis.call` |
+//! | `conversion` | converts the arguments and the reply of `redis.call` |
 //! | `shebang` | reads the first line of a script or a library |
 //! | `machine`, `result` | compile and run code within limits, and convert what it returns |
 //! | `machine_cache` | keeps a machine for each recent caller |
@@ -15,6 +17,8 @@
 //! - As in Redis, a script's writes before its error stay. Those of a script that exceeds a limit
 //!   do not.
 
+mod conversion;
+mod extension;
 mod functions;
 mod machine;
 mod machine_cache;
@@ -22,4 +26,5 @@ mod result;
 mod scripts;
 mod shebang;
 
+pub use extension::EXTENSION;
 pub use scripts::Interpreter;

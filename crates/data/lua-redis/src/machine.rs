@@ -5,10 +5,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cirrus_lua::Extension;
-use cirrus_lua::extension::{ExtensionState, Levels, Safepoints, bytecode, run_prelude};
-use cirrus_lua::sandbox::{
-    Platform, Source, VirtualMachine, may_reuse, redis_command, redis_reply,
-};
+use cirrus_lua::extension::{Levels, Safepoints, bytecode, run_prelude};
+use cirrus_lua::sandbox::{Platform, Source, VirtualMachine, may_reuse};
 use cirrus_platform::cpu_clock::kernel_tick;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason};
@@ -20,6 +18,7 @@ use hashlink::LinkedHashMap;
 use mlua::chunk::ChunkMode;
 use mlua::{Function, Lua, LuaString, MultiValue, Table, Value};
 
+use crate::conversion::{redis_command, redis_reply};
 use crate::result::{self, failure};
 use crate::shebang;
 
@@ -156,13 +155,6 @@ pub(crate) struct Invocation<'a> {
     pub(crate) may_write: bool,
 }
 
-struct Stateless;
-
-impl ExtensionState for Stateless {
-    fn note_write(&mut self, _: &[u8]) {}
-    fn end_call(&mut self) {}
-}
-
 fn compile(source: &[u8]) -> mlua::Result<Vec<u8>> {
     let levels = Levels {
         optimization: 1,
@@ -241,10 +233,10 @@ impl Machine {
             operations: &[],
             scripted: &[],
             install: |lua, _, _| run_prelude(lua, include_str!("lua51.luau"), ()),
-            new_state: || Box::new(Stateless),
+            new_state: None,
         };
         let vm =
-            VirtualMachine::new(Arc::default(), Platform::default(), &bare).map_err(failure)?;
+            VirtualMachine::new(Arc::default(), Platform::default(), &[&bare]).map_err(failure)?;
         let exports = install(&vm).map_err(failure)?;
 
         Ok(Machine {

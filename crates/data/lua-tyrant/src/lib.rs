@@ -43,7 +43,7 @@ pub static EXTENSION: Extension = Extension {
     operations: &GROUPS,
     scripted: SCRIPTED,
     install,
-    new_state: || Box::<State>::default(),
+    new_state: Some(|| Box::<State>::default()),
 };
 
 /// The source of the library `lightcloud`, which implements LightCloud's operations.

@@ -71,12 +71,12 @@ pub fn inspect(
     name: &str,
     source: &[u8],
     limits: &Limits,
-    extension: &Extension,
+    extensions: &[&Extension],
     resolve: &Resolve<'_>,
 ) -> Result<Inspected, Failure> {
     check_library_name(name)?;
     limits.check_source("source", source)?;
-    cirrus_guarded_stack::run(|| inspect_source(name, source, limits, extension, resolve))
+    cirrus_guarded_stack::run(|| inspect_source(name, source, limits, extensions, resolve))
 }
 
 /// The part of [`inspect`] that runs users' code, and therefore needs the large stack.
@@ -84,11 +84,11 @@ fn inspect_source(
     name: &str,
     source: &[u8],
     limits: &Limits,
-    extension: &Extension,
+    extensions: &[&Extension],
     resolve: &Resolve<'_>,
 ) -> Result<Inspected, Failure> {
     let bytecode = compile(name, source)?;
-    let machine = VirtualMachine::new(Arc::default(), Platform::default(), extension)
+    let machine = VirtualMachine::new(Arc::default(), Platform::default(), extensions)
         .map_err(Failure::internal)?;
     machine
         .begin(limits, None)

@@ -4,8 +4,8 @@
 //! This crate contains the Luau virtual machines, the limits on scripts, and the functions that
 //! scripts can call: the modern API (`kv.get`, `kv.put`, …; see `api/kv.rs`), and functions that do
 //! not access keys, such as `json` and `crypto` (`api/pure.rs`). An [`Extension`] adds further
-//! ones, as `cirrus-lua-tyrant` does. For SQL, this crate only defines an interface,
-//! [`SqlDatabases`], which `cirrus-evaluator` implements.
+//! ones, as `cirrus-lua-tyrant` and `cirrus-lua-redis` do. For SQL, this crate only defines an
+//! interface, [`SqlDatabases`], which `cirrus-evaluator` implements.
 //!
 //! [`inspect()`] checks an upload: the source must compile, load within a call's limits, and export
 //! something. It also finds the libraries that the source requires, and pins their versions.
@@ -70,7 +70,7 @@ mod values;
 mod vm;
 mod walk;
 
-pub use api::extension::Extension;
+pub use api::extension::{Extension, Extensions};
 pub use call_log::{LogLevel, LogLine, LogSink};
 pub use cirrus_kv::{AnyKey, KeyScope};
 pub use control::{CallControl, RunningCall};
@@ -118,8 +118,8 @@ pub mod bytecode {
 /// The sandbox itself, for tools that look into it or run their own code in it.
 pub mod sandbox {
     pub use crate::api::argument_count;
+    pub use crate::api::extension::ActiveExtensions;
     pub use crate::api::pure::{Context, Returned};
-    pub use crate::api::redis::{redis_command, redis_reply};
     pub use crate::api::registry::signatures;
     pub use crate::api::sql::Sql;
     pub use crate::call_log::CallLog;

@@ -14,7 +14,7 @@ use mlua::Function;
 
 use crate::KeyScope;
 use crate::api::caller::Identity;
-use crate::api::extension::{Extension, ExtensionState};
+use crate::api::extension::{ActiveExtensions, Extensions};
 use crate::api::sql::Sql;
 use crate::api::timers::Timers;
 use crate::api::{Access, RaisedFailure};
@@ -61,9 +61,7 @@ pub struct Runtime {
     idle_bytes: usize,
     /// The compiled libraries, the most recently used first.
     libraries: Vec<Compiled>,
-    extension: &'static Extension,
-    /// What the extension keeps between calls.
-    state: Box<dyn ExtensionState>,
+    extensions: ActiveExtensions,
 }
 
 /// Checks at compile time that a runtime can move between threads, since a shard's calls do not all
@@ -94,8 +92,8 @@ impl Runtime {
     /// Creates a runtime without libraries. Its virtual machine is created on the first call.
     ///
     /// Its calls are numbered from `sequence` + 1.
-    pub fn new(limits: Limits, extension: &'static Extension, sequence: u64) -> Self {
-        Runtime::on_platform(Platform::default(), limits, extension, sequence)
+    pub fn new(limits: Limits, extensions: Extensions, sequence: u64) -> Self {
+        Runtime::on_platform(Platform::default(), limits, extensions, sequence)
     }
 
     /// Creates a runtime that takes its time from `platform` and, if that is simulated, the seeds
@@ -103,7 +101,7 @@ impl Runtime {
     pub fn on_platform(
         platform: Platform,
         limits: Limits,
-        extension: &'static Extension,
+        extensions: Extensions,
         sequence: u64,
     ) -> Self {
         Runtime {
@@ -117,8 +115,7 @@ impl Runtime {
             stack: Vec::new(),
             idle_bytes: 0,
             libraries: Vec::new(),
-            extension,
-            state: (extension.new_state)(),
+            extensions: ActiveExtensions::new(extensions),
         }
     }
 
@@ -130,7 +127,7 @@ impl Runtime {
         }
 
         let killed = self.control.killed();
-        let machine = VirtualMachine::new(killed, self.platform.clone(), self.extension)
+        let machine = VirtualMachine::new(killed, self.platform.clone(), self.extensions.list)
             .map_err(Failure::internal)?;
         self.idle_bytes = machine.used_bytes();
         self.machine = Some(machine);
@@ -223,7 +220,7 @@ impl Runtime {
             outcome = Err(with_position(failure, library, &self.stack));
         }
 
-        self.state.end_call();
+        self.extensions.end_call();
 
         match &outcome {
             Err(failure) if spoils_machine(failure.reason) && !will_move => self.discard_machine(),
@@ -270,8 +267,7 @@ impl Runtime {
             budget,
             log,
             invocation.trace,
-            self.extension,
-            &mut *self.state,
+            &mut self.extensions,
         );
         access.platform = self.platform.clone();
         access.memory_bytes = limits.call_memory_bytes;
@@ -441,7 +437,7 @@ impl Runtime {
     }
 
     /// Makes the runtime usable again after [`cirrus_guarded_stack::supervise`] has aborted a call.
-    /// The virtual machine, the libraries and the extension's state are leaked instead of dropped,
+    /// The virtual machine, the libraries and the extensions' state are leaked instead of dropped,
     /// since the call may have left them half changed.
     pub fn reset_after_abort(&mut self) {
         let machine = self.machine.take();
@@ -449,7 +445,8 @@ impl Runtime {
         std::mem::forget(machine);
         std::mem::forget(libraries);
 
-        let state = std::mem::replace(&mut self.state, (self.extension.new_state)());
+        let fresh = ActiveExtensions::new(self.extensions.list);
+        let state = std::mem::replace(&mut self.extensions, fresh);
         std::mem::forget(state);
 
         self.control.end();

@@ -63,6 +63,8 @@ pub struct EvaluatorSettings {
     pub sql: SqlLimits,
     /// When to suspend procedures, and the limits on their log lines.
     pub procedures: ProcedureSettings,
+    /// What procedures can call besides the functions of `cirrus-lua`.
+    pub lua_extensions: cirrus_lua::Extensions,
 }
 
 /// All evaluators of a node.
@@ -568,6 +570,7 @@ fn new_call_context(
     let shadows = Shadows::new(ShadowContext {
         node_id: settings.node_id,
         limits,
+        lua_extensions: settings.lua_extensions,
         sql_limits: settings.sql,
         catalog: catalog.clone(),
         rights: rights.clone(),
@@ -576,6 +579,7 @@ fn new_call_context(
 
     CallContext {
         limits,
+        lua_extensions: settings.lua_extensions,
         catalog,
         procedures,
         versions: Arc::default(),

@@ -6,8 +6,8 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use cirrus_kv::{AnyKey, MemoryShard};
 use cirrus_lua::{Arguments, Inspected, Invocation, LibrarySource, Runtime};
+use cirrus_lua_extensions::EXTENSIONS;
 use cirrus_lua_redis::Interpreter;
-use cirrus_lua_tyrant::EXTENSION;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, RedisExecute};
 use cirrus_proto::limits::{Limits, SqlLimits};
@@ -35,7 +35,7 @@ const SQL_LIMITS: SqlLimits = SqlLimits {
 const LIBRARY: &[u8] = include_bytes!("procedures.lua");
 
 static INSPECTED: LazyLock<Inspected> = LazyLock::new(|| {
-    let inspected = cirrus_lua::inspect("app", LIBRARY, &Limits::DEFAULT, &EXTENSION, &|_, _| {
+    let inspected = cirrus_lua::inspect("app", LIBRARY, &Limits::DEFAULT, EXTENSIONS, &|_, _| {
         Ok(Vec::new())
     });
     inspected.expect("the library is valid")
@@ -88,7 +88,7 @@ fn call_each_function(arguments: Arguments<'_>) {
     };
     let key = Bytes::from_static(b"{ada}");
     let mut shard = MemoryShard::starting_at(NOW_MS, LIMITS);
-    let mut runtime = Runtime::new(LIMITS, &EXTENSION, 0);
+    let mut runtime = Runtime::new(LIMITS, EXTENSIONS, 0);
 
     for function in &INSPECTED.functions {
         let mut declarations = INSPECTED.declarations.iter();

@@ -124,7 +124,7 @@ fn library(bytes: &[u8]) {
         "library",
         bytes,
         &Limits::DEFAULT,
-        &cirrus_lua_tyrant::EXTENSION,
+        cirrus_lua_extensions::EXTENSIONS,
         &|_, _| Ok(Vec::new()),
     );
 }

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use cirrus_lua::sandbox::library_invalid;
 use cirrus_lua::{Inspected, LibrarySource, inspect};
-use cirrus_lua_tyrant::EXTENSION;
+use cirrus_lua_extensions::EXTENSIONS;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::ProcedureDeclaration;
 use cirrus_proto::{Failure, Reason};
@@ -125,7 +125,7 @@ impl<'a> Linker<'a> {
             add_missing(&mut required.borrow_mut(), &libraries);
             Ok(libraries)
         };
-        let inspected = inspect(name, &text, &self.limits, &EXTENSION, &resolve)?;
+        let inspected = inspect(name, &text, &self.limits, EXTENSIONS, &resolve)?;
 
         let source = LibrarySource {
             name: name.to_owned(),

@@ -9,7 +9,7 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
     use std::sync::Arc;
 
-    use cirrus_lua_tyrant::EXTENSION;
+    use cirrus_lua_extensions::EXTENSIONS;
     use mlua::{Lua, LuaString, Table, Value};
 
     use super::TYPES;
@@ -113,7 +113,7 @@ mod tests {
     #[test]
     fn the_definitions_are_those_of_the_sandbox() {
         let sandbox = names(
-            &VirtualMachine::new(Arc::default(), Platform::default(), &EXTENSION)
+            &VirtualMachine::new(Arc::default(), Platform::default(), EXTENSIONS)
                 .unwrap()
                 .shared_globals()
                 .unwrap(),
@@ -132,7 +132,7 @@ mod tests {
     fn functions_take_as_many_arguments_as_they_are_declared_with() {
         let declared = declared();
         for (table, name, arguments) in
-            signatures(&EXTENSION).filter(|(_, name, _)| *name != "print")
+            signatures(EXTENSIONS).filter(|(_, name, _)| *name != "print")
         {
             let full_name = table.map_or(name.to_owned(), |table| format!("{table}.{name}"));
             let parameters = declared[&full_name]

@@ -105,8 +105,8 @@ fn upload_refusal(name: &str, source: &[u8]) -> Option<Warning> {
             format!("{name} is looked for at the upload"),
         ))
     };
-    let extension = &cirrus_lua_tyrant::EXTENSION;
-    let Err(failure) = inspect(name, source, &Limits::DEFAULT, extension, &find_nothing) else {
+    let extensions = cirrus_lua_extensions::EXTENSIONS;
+    let Err(failure) = inspect(name, source, &Limits::DEFAULT, extensions, &find_nothing) else {
         return None;
     };
 

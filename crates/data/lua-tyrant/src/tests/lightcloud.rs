@@ -583,7 +583,7 @@ fn reading_is_declared_read_only() {
         "lightcloud",
         source.as_bytes(),
         &limits,
-        &crate::EXTENSION,
+        super::EXTENSIONS,
         &resolve,
     )
     .unwrap();

@@ -12,4 +12,4 @@ mod server;
 #[path = "../../../lua/tests/procedures/shard.rs"]
 mod shard;
 
-use crate::EXTENSION;
+static EXTENSIONS: cirrus_lua::Extensions = &[&crate::EXTENSION];

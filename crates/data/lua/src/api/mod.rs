@@ -12,7 +12,6 @@ mod json;
 pub(crate) mod kv;
 pub(crate) mod log;
 pub(crate) mod pure;
-pub(crate) mod redis;
 pub(crate) mod registry;
 pub(crate) mod sql;
 mod status;
@@ -31,7 +30,7 @@ use cirrus_proto::{Failure, Reason};
 use mlua::{Function, Lua, MultiValue, Table, Value};
 
 use crate::KeyScope;
-use crate::api::extension::{Extension, ExtensionState};
+use crate::api::extension::{ActiveExtensions, ExtensionState};
 use crate::api::sql::Sql;
 use crate::call_log::CallLog;
 use crate::platform::Platform;
@@ -58,8 +57,8 @@ pub struct Access<'a, 'v> {
     pub(crate) identity: Option<caller::Identity<'a>>,
     /// Maximum size of a buffer outside Lua's heap, in bytes. This equals the call's memory limit.
     pub memory_bytes: usize,
-    extension: &'a Extension,
-    state: &'a mut dyn ExtensionState,
+    /// An operation that writes to the transaction directly must tell these.
+    pub extensions: &'a mut ActiveExtensions,
     /// The call's global variables, once its library has been loaded.
     environment: Option<Table>,
     /// Whether an operation has taken them.
@@ -70,7 +69,7 @@ pub struct Access<'a, 'v> {
     /// text, the call fails with this failure's reason.
     pub(crate) raised: Option<RaisedFailure>,
     /// A failure of the node. The call fails with it, even if the script caught the error.
-    pub(crate) fault: Option<Failure>,
+    pub fault: Option<Failure>,
     trace: Option<&'a Trace>,
     /// The line that the running operation has logged.
     logged: String,
@@ -87,15 +86,14 @@ pub(crate) struct RaisedFailure {
 }
 
 impl<'a, 'v> Access<'a, 'v> {
-    /// Creates the access for a call without SQL. `state` must come from `extension`.
+    /// Creates the access for a call without SQL.
     pub fn new(
         transaction: &'a mut Transaction<'v>,
         scope: &'a dyn KeyScope,
         budget: &'a CpuBudget,
         log: CallLog<'a>,
         trace: Option<&'a Trace>,
-        extension: &'a Extension,
-        state: &'a mut dyn ExtensionState,
+        extensions: &'a mut ActiveExtensions,
     ) -> Self {
         Access {
             memory_bytes: transaction.limits().call_memory_bytes,
@@ -106,8 +104,7 @@ impl<'a, 'v> Access<'a, 'v> {
             sql: None,
             timers: None,
             identity: None,
-            extension,
-            state,
+            extensions,
             environment: None,
             has_exposed_environment: false,
             platform: Platform::default(),
@@ -135,7 +132,7 @@ impl<'a, 'v> Access<'a, 'v> {
     /// way. Every write to a key begins here.
     fn begin_write(&mut self, key: &[u8]) -> Result<(), Failure> {
         self.scope.check_write(key)?;
-        self.state.note_write(key);
+        self.extensions.note_write(key);
         Ok(())
     }
 
@@ -222,14 +219,24 @@ impl<'a, 'v> Access<'a, 'v> {
         Ok(())
     }
 
-    /// Returns the extension's state.
+    /// Returns an extension's state.
     ///
-    /// Fails with INTERNAL if the state has another type.
+    /// Fails with INTERNAL if none has this type.
     pub fn state<S: ExtensionState>(&mut self) -> Result<&mut S, Failure> {
-        let state: &mut dyn Any = &mut *self.state;
-        state
-            .downcast_mut()
-            .ok_or_else(|| Failure::internal("the runtime has the state of another extension"))
+        for state in &mut self.extensions.states {
+            let state: &mut dyn Any = &mut **state;
+            if let Some(state) = state.downcast_mut() {
+                return Ok(state);
+            }
+        }
+        Err(Failure::internal("the runtime lacks an extension's state"))
+    }
+
+    /// Returns the call's key, whose user owns what the call stores besides keys. `None` if it
+    /// cannot store such things.
+    #[inline]
+    pub fn call_key(&self) -> Option<&'a Bytes> {
+        self.timers.map(|timers| timers.key)
     }
 
     /// Converts a key argument. Checks that the key is neither empty nor too long, and that the
@@ -258,7 +265,9 @@ impl<'a, 'v> Access<'a, 'v> {
         mut arguments: MultiValue,
     ) -> mlua::Result<(Value, Value, Value)> {
         let operation = match arguments.pop_front() {
-            Some(Value::Integer(index)) => registry::operation(self.extension, index as usize),
+            Some(Value::Integer(index)) => {
+                registry::operation(self.extensions.list, index as usize)
+            }
             _ => None,
         };
         let Some(operation) = operation else {
@@ -379,6 +388,13 @@ impl Operation {
             returns: 1,
             run,
         }
+    }
+
+    /// Moves a global function into a global table.
+    #[must_use]
+    pub const fn in_table(mut self, table: &'static str) -> Operation {
+        self.table = Some(table);
+        self
     }
 
     /// Describes an operation that only the Lua code of this crate or of an extension can use.

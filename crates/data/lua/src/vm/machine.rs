@@ -145,10 +145,10 @@ impl Prelude {
         &self,
         lua: &Lua,
         globals: &Table,
-        extension: &Extension,
+        extensions: &[&Extension],
     ) -> mlua::Result<Table> {
         let internal = lua.create_table()?;
-        for (index, operation) in operations(extension).enumerate() {
+        for (index, operation) in operations(extensions).enumerate() {
             let function: Function = self.bind.call((index, operation.returns))?;
             match operation.table {
                 Some(INTERNAL) => internal.raw_set(operation.name, function)?,
@@ -201,7 +201,7 @@ impl VirtualMachine {
     pub fn new(
         killed: Arc<AtomicBool>,
         platform: Platform,
-        extension: &Extension,
+        extensions: &[&Extension],
     ) -> mlua::Result<Self> {
         let lua = Lua::new();
         let gc_parameters = GcIncParams::default().goal(GC_GOAL_PERCENT);
@@ -219,7 +219,7 @@ impl VirtualMachine {
         let gate_table = lua.create_table_from([("enter", &enter)])?;
 
         let prelude = Prelude::run(&lua, &globals, &gate_table)?;
-        let internal = prelude.bind_operations(&lua, &globals, extension)?;
+        let internal = prelude.bind_operations(&lua, &globals, extensions)?;
         let requires_nothing = prelude.require_nothing(&lua)?;
 
         let budget = Arc::new(CpuBudget::new(killed));
@@ -238,7 +238,11 @@ impl VirtualMachine {
         )?;
 
         prelude.finish.call::<()>(&internal)?;
-        (extension.install)(&lua, &globals, internal)?;
+        for extension in extensions {
+            (extension.install)(&lua, &globals, internal.clone())?;
+        }
+        // The collection below is to free this table.
+        drop(internal);
 
         // This makes the globals read-only, so all of them must be defined by now.
         lua.sandbox(true)?;

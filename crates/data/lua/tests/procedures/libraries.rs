@@ -14,7 +14,8 @@ fn exports(source: &[u8]) -> Result<Vec<String>, Failure> {
         call_cpu_ms: 1000,
         ..Limits::DEFAULT
     };
-    inspect("counters", source, &limits, &EXTENSION, &nothing).map(|inspected| inspected.functions)
+    inspect("counters", source, &limits, &[&EXTENSION], &nothing)
+        .map(|inspected| inspected.functions)
 }
 
 /// Resolves requirements in a catalog without libraries.
@@ -205,7 +206,7 @@ fn names_are_checked() {
             name,
             b"function a() end",
             &Limits::DEFAULT,
-            &EXTENSION,
+            &[&EXTENSION],
             &nothing,
         )
         .unwrap_err();
@@ -218,7 +219,7 @@ fn names_are_checked() {
                 name,
                 b"function a() end",
                 &Limits::DEFAULT,
-                &EXTENSION,
+                &[&EXTENSION],
                 &nothing
             )
             .is_ok(),
@@ -322,7 +323,7 @@ fn what_a_library_requires_is_pinned_at_its_upload() {
             "counters",
             source.as_bytes(),
             &Limits::DEFAULT,
-            &EXTENSION,
+            &[&EXTENSION],
             &resolve,
         )
         .unwrap();
@@ -379,7 +380,7 @@ fn a_library_that_cannot_be_required_refuses_the_upload() {
             "counters",
             source.as_bytes(),
             &Limits::DEFAULT,
-            &EXTENSION,
+            &[&EXTENSION],
             &resolve,
         )
         .unwrap_err();
@@ -405,7 +406,7 @@ fn a_library_that_cannot_be_required_refuses_the_upload() {
         "counters",
         endless.as_bytes(),
         &Limits::DEFAULT,
-        &EXTENSION,
+        &[&EXTENSION],
         &all,
     )
     .unwrap_err();

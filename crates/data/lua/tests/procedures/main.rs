@@ -21,4 +21,4 @@ mod sweeps;
 mod time_limits;
 mod values;
 
-use cirrus_lua_tyrant::EXTENSION;
+static EXTENSIONS: cirrus_lua::Extensions = &[&cirrus_lua_tyrant::EXTENSION];

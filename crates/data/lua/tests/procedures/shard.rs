@@ -16,7 +16,7 @@ use cirrus_proto::merge::Direction;
 use cirrus_proto::v1::{LuaValue, ProcedureDeclaration};
 use cirrus_proto::{Failure, Reason};
 
-use super::EXTENSION;
+use super::EXTENSIONS;
 
 pub(crate) struct Shard {
     memory: MemoryShard,
@@ -69,7 +69,7 @@ impl Shard {
     pub(crate) fn with_limits(limits: Limits) -> Self {
         Shard {
             memory: MemoryShard::starting_at(1_000_000, limits),
-            runtime: Runtime::new(limits, &EXTENSION, 0),
+            runtime: Runtime::new(limits, EXTENSIONS, 0),
             versions: Vec::new(),
             effects: 0,
             cpu: Duration::ZERO,
@@ -138,7 +138,7 @@ impl Shard {
         let resolve = |_: &str, _| Err(Failure::internal("nothing is required here"));
         let limits = &self.memory.limits;
         let declarations =
-            inspect("lib", &library.source, limits, &EXTENSION, &resolve)?.declarations;
+            inspect("lib", &library.source, limits, EXTENSIONS, &resolve)?.declarations;
         let declaration = declarations
             .iter()
             .find(|declaration| declaration.name == function);

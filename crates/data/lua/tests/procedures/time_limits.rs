@@ -10,11 +10,11 @@ use cirrus_proto::v1::lua_value::Kind;
 use cirrus_proto::v1::{LuaList, LuaValue};
 use mlua::{Function, Lua, LuaString};
 
-use super::EXTENSION;
+use super::EXTENSIONS;
 use crate::shard::{AMPLE_CPU, Shard};
 
 fn machine() -> Arc<VirtualMachine> {
-    let machine = VirtualMachine::new(Arc::default(), Platform::default(), &EXTENSION).unwrap();
+    let machine = VirtualMachine::new(Arc::default(), Platform::default(), EXTENSIONS).unwrap();
     machine.begin(&AMPLE_CPU, None).unwrap();
     Arc::new(machine)
 }

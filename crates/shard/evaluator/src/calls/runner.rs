@@ -53,6 +53,7 @@ const OVERDRAFT_CPU_LIMITS: u64 = 25;
 #[derive(Clone)]
 pub(crate) struct CallContext {
     pub(crate) limits: Limits,
+    pub(crate) lua_extensions: cirrus_lua::Extensions,
     pub(crate) catalog: Arc<CatalogHandle>,
     pub(crate) procedures: Arc<KnownProcedures>,
     pub(crate) versions: Arc<VersionCounts>,
@@ -86,9 +87,8 @@ pub(crate) struct CallRunner {
 impl CallRunner {
     pub(crate) fn new(shard_id: u32, context: &CallContext) -> Self {
         let lines = context.log_book.lines(shard_id);
-        let extension = &cirrus_lua_tyrant::EXTENSION;
-        let runtime =
-            Runtime::new(context.limits, extension, rand::random()).with_log(lines.clone());
+        let runtime = Runtime::new(context.limits, context.lua_extensions, rand::random())
+            .with_log(lines.clone());
 
         CallRunner {
             shard_id,

@@ -21,7 +21,7 @@ use cirrus_lua::extension::{run_prelude, type_name};
 use cirrus_lua::sandbox::{
     LuaErrorKind, Modules, Platform, VirtualMachine, classify, current_stack,
 };
-use cirrus_lua_tyrant::EXTENSION;
+use cirrus_lua_extensions::EXTENSIONS;
 use natives::{Typing, difference_for_lua};
 
 pub(super) struct Harness<'a> {
@@ -58,7 +58,7 @@ impl<'a> Harness<'a> {
     ) -> Result<Self, Box<TestFailure>> {
         let platform = Platform::simulated(CLOCK_BEGINS_MS, settings.seed);
         let create = || {
-            let machine = VirtualMachine::new(Arc::default(), platform.clone(), &EXTENSION)?;
+            let machine = VirtualMachine::new(Arc::default(), platform.clone(), EXTENSIONS)?;
             let environment = machine.environment()?;
             let lua = machine.lua();
             let failure = lua.create_table()?;

@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use cirrus_kv::timers::{self, DueScan, Holds, Timer};
 use cirrus_kv::{MemoryShard, Savepoint, Transaction, users};
-use cirrus_lua::extension::{Access, CpuBudget, ExtensionState, check_budget};
-use cirrus_lua::sandbox::{CallLog, Platform, Sql, VirtualMachine};
+use cirrus_lua::extension::{Access, CpuBudget, check_budget};
+use cirrus_lua::sandbox::{ActiveExtensions, CallLog, Platform, Sql, VirtualMachine};
 use cirrus_lua::{
     AnyKey, Arguments, CallResult, Invocation, KeyScope, Runtime, SqlDatabases, SqlStore, Step,
     Trace, check_trigger, fit_arguments,
 };
-use cirrus_lua_tyrant::EXTENSION;
+use cirrus_lua_extensions::EXTENSIONS;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Caller, Command, TagIndexState};
 use cirrus_proto::name::{ProcedureName, is_name};
@@ -46,7 +46,7 @@ pub(super) struct Shards<'a> {
     /// The databases of all shards.
     databases: Option<Box<dyn SqlStore>>,
     /// The state of Tokyo Tyrant's functions when a test uses them directly, instead of in a call.
-    extension_state: Box<dyn ExtensionState>,
+    extensions: ActiveExtensions,
     /// Who sends the test's next calls.
     pub(super) caller: Caller,
     /// Lines that the test and its calls have logged or printed.
@@ -75,7 +75,7 @@ impl<'a> Shards<'a> {
             memory,
             runtimes: BTreeMap::new(),
             databases: settings.databases.as_ref().map(|make| make()),
-            extension_state: (EXTENSION.new_state)(),
+            extensions: ActiveExtensions::new(EXTENSIONS),
             caller: Caller::default(),
             output: Vec::new(),
         }
@@ -183,8 +183,7 @@ impl<'a> Shards<'a> {
             machine.budget(),
             log,
             Some(&trace),
-            &EXTENSION,
-            &mut *self.extension_state,
+            &mut self.extensions,
         );
         access.platform = self.platform.clone();
         access.set_environment(environment.clone());
@@ -225,7 +224,7 @@ impl<'a> Shards<'a> {
         let runtime = self
             .runtimes
             .entry(shard_id)
-            .or_insert_with(|| Runtime::on_platform(platform.clone(), limits, &EXTENSION, 0));
+            .or_insert_with(|| Runtime::on_platform(platform.clone(), limits, EXTENSIONS, 0));
         let procedure = runtime
             .warm_up()
             .and_then(|()| self.find_procedure(request));

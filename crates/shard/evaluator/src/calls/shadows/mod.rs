@@ -50,6 +50,7 @@ const QUEUED_JOBS_MAX: usize = 64;
 pub(crate) struct ShadowContext {
     pub(crate) node_id: u64,
     pub(crate) limits: Limits,
+    pub(crate) lua_extensions: cirrus_lua::Extensions,
     pub(crate) sql_limits: SqlLimits,
     pub(crate) catalog: Arc<CatalogHandle>,
     pub(crate) rights: Arc<Rights>,

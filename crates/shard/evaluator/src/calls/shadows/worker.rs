@@ -152,9 +152,8 @@ impl Leak for Runners {
 
 impl Runners {
     fn new(context: &ShadowContext, shadow_id: u64) -> Self {
-        let runtime = || {
-            Runtime::new(context.limits, &cirrus_lua_tyrant::EXTENSION, 0).with_log(Arc::new(NoLog))
-        };
+        let runtime =
+            || Runtime::new(context.limits, context.lua_extensions, 0).with_log(Arc::new(NoLog));
         Runners {
             shadow_id,
             active: runtime(),

@@ -47,7 +47,7 @@ impl Shard {
     fn with_limits(limits: Limits, sql: SqlLimits) -> Shard {
         Shard {
             memory: MemoryShard::starting_at(1_000_000, limits),
-            runtime: Runtime::new(limits, &cirrus_lua_tyrant::EXTENSION, 0),
+            runtime: Runtime::new(limits, &[], 0),
             sql: SqlCommands::new(Owner::Queries, sql, Schemas::Fixed(Default::default())),
             version: 0,
             read_only: false,

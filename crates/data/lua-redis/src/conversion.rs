@@ -1,81 +1,13 @@
-//! `redis.call(command, …)`: Redis's commands in the call's transaction. Keys are those of `kv`,
-//! and results are as in Redis's scripts.
-//!
-//! `pcall` can catch Redis's errors. A limit or a missing right ends the call, since a collection
-//! may be half changed by then.
+//! Converts the arguments and the reply of `redis.call`, for scripts and procedures alike.
 
 use bytes::Bytes;
-use cirrus_proto::routing::{key_of_user, routing_key};
-use cirrus_proto::{Failure, Reason};
+use cirrus_lua::extension::unprotected;
 use cirrus_redis_commands::number::format_double;
-use cirrus_redis_commands::{Context, Error, Kind, Reply, TimeLimit, fail, table};
+use cirrus_redis_commands::{Context, Reply, fail};
 use mlua::{IntoLua as _, Lua, Value};
 
-use super::{Access, Answer, MANY, Operation, Raised, one};
-use crate::vm::budget::CpuBudget;
-use crate::vm::unprotected::unprotected;
-
-pub(super) const OPERATIONS: &[Operation] = &[Operation {
-    table: Some("redis"),
-    name: "call",
-    arguments: 1..=MANY,
-    returns: 1,
-    run: call,
-}];
-
-/// `redis.call(command, …)`: runs a command, and returns its reply as in RESP2.
-fn call(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
-    match run(access, arguments) {
-        Ok(reply) => {
-            let resp3 = false;
-            one(redis_reply(lua, reply, resp3)?)
-        }
-        Err(Error::Reply(text)) => Err(Raised::Misuse(text.into_owned())),
-        Err(Error::Failure(failure)) => {
-            // A collection may be half changed, so the call must fail even if it catches this.
-            let failure = *failure;
-            access.fault = Some(failure.clone());
-            Err(failure.into())
-        }
-    }
-}
-
-/// Runs the command in `arguments` in the call's transaction.
-fn run(access: &mut Access<'_, '_>, arguments: &[Value]) -> cirrus_redis_commands::Result<Reply> {
-    // An earlier command may have left a collection half changed.
-    if let Some(fault) = &access.fault {
-        return Err(fault.clone().into());
-    }
-
-    let mut context = Context::new(access.transaction, access.scope, access.memory_bytes)
-        .with_time_limit(access.budget);
-    let words = redis_command(&context, arguments)?;
-    let spec = table::find(&words)?;
-
-    let writes = spec.kind > Kind::Read;
-    if writes {
-        for key in spec.keys_of(&words) {
-            access.state.note_write(key);
-        }
-        if let Some(caller) = access.timers {
-            context.home = key_of_user(routing_key(caller.key)).into();
-        }
-    }
-    context.call(spec, &words)
-}
-
-impl TimeLimit for CpuBudget {
-    /// Fails once the call's budget is used up, however much work the command has done.
-    fn check(&self, _work: usize) -> Result<(), Failure> {
-        if self.is_exhausted() {
-            return Err(Failure::new(Reason::CallTimeout, "out of CPU time"));
-        }
-        Ok(())
-    }
-}
-
 /// Converts the arguments of `redis.call`. Numbers keep all their digits.
-pub fn redis_command(
+pub(crate) fn redis_command(
     context: &Context<'_, '_>,
     arguments: &[Value],
 ) -> cirrus_redis_commands::Result<Vec<Bytes>> {
@@ -103,7 +35,7 @@ pub fn redis_command(
 
 /// Converts a reply by the rules in "Redis Lua API reference": those for RESP3 if `resp3` is set,
 /// and otherwise those for RESP2.
-pub fn redis_reply(lua: &Lua, reply: Reply, resp3: bool) -> mlua::Result<Value> {
+pub(crate) fn redis_reply(lua: &Lua, reply: Reply, resp3: bool) -> mlua::Result<Value> {
     match reply {
         Reply::Null | Reply::NullArray if resp3 => Ok(Value::Nil),
         Reply::Double(digits) if resp3 => {
