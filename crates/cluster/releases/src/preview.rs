@@ -9,6 +9,7 @@ use cirrus_catalog::libraries::REMOVED_SOURCE;
 use cirrus_catalog::releases::Budget;
 use cirrus_catalog::{Committed, Reads, SchemaEngine, access, releases, schedules, schemas};
 use cirrus_kv::{Savepoint, ShardHead, Transaction, View};
+use cirrus_lua_extensions::EXTENSIONS;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{RollBackRelease, StoredSchema, Table, TestJob, TestRights};
 use cirrus_proto::limits::{Limits, SqlLimits};
@@ -74,6 +75,7 @@ impl Previewer<'_> {
             &self.request.command,
             &mut after,
             self.schema_engine,
+            EXTENSIONS,
             budget,
         ) {
             Ok(plan) => plan,

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cirrus_auth::Rule;
 use cirrus_catalog::{Reads, access, libraries};
+use cirrus_lua_extensions::EXTENSIONS;
 use cirrus_proto::Failure;
 use cirrus_proto::v1::{DefinitionKind, ReleaseChange, ReleaseCheck};
 
@@ -148,8 +149,10 @@ impl LostExports<'_> {
         }
 
         if !self.by_library.contains_key(library) {
-            let remaining = libraries::exports(after, library, change.version_after, limits)?;
-            let mut lost = libraries::exports(before, library, change.version_before, limits)?;
+            let remaining =
+                libraries::exports(after, library, change.version_after, limits, EXTENSIONS)?;
+            let mut lost =
+                libraries::exports(before, library, change.version_before, limits, EXTENSIONS)?;
             lost.retain(|name| !remaining.contains(name));
             self.by_library.insert(library.to_owned(), lost);
         }

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use cirrus_kv::{Transaction, View};
+use cirrus_lua::Extensions;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{
     ScheduleList, SqlGetSchemaResult, command, query, query_result, reply,
@@ -25,14 +26,21 @@ use crate::{
 /// Evaluates the catalog's commands, and answers its queries.
 pub struct CatalogEvaluator {
     schema_engine: Arc<dyn SchemaEngine>,
+    extensions: Extensions,
     quarantine: Arc<Quarantine>,
 }
 
 impl CatalogEvaluator {
-    /// Creates an evaluator that checks schemas with the engine of this node's catalog.
-    pub fn new(catalog: &CatalogHandle, quarantine: &Arc<Quarantine>) -> Self {
+    /// Creates an evaluator that checks schemas with the engine of this node's catalog, and loads
+    /// libraries with these extensions.
+    pub fn new(
+        catalog: &CatalogHandle,
+        extensions: Extensions,
+        quarantine: &Arc<Quarantine>,
+    ) -> Self {
         CatalogEvaluator {
             schema_engine: catalog.schema_engine().clone(),
+            extensions,
             quarantine: quarantine.clone(),
         }
     }
@@ -59,7 +67,7 @@ impl CatalogEvaluator {
 
             // Libraries, schedules and timers.
             Kind::UploadLibrary(request) => self.supervised(&request.source, || {
-                library_changes::upload(request, transaction)
+                library_changes::upload(request, transaction, self.extensions)
             }),
             Kind::DeleteLibrary(request) => library_changes::delete(request, transaction),
             Kind::ActivateLibrary(request) => library_changes::activate(request, transaction),
@@ -85,7 +93,7 @@ impl CatalogEvaluator {
 
             // Projects.
             Kind::ChangeRelease(change) => self.supervised(&change.code(), || {
-                releases::commit(change, transaction, engine)
+                releases::commit(change, transaction, engine, self.extensions)
             }),
             Kind::StopShadow(request) => releases::shadows::stop(request, transaction),
 

@@ -17,7 +17,7 @@
 //! nothing else.
 
 use bytes::Bytes;
-use cirrus_lua::{LibrarySource, Requirement, inspect};
+use cirrus_lua::{Extensions, LibrarySource, Requirement, inspect};
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::routing::routing_key;
@@ -116,6 +116,7 @@ pub fn exports(
     name: &str,
     number: u64,
     limits: &Limits,
+    extensions: Extensions,
 ) -> Result<Vec<String>, Failure> {
     // With declarations, the header lists only those.
     let Versioned { header, source } = version(reads, name, number)?;
@@ -130,14 +131,7 @@ pub fn exports(
             .ok_or_else(|| library_not_found(required))?;
         in_load_order(reads, version(reads, required, pinned)?)
     };
-    Ok(inspect(
-        name,
-        &source,
-        limits,
-        &cirrus_lua_tyrant::EXTENSION,
-        &resolve,
-    )?
-    .functions)
+    Ok(inspect(name, &source, limits, extensions, &resolve)?.functions)
 }
 
 /// Returns the version that a call with this routing key runs, unless the call names a version.

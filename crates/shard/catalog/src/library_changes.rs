@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use cirrus_kv::Transaction;
-use cirrus_lua::{Inspected, LibrarySource, inspect};
+use cirrus_lua::{Extensions, Inspected, LibrarySource, inspect};
 use cirrus_proto::internal::v1::{self as pb, Table, reply};
 use cirrus_proto::v1::{self, LibraryActivation};
 use cirrus_proto::{Failure, Reason};
@@ -37,8 +37,9 @@ fn deleted_key(name: &str) -> Bytes {
 pub fn upload(
     request: &v1::UploadLibraryRequest,
     transaction: &mut Transaction<'_>,
+    extensions: Extensions,
 ) -> Result<reply::Kind, Failure> {
-    let inspected = inspect_source(request, transaction)?;
+    let inspected = inspect_source(request, transaction, extensions)?;
     check_pins_are_required(request, &inspected)?;
     check_version_count(&request.name, 1, transaction)?;
 
@@ -106,6 +107,7 @@ fn warn_of_undeclared(
 fn inspect_source(
     request: &v1::UploadLibraryRequest,
     transaction: &Transaction<'_>,
+    extensions: Extensions,
 ) -> Result<Inspected, Failure> {
     // An import brings these. They are the only versions without a function.
     if request.source == REMOVED_SOURCE {
@@ -116,7 +118,7 @@ fn inspect_source(
         &request.name,
         &request.source,
         transaction.limits(),
-        &cirrus_lua_tyrant::EXTENSION,
+        extensions,
         &|name, named_version| resolve_requirement(request, name, named_version, transaction),
     )
 }

@@ -296,7 +296,7 @@ pub(crate) mod tests {
                 ..Default::default()
             };
             self.shard
-                .try_run(|transaction| library_changes::upload(&request, transaction))
+                .try_run(|transaction| library_changes::upload(&request, transaction, &[]))
                 .unwrap();
             self.snapshot()
         }

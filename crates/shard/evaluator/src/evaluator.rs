@@ -99,7 +99,11 @@ impl ShardEvaluator {
             sql,
             redis: None,
             catalog: context.catalog.clone(),
-            catalog_evaluator: CatalogEvaluator::new(&context.catalog, &context.quarantine),
+            catalog_evaluator: CatalogEvaluator::new(
+                &context.catalog,
+                context.lua_extensions,
+                &context.quarantine,
+            ),
             rights: context.rights.clone(),
             shares: context.shares.clone(),
             stored: context.stored.clone(),

@@ -53,7 +53,7 @@ impl Catalog {
         };
         match self
             .memory
-            .try_run(|transaction| upload(&request, transaction))?
+            .try_run(|transaction| upload(&request, transaction, &[]))?
         {
             reply::Kind::UploadLibrary(response) => {
                 let v1::UploadLibraryResponse {
@@ -529,7 +529,7 @@ fn an_upload_names_the_functions_that_it_hides_for_lack_of_a_declaration() {
         };
         match catalog
             .memory
-            .try_run(|transaction| upload(&request, transaction))
+            .try_run(|transaction| upload(&request, transaction, &[]))
         {
             Ok(reply::Kind::UploadLibrary(response)) => *response,
             other => panic!("{other:?}"),

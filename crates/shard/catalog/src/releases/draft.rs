@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use cirrus_kv::Transaction;
+use cirrus_lua::Extensions;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::definition::Value;
 use cirrus_proto::internal::v1::{Definition, SchemaPosition, StoredAccess, StoredRelease};
@@ -73,6 +74,7 @@ impl<'a, 'v> Draft<'a, 'v> {
         &mut self,
         project: &Project,
         engine: &dyn SchemaEngine,
+        extensions: Extensions,
     ) -> Result<(), Failure> {
         let mut targets = definitions::listed_in(project)?;
         let mut removals = owners::all(self.transaction)?;
@@ -82,7 +84,7 @@ impl<'a, 'v> Draft<'a, 'v> {
 
         // The removals come before the uploads, so that nothing can require a library that goes.
         self.set_all(targets)?;
-        self.upload_all(&project.libraries)?;
+        self.upload_all(&project.libraries, extensions)?;
         for schema in &project.schemas {
             self.budget.check()?;
             self.put_schema(schema, engine)
@@ -138,14 +140,19 @@ impl<'a, 'v> Draft<'a, 'v> {
         Ok(())
     }
 
-    fn upload_all(&mut self, files: &[SourceFile]) -> Result<(), Failure> {
+    fn upload_all(&mut self, files: &[SourceFile], extensions: Extensions) -> Result<(), Failure> {
         let mut earlier = Vec::new();
         for file in files {
             earlier.push(self.read(Kind::Library, &file.name)?);
         }
 
-        let mut details =
-            uploads::upload_changed(files, self.author, self.budget, self.transaction)?;
+        let mut details = uploads::upload_changed(
+            files,
+            self.author,
+            extensions,
+            self.budget,
+            self.transaction,
+        )?;
         for before in earlier {
             let after = Definition {
                 owner: self.project.to_owned(),

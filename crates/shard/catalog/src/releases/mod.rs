@@ -24,6 +24,7 @@ mod uploads;
 use std::time::Duration;
 
 use cirrus_kv::Transaction;
+use cirrus_lua::Extensions;
 use cirrus_proto::internal::v1::change_release::Change;
 use cirrus_proto::internal::v1::{
     ChangeRelease, RollBackRelease, SchemaPosition, StoredProject, StoredRelease, reply,
@@ -50,6 +51,7 @@ pub fn commit(
     command: &ChangeRelease,
     transaction: &mut Transaction<'_>,
     engine: &dyn SchemaEngine,
+    extensions: Extensions,
 ) -> Result<reply::Kind, Failure> {
     let mut verdict = command.verdict.clone().unwrap_or_default();
     if let Some(approved) = &verdict.approved {
@@ -57,7 +59,7 @@ pub fn commit(
         let before = transaction.savepoint();
         // This node may be slower than the one that has checked the release.
         let budget = Budget::begin(2 * Budget::CHANGES);
-        if apply(command, transaction, engine, budget)? != *approved {
+        if apply(command, transaction, engine, extensions, budget)? != *approved {
             let problem = "the project's definitions were changed during its checks; try again";
             return Err(Failure::new(Reason::ChangeRefused, problem));
         }
@@ -85,12 +87,18 @@ pub fn apply(
     command: &ChangeRelease,
     transaction: &mut Transaction<'_>,
     engine: &dyn SchemaEngine,
+    extensions: Extensions,
     budget: Budget,
 ) -> Result<ReleasePlan, Failure> {
     match &command.change {
-        Some(Change::Deploy(project)) => {
-            deploy(project, &command.author, transaction, engine, budget)
-        }
+        Some(Change::Deploy(project)) => deploy(
+            project,
+            &command.author,
+            transaction,
+            engine,
+            extensions,
+            budget,
+        ),
         Some(Change::RollBack(request)) => roll_back(request, &command.author, transaction, budget),
         None => Err(Failure::invalid_field("project", "must be set")),
     }
@@ -101,11 +109,12 @@ fn deploy(
     author: &str,
     transaction: &mut Transaction<'_>,
     engine: &dyn SchemaEngine,
+    extensions: Extensions,
     budget: Budget,
 ) -> Result<ReleasePlan, Failure> {
     let mut record = records::project(transaction, &project.name)?;
     let mut draft = Draft::begin(&project.name, author, budget, transaction)?;
-    draft.deploy(project, engine)?;
+    draft.deploy(project, engine, extensions)?;
     let changes = draft.finish()?;
 
     let mut plan = ReleasePlan {

@@ -56,8 +56,9 @@ type Observed = BTreeMap<String, String>;
 
 impl Catalog {
     fn deploy(&mut self, project: &Project) -> Result<ReleasePlan, Failure> {
-        self.memory
-            .try_run(|transaction| deploy(project, "ada", transaction, &WithoutSql, unlimited()))
+        self.memory.try_run(|transaction| {
+            deploy(project, "ada", transaction, &WithoutSql, &[], unlimited())
+        })
     }
 
     fn roll_back(&mut self, project: &str) -> Result<ReleasePlan, Failure> {
@@ -279,23 +280,24 @@ fn a_plan_is_not_committed_after_another_release() {
             &command,
             &mut catalog.memory.begin(),
             &WithoutSql,
+            &[],
             unlimited(),
         )
         .ok(),
         ..ReleaseVerdict::default()
     });
-    assert!(commit(&command, &mut catalog.memory.begin(), &WithoutSql).is_ok());
+    assert!(commit(&command, &mut catalog.memory.begin(), &WithoutSql, &[]).is_ok());
 
     catalog
         .deploy(&project("desk", &[("c", FUNCTION)]))
         .unwrap();
-    let failure = commit(&command, &mut catalog.memory.begin(), &WithoutSql).unwrap_err();
+    let failure = commit(&command, &mut catalog.memory.begin(), &WithoutSql, &[]).unwrap_err();
     assert!(failure.is_safe_to_retry(), "{failure}");
 
     catalog
         .deploy(&project("shop", &[("b", FUNCTION)]))
         .unwrap();
-    let failure = commit(&command, &mut catalog.memory.begin(), &WithoutSql).unwrap_err();
+    let failure = commit(&command, &mut catalog.memory.begin(), &WithoutSql, &[]).unwrap_err();
     assert_eq!(failure.reason, Reason::ChangeRefused);
 }
 
@@ -342,7 +344,7 @@ fn a_release_ends_when_its_time_is_used_up() {
     let shop = project("shop", &[("a", FUNCTION), ("b", FUNCTION)]);
     let memory = MemoryShard::default();
     let budget = Budget::begin(Duration::ZERO);
-    let outcome = deploy(&shop, "", &mut memory.begin(), &WithoutSql, budget);
+    let outcome = deploy(&shop, "", &mut memory.begin(), &WithoutSql, &[], budget);
     assert!(outcome.unwrap_err().message.contains("of processor time"));
 }
 
@@ -354,7 +356,7 @@ fn start_shadow(catalog: &mut Catalog, project: Project) -> Result<u64, Failure>
     };
     catalog.memory.try_run(|transaction| {
         let before = transaction.savepoint();
-        let plan = deploy(&project, "", transaction, &WithoutSql, unlimited())?;
+        let plan = deploy(&project, "", transaction, &WithoutSql, &[], unlimited())?;
         shadows::start(&plan, settings, "", transaction, before)
     })
 }

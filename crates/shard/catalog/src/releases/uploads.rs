@@ -7,8 +7,8 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use cirrus_kv::Transaction;
-use cirrus_lua::inspect;
 use cirrus_lua::sandbox::library_invalid;
+use cirrus_lua::{Extensions, inspect};
 use cirrus_proto::Failure;
 use cirrus_proto::v1::{DefinitionKind, Library, SourceFile, UploadLibraryRequest};
 
@@ -22,6 +22,7 @@ use crate::library_changes::{resolve_requirement, store_version};
 pub(super) fn upload_changed(
     files: &[SourceFile],
     author: &str,
+    extensions: Extensions,
     budget: Budget,
     transaction: &mut Transaction<'_>,
 ) -> Result<BTreeMap<String, String>, Failure> {
@@ -31,6 +32,7 @@ pub(super) fn upload_changed(
             .map(|file| (file.name.as_str(), file))
             .collect(),
         author,
+        extensions,
         transaction,
     };
     let mut details = BTreeMap::new();
@@ -59,6 +61,7 @@ struct Uploads<'a, 'v> {
     /// The release's libraries that have not been dealt with, by name.
     pending: BTreeMap<&'a str, &'a SourceFile>,
     author: &'a str,
+    extensions: Extensions,
     transaction: &'a mut Transaction<'v>,
 }
 
@@ -134,13 +137,7 @@ impl<'a> Uploads<'a, '_> {
             resolve_requirement(&request, name, version, self.transaction)
         };
         let limits = self.transaction.limits();
-        let inspected = inspect(
-            &file.name,
-            &file.source,
-            limits,
-            &cirrus_lua_tyrant::EXTENSION,
-            &resolve,
-        );
+        let inspected = inspect(&file.name, &file.source, limits, self.extensions, &resolve);
         if let Some(required) = awaited.get() {
             return Ok(Attempt::WaitsFor(required));
         }

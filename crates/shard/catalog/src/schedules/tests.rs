@@ -32,7 +32,7 @@ impl Catalog {
             ..Default::default()
         };
         self.memory
-            .try_run(|transaction| library_changes::upload(&request, transaction))
+            .try_run(|transaction| library_changes::upload(&request, transaction, &[]))
             .map(drop)
     }
 
