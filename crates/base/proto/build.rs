@@ -1,12 +1,62 @@
 //! Compiles `proto/` with protox, so that protoc need not be installed.
 
+#[path = "build/envelopes.rs"]
+mod envelopes;
 #[path = "build/request_shapes.rs"]
 mod request_shapes;
+#[path = "build/rpcs.rs"]
+mod rpcs;
 
 use std::path::PathBuf;
 
 use prost::Message as _;
-use protox::prost_reflect::DescriptorPool;
+use prost_build::{Config, Service, ServiceGenerator};
+use protox::prost_reflect::{DescriptorPool, MessageDescriptor};
+
+/// Every request moves these enums, so their large variants are boxed.
+const BOXED: &[&str] = &[
+    "Command.kind.sql_run",
+    "Command.kind.restore_user",
+    "Command.kind.change_item",
+    "Command.kind.delete_range",
+    "StoredValue.collection",
+    "Command.kind.sql_commit",
+    "Command.kind.redis_commit",
+    "RedisCommit.step.finish",
+    "Command.kind.sql_one_shot_statement",
+    "Command.kind.sql_one_shot_batch",
+    "Reply.kind.sql_one_shot_batch",
+    "Command.kind.control_timers",
+    "Command.kind.change_release",
+    "Reply.kind.release_verdict",
+    "Reply.kind.timers_controlled",
+    "Reply.kind.sql_run",
+    "Reply.kind.call",
+    "Reply.kind.call_with_reads",
+    "Reply.kind.resolution",
+    "Reply.kind.schedule_turn",
+    "Reply.kind.schedule_procedure",
+    "Reply.kind.delete_schedule",
+    "Reply.kind.upload_library",
+    "Query.kind.sql_query_all",
+    "Query.kind.timers",
+    "QueryResult.kind.call",
+    "QueryResult.kind.call_with_reads",
+    "QueryResult.kind.get_library",
+    "QueryResult.kind.list_library_versions",
+    "QueryResult.kind.sql_describe",
+    "QueryResult.kind.fetched",
+    "QueryResult.kind.sql_get_schema",
+    "QueryResult.kind.sql_try_upgrade",
+    "SqlCommit.step.change",
+    "LinkFrame.body.ping",
+    "RedisExecute.audience",
+    "ExecuteRequest.kind.redis",
+    "ExecuteResponse.kind.redis",
+    "ExecuteRequest.kind.redis_reply",
+    "ExecuteResponse.kind.redis_reply",
+    "ExecuteResponse.kind.top",
+];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../../../proto");
@@ -57,6 +107,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         out.join("request_shapes.rs"),
         request_shapes::generate(&pool)?,
     )?;
+    std::fs::write(out.join("rpcs.rs"), rpcs::generate(&pool)?)?;
+    std::fs::write(out.join("envelopes.rs"), envelopes::generate(&pool)?)?;
+
     // The maps in these messages are ordered, since plans and reports must not depend on the order
     // of hashes.
     let ordered = [
@@ -74,72 +127,58 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "StoredEncryption",
         "RedisPeerResponse",
     ];
-    let builder = tonic_prost_build::configure()
-        .codec_path("crate::codec::SizedCodec")
-        .bytes(".");
+    let mut config = Config::new();
+    config.service_generator(Box::new(Services)).bytes(["."]);
+    config.btree_map(ordered.iter().flat_map(|name| {
+        [
+            format!(".cirrus.v1.{name}"),
+            format!(".cirrus.internal.v1.{name}"),
+        ]
+    }));
+
     // Without a caller, these messages have all rights. So other crates cannot write them as
     // literals, and must name a principal (src/caller.rs). `type_attribute` would also mark the
     // enums of their kinds, whose matches must stay exhaustive.
-    let builder = builder
+    config
         .message_attribute(".cirrus.internal.v1.Command", "#[non_exhaustive]")
         .message_attribute(".cirrus.internal.v1.Query", "#[non_exhaustive]");
-    // Every request moves these enums, so their large variants are boxed.
-    let boxed = [
-        "Command.kind.sql_run",
-        "Command.kind.restore_user",
-        "Command.kind.change_item",
-        "Command.kind.delete_range",
-        "StoredValue.collection",
-        "Command.kind.sql_commit",
-        "Command.kind.redis_commit",
-        "RedisCommit.step.finish",
-        "Command.kind.sql_one_shot_statement",
-        "Command.kind.sql_one_shot_batch",
-        "Reply.kind.sql_one_shot_batch",
-        "Command.kind.control_timers",
-        "Command.kind.change_release",
-        "Reply.kind.release_verdict",
-        "Reply.kind.timers_controlled",
-        "Reply.kind.sql_run",
-        "Reply.kind.call",
-        "Reply.kind.call_with_reads",
-        "Reply.kind.resolution",
-        "Reply.kind.schedule_turn",
-        "Reply.kind.schedule_procedure",
-        "Reply.kind.delete_schedule",
-        "Reply.kind.upload_library",
-        "Query.kind.sql_query_all",
-        "Query.kind.timers",
-        "QueryResult.kind.call",
-        "QueryResult.kind.call_with_reads",
-        "QueryResult.kind.get_library",
-        "QueryResult.kind.list_library_versions",
-        "QueryResult.kind.sql_describe",
-        "QueryResult.kind.fetched",
-        "QueryResult.kind.sql_get_schema",
-        "QueryResult.kind.sql_try_upgrade",
-        "SqlCommit.step.change",
-        "LinkFrame.body.ping",
-        "RedisExecute.audience",
-        "ExecuteRequest.kind.redis",
-        "ExecuteResponse.kind.redis",
-        "ExecuteRequest.kind.redis_reply",
-        "ExecuteResponse.kind.redis_reply",
-        "ExecuteResponse.kind.top",
-    ];
-    let builder = boxed.iter().fold(builder, |builder, field| {
-        builder.boxed(format!(".cirrus.internal.v1.{field}"))
-    });
-    let builder = builder
+
+    for field in BOXED {
+        config.boxed(format!(".cirrus.internal.v1.{field}"));
+    }
+    config
         .boxed(".cirrus.v1.PutResponse.previous")
         .boxed(".cirrus.v1.DeleteResponse.previous");
-    ordered
-        .iter()
-        .fold(builder, |builder, name| {
-            builder
-                .btree_map(format!(".cirrus.v1.{name}"))
-                .btree_map(format!(".cirrus.internal.v1.{name}"))
-        })
-        .compile_fds(descriptors)?;
+
+    config.compile_fds(descriptors)?;
     Ok(())
+}
+
+/// Generates tonic's clients, and those of its servers that are used. A node serves the public API
+/// without them.
+struct Services;
+
+impl ServiceGenerator for Services {
+    fn generate(&mut self, service: Service, code: &mut String) {
+        // The clients' tests have fake nodes, which implement only the methods that they need.
+        let is_faked = ["KeyValue", "Procedures", "Cluster"].contains(&service.name.as_str());
+        tonic_prost_build::configure()
+            .codec_path("crate::codec::SizedCodec")
+            .build_server(is_faked || service.name == "Node")
+            .generate_default_stubs(is_faked)
+            .service_generator()
+            .generate(service, code);
+    }
+}
+
+fn rust_path(message: &MessageDescriptor) -> Result<String, Box<dyn std::error::Error>> {
+    let package = message
+        .package_name()
+        .strip_prefix("cirrus.")
+        .ok_or("a package outside cirrus")?;
+    Ok(format!(
+        "crate::{}::{}",
+        package.replace('.', "::"),
+        message.name()
+    ))
 }

@@ -7,6 +7,8 @@ use std::fmt::Write as _;
 
 use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
 
+use crate::rust_path;
+
 /// Messages in which all repeated fields are operations or comparisons. `limits.operations` limits
 /// their total number.
 const OF_OPERATIONS: [&str; 2] = ["cirrus.v1.BatchRequest", "cirrus.v1.TransactRequest"];
@@ -144,16 +146,4 @@ fn element_bytes(field: &FieldDescriptor) -> Result<String, Box<dyn std::error::
 
 fn constant(message: &MessageDescriptor) -> String {
     message.full_name().replace('.', "_").to_ascii_uppercase()
-}
-
-fn rust_path(message: &MessageDescriptor) -> Result<String, Box<dyn std::error::Error>> {
-    let package = message
-        .package_name()
-        .strip_prefix("cirrus.")
-        .ok_or("a package outside cirrus")?;
-    Ok(format!(
-        "crate::{}::{}",
-        package.replace('.', "::"),
-        message.name()
-    ))
 }

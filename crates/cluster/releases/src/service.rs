@@ -9,7 +9,7 @@ use cirrus_evaluator::{Evaluators, KillOnDrop};
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::change_release::Change;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{ChangeRelease, Command, ReleaseVerdict, RollBackRelease, reply};
+use cirrus_proto::internal::v1::{ChangeRelease, Command, ReleaseVerdict, RollBackRelease};
 use cirrus_proto::v1::{
     DefinitionKind, DeployRequest, LintLibraryRequest, ListReleasesResponse, Project, ReleaseCheck,
     ReleaseOutcome, ReleaseReport, RollbackRequest, Shadow, StopShadowRequest,
@@ -17,7 +17,7 @@ use cirrus_proto::v1::{
 use cirrus_proto::{Failure, Reason};
 use cirrus_quarantine::Suspect;
 use cirrus_replication::OwnedSnapshot;
-use cirrus_routing::{ClusterView, Router, unexpected};
+use cirrus_routing::{ClusterView, Router};
 use cirrus_security_admin::{AccessControl, Records, Security};
 use tokio::time::Instant;
 
@@ -366,14 +366,11 @@ impl Releases {
             project.tests.clear();
         }
 
-        let kind = Kind::ChangeRelease(Box::new(command));
-        let executed = self.router.change_catalog(kind, deadline).await?;
-        let Some(reply::Kind::ReleaseVerdict(verdict)) = executed.reply.kind else {
-            return Err(unexpected(executed.reply.kind));
-        };
+        let executed = self.router.change_catalog(command.into(), deadline).await?;
+        let verdict = ReleaseVerdict::try_from(executed.reply.kind)?;
         let is_shadow = verdict.shadow_id != 0;
         let Some(plan) = verdict.approved.as_ref().filter(|_| !is_shadow) else {
-            return Ok(*verdict);
+            return Ok(verdict);
         };
 
         // Even if nothing has changed, since an earlier request may have died before this step.
@@ -387,7 +384,7 @@ impl Releases {
         } else {
             self.router.fence_committed(index, deadline).await?;
         }
-        Ok(*verdict)
+        Ok(verdict)
     }
 }
 

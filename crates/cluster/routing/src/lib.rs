@@ -38,6 +38,6 @@ pub use peers::PeerClient;
 pub use redis_peers::{AbsentNodes, RedisAnswers, RedisPeers, RedisResponder};
 pub use replica_reader::{REQUEST_TIMEOUT, ReplicaReader, check_cursor, read_page};
 pub use request_stream::{RequestHandler, RequestReceiver};
-pub use router::{Queued, Route, Routed, Router, unexpected};
+pub use router::{Queued, Route, Routed, Router};
 pub use top::Top;
 pub use view::{ClusterInfo, ClusterSnapshot, ClusterView};

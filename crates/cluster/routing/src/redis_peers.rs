@@ -8,9 +8,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use cirrus_platform::retry::RetryPolicy;
-use cirrus_proto::internal::v1::{
-    RedisPeerRequest, RedisPeerResponse, execute_request, execute_response,
-};
+use cirrus_proto::internal::v1::{RedisPeerRequest, RedisPeerResponse, execute_request};
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{Node, Replication};
 use futures::future::BoxFuture;
@@ -184,10 +182,7 @@ impl RedisPeers {
         let kind = execute_request::Kind::Redis(Box::new(request));
         let deadline = Instant::now() + TIMEOUT;
         let asking = self.peers.ask(&recipient, ANY_SHARD, kind, deadline);
-        match asking.await? {
-            Some(execute_response::Kind::Redis(response)) => Ok(*response),
-            _ => Err(Failure::internal("the response is of another kind")),
-        }
+        asking.await?.try_into()
     }
 
     /// Tries to reach the absent nodes, until the future is dropped.

@@ -13,7 +13,7 @@ use cirrus_platform::threads;
 use cirrus_proto::internal::v1::history_request::Kind;
 use cirrus_proto::internal::v1::{
     Blank, HistoryAnswer, HistoryRequest, LogCursor, LogSegment, ReadState, SecurityRecord,
-    StatePage, Table, execute_request, execute_response,
+    StatePage, Table, execute_request,
 };
 use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, SHARDS_MAX};
@@ -227,12 +227,10 @@ impl ReplicaReader {
         }
 
         let question = execute_request::Kind::History(request);
-        match self.peers.ask(node, shard_id, question, deadline).await? {
-            Some(execute_response::Kind::History(answer)) => Ok(answer),
-            _ => Err(Failure::internal(format!(
-                "{node} answered with something else"
-            ))),
-        }
+        self.peers
+            .ask(node, shard_id, question, deadline)
+            .await?
+            .try_into()
     }
 
     /// Asks a shard's leader, and waits for one during an election.

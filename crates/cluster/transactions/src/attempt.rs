@@ -8,13 +8,12 @@ use cirrus_kv::transactions::{
     Contested, FOLLOWED_GAP_MAX_MS, Needs, RemoteData, Settling, answer_bytes_max,
 };
 use cirrus_kv::{Cost, Space, describe};
-use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Lock, LockReceipt, Locked, StoredCommit, reply};
+use cirrus_proto::internal::v1::{Lock, LockReceipt, Locked, StoredCommit};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::settings::WAIT_FOR_CLOCKS;
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_replication::{CommandResult, Handover, OpenTransaction, RunOutcome, Shard};
-use cirrus_routing::{ClusterView, Router, unexpected};
+use cirrus_routing::{ClusterView, Router};
 use futures::future::join_all;
 use tokio::time::Instant;
 use tracing::Instrument as _;
@@ -419,10 +418,9 @@ impl<'a> Attempt<'a> {
     }
 
     async fn send(&self, shard_id: u32, lock: &Lock, deadline: Instant) -> Result<Locked, Failure> {
-        match send(self.router, shard_id, Kind::Lock(lock.clone()), deadline).await? {
-            reply::Kind::Locked(locked) => Ok(locked),
-            other => Err(unexpected(other)),
-        }
+        send(self.router, shard_id, lock.clone().into(), deadline)
+            .await?
+            .try_into()
     }
 }
 

@@ -10,12 +10,12 @@ use cirrus_platform::retry::RetryPolicy;
 use cirrus_platform::tasks::log_failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
-    Command, ForgetCommit, LockReceipt, Release, Resolve, StoredCommit, reply,
+    Command, ForgetCommit, LockReceipt, Release, Released, Resolution, Resolve, StoredCommit, reply,
 };
 use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{Failure, ShardMap};
 use cirrus_replication::Shard;
-use cirrus_routing::{Router, unexpected};
+use cirrus_routing::Router;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -121,14 +121,13 @@ impl Unfinished {
         &mut self,
         shard_id: u32,
         locks: ShardLocks,
-        answer: Result<reply::Kind, Failure>,
+        answer: Result<Option<reply::Kind>, Failure>,
     ) {
-        let failure = match answer {
-            Ok(reply::Kind::Released(released)) => {
+        let failure = match answer.and_then(Released::try_from) {
+            Ok(released) => {
                 self.clock_ms = self.clock_ms.max(released.clock_ms);
                 return;
             }
-            Ok(other) => unexpected(other),
             Err(failure) => failure,
         };
 
@@ -256,9 +255,7 @@ impl Completion {
             home_slot: unfinished.home_slot,
         };
         let answer = send(&self.router, home_id, Kind::Resolve(question), deadline).await?;
-        let reply::Kind::Resolution(resolution) = answer else {
-            return Err(unexpected(answer));
-        };
+        let resolution = Resolution::try_from(answer)?;
 
         unfinished.clock_ms = unfinished.clock_ms.max(resolution.clock_ms);
         unfinished.decision = match resolution.commit {
@@ -284,12 +281,12 @@ pub(crate) async fn send(
     shard_id: u32,
     kind: Kind,
     deadline: Instant,
-) -> Result<reply::Kind, Failure> {
+) -> Result<Option<reply::Kind>, Failure> {
     const MAY_FORWARD: bool = true;
     let span = spans::command(shard_id, &kind);
     let routed = router
         .command(shard_id, Command::own(kind), deadline, MAY_FORWARD)
         .instrument(span)
         .await?;
-    routed.value.reply.kind.ok_or_else(|| unexpected("nothing"))
+    Ok(routed.value.reply.kind)
 }

@@ -8,13 +8,13 @@ use cirrus_auth::needs;
 use cirrus_evaluator::{Evaluators, Rights};
 use cirrus_kv::check_key;
 use cirrus_limiter::Limiter;
-use cirrus_proto::Failure;
 use cirrus_proto::feature_level::ClusterLevel;
 use cirrus_proto::internal::v1::{
     Caller, Command, Query, QueryResult, Reply, command, query, query_result, reply,
 };
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{CallRequest, GetRequest, ReadConsistency};
+use cirrus_proto::{Failure, mismatched_reply};
 use cirrus_routing::{ClusterView, Routed, Router};
 use futures::future::BoxFuture;
 use prost::Message as _;
@@ -265,26 +265,6 @@ pub(crate) fn reply_kind(reply: Reply) -> Result<reply::Kind, Failure> {
         Some(kind) => Ok(kind),
         None => Err(mismatched_reply()),
     }
-}
-
-/// Converts an answer to the type that the request expects.
-///
-/// # Errors
-/// INTERNAL if the shard's answer has another type.
-pub(crate) fn fitting<T, R>(
-    routed: Routed<T>,
-    unwrap: impl FnOnce(T) -> Option<R>,
-) -> Result<Routed<R>, Failure> {
-    let value = unwrap(routed.value).ok_or_else(mismatched_reply)?;
-    Ok(Routed {
-        value,
-        leader_address: routed.leader_address,
-    })
-}
-
-/// Returns the failure for a shard's reply that has the wrong type.
-pub(crate) fn mismatched_reply() -> Failure {
-    Failure::internal("the shard's reply does not fit the request")
 }
 
 /// Creates the tracing span of a request. The default log filter disables it, so it costs almost no

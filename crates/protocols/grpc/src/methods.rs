@@ -13,7 +13,7 @@ use cirrus_gateway::{
 };
 use cirrus_proto::codec::framing::OneMessage;
 use cirrus_proto::codec::{Shaped, decode_request, decoded_bytes};
-use cirrus_proto::{Failure, Reason, v1};
+use cirrus_proto::{Failure, Reason, Rpc as _, v1};
 use futures::TryStreamExt as _;
 use futures::future::{BoxFuture, Either};
 use futures::stream::BoxStream;
@@ -68,97 +68,28 @@ pub(super) struct Method {
 /// Returns all methods, by their paths.
 pub(super) fn all() -> HashMap<String, Method> {
     macro_rules! methods {
-        ($serve:ident: $($request:ident,)*) => {
-            [$(method::<v1::$request>(Expected::One, $serve::<v1::$request, _>)),*]
+        (unary: [$($unary:ty,)*], streaming: [$($streaming:ty,)*]) => {
+            HashMap::from([
+                $(method(<$unary>::NAME, Expected::One, unary::<$unary, _>),)*
+                $(method(<$streaming>::NAME, Expected::One, streaming::<$streaming, _>),)*
+                method(v1::PipelineRequest::NAME, Expected::Stream, pipeline),
+                method(v1::SqlImportRequest::NAME, Expected::Stream, import),
+            ])
         };
     }
-
-    let unary = methods! {
-        unary:
-            // KeyValue
-            GetRequest, PutRequest, DeleteRequest, IncrementRequest, BatchRequest, TransactRequest,
-            ExpireRequest, DeleteRangeRequest, ListUsersRequest, DeleteUserRequest,
-            // Redis
-            RedisExecuteRequest,
-            // Procedures
-            UploadLibraryRequest, ActivateLibraryRequest, RollbackLibraryRequest,
-            SetLibraryLimitsRequest, ListLibrariesRequest, ListLibraryVersionsRequest,
-            GetLibraryRequest, DeleteLibraryRequest, CallRequest, ListRunningCallsRequest,
-            KillCallRequest, ScheduleProcedureRequest, ListSchedulesRequest, DeleteScheduleRequest,
-            ListTimersRequest, ChangeTimersRequest, ChangeMatchingTimersRequest,
-            ListTimerJobsRequest, CancelTimerJobRequest,
-            PauseTimersRequest, ResumeTimersRequest, ListTimerPausesRequest, ImportTimersRequest,
-            LintLibraryRequest, TestLibraryRequest, ListCallErrorsRequest,
-            // Projects
-            DeployRequest, RollbackRequest, ListReleasesRequest, GetShadowRequest,
-            StopShadowRequest,
-            // Sql
-            SqlExecuteRequest, SqlQueryRequest, SqlRemoveRequest, SqlDescribeRequest,
-            SqlListRequest, SqlPutSchemaRequest, SqlGetSchemaRequest, SqlListSchemasRequest,
-            SqlSchemaStatusRequest, SqlPutSphivedbSettingsRequest, SqlRunRequest,
-            SqlTrySchemaRequest, SqlChangeRolloutRequest, SqlWithdrawSchemaRequest,
-            // Cluster
-            TopRequest, KillActivityRequest,
-            StatusRequest, AddNodeRequest, DrainNodeRequest, RemoveNodeRequest, SplitShardsRequest,
-            GetPlanRequest, PauseMovesRequest, ListEventsRequest, GetSettingsRequest,
-            ChangeSettingsRequest, FinalizeUpgradeRequest, LiftQuarantineRequest,
-            InitClusterRequest, RecoverRequest, GetMetricsRequest,
-            GetLogFilterRequest, SetLogFilterRequest, GetDiagnosticsRequest,
-            // History
-            HistoryGetRequest, HistoryQueryRequest,
-            // Backups
-            CreateBackupRequest, GetBackupStatusRequest, ScheduleBackupsRequest, StopBackupsRequest,
-            // Access
-            GetAccessRequest, ChangeAccessRequest, CreateTokenRequest, TestAccessRequest,
-            GetUsageRequest,
-            // Security
-            GetSecurityStatusRequest, InviteNodeRequest, EnrollRequest, IssueCertificateRequest,
-            RotateAuthorityRequest, RotateClusterKeysRequest, ForgetClusterKeyRequest,
-            EraseUsersRequest,
-    };
-    let streaming = methods! {
-        streaming:
-            // KeyValue
-            ScanRequest, WatchRequest,
-            // Changes
-            FollowRequest,
-            // Procedures
-            FollowLogsRequest,
-            // Sql
-            SqlQueryStreamRequest, SqlExportRequest, SqlQueryAllRequest, SqlMigrateDatabasesRequest,
-            // Cluster
-            VerifyRequest,
-            // History
-            RestoreUsersRequest,
-            // Backups
-            RestoreRequest,
-            // Access
-            FollowAuditRequest,
-            // Live
-            SubscribeRequest,
-    };
-    let uploading = [
-        method::<Pipeline>(Expected::Stream, pipeline),
-        method::<Import>(Expected::Stream, import),
-    ];
-
-    unary
-        .into_iter()
-        .chain(streaming)
-        .chain(uploading)
-        .collect()
+    cirrus_proto::with_rpcs!(methods)
 }
 
 /// Returns an entry of the table: a method's path, and how it is served.
-fn method<O: Operation>(expected: Expected, serve: fn(Call) -> Pending) -> (String, Method) {
-    let service = O::NAME.split('/').next();
+fn method(name: &str, expected: Expected, serve: fn(Call) -> Pending) -> (String, Method) {
+    let service = name.split('/').next();
     let message_bytes_max = match service {
         Some("KeyValue" | "Procedures" | "Sql" | "History" | "Redis") => MESSAGE_BYTES_MAX,
         Some("Security") => SECURITY_MESSAGE_BYTES_MAX,
         _ => ADMIN_MESSAGE_BYTES_MAX,
     };
 
-    let path = format!("/cirrus.v1.{}", O::NAME);
+    let path = format!("/cirrus.v1.{name}");
     let method = Method {
         expected,
         message_bytes_max,

@@ -8,9 +8,6 @@ use tonic::Code;
 use super::Admin;
 use crate::ClientError;
 
-const RESTORE: &str = "/cirrus.v1.Backups/Restore";
-const RESTORE_USERS: &str = "/cirrus.v1.History/RestoreUsers";
-
 impl Admin<'_> {
     /// Begins a backup. [`Admin::backup_status`] shows its progress.
     pub async fn create_backup(
@@ -48,7 +45,7 @@ impl Admin<'_> {
     ) -> Result<v1::Origin, ClientError> {
         let mut restored = None;
         self.raw
-            .run_job(RESTORE, &request, |message: RestoreResponse| {
+            .run_job(&request, |message| {
                 progress(&message);
                 restored = message.restored;
             })
@@ -66,6 +63,6 @@ impl Admin<'_> {
         request: RestoreUsersRequest,
         received: impl FnMut(RestoreUsersResponse),
     ) -> Result<(), ClientError> {
-        self.raw.run_job(RESTORE_USERS, &request, received).await
+        self.raw.run_job(&request, received).await
     }
 }

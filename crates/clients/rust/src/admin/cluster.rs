@@ -8,8 +8,6 @@ use super::Admin;
 use crate::ClientError;
 use crate::transport::attempt::{AttemptLimits, attempt};
 
-const VERIFY: &str = "/cirrus.v1.Cluster/Verify";
-
 impl Admin<'_> {
     /// Returns the cluster's status as some node sees it.
     pub async fn status(self) -> Result<StatusResponse, ClientError> {
@@ -161,7 +159,7 @@ impl Admin<'_> {
         mut found: impl FnMut(VerifyResponse),
     ) -> Result<(), ClientError> {
         self.raw
-            .run_job(VERIFY, &request, |shard: VerifyResponse| {
+            .run_job(&request, |shard| {
                 if shard.outcome() != VerifyOutcome::UnderWay {
                     found(shard);
                 }

@@ -3,19 +3,19 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use cirrus_proto::Rpc as _;
 use cirrus_proto::v1::{
-    SqlDatabase, SqlDescribeRequest, SqlDescribeResponse, SqlExportRequest, SqlExportResponse,
-    SqlGetSchemaRequest, SqlImportRequest, SqlImportResponse, SqlListRequest, SqlListResponse,
-    SqlListSchemasRequest, SqlListSchemasResponse, SqlMigrateDatabasesRequest,
-    SqlMigrateDatabasesResponse, SqlPutSchemaRequest, SqlPutSchemaResponse,
-    SqlPutSphivedbSettingsRequest, SqlQueryAllRequest, SqlQueryAllResponse, SqlSchema,
-    SqlSchemaStatusRequest, SqlSchemaStatusResponse, SqlWithdrawSchemaRequest,
-    SqlWithdrawSchemaResponse,
+    SqlDatabase, SqlDescribeRequest, SqlDescribeResponse, SqlExportRequest, SqlGetSchemaRequest,
+    SqlImportRequest, SqlImportResponse, SqlListRequest, SqlListResponse, SqlListSchemasRequest,
+    SqlListSchemasResponse, SqlMigrateDatabasesRequest, SqlMigrateDatabasesResponse,
+    SqlPutSchemaRequest, SqlPutSchemaResponse, SqlPutSphivedbSettingsRequest, SqlQueryAllRequest,
+    SqlQueryAllResponse, SqlSchema, SqlSchemaStatusRequest, SqlSchemaStatusResponse,
+    SqlWithdrawSchemaRequest, SqlWithdrawSchemaResponse,
 };
 use futures::stream::{BoxStream, StreamExt as _};
 use http::uri::PathAndQuery;
 use tokio::time::{Instant, timeout_at};
-use tonic::{Code, Request, Streaming};
+use tonic::{Code, Request};
 use tonic_prost::ProstCodec;
 
 use super::Admin;
@@ -25,11 +25,6 @@ use crate::transport::attempt::{grpc, next_message, open_stream};
 use crate::transport::node::Node;
 use crate::transport::policy::AttemptError;
 use crate::transport::request::{Route, user};
-
-const EXPORT: &str = "/cirrus.v1.Sql/Export";
-const IMPORT: &str = "/cirrus.v1.Sql/Import";
-const QUERY_ALL: &str = "/cirrus.v1.Sql/QueryAll";
-const MIGRATE: &str = "/cirrus.v1.Sql/MigrateDatabases";
 
 /// Maximum size of the part of a file that one message carries, in bytes.
 const CHUNK_BYTES: usize = 256 * 1024;
@@ -132,8 +127,8 @@ impl Admin<'_> {
     ) -> Result<SqlMigrateDatabasesResponse, ClientError> {
         let node = self.raw.router().choose(Route::Any, None);
         let broken = |cause: AttemptError| cause.into_error(node.address(), false);
-        let opened = open_stream(&node, self.raw.timeout(), MIGRATE, Request::new(request)).await;
-        let mut messages: Streaming<SqlMigrateDatabasesResponse> = opened.map_err(broken)?;
+        let opened = open_stream(&node, self.raw.timeout(), Request::new(request)).await;
+        let mut messages = opened.map_err(broken)?;
 
         while let Some(message) = next_message(&mut messages).await.map_err(broken)? {
             progress(&message);
@@ -154,10 +149,7 @@ impl Admin<'_> {
         request: SqlQueryAllRequest,
     ) -> Result<BoxStream<'static, Result<SqlQueryAllResponse, ClientError>>, ClientError> {
         let mut retry = self.raw.retry_for_read();
-        let opened = self
-            .raw
-            .open_anywhere(&mut retry, QUERY_ALL, &request)
-            .await?;
+        let opened = self.raw.open_anywhere(&mut retry, &request).await?;
 
         let limit = self.raw.timeout();
         let messages =
@@ -231,8 +223,7 @@ async fn export(
 ) -> Result<Bytes, AttemptError> {
     let mut message = Request::new(request.clone());
     message.set_timeout(limit);
-    let mut chunks: Streaming<SqlExportResponse> =
-        open_stream(node, limit, EXPORT, message).await?;
+    let mut chunks = open_stream(node, limit, message).await?;
     let mut file = BytesMut::new();
     while let Some(next) = next_message(&mut chunks).await? {
         file.extend_from_slice(&next.chunk);
@@ -257,7 +248,7 @@ async fn import(
     let mut request = Request::new(futures::stream::iter(messages));
     request.set_timeout(limit);
 
-    let method = PathAndQuery::from_static(IMPORT);
+    let method = PathAndQuery::from_static(SqlImportRequest::PATH);
     let answer = grpc(connection)
         .client_streaming(request, method, ProstCodec::default())
         .await

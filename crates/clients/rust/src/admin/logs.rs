@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use cirrus_proto::Rpc as _;
 use cirrus_proto::v1::follow_logs_response::Event;
 use cirrus_proto::v1::{
     DroppedLogLines, FollowLogsRequest, FollowLogsResponse, FollowedNode, LogLine,
@@ -22,8 +23,6 @@ use crate::transport::attempt::grpc;
 use crate::transport::node::Node;
 use crate::transport::policy::{AttemptError, Decision, decide};
 use crate::transport::request::Route;
-
-const FOLLOW_LOGS: &str = "/cirrus.v1.Procedures/FollowLogs";
 
 /// An event in a log stream.
 #[derive(Clone, Debug, PartialEq)]
@@ -150,7 +149,7 @@ async fn open(
         .await
         .map_err(AttemptError::NotSent)?;
     let mut grpc = grpc(connection);
-    let method = PathAndQuery::from_static(FOLLOW_LOGS);
+    let method = PathAndQuery::from_static(FollowLogsRequest::PATH);
     let opening =
         grpc.server_streaming(Request::new(request.clone()), method, ProstCodec::default());
     match timeout(limit, opening).await {

@@ -14,8 +14,6 @@ use crate::transport::policy::AttemptError;
 /// A node that follows its audit log shows every second that it is alive.
 const AUDIT_SILENCE_MAX: Duration = Duration::from_secs(5);
 
-const FOLLOW_AUDIT: &str = "/cirrus.v1.Access/FollowAudit";
-
 impl Admin<'_> {
     /// Returns the roles, accounts and quotas.
     pub async fn get_access(
@@ -126,7 +124,7 @@ impl Admin<'_> {
         let broken = |cause: AttemptError| cause.into_error(address, false);
 
         let limit = self.raw.timeout();
-        let opening = open_stream(&node, limit, FOLLOW_AUDIT, Request::new(request));
+        let opening = open_stream(&node, limit, Request::new(request));
         let mut messages = match tokio::time::timeout(limit, opening).await {
             Ok(opened) => opened.map_err(broken)?,
             Err(_) => return Err(broken(AttemptError::TimedOut(limit))),

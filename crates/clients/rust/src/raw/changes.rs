@@ -16,8 +16,6 @@ use crate::transport::node::Node;
 use crate::transport::policy::AttemptError;
 use crate::transport::request::Route;
 
-const FOLLOW: &str = "/cirrus.v1.Changes/Follow";
-const WATCH: &str = "/cirrus.v1.KeyValue/Watch";
 /// A node with many watchers sends a message only every 30 s. The connection's pings notice much
 /// sooner if the node has stopped.
 const SILENCE_MAX: Duration = Duration::from_secs(45);
@@ -144,14 +142,11 @@ impl Changes {
                     position,
                     batch_size,
                 };
-                let (node, messages) = self.client.open_anywhere(retry, WATCH, &request).await?;
+                let (node, messages) = self.client.open_anywhere(retry, &request).await?;
                 Ok((node, Messages::Watch(messages)))
             }
             _ => {
-                let (node, messages) = self
-                    .client
-                    .open_anywhere(retry, FOLLOW, &self.request)
-                    .await?;
+                let (node, messages) = self.client.open_anywhere(retry, &self.request).await?;
                 Ok((node, Messages::Follow(messages)))
             }
         }

@@ -17,7 +17,6 @@ use crate::transport::node::Node;
 use crate::transport::policy::AttemptError;
 use crate::transport::request::Route;
 
-const SUBSCRIBE: &str = "/cirrus.v1.Live/Subscribe";
 /// How much later than promised a message may come.
 const LATE_MAX: Duration = Duration::from_secs(5);
 
@@ -130,7 +129,7 @@ impl LiveResults {
         let request = SubscribeRequest {
             queries: vec![self.query.clone()],
         };
-        let opened = self.client.open_anywhere(retry, SUBSCRIBE, &request).await;
+        let opened = self.client.open_anywhere(retry, &request).await;
         if let Err(error) = &opened
             && is_final(error)
         {

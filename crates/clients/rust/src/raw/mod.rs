@@ -32,6 +32,7 @@ use crate::{Authorization, ClientConfig, ClientError};
 
 pub use crate::transport::request::UnaryRequest;
 pub use changes::Changes;
+pub use cirrus_proto::Rpc;
 pub use live::{LiveResult, LiveResults};
 pub use pipeline::{PipelineReceiver, PipelineSender};
 pub use scan::Pairs;

@@ -9,6 +9,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use cirrus_proto::Rpc as _;
 use cirrus_proto::v1::{PipelineRequest, PipelineResponse};
 use futures::Stream;
 use http::uri::PathAndQuery;
@@ -24,8 +25,6 @@ use crate::transport::attempt::grpc;
 use crate::transport::node::Node;
 use crate::transport::policy::AttemptError;
 use crate::transport::request::Route;
-
-const PIPELINE: &str = "/cirrus.v1.KeyValue/Pipeline";
 
 /// Maximum number of requests that wait to be written to the stream.
 const QUEUED_REQUESTS: usize = 1024;
@@ -70,7 +69,7 @@ async fn open(
     let mut grpc = grpc(connection);
     let opening = grpc.streaming(
         Request::new(ReceiverStream::new(queued)),
-        PathAndQuery::from_static(PIPELINE),
+        PathAndQuery::from_static(PipelineRequest::PATH),
         ProstCodec::default(),
     );
 

@@ -21,8 +21,6 @@ use crate::transport::node::Node;
 use crate::transport::policy::AttemptError;
 use crate::transport::request::Route;
 
-const SCAN: &str = "/cirrus.v1.KeyValue/Scan";
-
 /// Maximum number of keys that one request counts, so that each request ends within the timeout.
 const COUNT_STEP: u64 = 10_000;
 
@@ -177,8 +175,7 @@ impl Progress {
         let limit = retry.deadline.saturating_duration_since(started);
         let next = async {
             if self.open.is_none() {
-                let pages =
-                    open_stream(node, limit, SCAN, Request::new(self.request.clone())).await?;
+                let pages = open_stream(node, limit, Request::new(self.request.clone())).await?;
                 self.open = Some((Arc::clone(node), pages));
             }
             match &mut self.open {

@@ -18,8 +18,6 @@ use crate::transport::node::Node;
 use crate::transport::policy::AttemptError;
 use crate::transport::request::user;
 
-const QUERY_STREAM: &str = "/cirrus.v1.Sql/QueryStream";
-
 /// A stream of the parts of a query's results. It ends after an error. If it ends without one, the
 /// results are complete.
 pub struct SqlParts {
@@ -133,8 +131,7 @@ async fn open(
     request: &SqlQueryStreamRequest,
     limit: Duration,
 ) -> Result<(Parts, Option<SqlQueryStreamResponse>), AttemptError> {
-    let mut parts: Parts =
-        open_stream(node, limit, QUERY_STREAM, Request::new(request.clone())).await?;
+    let mut parts = open_stream(node, limit, Request::new(request.clone())).await?;
     let first = next_message(&mut parts).await?;
     Ok((parts, first))
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_proto::Rpc;
 use tokio::time::{timeout, timeout_at};
 use tonic::{Request, Streaming};
 
@@ -16,20 +17,15 @@ use crate::transport::request::Route;
 
 impl RawClient {
     /// Finds a node that serves a stream.
-    pub(crate) async fn open_anywhere<R, M>(
+    pub(crate) async fn open_anywhere<R: Rpc>(
         &self,
         retry: &mut Retry,
-        path: &'static str,
         request: &R,
-    ) -> Result<(Arc<Node>, Streaming<M>), ClientError>
-    where
-        R: prost::Message + Clone + 'static,
-        M: prost::Message + Default + 'static,
-    {
+    ) -> Result<(Arc<Node>, Streaming<R::Response>), ClientError> {
         let limit = self.timeout();
         let mut node = self.router().choose(Route::Any, None);
         loop {
-            let opening = open_stream(&node, limit, path, Request::new(request.clone()));
+            let opening = open_stream(&node, limit, Request::new(request.clone()));
             let opened = match timeout_at(retry.deadline, opening).await {
                 Ok(opened) => opened,
                 Err(_) => Err(AttemptError::TimedOut(limit)),
@@ -43,18 +39,13 @@ impl RawClient {
 
     /// Runs a long job on some node, and calls `received` with each message. The client's timeout
     /// applies to the time between two messages.
-    pub(crate) async fn run_job<R, M>(
+    pub(crate) async fn run_job<R: Rpc>(
         &self,
-        path: &'static str,
         request: &R,
-        mut received: impl FnMut(M),
-    ) -> Result<(), ClientError>
-    where
-        R: prost::Message + Clone + 'static,
-        M: prost::Message + Default + 'static,
-    {
+        mut received: impl FnMut(R::Response),
+    ) -> Result<(), ClientError> {
         let mut retry = self.retry_for_read();
-        let (node, mut messages) = self.open_anywhere(&mut retry, path, request).await?;
+        let (node, mut messages) = self.open_anywhere(&mut retry, request).await?;
         loop {
             match next_in_time(&mut messages, self.timeout()).await {
                 Ok(Some(message)) => received(message),

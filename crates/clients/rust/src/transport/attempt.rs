@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use cirrus_proto::codec::framing;
 use cirrus_proto::v1::{StatusRequest, StatusResponse};
-use cirrus_proto::{Failure, LEADER_METADATA};
+use cirrus_proto::{Failure, LEADER_METADATA, Rpc};
 use http::uri::PathAndQuery;
 use http::{HeaderName, HeaderValue};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -154,21 +154,16 @@ pub(crate) fn deadline_header(limit: Duration) -> HeaderValue {
 }
 
 /// Opens a stream of answers from a node. `limit` only applies to connecting.
-pub(crate) async fn open_stream<R, M>(
+pub(crate) async fn open_stream<R: Rpc>(
     node: &Node,
     limit: Duration,
-    path: &'static str,
     request: Request<R>,
-) -> Result<Streaming<M>, AttemptError>
-where
-    R: prost::Message + 'static,
-    M: prost::Message + Default + 'static,
-{
+) -> Result<Streaming<R::Response>, AttemptError> {
     let connection = node
         .connection(limit)
         .await
         .map_err(AttemptError::NotSent)?;
-    let method = PathAndQuery::from_static(path);
+    let method = PathAndQuery::from_static(R::PATH);
     let answer = grpc(connection)
         .server_streaming(request, method, ProstCodec::default())
         .await

@@ -204,14 +204,6 @@ type BoxedStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl KeyValue for Service {
-    type ScanStream = BoxedStream<ScanResponse>;
-    type PipelineStream = BoxedStream<PipelineResponse>;
-    type WatchStream = BoxedStream<v1::WatchResponse>;
-
-    async fn watch(&self, _: Request<v1::WatchRequest>) -> Answer<Self::WatchStream> {
-        Err(Status::unimplemented("not part of these tests"))
-    }
-
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
         self.script.lock().gets += 1;
         self.play(GetResponse {
@@ -296,7 +288,7 @@ impl KeyValue for Service {
     async fn scan(
         &self,
         request: Request<ScanRequest>,
-    ) -> Result<Response<Self::ScanStream>, Status> {
+    ) -> Result<Response<BoxedStream<ScanResponse>>, Status> {
         let mut script = self.script.lock();
         script.scans.push(request.into_inner());
         let items: Vec<_> = match script.steps.pop_front() {
@@ -311,7 +303,7 @@ impl KeyValue for Service {
     async fn pipeline(
         &self,
         requests: Request<Streaming<PipelineRequest>>,
-    ) -> Result<Response<Self::PipelineStream>, Status> {
+    ) -> Result<Response<BoxedStream<PipelineResponse>>, Status> {
         let answers = requests.into_inner().map(|request| {
             let request = request?;
             let Some(pipeline_request::Request::Put(put)) = request.request else {
@@ -343,96 +335,8 @@ impl Cluster for Service {
         Ok(Response::new(script.status.clone()))
     }
 
-    type VerifyStream = BoxedStream<VerifyResponse>;
-
-    async fn verify(
-        &self,
-        _: Request<VerifyRequest>,
-    ) -> Result<Response<Self::VerifyStream>, Status> {
-        Err(Status::unimplemented("not part of these tests"))
-    }
-
-    async fn recover(&self, _: Request<v1::RecoverRequest>) -> Answer<v1::RecoverResponse> {
-        Err(Status::unimplemented("not part of these tests"))
-    }
-
-    async fn add_node(&self, _: Request<v1::AddNodeRequest>) -> Answer<v1::AddNodeResponse> {
-        Err(Status::unimplemented("not part of these tests"))
-    }
-
     async fn drain_node(&self, _: Request<v1::DrainNodeRequest>) -> Answer<v1::DrainNodeResponse> {
         self.play(v1::DrainNodeResponse::default()).await
-    }
-
-    async fn remove_node(
-        &self,
-        _: Request<v1::RemoveNodeRequest>,
-    ) -> Answer<v1::RemoveNodeResponse> {
-        Err(Status::unimplemented("not part of these tests"))
-    }
-
-    async fn get_plan(&self, _: Request<v1::GetPlanRequest>) -> Answer<v1::GetPlanResponse> {
-        Err(Status::unimplemented("not part of these tests"))
-    }
-
-    async fn split_shards(
-        &self,
-        _: Request<v1::SplitShardsRequest>,
-    ) -> Answer<v1::SplitShardsResponse> {
-        Err(Status::unimplemented("not part of these tests"))
-    }
-
-    async fn pause_moves(
-        &self,
-        _: Request<v1::PauseMovesRequest>,
-    ) -> Answer<v1::PauseMovesResponse> {
-        Err(Status::unimplemented("not part of these tests"))
-    }
-
-    async fn list_events(
-        &self,
-        _: Request<v1::ListEventsRequest>,
-    ) -> Answer<v1::ListEventsResponse> {
-        Err(Status::unimplemented("not part of these tests"))
-    }
-
-    async fn get_settings(
-        &self,
-        _: Request<v1::GetSettingsRequest>,
-    ) -> Answer<v1::GetSettingsResponse> {
-        Err(Status::unimplemented("not part of these tests"))
-    }
-
-    async fn get_log_filter(
-        &self,
-        _: Request<v1::GetLogFilterRequest>,
-    ) -> Answer<v1::GetLogFilterResponse> {
-        Err(Status::unimplemented("not part of these tests"))
-    }
-
-    async fn set_log_filter(
-        &self,
-        _: Request<v1::SetLogFilterRequest>,
-    ) -> Answer<v1::SetLogFilterResponse> {
-        Err(Status::unimplemented("not part of these tests"))
-    }
-
-    async fn get_diagnostics(
-        &self,
-        _: Request<v1::GetDiagnosticsRequest>,
-    ) -> Answer<v1::GetDiagnosticsResponse> {
-        Err(Status::unimplemented("not part of these tests"))
-    }
-
-    async fn change_settings(
-        &self,
-        _: Request<v1::ChangeSettingsRequest>,
-    ) -> Answer<v1::ChangeSettingsResponse> {
-        Err(Status::unimplemented("not part of these tests"))
-    }
-
-    async fn top(&self, _: Request<v1::TopRequest>) -> Answer<v1::TopResponse> {
-        Err(Status::unimplemented("not part of these tests"))
     }
 
     async fn kill_activity(
@@ -440,33 +344,5 @@ impl Cluster for Service {
         _: Request<v1::KillActivityRequest>,
     ) -> Answer<v1::KillActivityResponse> {
         self.play(v1::KillActivityResponse { killed: false }).await
-    }
-
-    async fn get_metrics(
-        &self,
-        _: Request<v1::GetMetricsRequest>,
-    ) -> Answer<v1::GetMetricsResponse> {
-        Err(Status::unimplemented("not part of these tests"))
-    }
-
-    async fn init_cluster(
-        &self,
-        _: Request<v1::InitClusterRequest>,
-    ) -> Answer<v1::InitClusterResponse> {
-        Err(Status::unimplemented("not part of these tests"))
-    }
-
-    async fn lift_quarantine(
-        &self,
-        _: Request<v1::LiftQuarantineRequest>,
-    ) -> Answer<v1::LiftQuarantineResponse> {
-        Err(Status::unimplemented("not part of these tests"))
-    }
-
-    async fn finalize_upgrade(
-        &self,
-        _: Request<v1::FinalizeUpgradeRequest>,
-    ) -> Answer<v1::FinalizeUpgradeResponse> {
-        Err(Status::unimplemented("not part of these tests"))
     }
 }

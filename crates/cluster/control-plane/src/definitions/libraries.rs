@@ -13,18 +13,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_lua_lint::Warning;
 use cirrus_platform::threads;
-use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{query, query_result, reply};
 use cirrus_proto::v1::{
-    ActivateLibraryRequest, ActivateLibraryResponse, DeleteLibraryRequest, DeleteLibraryResponse,
     GetLibraryRequest, GetLibraryResponse, LintLibraryRequest, LintLibraryResponse, LintWarning,
-    ListLibrariesRequest, ListLibrariesResponse, ListLibraryVersionsRequest,
-    ListLibraryVersionsResponse, RollbackLibraryRequest, RollbackLibraryResponse,
-    SetLibraryLimitsRequest, SetLibraryLimitsResponse, UploadLibraryRequest, UploadLibraryResponse,
+    UploadLibraryRequest, UploadLibraryResponse,
 };
 use cirrus_proto::{Failure, Reason};
 use cirrus_quarantine::{Quarantine, Suspect};
-use cirrus_routing::unexpected;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -47,12 +41,9 @@ impl Definitions {
         let source = request.source.clone();
         let answer = self
             .router
-            .change_and_fence(Kind::UploadLibrary(request), deadline)
+            .change_and_fence(request.into(), deadline)
             .await?;
-        let mut response = match answer {
-            Some(reply::Kind::UploadLibrary(response)) => *response,
-            other => return Err(unexpected(other)),
-        };
+        let mut response = UploadLibraryResponse::try_from(answer)?;
 
         let warnings = lint_warnings(self.quarantine(), source, SourceKind::Library).await;
         response.warnings.extend(warnings);
@@ -87,105 +78,6 @@ impl Definitions {
         }
     }
 
-    /// Makes a version the active one, or the canary, which runs only a share of the calls.
-    ///
-    /// # Errors
-    /// LIBRARY_NOT_FOUND, and those of [`Router::command`](cirrus_routing::Router::command).
-    pub async fn activate_library(
-        &self,
-        request: ActivateLibraryRequest,
-        deadline: Instant,
-    ) -> Result<ActivateLibraryResponse, Failure> {
-        match self
-            .router
-            .change_and_fence(Kind::ActivateLibrary(request), deadline)
-            .await?
-        {
-            Some(reply::Kind::ActivateLibrary(response)) => Ok(response),
-            other => Err(unexpected(other)),
-        }
-    }
-
-    /// Undoes the last activation.
-    ///
-    /// # Errors
-    /// LIBRARY_NOT_FOUND, NOTHING_TO_ROLL_BACK, and those of
-    /// [`Router::command`](cirrus_routing::Router::command).
-    pub async fn rollback_library(
-        &self,
-        request: RollbackLibraryRequest,
-        deadline: Instant,
-    ) -> Result<RollbackLibraryResponse, Failure> {
-        match self
-            .router
-            .change_and_fence(Kind::RollbackLibrary(request), deadline)
-            .await?
-        {
-            Some(reply::Kind::RollbackLibrary(response)) => Ok(response),
-            other => Err(unexpected(other)),
-        }
-    }
-
-    /// Limits the resources that a library's calls may use on each node.
-    ///
-    /// # Errors
-    /// LIBRARY_NOT_FOUND, and those of [`Router::command`](cirrus_routing::Router::command).
-    pub async fn set_library_limits(
-        &self,
-        request: SetLibraryLimitsRequest,
-        deadline: Instant,
-    ) -> Result<SetLibraryLimitsResponse, Failure> {
-        match self
-            .router
-            .change_and_fence(Kind::SetLibraryLimits(request), deadline)
-            .await?
-        {
-            Some(reply::Kind::SetLibraryLimits(response)) => Ok(response),
-            other => Err(unexpected(other)),
-        }
-    }
-
-    /// Removes a version or a whole library.
-    ///
-    /// # Errors
-    /// LIBRARY_IN_USE, and those of [`Router::command`](cirrus_routing::Router::command).
-    pub async fn delete_library(
-        &self,
-        request: DeleteLibraryRequest,
-        deadline: Instant,
-    ) -> Result<DeleteLibraryResponse, Failure> {
-        match self
-            .router
-            .change_and_fence(Kind::DeleteLibrary(request), deadline)
-            .await?
-        {
-            Some(reply::Kind::DeleteLibrary(response)) => Ok(response),
-            other => Err(unexpected(other)),
-        }
-    }
-
-    /// Returns all libraries.
-    ///
-    /// # Errors
-    /// Those of [`Router::query`](cirrus_routing::Router::query).
-    pub async fn list_libraries(
-        &self,
-        _: ListLibrariesRequest,
-        deadline: Instant,
-    ) -> Result<ListLibrariesResponse, Failure> {
-        match self
-            .router
-            .ask_catalog(
-                query::Kind::ListLibraries(ListLibrariesRequest {}),
-                deadline,
-            )
-            .await?
-        {
-            Some(query_result::Kind::ListLibraries(response)) => Ok(response),
-            other => Err(unexpected(other)),
-        }
-    }
-
     /// Returns a library with its source.
     ///
     /// # Errors
@@ -195,33 +87,10 @@ impl Definitions {
         request: GetLibraryRequest,
         deadline: Instant,
     ) -> Result<GetLibraryResponse, Failure> {
-        match self
-            .router
-            .ask_catalog(query::Kind::GetLibrary(request), deadline)
+        self.router
+            .ask_catalog(request.into(), deadline)
             .await?
-        {
-            Some(query_result::Kind::GetLibrary(response)) => Ok(*response),
-            other => Err(unexpected(other)),
-        }
-    }
-
-    /// Returns every version of a library, and the history of its activations.
-    ///
-    /// # Errors
-    /// LIBRARY_NOT_FOUND, and those of [`Router::query`](cirrus_routing::Router::query).
-    pub async fn list_library_versions(
-        &self,
-        request: ListLibraryVersionsRequest,
-        deadline: Instant,
-    ) -> Result<ListLibraryVersionsResponse, Failure> {
-        match self
-            .router
-            .ask_catalog(query::Kind::ListLibraryVersions(request), deadline)
-            .await?
-        {
-            Some(query_result::Kind::ListLibraryVersions(response)) => Ok(*response),
-            other => Err(unexpected(other)),
-        }
+            .try_into()
     }
 }
 

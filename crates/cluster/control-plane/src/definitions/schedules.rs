@@ -1,4 +1,4 @@
-//! Creates, lists and deletes schedules.
+//! Lists and deletes schedules.
 //!
 //! A schedule is stored in the catalog, and the leader of its key's shard runs it
 //! (`schedule_runner.rs`). Once a deletion is acknowledged, the schedule no longer runs. To ensure
@@ -12,16 +12,14 @@ use cirrus_kv::schedules;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
-    Command, Query, RunSchedule, ScheduleProgressQuery, ScheduleProgressResult,
-    StoredScheduleProgress, query, query_result, reply,
+    Command, RunSchedule, ScheduleList, ScheduleProgressQuery, ScheduleProgressResult,
+    ScheduleTurn, StoredScheduleProgress,
 };
 use cirrus_proto::v1::{
     DeleteScheduleRequest, DeleteScheduleResponse, ListSchedulesRequest, ListSchedulesResponse,
-    ReadConsistency, Schedule, ScheduleProcedureRequest, ScheduleProcedureResponse, ScheduleStatus,
-    SlotRange,
+    Schedule, ScheduleStatus, SlotRange,
 };
 use cirrus_proto::{Failure, Reason, ShardMap};
-use cirrus_routing::unexpected;
 use tokio::time::Instant;
 
 use super::Definitions;
@@ -33,26 +31,6 @@ const SHARD_TIMEOUT: Duration = Duration::from_secs(1);
 const CATALOG_RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(100));
 
 impl Definitions {
-    /// Creates a schedule, or returns an identical existing one.
-    ///
-    /// # Errors
-    /// INVALID_FIELD, LIBRARY_NOT_FOUND, FUNCTION_NOT_FOUND, SCHEDULE_EXISTS, SCHEDULES_FULL,
-    /// and those of [`Router::command`](cirrus_routing::Router::command).
-    pub async fn schedule_procedure(
-        &self,
-        request: ScheduleProcedureRequest,
-        deadline: Instant,
-    ) -> Result<ScheduleProcedureResponse, Failure> {
-        let executed = self
-            .router
-            .change_catalog(Kind::ScheduleProcedure(request), deadline)
-            .await?;
-        match executed.reply.kind {
-            Some(reply::Kind::ScheduleProcedure(response)) => Ok(*response),
-            other => Err(unexpected(other)),
-        }
-    }
-
     /// Deletes a schedule, and waits until it can no longer run.
     ///
     /// # Errors
@@ -63,13 +41,8 @@ impl Definitions {
         deadline: Instant,
     ) -> Result<DeleteScheduleResponse, Failure> {
         let name = request.name.clone();
-        let executed = self
-            .router
-            .change_catalog(Kind::DeleteSchedule(request), deadline)
-            .await?;
-        let Some(reply::Kind::DeleteSchedule(response)) = executed.reply.kind else {
-            return Err(unexpected(executed.reply.kind));
-        };
+        let executed = self.router.change_catalog(request.into(), deadline).await?;
+        let response = DeleteScheduleResponse::try_from(executed.reply.kind)?;
 
         let deleted = response.schedule.as_ref();
         let last_record = self
@@ -79,7 +52,7 @@ impl Definitions {
         let progress = deleted.and_then(|schedule| schedules::of_schedule(last_record, schedule));
         Ok(DeleteScheduleResponse {
             progress,
-            ..*response
+            ..response
         })
     }
 
@@ -118,12 +91,7 @@ impl Definitions {
             .run(send, |failure| failure.reason == Reason::NotReady)
             .await?;
 
-        match routed.value.reply.kind {
-            Some(reply::Kind::ScheduleTurn(turn)) => Ok(turn.forgotten),
-            other => Err(Failure::internal(format!(
-                "a turn of a schedule answered with {other:?}"
-            ))),
-        }
+        Ok(ScheduleTurn::try_from(routed.value.reply.kind)?.forgotten)
     }
 
     /// Returns every schedule, with its progress if its shard reports the progress before the
@@ -133,14 +101,14 @@ impl Definitions {
     /// Those of [`Router::query`](cirrus_routing::Router::query), for the catalog.
     pub async fn list_schedules(
         &self,
-        _: ListSchedulesRequest,
+        request: ListSchedulesRequest,
         deadline: Instant,
     ) -> Result<ListSchedulesResponse, Failure> {
-        let query = query::Kind::ListSchedules(ListSchedulesRequest {});
-        let schedules = match self.router.ask_catalog(query, deadline).await? {
-            Some(query_result::Kind::ListSchedules(list)) => list.schedules,
-            other => return Err(unexpected(other)),
-        };
+        let ScheduleList { schedules } = self
+            .router
+            .ask_catalog(request.into(), deadline)
+            .await?
+            .try_into()?;
         let map = self.router.shard_map()?;
 
         let mut response = ListSchedulesResponse::default();
@@ -225,34 +193,11 @@ impl Definitions {
                 // A shard without a leader must not use up all the time until the deadline.
                 let half_time = deadline.saturating_duration_since(Instant::now()) / 2;
                 let until = Instant::now() + half_time.min(SHARD_TIMEOUT);
-                let answer = self.schedule_progress(shard_id, query, until).await;
-                (shard_id, answer)
+                let answer = self.router.ask_shard(shard_id, query.into(), until).await;
+                (shard_id, answer.and_then(ScheduleProgressResult::try_from))
             });
         }
         futures::future::join_all(queries).await
-    }
-
-    async fn schedule_progress(
-        &self,
-        shard_id: u32,
-        query: ScheduleProgressQuery,
-        deadline: Instant,
-    ) -> Result<ScheduleProgressResult, Failure> {
-        let query = Query::own(
-            query::Kind::ScheduleProgress(query),
-            ReadConsistency::Linearizable,
-        );
-        let may_forward = true;
-        let answer = self
-            .router
-            .query(shard_id, &query, deadline, may_forward)
-            .await?;
-        match answer.value.kind {
-            Some(query_result::Kind::ScheduleProgress(result)) => Ok(result),
-            other => Err(Failure::internal(format!(
-                "shard {shard_id} answered with {other:?}"
-            ))),
-        }
     }
 }
 

@@ -10,17 +10,14 @@ use cirrus_catalog::offers_dbfile;
 use cirrus_catalog::schemas::not_found;
 use cirrus_evaluator::databases::SchemaChange;
 use cirrus_platform::threads;
-use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{self as pb, StoredSchema, query, query_result, reply};
+use cirrus_proto::internal::v1::{self as pb, StoredSchema, query};
 use cirrus_proto::v1::{
     SqlDatabase, SqlDatabaseInfo, SqlGetSchemaRequest, SqlGetSchemaResponse, SqlListRequest,
-    SqlListSchemasRequest, SqlListSchemasResponse, SqlPutSchemaRequest, SqlPutSchemaResponse,
-    SqlPutSphivedbSettingsRequest, SqlPutSphivedbSettingsResponse, SqlRollout, SqlRolloutState,
-    SqlSchemaStatusRequest, SqlSchemaStatusResponse, SqlVersionCount, SqlWithdrawSchemaRequest,
-    SqlWithdrawSchemaResponse,
+    SqlListSchemasRequest, SqlListSchemasResponse, SqlPutSphivedbSettingsRequest,
+    SqlPutSphivedbSettingsResponse, SqlRollout, SqlRolloutState, SqlSchemaStatusRequest,
+    SqlSchemaStatusResponse, SqlVersionCount,
 };
 use cirrus_proto::{Failure, Principal, Reason};
-use cirrus_routing::unexpected;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
@@ -48,47 +45,6 @@ pub struct MigrationProgress {
 }
 
 impl Definitions {
-    /// Stores the next version of a dbname's schema.
-    ///
-    /// # Errors
-    /// SCHEMA_INVALID, INVALID_FIELD, and those of
-    /// [`Router::command`](cirrus_routing::Router::command).
-    pub async fn put_schema(
-        &self,
-        request: SqlPutSchemaRequest,
-        deadline: Instant,
-    ) -> Result<SqlPutSchemaResponse, Failure> {
-        match self
-            .router
-            .change_and_fence(Kind::SqlPutSchema(request), deadline)
-            .await?
-        {
-            Some(reply::Kind::SqlPutSchema(response)) => Ok(response),
-            other => Err(unexpected(other)),
-        }
-    }
-
-    /// Withdraws a version of a dbname's schema, and all later ones. Returns once every shard
-    /// requires a catalog without them, even if they were withdrawn before.
-    ///
-    /// # Errors
-    /// CHANGE_REFUSED, SCHEMA_NOT_FOUND, SCHEMA_INVALID, and those of
-    /// [`Router::command`](cirrus_routing::Router::command).
-    pub async fn withdraw_schema(
-        &self,
-        request: SqlWithdrawSchemaRequest,
-        deadline: Instant,
-    ) -> Result<SqlWithdrawSchemaResponse, Failure> {
-        match self
-            .router
-            .change_and_fence(Kind::SqlWithdrawSchema(request), deadline)
-            .await?
-        {
-            Some(reply::Kind::SqlWithdrawSchema(response)) => Ok(response),
-            other => Err(unexpected(other)),
-        }
-    }
-
     /// Begins a change to a dbname's schema that is never stored, for a dry run. Fails with
     /// NOT_READY if this node's catalog lacks the schema's latest change.
     pub(crate) async fn begin_schema_change(
@@ -152,9 +108,7 @@ impl Definitions {
     ) -> Result<StoredSchema, Failure> {
         let query = query::Kind::SqlGetSchema(SqlGetSchemaRequest { dbname });
         let answer = self.router.ask_catalog(query, deadline).await?;
-        let Some(query_result::Kind::SqlGetSchema(result)) = answer else {
-            return Err(unexpected(answer));
-        };
+        let result = pb::SqlGetSchemaResult::try_from(answer)?;
 
         let missing = || Failure::internal("the catalog has answered without a schema");
         result.schema.ok_or_else(missing)
@@ -166,20 +120,13 @@ impl Definitions {
     /// Those of [`Router::query`](cirrus_routing::Router::query).
     pub async fn list_schemas(
         &self,
-        _: SqlListSchemasRequest,
+        request: SqlListSchemasRequest,
         deadline: Instant,
     ) -> Result<SqlListSchemasResponse, Failure> {
-        match self
-            .router
-            .ask_catalog(
-                query::Kind::SqlListSchemas(SqlListSchemasRequest {}),
-                deadline,
-            )
+        self.router
+            .ask_catalog(request.into(), deadline)
             .await?
-        {
-            Some(query_result::Kind::SqlListSchemas(response)) => Ok(response),
-            other => Err(unexpected(other)),
-        }
+            .try_into()
     }
 
     /// Counts a dbname's databases by schema version. To do so, every shard reads the entries of
@@ -343,14 +290,12 @@ impl Definitions {
         request: SqlPutSphivedbSettingsRequest,
         deadline: Instant,
     ) -> Result<SqlPutSphivedbSettingsResponse, Failure> {
-        match self
+        let pb::Done {} = self
             .router
-            .change_and_fence(Kind::SqlPutSphivedbSettings(request), deadline)
+            .change_and_fence(request.into(), deadline)
             .await?
-        {
-            Some(reply::Kind::Done(_)) => Ok(SqlPutSphivedbSettingsResponse {}),
-            other => Err(unexpected(other)),
-        }
+            .try_into()?;
+        Ok(SqlPutSphivedbSettingsResponse {})
     }
 
     /// Returns whether clients may use this dbfile through SPHiveDB's protocol, and whether they
@@ -373,9 +318,7 @@ impl Definitions {
 
         let query = query::Kind::SqlGetSphivedbSettings(pb::Done {});
         let answer = self.router.ask_catalog(query, deadline).await?;
-        let Some(query_result::Kind::SqlGetSphivedbSettings(settings)) = answer else {
-            return Err(unexpected(answer));
-        };
+        let settings = pb::StoredSphivedbSettings::try_from(answer)?;
 
         // A dbname is offered if it has a schema.
         let offers_dbname = match self.stored_schema(dbname.to_owned(), deadline).await {

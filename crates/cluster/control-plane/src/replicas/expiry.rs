@@ -8,7 +8,7 @@ use cirrus_platform::tasks::{Cadence, Next, Task, log_failure};
 use cirrus_platform::threads;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, SweepExpired, reply};
+use cirrus_proto::internal::v1::{Command, SweepExpired, SweepOutcome, reply};
 use cirrus_proto::limits::Limits;
 use cirrus_replication::{Replication, Shard};
 use cirrus_routing::ClusterView;
@@ -76,9 +76,7 @@ async fn sweep(shard: &Shard) -> Result<(), Failure> {
         let outcome = shard
             .execute(sweep_command(SWEEP_LIMIT), Instant::now() + COMMAND_TIMEOUT)
             .await?;
-        let Some(reply::Kind::Sweep(swept)) = outcome.reply.kind else {
-            return Err(Failure::internal("a sweep answered with something else"));
-        };
+        let swept = SweepOutcome::try_from(outcome.reply.kind)?;
         metrics::counter!("cirrus_expired_total", "shard" => shard.id().to_string())
             .increment(swept.removed.into());
         if !swept.more {

@@ -9,16 +9,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cirrus_platform::threads;
-use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Query, SqlTryUpgrade, StoredSchema, query, query_result, reply};
+use cirrus_proto::internal::v1::{SqlTryUpgrade, StoredSchema, query};
 use cirrus_proto::v1::{
-    ReadConsistency, SqlChangeRolloutRequest, SqlChangeRolloutResponse, SqlDatabase,
-    SqlDatabaseInfo, SqlPutSchemaRequest, SqlTrySchemaRequest, SqlTrySchemaResponse,
-    SqlUpgradeTrial,
+    SqlChangeRolloutRequest, SqlChangeRolloutResponse, SqlDatabase, SqlDatabaseInfo,
+    SqlPutSchemaRequest, SqlTrySchemaRequest, SqlTrySchemaResponse, SqlUpgradeTrial,
 };
 use cirrus_proto::{Failure, Principal};
 use cirrus_quarantine::Suspect;
-use cirrus_routing::{ClusterView, Databases, Router, unexpected};
+use cirrus_routing::{ClusterView, Databases, Router};
 use prost::Message as _;
 use tokio::time::Instant;
 
@@ -61,23 +59,20 @@ impl Rollouts {
         request: SqlChangeRolloutRequest,
         deadline: Instant,
     ) -> Result<SqlChangeRolloutResponse, Failure> {
-        match self
+        let reply = self
             .router
-            .change_and_fence(Kind::SqlChangeRollout(request), deadline)
-            .await?
-        {
-            Some(reply::Kind::SqlRollout(rollout)) => Ok(SqlChangeRolloutResponse {
-                rollout: Some(rollout),
-            }),
-            other => Err(unexpected(other)),
-        }
+            .change_and_fence(request.into(), deadline)
+            .await?;
+        Ok(SqlChangeRolloutResponse {
+            rollout: Some(reply.try_into()?),
+        })
     }
 
     /// Tests a schema without storing it, by upgrading private copies of a sample of its databases.
     /// Begins no further upgrade in the last quarter of the time until the deadline.
     ///
     /// # Errors
-    /// Those of [`Definitions::put_schema`] and [`Router::query`].
+    /// SCHEMA_INVALID, INVALID_FIELD, and those of [`Router::query`].
     pub async fn try_schema(
         &self,
         request: SqlTrySchemaRequest,
@@ -142,17 +137,10 @@ impl Rollouts {
             database: Some(database),
             schema,
         });
-        let query = Query::own(kind, ReadConsistency::Linearizable);
-
-        let may_forward = true;
-        let answer = self
-            .router
-            .query(shard_id, &query, deadline, may_forward)
-            .await?;
-        match answer.value.kind {
-            Some(query_result::Kind::SqlTryUpgrade(trial)) => Ok(*trial),
-            other => Err(unexpected(other)),
-        }
+        self.router
+            .ask_shard(shard_id, kind, deadline)
+            .await?
+            .try_into()
     }
 
     /// Returns the schema that would be current if the request were applied: the next version, or

@@ -15,17 +15,13 @@ use bytes::Bytes;
 use cirrus_kv::timers::{self, cancelled};
 use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::internal::v1::control_timers::Change;
-use cirrus_proto::internal::v1::{
-    ControlTimers, ErasedUsers, StoredTimerJob, command, query, query_result, reply,
-};
+use cirrus_proto::internal::v1::{ControlTimers, ErasedUsers, StoredTimerJob, TimersControlled};
 use cirrus_proto::v1::{
     CancelTimerJobRequest, CancelTimerJobResponse, ChangeMatchingTimersRequest,
-    ChangeMatchingTimersResponse, ChangeTimersRequest, ListTimerJobsRequest, ListTimerJobsResponse,
-    ListTimerPausesRequest, ListTimerPausesResponse, PauseTimersRequest, PauseTimersResponse,
+    ChangeMatchingTimersResponse, ChangeTimersRequest, PauseTimersRequest, PauseTimersResponse,
     ResumeTimersRequest, ResumeTimersResponse, TimerAction,
 };
 use cirrus_proto::{Failure, Reason};
-use cirrus_routing::unexpected;
 use tokio::time::Instant;
 
 use super::Timers;
@@ -92,18 +88,6 @@ impl Timers {
         })
     }
 
-    /// Returns all pauses, according to the catalog's leader.
-    ///
-    /// # Errors
-    /// Those of a query of the catalog.
-    pub async fn list_pauses(&self, deadline: Instant) -> Result<ListTimerPausesResponse, Failure> {
-        let query = query::Kind::TimerPauses(ListTimerPausesRequest {});
-        match self.router.ask_catalog(query, deadline).await? {
-            Some(query_result::Kind::TimerPauses(pauses)) => Ok(pauses),
-            other => Err(unexpected(other)),
-        }
-    }
-
     /// Begins a job unless it exists, and works on it for a part of the time until the deadline.
     ///
     /// # Errors
@@ -134,18 +118,6 @@ impl Timers {
         }
 
         Ok(timers::progress_of(&job))
-    }
-
-    /// Returns the jobs that have not ended, according to the catalog's leader.
-    ///
-    /// # Errors
-    /// Those of a query of the catalog.
-    pub async fn list_jobs(&self, deadline: Instant) -> Result<ListTimerJobsResponse, Failure> {
-        let query = query::Kind::TimerJobs(ListTimerJobsRequest {});
-        match self.router.ask_catalog(query, deadline).await? {
-            Some(query_result::Kind::TimerJobs(jobs)) => Ok(jobs),
-            other => Err(unexpected(other)),
-        }
     }
 
     /// Ends a job early. This asks no data shard, since the job may be waiting for one.
@@ -281,19 +253,17 @@ impl Timers {
 
     /// Commits a change of the catalog's pauses or jobs.
     async fn control(&self, change: Change, deadline: Instant) -> Result<Controlled, Failure> {
-        let kind = command::Kind::ControlTimers(Box::new(ControlTimers {
+        let command = ControlTimers {
             change: Some(change),
-        }));
+        };
+        let executed = self.router.change_catalog(command.into(), deadline).await?;
 
-        let executed = self.router.change_catalog(kind, deadline).await?;
-        match executed.reply.kind {
-            Some(reply::Kind::TimersControlled(outcome)) => Ok(Controlled {
-                has_changed: outcome.has_changed,
-                job: outcome.job.unwrap_or_default(),
-                catalog_index: executed.applied_index,
-            }),
-            other => Err(unexpected(other)),
-        }
+        let outcome = TimersControlled::try_from(executed.reply.kind)?;
+        Ok(Controlled {
+            has_changed: outcome.has_changed,
+            job: outcome.job.unwrap_or_default(),
+            catalog_index: executed.applied_index,
+        })
     }
 
     /// Waits a moment for this node's replica to have a change, so that the operator's next look at

@@ -16,14 +16,14 @@ use cirrus_kv::tables::timer_keys::record_key;
 use cirrus_kv::timers::{self, NO_DROP};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{
-    ChangeUserTimers, Command, ImportUserTimers, Query, ShardTimers, StoredTimerSummary, command,
-    query, query_result, reply,
+    ChangeUserTimers, Command, ImportUserTimers, ShardTimers, StoredTimerSummary, SweepOutcome,
+    command,
 };
 use cirrus_proto::v1::{
     ChangeTimersRequest, ChangeTimersResponse, ImportTimersRequest, ImportTimersResponse,
-    ListTimersRequest, ListTimersResponse, ReadConsistency, Timer,
+    ListTimersRequest, ListTimersResponse, Timer,
 };
-use cirrus_routing::{ClusterView, Router, unexpected};
+use cirrus_routing::{ClusterView, Router};
 use futures::{StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
 use tokio::time::Instant;
@@ -109,17 +109,10 @@ impl Timers {
         query: ShardTimers,
         deadline: Instant,
     ) -> Result<ListTimersResponse, Failure> {
-        let kind = query::Kind::Timers(Box::new(query));
-        let query = Query::own(kind, ReadConsistency::Linearizable);
-        let may_forward = true;
-        let answer = self
-            .router
-            .query(shard_id, &query, deadline, may_forward)
-            .await?;
-        match answer.value.kind {
-            Some(query_result::Kind::Timers(page)) => Ok(page),
-            other => Err(unexpected(other)),
-        }
+        self.router
+            .ask_shard(shard_id, query.into(), deadline)
+            .await?
+            .try_into()
     }
 
     /// Retries or drops timers and messages, those of each user atomically. After a failure, some
@@ -214,10 +207,7 @@ impl Timers {
             .router
             .command(shard_id, command, deadline, may_forward)
             .await?;
-        match executed.value.reply.kind {
-            Some(reply::Kind::Sweep(outcome)) => Ok(outcome.removed),
-            other => Err(unexpected(other)),
-        }
+        Ok(SweepOutcome::try_from(executed.value.reply.kind)?.removed)
     }
 }
 

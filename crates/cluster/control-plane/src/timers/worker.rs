@@ -19,11 +19,11 @@ use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_platform::tasks::log_failure;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, Done, RunTimer, TimerOutcome, TimerTurn, reply};
+use cirrus_proto::internal::v1::{Command, Done, RunTimer, TimerOutcome, TimerTurn};
 use cirrus_proto::v1::TimerId;
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Shard;
-use cirrus_routing::{ClusterView, Router, unexpected};
+use cirrus_routing::{ClusterView, Router};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
@@ -425,8 +425,5 @@ async fn propose(shard: &Shard, request: RunTimer) -> Result<TimerTurn, Failure>
     let command = Command::own(Kind::RunTimer(request));
     let deadline = Instant::now() + COMMAND_TIMEOUT;
     let executed = shard.execute(command, deadline).await?;
-    match executed.reply.kind {
-        Some(reply::Kind::TimerTurn(turn)) => Ok(turn),
-        other => Err(unexpected(other)),
-    }
+    executed.reply.kind.try_into()
 }

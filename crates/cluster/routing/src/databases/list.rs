@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{
-    Query, SqlListPosition, SqlListRange, SqlShardList, query, query_result,
+    Query, SqlListPosition, SqlListRange, SqlShardList, SqlShardListResult, query,
 };
 use cirrus_proto::v1::{SlotRange, SqlDatabaseInfo, SqlListRequest, SqlListResponse};
 use cirrus_proto::{Failure, Principal};
@@ -11,7 +11,7 @@ use prost::Message as _;
 use tokio::time::Instant;
 
 use super::Databases;
-use crate::router::{MAY_FORWARD, unexpected};
+use crate::router::MAY_FORWARD;
 
 /// A range can be halved 14 times, and each time leaves one more range in the token. Each of them
 /// names a database.
@@ -109,8 +109,9 @@ impl Databases {
                 .query(shard_id, &query, deadline, MAY_FORWARD)
                 .await;
 
-            match answer.map(|routed| routed.value.kind) {
-                Ok(Some(query_result::Kind::SqlList(mut page))) => {
+            match answer {
+                Ok(routed) => {
+                    let mut page = SqlShardListResult::try_from(routed.value.kind)?;
                     // The prefix also matches users with longer names.
                     if !user.is_empty() {
                         page.databases.retain(|info| belongs_to(info, user));
@@ -123,7 +124,6 @@ impl Databases {
                         });
                     }
                 }
-                Ok(other) => return Err(unexpected(other)),
                 // The shard was split. The next round divides the range by the newer map.
                 Err(failure) if self.router.has_newer_map(&map, &failure) => {
                     remaining.push(SqlListRange {

@@ -18,7 +18,7 @@ use cirrus_replication::Shard;
 use cirrus_sql::{GENERATION, IDLE_MS, Import, ImportPart};
 use tokio::time::Instant;
 
-use crate::router::{MAY_FORWARD, Route, Routed, Router, may_read, unexpected};
+use crate::router::{MAY_FORWARD, Route, Routed, Router, may_read};
 use crate::view::ClusterView;
 
 /// Maximum number of bytes of an imported file in one command. It is small, so that other requests
@@ -98,9 +98,8 @@ impl Databases {
             .await?;
 
         match routed.value.reply.kind {
-            Some(reply::Kind::SqlUpgrade(_)) => Ok(()),
             Some(reply::Kind::Failure(failure)) => Err(failure.into()),
-            other => Err(unexpected(other)),
+            kind => pb::SqlUpgraded::try_from(kind).map(drop),
         }
     }
 
@@ -157,11 +156,10 @@ impl Databases {
             .await?;
         match routed.value.reply.kind {
             Some(reply::Kind::Failure(failure)) => Err(failure.into()),
-            Some(reply::Kind::SqlRemove(removed)) => Ok(RemovalStep {
-                has_more: removed.more,
+            kind => Ok(RemovalStep {
+                has_more: pb::SqlRemoved::try_from(kind)?.more,
                 leader_address: routed.leader_address,
             }),
-            other => Err(unexpected(other)),
         }
     }
 
@@ -272,10 +270,7 @@ impl Databases {
                 .command(running.shard_id, command.clone(), deadline, MAY_FORWARD)
                 .await;
             let failure = match attempt {
-                Ok(routed) if matches!(routed.value.reply.kind, Some(reply::Kind::Done(_))) => {
-                    return Ok(());
-                }
-                Ok(routed) => return Err(unexpected(routed.value.reply)),
+                Ok(routed) => return pb::Done::try_from(routed.value.reply.kind).map(drop),
                 Err(failure) => failure,
             };
 

@@ -1,8 +1,8 @@
 //! Sends queries and changes to the catalog's leader, and makes the data shards require a change.
 
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, Query, RequireCatalog, query, query_result, reply};
-use cirrus_proto::v1::{ReadConsistency, SlotRange};
+use cirrus_proto::internal::v1::{Command, RequireCatalog, query, query_result, reply};
+use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
 use cirrus_replication::Executed;
 use tokio::time::Instant;
@@ -16,11 +16,7 @@ impl Router {
         kind: query::Kind,
         deadline: Instant,
     ) -> Result<Option<query_result::Kind>, Failure> {
-        let query = Query::own(kind, ReadConsistency::Linearizable);
-        let routed = self
-            .query(CATALOG_SHARD, &query, deadline, MAY_FORWARD)
-            .await?;
-        Ok(routed.value.kind)
+        self.ask_shard(CATALOG_SHARD, kind, deadline).await
     }
 
     /// Commits a change in the catalog, whose leader may be another node.

@@ -1,12 +1,12 @@
 //! Takes the requests for a large Redis reply to the node that holds it (docs/decisions/0125).
 
-use cirrus_proto::internal::v1::{RedisReplyRequest, execute_request, execute_response};
+use cirrus_proto::internal::v1::{RedisReplyRequest, execute_request};
 use cirrus_proto::v1::RedisResult;
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Recipient;
 use tokio::time::Instant;
 
-use super::{Router, unexpected};
+use super::Router;
 use crate::peers::ANY_SHARD;
 
 impl Router {
@@ -33,9 +33,6 @@ impl Router {
         };
         let kind = execute_request::Kind::RedisReply(Box::new(request));
         let answer = self.peers.ask(&holder, ANY_SHARD, kind, deadline).await?;
-        match answer {
-            Some(execute_response::Kind::RedisReply(result)) => Ok(*result),
-            other => Err(unexpected(other)),
-        }
+        answer.try_into()
     }
 }

@@ -24,18 +24,17 @@ use cirrus_kv::{describe, may_write};
 use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_platform::chance::Seed;
 use cirrus_proto::internal::v1::{
-    Command, Fetch, Fetched, Query, RemoteRead, Table, command, query, query_result, reply,
+    Command, Fetch, Fetched, RemoteRead, Table, Validated, command, query, query_result, reply,
 };
 use cirrus_proto::limits::Limits;
-use cirrus_proto::v1::ReadConsistency;
 use cirrus_proto::{Failure, Principal};
 use cirrus_replication::{OwnedSnapshot, Shard};
 use futures::future::{BoxFuture, try_join_all};
 use prost::Message as _;
 use tokio::time::Instant;
 
+use super::Router;
 use super::fetch_budget::{FetchBudget, FetchRoom};
-use super::{MAY_FORWARD, Router};
 
 /// Maximum number of such reads on a node. The large ones also need room in a [`FetchBudget`].
 const RUNNING_MAX: usize = 256;
@@ -275,11 +274,9 @@ impl LockFreeRead<'_> {
         let answers = try_join_all(queries).await?;
 
         for ((shard_id, of_shard), answer) in wanted.into_iter().zip(answers) {
-            let query_result::Kind::Fetched(answer) = answer else {
-                return Err(super::unexpected(answer).into());
-            };
+            let answer = Fetched::try_from(answer)?;
             self.charge(&answer);
-            fetched.add(shard_id, of_shard, *answer);
+            fetched.add(shard_id, of_shard, answer);
         }
 
         self.check_shard_count(fetched.shard_count())?;
@@ -341,9 +338,7 @@ impl LockFreeRead<'_> {
         let clock = self.home.clock();
         let mut clocks_ms = Vec::new();
         for (shard_id, answer) in shard_ids.into_iter().zip(answers) {
-            let query_result::Kind::Validated(validated) = answer else {
-                return Err(super::unexpected(answer).into());
-            };
+            let validated = Validated::try_from(answer)?;
             if !validated.is_unchanged {
                 return Err(Setback::Changed);
             }
@@ -360,25 +355,18 @@ impl LockFreeRead<'_> {
     }
 
     /// Sends a linearizable query to another shard.
-    async fn ask(&self, shard_id: u32, kind: query::Kind) -> Result<query_result::Kind, Setback> {
+    async fn ask(
+        &self,
+        shard_id: u32,
+        kind: query::Kind,
+    ) -> Result<Option<query_result::Kind>, Setback> {
         let now = Instant::now();
         let deadline = now + self.deadline.saturating_duration_since(now) / TIME_FRACTION;
-        let query = Query::own(kind, ReadConsistency::Linearizable);
-
-        match self
-            .router
-            .query(shard_id, &query, deadline, MAY_FORWARD)
-            .await
-        {
-            Ok(routed) => routed
-                .value
-                .kind
-                .ok_or_else(|| super::unexpected("nothing").into()),
-            Err(failure) => {
-                tracing::debug!(shard = shard_id, %failure, "a read takes locks after all");
-                Err(Setback::NeedsLocks)
-            }
-        }
+        let answer = self.router.ask_shard(shard_id, kind, deadline).await;
+        answer.map_err(|failure| {
+            tracing::debug!(shard = shard_id, %failure, "a read takes locks after all");
+            Setback::NeedsLocks
+        })
     }
 }
 

@@ -37,11 +37,12 @@ use cirrus_kv::{Dispatch, describe, sessions, slots_of_command, slots_of_query};
 use cirrus_platform::chance::Seed;
 use cirrus_proto::internal::v1::{
     Caller, Command, ExecuteRequest, ExecuteResponse, Query, QueryResult, ReadCall, RemoteRead,
-    Reply, command, execute_request, execute_response, query, query_result, reply,
+    Reply, command, execute_request, query, query_result, reply,
 };
 use cirrus_proto::v1::ReadConsistency;
 use cirrus_proto::{
     CALLER_METADATA, CATALOG_SHARD, FORWARDED_METADATA, Failure, Principal, Reason, ShardMap,
+    unexpected_reply,
 };
 use cirrus_replication::{
     DiskHealth, Executed, Node, PipelineId, Recipient, Replication, Shard, Submitted,
@@ -96,6 +97,18 @@ impl<T> Routed<T> {
             value: convert(self.value),
             leader_address: self.leader_address,
         }
+    }
+
+    /// Takes the message out of a shard's reply, and keeps the address.
+    ///
+    /// # Errors
+    /// INTERNAL if the message has another type.
+    #[inline]
+    pub fn typed<M: TryFrom<Option<T>, Error = Failure>>(self) -> Result<Routed<M>, Failure> {
+        Ok(Routed {
+            value: M::try_from(Some(self.value))?,
+            leader_address: self.leader_address,
+        })
     }
 }
 
@@ -360,13 +373,8 @@ impl Router {
                 .forward(&leader, request, Some(command), deadline)
                 .await?;
 
-            let Some(execute_response::Kind::Reply(reply)) = response.kind else {
-                return Err(Failure::internal(format!(
-                    "{leader} answered without a reply"
-                )));
-            };
             let executed = Executed {
-                reply,
+                reply: response.kind.try_into()?,
                 applied_index: response.applied_index,
             };
             Ok(Routed {
@@ -389,6 +397,18 @@ impl Router {
         may_forward: bool,
     ) -> BoxFuture<'a, Result<Routed<QueryResult>, Failure>> {
         Box::pin(self.query_inline(shard_id, query, deadline, may_forward))
+    }
+
+    /// Runs a linearizable query of the cluster itself, wherever the shard's leader is.
+    pub async fn ask_shard(
+        &self,
+        shard_id: u32,
+        kind: query::Kind,
+        deadline: Instant,
+    ) -> Result<Option<query_result::Kind>, Failure> {
+        let query = Query::own(kind, ReadConsistency::Linearizable);
+        let routed = self.query(shard_id, &query, deadline, MAY_FORWARD).await?;
+        Ok(routed.value.kind)
     }
 
     /// Like [`Self::query`], with the same errors, but saves an allocation. Use it only on the path
@@ -471,7 +491,7 @@ impl Router {
                 Some(reply::Kind::CallWithReads(answer)) => {
                     query_result::Kind::CallWithReads(answer)
                 }
-                other => return Err(unexpected(other)),
+                other => return Err(unexpected_reply(other)),
             };
             Ok(Routed {
                 value: QueryResult { kind: Some(kind) },
@@ -518,13 +538,8 @@ impl Router {
                 .await
                 .map_err(read_failure)?;
 
-            let Some(execute_response::Kind::Result(value)) = response.kind else {
-                return Err(Failure::internal(format!(
-                    "{leader} answered without a result"
-                )));
-            };
             Ok(Routed {
-                value,
+                value: response.kind.try_into()?,
                 leader_address: Some(leader.address.to_string()),
             })
         })
@@ -625,9 +640,4 @@ pub(crate) fn may_read(shard: &Shard, consistency: ReadConsistency) -> bool {
         return false;
     }
     shard.id() == CATALOG_SHARD || shard.is_established()
-}
-
-/// Creates the failure that reports a shard's unexpected answer.
-pub fn unexpected(answer: impl std::fmt::Debug) -> Failure {
-    Failure::internal(format!("a shard answered with {answer:?}"))
 }

@@ -19,7 +19,7 @@ use crate::Transaction;
 use crate::state::bounds::check_write_set;
 
 impl Description for BatchRequest {
-    has_request_id!(Batch);
+    has_request_id!();
 
     fn redact(&self, reply: &mut reply::Kind, may_read: MayRead<'_>) {
         let reply::Kind::Batch(response) = reply else {

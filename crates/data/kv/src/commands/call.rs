@@ -18,7 +18,7 @@ use crate::state::bounds::{check_key, check_total_bytes};
 const ARGUMENTS_MAX: usize = 1000;
 
 impl Description for CallRequest {
-    has_request_id!(Call);
+    has_request_id!();
 
     fn properties(&self) -> Properties {
         Properties::new(Cause::Call, Shards::Data, Cost::Procedure, Space::Needed)

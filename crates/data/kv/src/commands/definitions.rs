@@ -52,9 +52,9 @@ const SCHEDULE_ARGUMENT_BYTES_MAX: usize = 4096;
 
 /// Describes each command by its cost, its need for space, and the function that validates it.
 macro_rules! definitions {
-    ($($variant:ident($request:ty): $cost:expr, $space:expr, $validate:expr;)*) => {$(
+    ($($request:ty: $cost:expr, $space:expr, $validate:expr;)*) => {$(
         impl Description for $request {
-            has_request_id!($variant);
+            has_request_id!();
 
             fn properties(&self) -> Properties {
                 Properties::new(Cause::Definition, Shards::Catalog, $cost, $space)
@@ -77,27 +77,27 @@ macro_rules! definitions {
 }
 
 definitions! {
-    UploadLibrary(UploadLibraryRequest):
+    UploadLibraryRequest:
         Cost::Long, Space::Needed, check_upload;
-    DeleteLibrary(DeleteLibraryRequest):
+    DeleteLibraryRequest:
         Cost::Small, Space::NotNeeded, |request, _| check_name("name", &request.name);
-    ActivateLibrary(ActivateLibraryRequest):
+    ActivateLibraryRequest:
         Cost::Small, Space::Needed, |request, _| check_activation(request);
-    RollbackLibrary(RollbackLibraryRequest):
+    RollbackLibraryRequest:
         Cost::Small, Space::Needed, |request, _| check_rollback(request);
-    SetLibraryLimits(SetLibraryLimitsRequest):
+    SetLibraryLimitsRequest:
         Cost::Small, Space::Needed, |request, _| check_library_limits(request);
-    ScheduleProcedure(ScheduleProcedureRequest):
+    ScheduleProcedureRequest:
         Cost::Small, Space::Needed, check_schedule;
-    DeleteSchedule(DeleteScheduleRequest):
+    DeleteScheduleRequest:
         Cost::Small, Space::NotNeeded, |request, _| check_name("name", &request.name);
-    SqlChangeRollout(SqlChangeRolloutRequest):
+    SqlChangeRolloutRequest:
         Cost::Small, Space::NotNeeded, |_, _| Ok(());
-    SqlPutSchema(SqlPutSchemaRequest):
+    SqlPutSchemaRequest:
         Cost::Long, Space::Needed, check_schema;
-    SqlWithdrawSchema(SqlWithdrawSchemaRequest):
+    SqlWithdrawSchemaRequest:
         Cost::Long, Space::NotNeeded, |_, _| Ok(());
-    SqlPutSphivedbSettings(SqlPutSphivedbSettingsRequest):
+    SqlPutSphivedbSettingsRequest:
         Cost::Small, Space::Needed, |request, _| check_sphivedb_settings(request);
 }
 

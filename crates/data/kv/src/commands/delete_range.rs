@@ -7,13 +7,14 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::merge::Direction;
-use cirrus_proto::v1::{Cause, DeleteRangeRequest, DeleteRangeResponse, RequestId, SlotRange};
+use cirrus_proto::v1::{Cause, DeleteRangeRequest, DeleteRangeResponse, SlotRange};
 use cirrus_proto::{Failure, Reason, feature_level};
 
-use super::description::{Cost, Description, Properties, Require, Right, Shards, Space};
+use super::description::{
+    Cost, Description, Properties, Require, Right, Shards, Space, has_request_id,
+};
 use super::scope::Scope;
 use crate::transactions::{Reach, only_user};
 use crate::{KeyRange, KeyScope, Transaction, Value, check_bound, common_prefix};
@@ -28,16 +29,7 @@ const HIDDEN_KEYS_MAX: usize = 50_000;
 const HIDDEN_BYTES_MAX: usize = 64 << 20;
 
 impl Description for DeleteRangeRequest {
-    fn request_id(&self) -> Option<&RequestId> {
-        self.request_id.as_ref()
-    }
-
-    fn without_request_id(&self) -> Option<Kind> {
-        Some(Kind::DeleteRange(Box::new(DeleteRangeRequest {
-            request_id: None,
-            ..self.clone()
-        })))
-    }
+    has_request_id!();
 
     fn properties(&self) -> Properties {
         // Each key is read, and then deleted.

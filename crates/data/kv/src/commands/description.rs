@@ -58,16 +58,17 @@ pub trait Description {
 
 /// Implements the methods of [`Description`] that concern the field `request_id`.
 macro_rules! has_request_id {
-    ($variant:ident) => {
+    () => {
         fn request_id(&self) -> Option<&cirrus_proto::v1::RequestId> {
             self.request_id.as_ref()
         }
 
         fn without_request_id(&self) -> Option<cirrus_proto::internal::v1::command::Kind> {
-            Some(cirrus_proto::internal::v1::command::Kind::$variant(Self {
+            let copy = Self {
                 request_id: None,
                 ..self.clone()
-            }))
+            };
+            Some(copy.into())
         }
     };
 }

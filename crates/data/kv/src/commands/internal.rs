@@ -355,7 +355,7 @@ impl Internal for Missing {
 }
 
 impl Description for Load {
-    has_request_id!(Load);
+    has_request_id!();
 
     fn properties(&self) -> Properties {
         let shards = if self.slots.is_some() {

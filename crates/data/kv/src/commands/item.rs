@@ -2,13 +2,14 @@
 //! protocol.txt.
 
 use bytes::Bytes;
-use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{ChangeItem, ItemMode as Mode, ItemOutcome, ItemStatus as Status};
 use cirrus_proto::limits::Limits;
-use cirrus_proto::v1::{Cause, RequestId};
+use cirrus_proto::v1::Cause;
 use cirrus_proto::{Failure, Reason};
 
-use super::description::{Cost, Description, Properties, Require, Right, Shards, Space};
+use super::description::{
+    Cost, Description, Properties, Require, Right, Shards, Space, has_request_id,
+};
 use super::scope::Scope;
 use crate::state::bounds::{check_key, check_value};
 use crate::{Transaction, Value};
@@ -17,16 +18,7 @@ use crate::{Transaction, Value};
 const RELATIVE_SECONDS_MAX: i64 = 30 * 24 * 60 * 60;
 
 impl Description for ChangeItem {
-    fn request_id(&self) -> Option<&RequestId> {
-        self.request_id.as_ref()
-    }
-
-    fn without_request_id(&self) -> Option<Kind> {
-        Some(Kind::ChangeItem(Box::new(ChangeItem {
-            request_id: None,
-            ..self.clone()
-        })))
-    }
+    has_request_id!();
 
     fn properties(&self) -> Properties {
         let (cause, space) = match self.mode() {

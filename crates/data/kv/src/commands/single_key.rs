@@ -18,7 +18,7 @@ use crate::state::bounds::{check_key, check_value};
 use crate::{Transaction, Value, parse_integer};
 
 impl Description for PutRequest {
-    has_request_id!(Put);
+    has_request_id!();
 
     fn properties(&self) -> Properties {
         Properties::new(Cause::Put, Shards::Data, Cost::Small, Space::Needed).storing_refusals()
@@ -48,7 +48,7 @@ impl Description for PutRequest {
 }
 
 impl Description for DeleteRequest {
-    has_request_id!(Delete);
+    has_request_id!();
 
     fn redact(&self, reply: &mut reply::Kind, may_read: MayRead<'_>) {
         if let reply::Kind::Delete(response) = reply {
@@ -93,7 +93,7 @@ impl Description for DeleteRequest {
 }
 
 impl Description for IncrementRequest {
-    has_request_id!(Increment);
+    has_request_id!();
 
     fn properties(&self) -> Properties {
         Properties::new(Cause::Increment, Shards::Data, Cost::Small, Space::Needed)
@@ -115,7 +115,7 @@ impl Description for IncrementRequest {
 }
 
 impl Description for ExpireRequest {
-    has_request_id!(Expire);
+    has_request_id!();
 
     fn properties(&self) -> Properties {
         // The value is stored again, with its new expiry.

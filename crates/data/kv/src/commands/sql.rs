@@ -98,7 +98,7 @@ impl Description for SqlRemove {
 }
 
 impl Description for SqlImport {
-    has_request_id!(SqlImport);
+    has_request_id!();
 
     fn properties(&self) -> Properties {
         // An import that has begun must finish before its deadline.
@@ -129,16 +129,7 @@ impl Description for SqlImport {
 }
 
 impl Description for SqlRunRequest {
-    fn request_id(&self) -> Option<&RequestId> {
-        self.request_id.as_ref()
-    }
-
-    fn without_request_id(&self) -> Option<Kind> {
-        Some(Kind::SqlRun(Box::new(Self {
-            request_id: None,
-            ..self.clone()
-        })))
-    }
+    has_request_id!();
 
     fn properties(&self) -> Properties {
         Properties::new(Cause::Sql, Shards::Data, Cost::Sql, Space::NotNeeded)
@@ -217,16 +208,7 @@ impl Description for SqlOneShotStatement {
 }
 
 impl Description for SqlOneShotBatch {
-    fn request_id(&self) -> Option<&RequestId> {
-        self.request_id.as_ref()
-    }
-
-    fn without_request_id(&self) -> Option<Kind> {
-        Some(Kind::SqlOneShotBatch(Box::new(Self {
-            request_id: None,
-            ..self.clone()
-        })))
-    }
+    has_request_id!();
 
     fn properties(&self) -> Properties {
         Properties::new(Cause::Sql, Shards::Data, Cost::Sql, Space::Needed)

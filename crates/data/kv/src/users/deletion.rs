@@ -38,7 +38,7 @@ const STEP_BYTES: usize = 1 << 20;
 pub const DELETION_TIMER: &str = "$cirrus.delete_user";
 
 impl Description for DeleteUserRequest {
-    has_request_id!(DeleteUser);
+    has_request_id!();
 
     fn properties(&self) -> Properties {
         // Each entry is read, and then deleted.

@@ -12,7 +12,7 @@ use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::{CallWithReads, Caller, ReadSet, query_result};
 use cirrus_proto::v1::subscribe_response::Outcome;
 use cirrus_proto::v1::{CallResponse, SubscribeResponse};
-use cirrus_proto::{Advice, Failure, Reason, code_name};
+use cirrus_proto::{Advice, Failure, Reason, code_name, mismatched_reply};
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -28,7 +28,6 @@ use super::dependencies::Dependencies;
 use super::subscriber::ended;
 use crate::context::RequestContext;
 use crate::metering::Meter;
-use crate::shards::mismatched_reply;
 
 /// The shortest pause after a run. The changes during a run and its pause cause one further run
 /// together.

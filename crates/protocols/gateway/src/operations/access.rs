@@ -16,11 +16,9 @@ use crate::metering::charge_own_user;
 use crate::streams::messages_of;
 
 operations! {
-    "Access/GetAccess": v1::GetAccessRequest => one v1::GetAccessResponse,
-        Need::RightToLook(Action::Access),
+    v1::GetAccessRequest => one, Need::RightToLook(Action::Access),
         |gateway, context, _| describe(gateway, context).await;
-    "Access/ChangeAccess": v1::ChangeAccessRequest => one v1::ChangeAccessResponse,
-        Need::Right(Action::Access),
+    v1::ChangeAccessRequest => one, Need::Right(Action::Access),
         |gateway, context, request| {
             let Some(change) = request.change else {
                 return Err(Failure::invalid_field("change", "one must be set"));
@@ -29,18 +27,17 @@ operations! {
             let access = gateway.node.security().access();
             access.change_access(&context.caller, change, context.deadline).await
         };
-    "Access/CreateToken": v1::CreateTokenRequest => one v1::CreateTokenResponse, Need::Credentials,
+    v1::CreateTokenRequest => one, Need::Credentials,
         |gateway, context, request| {
             charge_own_user(gateway.node.evaluators(), context).await?;
             sign(gateway, context, request).await
         };
-    "Access/TestAccess": v1::TestAccessRequest => one v1::TestAccessResponse, Need::Credentials,
+    v1::TestAccessRequest => one, Need::Credentials,
         |gateway, context, request| {
             charge_own_user(gateway.node.evaluators(), context).await?;
             explain(gateway, context, request).await
         };
-    "Access/FollowAudit": v1::FollowAuditRequest => stream v1::FollowAuditResponse,
-        Need::LocalRight(Action::Audit),
+    v1::FollowAuditRequest => stream, Need::LocalRight(Action::Audit),
         |gateway, context, request| {
             let permit = gateway.capacity.audit_subscribers.try_acquire(context.tenant)?;
             let (messages, stream) = mpsc::channel(1);
@@ -57,8 +54,7 @@ operations! {
             });
             Ok(messages_of(stream))
         };
-    "Access/GetUsage": v1::GetUsageRequest => one v1::GetUsageResponse,
-        Need::RightToLook(Action::Cluster),
+    v1::GetUsageRequest => one, Need::RightToLook(Action::Cluster),
         |gateway, context, request| {
             gateway.node.security().usage().get_usage(request, context.deadline).await
         };

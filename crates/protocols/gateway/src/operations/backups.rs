@@ -16,28 +16,23 @@ use crate::streams::{Messages, Stopping, messages_of};
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 operations! {
-    "Backups/CreateBackup": v1::CreateBackupRequest => one v1::CreateBackupResponse,
-        Need::Right(Action::Backup),
+    v1::CreateBackupRequest => one, Need::Right(Action::Backup),
         |gateway, context, request| {
             gateway.node.backups().create_backup(request, context.deadline).await
         };
-    "Backups/GetBackupStatus": v1::GetBackupStatusRequest => one v1::GetBackupStatusResponse,
-        Need::RightToLook(Action::Backup),
+    v1::GetBackupStatusRequest => one, Need::RightToLook(Action::Backup),
         |gateway, context, request| {
             gateway.node.backups().get_backup_status(request, context.deadline).await
         };
-    "Backups/ScheduleBackups": v1::ScheduleBackupsRequest => one v1::ScheduleBackupsResponse,
-        Need::Right(Action::Backup),
+    v1::ScheduleBackupsRequest => one, Need::Right(Action::Backup),
         |gateway, context, request| {
             gateway.node.backups().schedule_backups(request, context.deadline).await
         };
-    "Backups/StopBackups": v1::StopBackupsRequest => one v1::StopBackupsResponse,
-        Need::Right(Action::Backup),
+    v1::StopBackupsRequest => one, Need::Right(Action::Backup),
         |gateway, context, request| {
             gateway.node.backups().stop_backups(request, context.deadline).await
         };
-    "Backups/Restore": v1::RestoreRequest => stream v1::RestoreResponse,
-        Need::Right(Action::Backup),
+    v1::RestoreRequest => stream, Need::Right(Action::Backup),
         |gateway, context, request| {
             gateway.node.cluster().check_speaks_for_cluster()?;
             let permit = gateway.capacity.restores.try_acquire(context.tenant)?;

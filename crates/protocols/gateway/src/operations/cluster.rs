@@ -12,9 +12,9 @@ use crate::redaction;
 use crate::streams::verification;
 
 operations! {
-    "Cluster/Status": v1::StatusRequest => one v1::StatusResponse, Need::Identity,
+    v1::StatusRequest => one, Need::Identity,
         |gateway, context, request| status(gateway, context, request).await;
-    "Cluster/GetMetrics": v1::GetMetricsRequest => one v1::GetMetricsResponse, Need::Credentials,
+    v1::GetMetricsRequest => one, Need::Credentials,
         |gateway, context, request| {
             let lists_calls = request.with_functions || !request.library.is_empty();
             let action = if lists_calls { Action::Upload } else { Action::Cluster };
@@ -23,7 +23,7 @@ operations! {
             let _permit = gateway.capacity.metrics.try_acquire(context.tenant)?;
             gateway.recent_metrics.get(context, request).await
         };
-    "Cluster/Verify": v1::VerifyRequest => stream v1::VerifyResponse, Need::Right(Action::Cluster),
+    v1::VerifyRequest => stream, Need::Right(Action::Cluster),
         |gateway, context, request| {
             gateway.node.cluster().check_speaks_for_cluster()?;
             let shard_count = gateway.node.router().shard_map()?.shard_count();
@@ -31,85 +31,70 @@ operations! {
             let permit = gateway.capacity.verifications.try_acquire(context.tenant)?;
             Ok(verification::start(gateway.node.verifier(), &gateway.stopping, permit, plan))
         };
-    "Cluster/InitCluster": v1::InitClusterRequest => one v1::InitClusterResponse,
-        Need::RightOrFirstAdministrator(Action::Cluster),
+    v1::InitClusterRequest => one, Need::RightOrFirstAdministrator(Action::Cluster),
         |gateway, _context, request| gateway.node.membership().init_cluster(request).await;
-    "Cluster/AddNode": v1::AddNodeRequest => one v1::AddNodeResponse, Need::Right(Action::Cluster),
+    v1::AddNodeRequest => one, Need::Right(Action::Cluster),
         |gateway, context, request| {
             gateway.node.placement().add_node(request, context.deadline).await
         };
-    "Cluster/DrainNode": v1::DrainNodeRequest => one v1::DrainNodeResponse,
-        Need::Right(Action::Cluster),
+    v1::DrainNodeRequest => one, Need::Right(Action::Cluster),
         |gateway, context, request| {
             gateway.node.placement().drain_node(request, context.deadline).await
         };
-    "Cluster/RemoveNode": v1::RemoveNodeRequest => one v1::RemoveNodeResponse,
-        Need::Right(Action::Cluster),
+    v1::RemoveNodeRequest => one, Need::Right(Action::Cluster),
         |gateway, context, request| {
             gateway.node.placement().remove_node(request, context.deadline).await
         };
-    "Cluster/SplitShards": v1::SplitShardsRequest => one v1::SplitShardsResponse,
-        Need::Right(Action::Cluster),
+    v1::SplitShardsRequest => one, Need::Right(Action::Cluster),
         |gateway, context, request| {
             gateway.node.placement().split_shards(request, context.deadline).await
         };
-    "Cluster/GetPlan": v1::GetPlanRequest => one v1::GetPlanResponse,
-        Need::LocalRightToLook(Action::Cluster),
+    v1::GetPlanRequest => one, Need::LocalRightToLook(Action::Cluster),
         |gateway, context, request| {
             let plan = gateway.node.placement().get_plan(request, context.deadline).await?;
             check_right_again(gateway, context)?;
             Ok(plan)
         };
-    "Cluster/PauseMoves": v1::PauseMovesRequest => one v1::PauseMovesResponse,
-        Need::Right(Action::Cluster),
+    v1::PauseMovesRequest => one, Need::Right(Action::Cluster),
         |gateway, context, request| {
             gateway.node.placement().pause_moves(request, context.deadline).await
         };
-    "Cluster/ListEvents": v1::ListEventsRequest => one v1::ListEventsResponse,
-        Need::LocalRightToLook(Action::Cluster),
+    v1::ListEventsRequest => one, Need::LocalRightToLook(Action::Cluster),
         |gateway, context, request| {
             let events = gateway.node.placement().list_events(request, context.deadline).await?;
             check_right_again(gateway, context)?;
             Ok(events)
         };
-    "Cluster/GetSettings": v1::GetSettingsRequest => one v1::GetSettingsResponse,
-        Need::LocalRightToLook(Action::Cluster),
+    v1::GetSettingsRequest => one, Need::LocalRightToLook(Action::Cluster),
         |gateway, context, request| {
             let settings = gateway.node.placement().get_settings(request, context.deadline).await?;
             check_right_again(gateway, context)?;
             Ok(settings)
         };
-    "Cluster/ChangeSettings": v1::ChangeSettingsRequest => one v1::ChangeSettingsResponse,
-        Need::Right(Action::Cluster),
+    v1::ChangeSettingsRequest => one, Need::Right(Action::Cluster),
         |gateway, context, request| {
             gateway.node.placement().change_settings(request, context.deadline).await
         };
-    "Cluster/GetLogFilter": v1::GetLogFilterRequest => one v1::GetLogFilterResponse,
-        Need::LocalRightToLook(Action::Cluster),
+    v1::GetLogFilterRequest => one, Need::LocalRightToLook(Action::Cluster),
         |gateway, context, request| {
             gateway.node.debugging().get_log_filter(request, context.deadline).await
         };
-    "Cluster/SetLogFilter": v1::SetLogFilterRequest => one v1::SetLogFilterResponse,
-        Need::LocalRight(Action::Cluster),
+    v1::SetLogFilterRequest => one, Need::LocalRight(Action::Cluster),
         |gateway, context, request| {
             gateway.node.debugging().set_log_filter(request, context.deadline).await
         };
-    "Cluster/GetDiagnostics": v1::GetDiagnosticsRequest => one v1::GetDiagnosticsResponse,
-        Need::LocalRight(Action::Cluster),
+    v1::GetDiagnosticsRequest => one, Need::LocalRight(Action::Cluster),
         |gateway, context, request| {
             let _permit = gateway.capacity.metrics.try_acquire(context.tenant)?;
             gateway.node.debugging().get_diagnostics(request, context.deadline).await
         };
-    "Cluster/FinalizeUpgrade": v1::FinalizeUpgradeRequest => one v1::FinalizeUpgradeResponse,
-        Need::Right(Action::Cluster),
+    v1::FinalizeUpgradeRequest => one, Need::Right(Action::Cluster),
         |gateway, context, request| {
             gateway.node.placement().finalize_upgrade(request, context.deadline).await
         };
-    "Cluster/LiftQuarantine": v1::LiftQuarantineRequest => one v1::LiftQuarantineResponse,
-        Need::Right(Action::Cluster),
+    v1::LiftQuarantineRequest => one, Need::Right(Action::Cluster),
         |gateway, _context, request| gateway.node.backstop().lift(request).await;
-    "Cluster/Recover": v1::RecoverRequest => one v1::RecoverResponse,
-        Need::LocalRight(Action::Cluster),
+    v1::RecoverRequest => one, Need::LocalRight(Action::Cluster),
         |gateway, context, request| recover(gateway, context, request).await;
 }
 

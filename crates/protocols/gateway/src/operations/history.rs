@@ -27,7 +27,7 @@ const UNREAD_MAX: Duration = Duration::from_secs(20);
 const SIGN_OF_LIFE_INTERVAL: Duration = Duration::from_secs(1);
 
 operations! {
-    "History/Get": v1::HistoryGetRequest => one v1::HistoryGetResponse, Need::Data,
+    v1::HistoryGetRequest => one, Need::Data,
         |gateway, context, request| {
             let resource = Resource::Key(&request.key);
             let (meter, _permits) = begin_read(gateway, context, resource).await?;
@@ -36,7 +36,7 @@ operations! {
             meter.charge_answer(answer.encoded_len());
             Ok(answer)
         };
-    "History/Query": v1::HistoryQueryRequest => one v1::HistoryQueryResponse, Need::Data,
+    v1::HistoryQueryRequest => one, Need::Data,
         |gateway, context, request| {
             let resource = needs::database(request.database.as_ref())?;
             let (meter, permits) = begin_read(gateway, context, resource).await?;
@@ -51,8 +51,7 @@ operations! {
             let running = async { threads::spawn_blocking(run).await.map_err(Failure::internal)? };
             gateway.stopping.or(running).await
         };
-    "History/RestoreUsers": v1::RestoreUsersRequest => stream v1::RestoreUsersResponse,
-        Need::Right(Action::Backup),
+    v1::RestoreUsersRequest => stream, Need::Right(Action::Backup),
         |gateway, context, request| {
             gateway.node.cluster().check_speaks_for_cluster()?;
             let permit = gateway.capacity.past.try_acquire(context.tenant)?;

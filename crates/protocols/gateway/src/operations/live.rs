@@ -6,7 +6,7 @@ use crate::authorization::Need;
 use crate::redaction;
 
 operations! {
-    "Live/Subscribe": v1::SubscribeRequest => stream v1::SubscribeResponse, Need::Data,
+    v1::SubscribeRequest => stream, Need::Data,
         |gateway, context, request| {
             let results = gateway.live_queries.subscribe(context, request).await?;
             Ok(redaction::live_results(results, context.audience))

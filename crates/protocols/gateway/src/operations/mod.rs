@@ -1,9 +1,12 @@
 //! Everything that a client can ask for. Each file has a table with one row for each operation:
 //!
 //! ```text
-//! "Service/Method": Request => shape Response, what it needs,
+//! Request => shape, what it needs,
 //!     |gateway, context, request| what runs it;
 //! ```
+//!
+//! The request's [`Rpc`](cirrus_proto::Rpc) gives its response, and its name in the metrics and in
+//! the audit log. Any other request states them: `Request as "name" -> Response`.
 //!
 //! | shape | what runs the operation returns |
 //! | --- | --- |
@@ -34,10 +37,6 @@ use crate::redaction::Audience;
 pub trait Operation: Send + Sized {
     /// The answer: a message, or [`Messages`](crate::Messages).
     type Response: Send;
-
-    /// The name in metrics and in the audit log, such as "KeyValue/Get". For `cirrus.v1`, these are
-    /// the service and the method.
-    const NAME: &'static str;
 
     #[doc(hidden)]
     const IS_COUNTED_AT_END: bool = false;
@@ -78,20 +77,21 @@ pub struct Method {
 
 macro_rules! operations {
     ($(
-        $name:literal: $request:ty => $shape:ident $response:ty, $need:expr,
+        $request:ty $(as $name:literal -> $response:ty)? => $shape:ident, $need:expr,
         |$gateway:pat_param, $context:pat_param, $message:pat_param| $run:expr;
     )*) => {
         pub(super) const METHODS: &[fn() -> &'static super::Method] =
             &[$(<$request as super::Operation>::method),*];
 
         $(impl super::Operation for $request {
-            operations!(@items $shape $response);
-            const NAME: &'static str = $name;
+            operations!(@items $shape operations!(@response $request $(, $response)?));
 
             #[inline]
             fn method() -> &'static super::Method {
                 static METHOD: super::Method = super::Method {
-                    metrics: crate::observation::MethodMetrics::new($name),
+                    metrics: crate::observation::MethodMetrics::new(
+                        operations!(@name $request $(, $name)?),
+                    ),
                     need: $need,
                 };
                 &METHOD
@@ -109,6 +109,10 @@ macro_rules! operations {
             }
         })*
     };
+    (@name $request:ty) => { <$request as cirrus_proto::Rpc>::NAME };
+    (@name $request:ty, $name:literal) => { $name };
+    (@response $request:ty) => { <$request as cirrus_proto::Rpc>::Response };
+    (@response $request:ty, $response:ty) => { $response };
     (@items stream $response:ty) => {
         type Response = crate::streams::Messages<$response>;
 
@@ -152,23 +156,7 @@ macro_rules! operations {
     };
 }
 
-/// Takes one variant out of a shard's answer, and out of its box if it is `boxed`.
-macro_rules! answer_of {
-    (boxed $variant:path, $routed:expr) => {
-        answer_of!($variant, $routed).map(|routed| routed.map(|value| *value))
-    };
-    ($variant:path, $routed:expr) => {
-        crate::shards::fitting($routed, |answer| {
-            if let $variant(value) = answer {
-                Some(value)
-            } else {
-                None
-            }
-        })
-    };
-}
-
-// The tables come after the macros that they use.
+// The tables come after the macro that they use.
 mod access;
 mod backups;
 mod cluster;

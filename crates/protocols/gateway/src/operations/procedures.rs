@@ -5,7 +5,7 @@ use std::time::Duration;
 use cirrus_auth::{Action, Resource};
 use cirrus_control_plane::redaction::REDACTED;
 use cirrus_kv::schedules;
-use cirrus_proto::internal::v1::{Command, command, query, query_result, reply};
+use cirrus_proto::internal::v1::{Command, command};
 use cirrus_proto::{Failure, Reason, v1};
 use cirrus_routing::Routed;
 use tokio::time::Instant;
@@ -22,102 +22,88 @@ use crate::streams::logs;
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
 operations! {
-    "Procedures/UploadLibrary": v1::UploadLibraryRequest => one v1::UploadLibraryResponse,
-        Need::Right(Action::Upload),
+    v1::UploadLibraryRequest => one, Need::Right(Action::Upload),
         |gateway, context, request| {
             gateway.node.definitions().upload_library(request, context.deadline).await
         };
-    "Procedures/LintLibrary": v1::LintLibraryRequest => one v1::LintLibraryResponse,
-        Need::RightToLook(Action::Upload),
+    v1::LintLibraryRequest => one, Need::RightToLook(Action::Upload),
         |gateway, context, request| {
             gateway.node.definitions().lint_library(request, context.deadline).await
         };
-    "Procedures/TestLibrary": v1::TestLibraryRequest => one v1::TestLibraryResponse,
-        Need::Right(Action::Upload),
+    v1::TestLibraryRequest => one, Need::Right(Action::Upload),
         |gateway, context, request| {
             let _permit = gateway.capacity.library_tests.try_acquire(context.tenant)?;
             let definitions = gateway.node.definitions();
             let run = library_tests::run(definitions, gateway.limits(), request, context.deadline);
             gateway.stopping.or(run).await
         };
-    "Procedures/ActivateLibrary": v1::ActivateLibraryRequest => one v1::ActivateLibraryResponse,
-        Need::Right(Action::Upload),
+    v1::ActivateLibraryRequest => one, Need::Right(Action::Upload),
         |gateway, context, request| {
-            gateway.node.definitions().activate_library(request, context.deadline).await
+            let router = gateway.node.router();
+            router.change_and_fence(request.into(), context.deadline).await?.try_into()
         };
-    "Procedures/RollbackLibrary": v1::RollbackLibraryRequest => one v1::RollbackLibraryResponse,
-        Need::Right(Action::Upload),
+    v1::RollbackLibraryRequest => one, Need::Right(Action::Upload),
         |gateway, context, request| {
-            gateway.node.definitions().rollback_library(request, context.deadline).await
+            let router = gateway.node.router();
+            router.change_and_fence(request.into(), context.deadline).await?.try_into()
         };
-    "Procedures/SetLibraryLimits": v1::SetLibraryLimitsRequest => one v1::SetLibraryLimitsResponse,
-        Need::Right(Action::Upload),
+    v1::SetLibraryLimitsRequest => one, Need::Right(Action::Upload),
         |gateway, context, request| {
-            gateway.node.definitions().set_library_limits(request, context.deadline).await
+            let router = gateway.node.router();
+            router.change_and_fence(request.into(), context.deadline).await?.try_into()
         };
-    "Procedures/ListLibraries": v1::ListLibrariesRequest => one v1::ListLibrariesResponse,
-        Need::RightToLook(Action::Upload),
+    v1::ListLibrariesRequest => one, Need::RightToLook(Action::Upload),
         |gateway, context, request| {
-            gateway.node.definitions().list_libraries(request, context.deadline).await
+            gateway.node.router().ask_catalog(request.into(), context.deadline).await?.try_into()
         };
-    "Procedures/ListLibraryVersions": v1::ListLibraryVersionsRequest
-        => one v1::ListLibraryVersionsResponse,
-        Need::RightToLook(Action::Upload),
+    v1::ListLibraryVersionsRequest => one, Need::RightToLook(Action::Upload),
         |gateway, context, request| {
-            gateway.node.definitions().list_library_versions(request, context.deadline).await
+            gateway.node.router().ask_catalog(request.into(), context.deadline).await?.try_into()
         };
-    "Procedures/GetLibrary": v1::GetLibraryRequest => one v1::GetLibraryResponse,
-        Need::RightToLook(Action::Upload),
+    v1::GetLibraryRequest => one, Need::RightToLook(Action::Upload),
         |gateway, context, request| {
             gateway.node.definitions().get_library(request, context.deadline).await
         };
-    "Procedures/DeleteLibrary": v1::DeleteLibraryRequest => one v1::DeleteLibraryResponse,
-        Need::Right(Action::Upload),
+    v1::DeleteLibraryRequest => one, Need::Right(Action::Upload),
         |gateway, context, request| {
-            gateway.node.definitions().delete_library(request, context.deadline).await
+            let router = gateway.node.router();
+            router.change_and_fence(request.into(), context.deadline).await?.try_into()
         };
-    "Procedures/Call": v1::CallRequest => routed v1::CallResponse, Need::Data,
+    v1::CallRequest => routed, Need::Data,
         |gateway, context, request| call(&gateway.shards, context, request).await;
-    "Procedures/ListRunningCalls": v1::ListRunningCallsRequest => one v1::ListRunningCallsResponse,
-        Need::RightToLook(Action::Upload),
+    v1::ListRunningCallsRequest => one, Need::RightToLook(Action::Upload),
         |gateway, context, _| Ok(running_calls(gateway, context).await);
-    "Procedures/ListCallErrors": v1::ListCallErrorsRequest => one v1::ListCallErrorsResponse,
-        Need::RightToLook(Action::Upload),
+    v1::ListCallErrorsRequest => one, Need::RightToLook(Action::Upload),
         |gateway, context, request| {
             gateway.node.cluster().check_speaks_for_cluster()?;
             Ok(gateway.node.calls().list_call_errors(&request, deadline_for_nodes(context)).await)
         };
-    "Procedures/FollowLogs": v1::FollowLogsRequest => stream v1::FollowLogsResponse,
-        Need::Right(Action::Upload),
+    v1::FollowLogsRequest => stream, Need::Right(Action::Upload),
         |gateway, context, request| {
             gateway.node.cluster().check_speaks_for_cluster()?;
             let permit = gateway.capacity.log_subscribers.try_acquire(context.tenant)?;
             let calls = gateway.node.calls();
             logs::follow(calls, &gateway.authorizer, &gateway.stopping, context, permit, request)
         };
-    "Procedures/KillCall": v1::KillCallRequest => one v1::KillCallResponse,
-        Need::Right(Action::Upload),
+    v1::KillCallRequest => one, Need::Right(Action::Upload),
         |gateway, context, request| {
             gateway.node.calls().kill_call(request, context.deadline, true).await
         };
-    "Procedures/ScheduleProcedure": v1::ScheduleProcedureRequest
-        => one v1::ScheduleProcedureResponse,
-        Need::Right(Action::Upload),
+    v1::ScheduleProcedureRequest => one, Need::Right(Action::Upload),
         |gateway, context, request| {
             // Check the call now, for example whether all its keys are in one shard. Otherwise its
             // errors would only appear when the call is due. Nobody may schedule a call that it
             // could not make itself.
             let call = command::Kind::Call(schedules::call(&request));
             gateway.shards.check_command(&context.caller, &Command::of(&context.caller, call))?;
-            gateway.node.definitions().schedule_procedure(request, context.deadline).await
+            let router = gateway.node.router();
+            router.change_catalog(request.into(), context.deadline).await?.reply.kind.try_into()
         };
-    "Procedures/ListSchedules": v1::ListSchedulesRequest => one v1::ListSchedulesResponse,
-        Need::RightToLook(Action::Upload),
+    v1::ListSchedulesRequest => one, Need::RightToLook(Action::Upload),
         |gateway, context, request| {
             gateway.node.definitions().list_schedules(request, context.deadline).await
         };
-    "Procedures/DeleteSchedule": v1::DeleteScheduleRequest => one v1::DeleteScheduleResponse,
-        Need::Right(Action::Upload),
+    v1::DeleteScheduleRequest => one, Need::Right(Action::Upload),
         |gateway, context, request| {
             gateway.node.definitions().delete_schedule(request, context.deadline).await
         };
@@ -207,29 +193,22 @@ async fn run_call(
         request = validated;
 
         match shards
-            .query(
-                context,
-                shard_id,
-                query::Kind::Call(request.clone()),
-                consistency,
-            )
+            .query(context, shard_id, request.clone().into(), consistency)
             .await
         {
             // This node's catalog is outdated: in the current version, the procedure is not
             // declared read-only.
             Err(failure) if failure.reason == Reason::NotReadOnly && !has_consistency => {}
             read => {
-                let mut routed = answer_of!(boxed query_result::Kind::Call, read?)?;
+                let mut routed = read?.typed::<v1::CallResponse>()?;
                 prepare(&mut routed.value);
                 return Ok(routed);
             }
         }
     }
 
-    let executed = shards
-        .command(context, command::Kind::Call(request))
-        .await?;
-    let mut routed = answer_of!(boxed reply::Kind::Call, executed)?;
+    let executed = shards.command(context, request.into()).await?;
+    let mut routed = executed.typed::<v1::CallResponse>()?;
     format.check_response(&routed.value)?;
     prepare(&mut routed.value);
     Ok(routed)

@@ -19,30 +19,25 @@ use crate::gateway::Gateway;
 use crate::library_tests;
 
 operations! {
-    "Projects/Deploy": v1::DeployRequest => one v1::DeployResponse,
-        Need::Right(Action::Upload),
+    v1::DeployRequest => one, Need::Right(Action::Upload),
         |gateway, context, request| {
             let report = release(gateway, context, ReleaseRequest::deploy(request)?).await?;
             Ok(v1::DeployResponse { report: Some(report) })
         };
-    "Projects/Rollback": v1::RollbackRequest => one v1::RollbackResponse,
-        Need::Right(Action::Upload),
+    v1::RollbackRequest => one, Need::Right(Action::Upload),
         |gateway, context, request| {
             let report = release(gateway, context, ReleaseRequest::rollback(request)?).await?;
             Ok(v1::RollbackResponse { report: Some(report) })
         };
-    "Projects/ListReleases": v1::ListReleasesRequest => one v1::ListReleasesResponse,
-        Need::RightToLook(Action::Upload),
+    v1::ListReleasesRequest => one, Need::RightToLook(Action::Upload),
         |gateway, context, request| {
             gateway.node.releases().list(request.project, context.deadline).await
         };
-    "Projects/GetShadow": v1::GetShadowRequest => one v1::GetShadowResponse,
-        Need::RightToLook(Action::Upload),
+    v1::GetShadowRequest => one, Need::RightToLook(Action::Upload),
         |gateway, context, request| {
             shadow_report(gateway, context, request.project).await
         };
-    "Projects/StopShadow": v1::StopShadowRequest => one v1::StopShadowResponse,
-        Need::Right(Action::Upload),
+    v1::StopShadowRequest => one, Need::Right(Action::Upload),
         |gateway, context, request| {
             gateway.node.releases().stop_shadow(request, context.deadline).await?;
             Ok(v1::StopShadowResponse {})

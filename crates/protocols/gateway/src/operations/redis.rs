@@ -3,8 +3,7 @@
 use bytes::Bytes;
 use cirrus_auth::{Action, Resource};
 use cirrus_proto::internal::v1::{
-    CountKeys, KeyCount, RedisExecute, RedisJob, RedisReplyRequest, command, query, query_result,
-    reply,
+    CountKeys, KeyCount, RedisExecute, RedisJob, RedisReplyRequest, command, query,
 };
 use cirrus_proto::{Failure, v1};
 use cirrus_redis_commands::{Kind, Postponement, request, table};
@@ -17,13 +16,13 @@ use crate::parsing::LARGE_REQUEST_BYTES;
 
 // All count under one name in the metrics and in the audit log.
 operations! {
-    "Redis/Execute": v1::RedisExecuteRequest => routed v1::RedisExecuteResponse, Need::Data,
+    v1::RedisExecuteRequest => routed, Need::Data,
         |gateway, context, request| execute(gateway, context, from_public(request)).await;
-    "Redis/Execute": RedisExecute => routed v1::RedisExecuteResponse, Need::Data,
+    RedisExecute as "Redis/Execute" -> v1::RedisExecuteResponse => routed, Need::Data,
         |gateway, context, request| execute(gateway, context, request).await;
-    "Redis/Execute": RedisReplyRequest => one v1::RedisResult, Need::Data,
+    RedisReplyRequest as "Redis/Execute" -> v1::RedisResult => one, Need::Data,
         |gateway, context, request| ask_reply_holder(gateway, context, request).await;
-    "Redis/Execute": CountKeys => one KeyCount, Need::Data,
+    CountKeys as "Redis/Execute" -> KeyCount => one, Need::Data,
         |gateway, context, request| count_keys(gateway, context, request).await;
 }
 
@@ -70,7 +69,7 @@ async fn count_keys(
             .shards
             .query(context, shard_id, part, consistency)
             .await?;
-        total += answer_of!(query_result::Kind::KeyCount, answer)?.value;
+        total += answer.typed::<KeyCount>()?.value;
     }
     Ok(total)
 }
@@ -85,9 +84,11 @@ async fn execute(
         return Box::pin(execute_first_units(gateway, context, request)).await;
     }
 
-    let command = command::Kind::Redis(request);
-    let executed = gateway.shards.command(context, command).await?;
-    answer_of!(reply::Kind::Redis, executed)
+    gateway
+        .shards
+        .command(context, request.into())
+        .await?
+        .typed()
 }
 
 /// Repeats a request for as long as its first unit is postponed, so that it has a result.
@@ -100,7 +101,7 @@ async fn execute_first_units(
     loop {
         let command = command::Kind::Redis(request.clone());
         let executed = gateway.shards.command(context, command).await?;
-        let response = answer_of!(reply::Kind::Redis, executed)?;
+        let response = executed.typed::<v1::RedisExecuteResponse>()?;
         if !response.value.results.is_empty() {
             return Ok(response);
         }

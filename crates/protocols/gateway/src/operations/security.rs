@@ -8,19 +8,17 @@ use crate::authorization::{Authorizer, Need};
 use crate::redaction::Audience;
 
 operations! {
-    "Security/GetSecurityStatus": v1::GetSecurityStatusRequest => one v1::GetSecurityStatusResponse,
-        Need::LocalRightToLook(Action::Cluster),
+    v1::GetSecurityStatusRequest => one, Need::LocalRightToLook(Action::Cluster),
         |gateway, context, request| {
             gateway.node.security().peers().get_security_status(request, context.deadline).await
         };
-    "Security/InviteNode": v1::InviteNodeRequest => one v1::InviteNodeResponse,
-        Need::Right(Action::Access),
+    v1::InviteNodeRequest => one, Need::Right(Action::Access),
         |gateway, context, request| {
             let description = format!("invite node {}", request.node_id);
             note(&gateway.authorizer, &context.caller, &description)?;
             gateway.node.security().certificates().invite_node(request, context.deadline).await
         };
-    "Security/Enroll": v1::EnrollRequest => one v1::EnrollResponse, Need::Nothing,
+    v1::EnrollRequest => one, Need::Nothing,
         |gateway, context, request| {
             if context.audience == Audience::Public {
                 let problem = "a node cannot enroll through the public port; use the gRPC port";
@@ -34,31 +32,26 @@ operations! {
             note(&gateway.authorizer, &Caller::node(node_id), "use an invitation")?;
             Ok(v1::EnrollResponse { certificate: Some(issued) })
         };
-    "Security/IssueCertificate": v1::IssueCertificateRequest => one v1::IssueCertificateResponse,
-        Need::Right(Action::Access),
+    v1::IssueCertificateRequest => one, Need::Right(Action::Access),
         |gateway, context, request| {
             let description = format!("a certificate for {}", request.account);
             note(&gateway.authorizer, &context.caller, &description)?;
             let issued = gateway.node.security().certificates().issue_certificate(request)?;
             Ok(v1::IssueCertificateResponse { certificate: Some(issued) })
         };
-    "Security/RotateAuthority": v1::RotateAuthorityRequest => one v1::RotateAuthorityResponse,
-        Need::Right(Action::Access),
+    v1::RotateAuthorityRequest => one, Need::Right(Action::Access),
         |gateway, context, request| {
             gateway.node.security().certificates().rotate_authority(request, context.deadline).await
         };
-    "Security/RotateClusterKeys": v1::RotateClusterKeysRequest => one v1::RotateClusterKeysResponse,
-        Need::Right(Action::Access),
+    v1::RotateClusterKeysRequest => one, Need::Right(Action::Access),
         |gateway, context, request| {
             gateway.node.security().key_rings().rotate_cluster_keys(request, context.deadline).await
         };
-    "Security/ForgetClusterKey": v1::ForgetClusterKeyRequest => one v1::ForgetClusterKeyResponse,
-        Need::Right(Action::Access),
+    v1::ForgetClusterKeyRequest => one, Need::Right(Action::Access),
         |gateway, context, request| {
             gateway.node.security().key_rings().forget_cluster_key(request, context.deadline).await
         };
-    "Security/EraseUsers": v1::EraseUsersRequest => one v1::EraseUsersResponse,
-        Need::Right(Action::Access),
+    v1::EraseUsersRequest => one, Need::Right(Action::Access),
         |gateway, context, request| {
             for user in &request.users {
                 let description = format!("erase user {}", String::from_utf8_lossy(user));

@@ -7,9 +7,7 @@ use cirrus_evaluator::databases::result_sets;
 use cirrus_evaluator::only_refuses_one_shot;
 use cirrus_platform::requesters;
 use cirrus_platform::retry::RetryPolicy;
-use cirrus_proto::internal::v1::{
-    SqlExecute, SqlOneShotBatch, SqlOneShotResults, command, query, query_result, reply,
-};
+use cirrus_proto::internal::v1::{SqlExecute, SqlOneShotBatch, SqlOneShotResults, command, reply};
 use cirrus_proto::{Failure, Principal, Reason, v1};
 use cirrus_routing::Routed;
 use cirrus_sql::json_rpc::{Answer, Call, check_offered};
@@ -22,7 +20,7 @@ use crate::context::RequestContext;
 use crate::gateway::Gateway;
 use crate::metering::Meter;
 use crate::observation::MethodMetrics;
-use crate::shards::{Shards, check_consistency, mismatched_reply};
+use crate::shards::{Shards, check_consistency};
 use crate::slow_log::Subject;
 use crate::streams::{Messages, fleet, import, migration};
 use crate::trace::TransactionTrace;
@@ -34,50 +32,42 @@ const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(50));
 pub struct Import(pub Messages<v1::SqlImportRequest>);
 
 operations! {
-    "Sql/Execute": v1::SqlExecuteRequest => routed v1::SqlExecuteResponse, Need::Data,
+    v1::SqlExecuteRequest => routed, Need::Data,
         |gateway, context, request| {
             execute(&gateway.shards, context, request, Dialect::Native).await
         };
-    "Sql/Query": v1::SqlQueryRequest => routed v1::SqlQueryResponse, Need::Data,
+    v1::SqlQueryRequest => routed, Need::Data,
         |gateway, context, request| {
             cirrus_kv::statements(&request.statements, &gateway.shards.limits())?;
             let consistency = request.consistency;
             let shard_id = shard_of(&gateway.shards, request.database.as_ref(), consistency)?;
-            let routed = gateway
-                .shards
-                .query(context, shard_id, query::Kind::SqlQuery(request), consistency)
-                .await?;
-            answer_of!(query_result::Kind::SqlQuery, routed)
+            gateway.shards.query(context, shard_id, request.into(), consistency).await?.typed()
         };
-    "Sql/QueryStream": v1::SqlQueryStreamRequest => stream v1::SqlQueryStreamResponse, Need::Data,
+    v1::SqlQueryStreamRequest => stream, Need::Data,
         |gateway, context, request| {
             let permit = gateway.capacity.query_streams.try_acquire(context.tenant)?;
             gateway.database_streams.start(context, permit, request).await
         };
-    "Sql/Run": v1::SqlRunRequest => connected v1::SqlRunResponse, Need::Data,
+    v1::SqlRunRequest => connected, Need::Data,
         |gateway, context, request| {
             let _admission = gateway.sql_transactions().admit(request.connection.as_ref())?;
             run_on_connection(gateway, context, request).await
         };
-    "Sql/QueryAll": v1::SqlQueryAllRequest => stream v1::SqlQueryAllResponse, Need::Data,
+    v1::SqlQueryAllRequest => stream, Need::Data,
         |gateway, context, request| {
             let permit = gateway.capacity.fleet_queries.try_acquire(context.tenant)?;
             let cluster = gateway.node.cluster();
             fleet::start(cluster, &gateway.shards, &gateway.stopping, permit, context, request)
         };
-    "Sql/Remove": v1::SqlRemoveRequest => routed v1::SqlRemoveResponse, Need::Data,
+    v1::SqlRemoveRequest => routed, Need::Data,
         |gateway, context, request| remove(gateway, context, request).await;
-    "Sql/Describe": v1::SqlDescribeRequest => routed v1::SqlDescribeResponse, Need::Data,
+    v1::SqlDescribeRequest => routed, Need::Data,
         |gateway, context, request| {
             let consistency = request.consistency;
             let shard_id = shard_of(&gateway.shards, request.database.as_ref(), consistency)?;
-            let routed = gateway
-                .shards
-                .query(context, shard_id, query::Kind::SqlDescribe(request), consistency)
-                .await?;
-            answer_of!(boxed query_result::Kind::SqlDescribe, routed)
+            gateway.shards.query(context, shard_id, request.into(), consistency).await?.typed()
         };
-    "Sql/List": v1::SqlListRequest => one v1::SqlListResponse, Need::Data,
+    v1::SqlListRequest => one, Need::Data,
         |gateway, context, request| {
             check_consistency(request.consistency)?;
             let resource = Resource::Databases(request.dbname.as_deref());
@@ -89,63 +79,54 @@ operations! {
             stopwatch.stop(&listed);
             listed
         };
-    "Sql/Export": v1::SqlExportRequest => stream v1::SqlExportResponse, Need::Data,
+    v1::SqlExportRequest => stream, Need::Data,
         |gateway, context, request| {
             let permit = gateway.capacity.exports.try_acquire(context.tenant)?;
             gateway.database_streams.start(context, permit, request).await
         };
-    "Sql/Import": Import => one v1::SqlImportResponse, Need::Data,
+    Import as "Sql/Import" -> v1::SqlImportResponse => one, Need::Data,
         |gateway, context, Import(messages)| {
             let limits = *gateway.sql_limits();
             let databases = gateway.node.databases();
             let imports = &gateway.capacity.imports;
             import::run(&gateway.shards, databases, imports, limits, context, messages).await
         };
-    "Sql/PutSchema": v1::SqlPutSchemaRequest => one v1::SqlPutSchemaResponse,
-        Need::Right(Action::Schema),
+    v1::SqlPutSchemaRequest => one, Need::Right(Action::Schema),
         |gateway, context, request| {
-            gateway.node.definitions().put_schema(request, context.deadline).await
+            let router = gateway.node.router();
+            router.change_and_fence(request.into(), context.deadline).await?.try_into()
         };
-    "Sql/TrySchema": v1::SqlTrySchemaRequest => one v1::SqlTrySchemaResponse,
-        Need::Right(Action::Schema),
+    v1::SqlTrySchemaRequest => one, Need::Right(Action::Schema),
         |gateway, context, request| {
             let _permit = gateway.capacity.migrations.try_acquire(context.tenant)?;
             let deadline = context.long_deadline(&gateway.shards.deadlines());
             gateway.node.rollouts().try_schema(request, deadline).await
         };
-    "Sql/ChangeRollout": v1::SqlChangeRolloutRequest => one v1::SqlChangeRolloutResponse,
-        Need::Right(Action::Schema),
+    v1::SqlChangeRolloutRequest => one, Need::Right(Action::Schema),
         |gateway, context, request| gateway.node.rollouts().change(request, context.deadline).await;
-    "Sql/WithdrawSchema": v1::SqlWithdrawSchemaRequest => one v1::SqlWithdrawSchemaResponse,
-        Need::Right(Action::Schema),
+    v1::SqlWithdrawSchemaRequest => one, Need::Right(Action::Schema),
         |gateway, context, request| {
-            gateway.node.definitions().withdraw_schema(request, context.deadline).await
+            let router = gateway.node.router();
+            router.change_and_fence(request.into(), context.deadline).await?.try_into()
         };
-    "Sql/GetSchema": v1::SqlGetSchemaRequest => one v1::SqlGetSchemaResponse,
-        Need::RightToLook(Action::Schema),
+    v1::SqlGetSchemaRequest => one, Need::RightToLook(Action::Schema),
         |gateway, context, request| {
             gateway.node.definitions().get_schema(request, context.deadline).await
         };
-    "Sql/ListSchemas": v1::SqlListSchemasRequest => one v1::SqlListSchemasResponse,
-        Need::RightToLook(Action::Schema),
+    v1::SqlListSchemasRequest => one, Need::RightToLook(Action::Schema),
         |gateway, context, request| {
             gateway.node.definitions().list_schemas(request, context.deadline).await
         };
-    "Sql/SchemaStatus": v1::SqlSchemaStatusRequest => one v1::SqlSchemaStatusResponse,
-        Need::Right(Action::Schema),
+    v1::SqlSchemaStatusRequest => one, Need::Right(Action::Schema),
         |gateway, context, request| {
             gateway.node.definitions().schema_status(request, context.deadline).await
         };
-    "Sql/MigrateDatabases": v1::SqlMigrateDatabasesRequest
-        => stream v1::SqlMigrateDatabasesResponse,
-        Need::Right(Action::Schema),
+    v1::SqlMigrateDatabasesRequest => stream, Need::Right(Action::Schema),
         |gateway, context, request| {
             let permit = gateway.capacity.migrations.try_acquire(context.tenant)?;
             migration::start(gateway.node.definitions(), permit, request)
         };
-    "Sql/PutSphivedbSettings": v1::SqlPutSphivedbSettingsRequest
-        => one v1::SqlPutSphivedbSettingsResponse,
-        Need::Right(Action::Schema),
+    v1::SqlPutSphivedbSettingsRequest => one, Need::Right(Action::Schema),
         |gateway, context, request| {
             gateway.node.definitions().put_sphivedb_settings(request, context.deadline).await
         };
@@ -184,12 +165,7 @@ async fn execute(
         scripts: is_like_sphivedb,
         types_as_written: is_like_sphivedb,
     };
-    answer_of!(
-        reply::Kind::SqlExecute,
-        shards
-            .command(context, command::Kind::SqlExecute(execute))
-            .await?
-    )
+    shards.command(context, execute.into()).await?.typed()
 }
 
 /// Runs the statement of `Sql.Run`.
@@ -209,13 +185,12 @@ async fn run_on_connection(
 
     let trace = TransactionTrace::take(request.connection.as_mut());
     let before = request.connection.clone();
-    let kind = command::Kind::SqlRun(Box::new(request));
-    let routed = send_until_known(gateway, context, kind).await?;
+    let routed = send_until_known(gateway, context, request.into()).await?;
     if let Some(id) = own_id {
         gateway.request_ids.note_answered(id);
     }
 
-    let mut routed = answer_of!(reply::Kind::SqlRun, routed)?.map(|response| *response);
+    let mut routed = routed.typed::<v1::SqlRunResponse>()?;
     if let Some(failure) = &mut routed.value.failure {
         context.audience.redact_embedded(failure);
     }
@@ -301,7 +276,6 @@ pub struct LibsqlStatement(pub v1::SqlRunRequest);
 
 impl Operation for LibsqlStatement {
     type Response = v1::SqlRunResponse;
-    const NAME: &'static str = <v1::SqlRunRequest as Operation>::NAME;
 
     fn method() -> &'static Method {
         <v1::SqlRunRequest as Operation>::method()
@@ -351,7 +325,6 @@ impl LibsqlBatch {
 
 impl Operation for LibsqlBatch {
     type Response = Option<SqlOneShotResults>;
-    const NAME: &'static str = <v1::SqlRunRequest as Operation>::NAME;
 
     fn method() -> &'static Method {
         <v1::SqlRunRequest as Operation>::method()
@@ -378,23 +351,17 @@ impl Operation for LibsqlBatch {
             statements: self.statements,
             request_id: Some(id.clone()),
         };
-        let kind = command::Kind::SqlOneShotBatch(Box::new(batch));
-        let routed = match send_until_known(gateway, context, kind).await {
+        let routed = match send_until_known(gateway, context, batch.into()).await {
             Ok(routed) => routed,
             Err(failure) if only_refuses_one_shot(&failure) => return Ok(Routed::anywhere(None)),
             Err(failure) => return Err(failure),
         };
         gateway.request_ids.note_answered(id);
 
-        let results = match routed.value {
-            reply::Kind::SqlOneShotBatch(results) => Some(*results),
-            reply::Kind::Done(_) => None,
-            _ => return Err(mismatched_reply()),
-        };
-        Ok(Routed {
-            value: results,
-            leader_address: routed.leader_address,
-        })
+        match routed.value {
+            reply::Kind::Done(_) => Ok(routed.map(|_| None)),
+            _ => Ok(routed.typed()?.map(Some)),
+        }
     }
 }
 
@@ -404,11 +371,10 @@ pub struct SphivedbCall(pub Call);
 
 impl Operation for SphivedbCall {
     type Response = Answer;
-    const NAME: &'static str = "sphivedb";
 
     fn method() -> &'static Method {
         static METHOD: Method = Method {
-            metrics: MethodMetrics::new(SphivedbCall::NAME),
+            metrics: MethodMetrics::new("sphivedb"),
             need: Need::Data,
         };
         &METHOD

@@ -11,43 +11,37 @@ use crate::gateway::Gateway;
 const AUDITED_USERS_MAX: usize = 3;
 
 operations! {
-    "Procedures/ListTimers": v1::ListTimersRequest => one v1::ListTimersResponse,
-        Need::RightToLook(Action::Upload),
+    v1::ListTimersRequest => one, Need::RightToLook(Action::Upload),
         |gateway, context, request| list(gateway, context, request).await;
-    "Procedures/ChangeTimers": v1::ChangeTimersRequest => one v1::ChangeTimersResponse,
-        Need::Right(Action::Upload),
+    v1::ChangeTimersRequest => one, Need::Right(Action::Upload),
         |gateway, context, request| gateway.node.timers().change(request, context.deadline).await;
-    "Procedures/ChangeMatchingTimers": v1::ChangeMatchingTimersRequest
-        => one v1::ChangeMatchingTimersResponse,
-        Need::Right(Action::Upload),
+    v1::ChangeMatchingTimersRequest => one, Need::Right(Action::Upload),
         |gateway, context, request| {
             audit(gateway, context, &describe_job(&request));
             gateway.node.timers().change_matching(request, context.deadline).await
         };
-    "Procedures/ListTimerJobs": v1::ListTimerJobsRequest => one v1::ListTimerJobsResponse,
-        Need::RightToLook(Action::Upload),
-        |gateway, context, _| gateway.node.timers().list_jobs(context.deadline).await;
-    "Procedures/CancelTimerJob": v1::CancelTimerJobRequest => one v1::CancelTimerJobResponse,
-        Need::Right(Action::Upload),
+    v1::ListTimerJobsRequest => one, Need::RightToLook(Action::Upload),
+        |gateway, context, request| {
+            gateway.node.router().ask_catalog(request.into(), context.deadline).await?.try_into()
+        };
+    v1::CancelTimerJobRequest => one, Need::Right(Action::Upload),
         |gateway, context, request| {
             audit(gateway, context, &format!("cancel job of timers: {}", request.job_id));
             gateway.node.timers().cancel_job(request, context.deadline).await
         };
-    "Procedures/PauseTimers": v1::PauseTimersRequest => one v1::PauseTimersResponse,
-        Need::Right(Action::Upload),
+    v1::PauseTimersRequest => one, Need::Right(Action::Upload),
         |gateway, context, request| pause(gateway, context, request).await;
-    "Procedures/ResumeTimers": v1::ResumeTimersRequest => one v1::ResumeTimersResponse,
-        Need::Right(Action::Upload),
+    v1::ResumeTimersRequest => one, Need::Right(Action::Upload),
         |gateway, context, request| {
             audit(gateway, context, &format!("resume timers: {}", request.name));
             gateway.node.timers().resume(request, context.deadline).await
         };
-    "Procedures/ListTimerPauses": v1::ListTimerPausesRequest => one v1::ListTimerPausesResponse,
-        Need::RightToLook(Action::Upload),
-        |gateway, context, _| gateway.node.timers().list_pauses(context.deadline).await;
+    v1::ListTimerPausesRequest => one, Need::RightToLook(Action::Upload),
+        |gateway, context, request| {
+            gateway.node.router().ask_catalog(request.into(), context.deadline).await?.try_into()
+        };
     // An import names the senders of its messages, and can thus do what a restore can.
-    "Procedures/ImportTimers": v1::ImportTimersRequest => one v1::ImportTimersResponse,
-        Need::Right(Action::Backup),
+    v1::ImportTimersRequest => one, Need::Right(Action::Backup),
         |gateway, context, request| gateway.node.timers().import(request, context.deadline).await;
 }
 

@@ -8,10 +8,9 @@ use crate::context::RequestContext;
 use crate::gateway::Gateway;
 
 operations! {
-    "Cluster/Top": v1::TopRequest => one v1::TopResponse, Need::LocalRightToLook(Action::Cluster),
+    v1::TopRequest => one, Need::LocalRightToLook(Action::Cluster),
         |gateway, context, request| top(gateway, context, request).await;
-    "Cluster/KillActivity": v1::KillActivityRequest => one v1::KillActivityResponse,
-        Need::LocalRight(Action::Cluster),
+    v1::KillActivityRequest => one, Need::LocalRight(Action::Cluster),
         |gateway, context, request| gateway.node.top().kill(request, context.deadline, true).await;
 }
 

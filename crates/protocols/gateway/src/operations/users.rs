@@ -2,8 +2,7 @@
 
 use cirrus_kv::{check_bound, users};
 use cirrus_proto::feature_level::KEYS_AND_CALLS;
-use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{ShardUsers, query, query_result, reply};
+use cirrus_proto::internal::v1::{ShardUsers, query};
 use cirrus_proto::{Failure, ShardMap, v1};
 use futures::{StreamExt as _, TryStreamExt as _};
 
@@ -15,13 +14,10 @@ use crate::shards::Shards;
 const CONCURRENT_SHARDS: usize = 4;
 
 operations! {
-    "KeyValue/ListUsers": v1::ListUsersRequest => one v1::ListUsersResponse, Need::Data,
+    v1::ListUsersRequest => one, Need::Data,
         |gateway, context, request| list(&gateway.shards, context, &request).await;
-    "KeyValue/DeleteUser": v1::DeleteUserRequest => routed v1::DeleteUserResponse, Need::Data,
-        |gateway, context, request| answer_of!(
-            reply::Kind::DeleteUser,
-            gateway.shards.command(context, Kind::DeleteUser(request)).await?
-        );
+    v1::DeleteUserRequest => routed, Need::Data,
+        |gateway, context, request| gateway.shards.command(context, request.into()).await?.typed();
 }
 
 async fn list(
@@ -68,7 +64,7 @@ async fn merged_page(
     let mut answers = futures::stream::iter(queries).buffer_unordered(CONCURRENT_SHARDS);
     let mut merged = v1::ListUsersResponse::default();
     while let Some(answer) = answers.try_next().await? {
-        let page = answer_of!(query_result::Kind::ListUsers, answer)?.value;
+        let page = answer.typed::<v1::ListUsersResponse>()?.value;
         merged = users::merge_pages([merged, page], size);
     }
     Ok(merged)

@@ -20,11 +20,11 @@ use std::time::Duration;
 use cirrus_auth::{Action, Resource};
 use cirrus_evaluator::Turn;
 use cirrus_limiter::Permit;
-use cirrus_proto::internal::v1::{Caller, Command, Query, query, query_result, reply};
+use cirrus_proto::internal::v1::{Caller, Command, Query, query, reply};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::v1::{PipelineRequest, PipelineResponse};
-use cirrus_proto::{Failure, Reason, ShardMap};
+use cirrus_proto::{Failure, Reason, ShardMap, mismatched_reply};
 use cirrus_replication::{PipelineId, Recipient};
 use cirrus_routing::Queued;
 use futures::future::BoxFuture;
@@ -39,7 +39,7 @@ use self::translate::{Operation, ordered_read, response_of_ordered_read, respons
 use crate::context::{Deadlines, RequestContext};
 use crate::forwarder::{Forwarder, Opening};
 use crate::memory::requests::Decoded;
-use crate::shards::{Shards, mismatched_reply, read_span, reply_kind, request_span};
+use crate::shards::{Shards, read_span, reply_kind, request_span};
 use crate::slow_log::{self, SlowRequest, Subject};
 use crate::streams::{Messages, Stopping};
 
@@ -328,8 +328,5 @@ async fn read(
         .query_inline(shard_id, &query, deadline, may_forward)
         .instrument(read_span(rpc, shard_id))
         .await?;
-    match routed.value.kind {
-        Some(query_result::Kind::Get(get)) => Ok(Response::Get(get)),
-        _ => Err(mismatched_reply()),
-    }
+    routed.value.kind.try_into().map(Response::Get)
 }

@@ -14,7 +14,7 @@ use cirrus_evaluator::Claim;
 use cirrus_kv::{KeyRange, check_bound, common_prefix};
 use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_platform::requesters::{self, Requester};
-use cirrus_proto::internal::v1::{Query, ShardScan, ShardScanResult, query, query_result};
+use cirrus_proto::internal::v1::{Query, ShardScan, ShardScanResult, query};
 use cirrus_proto::merge::Direction;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{ScanRequest, ScanResponse, SlotRange};
@@ -27,7 +27,7 @@ use tracing::Instrument as _;
 use self::merge::{Merge, PageRequest, PageSize, PageSource};
 use crate::context::RequestContext;
 use crate::observation::MethodMetrics;
-use crate::shards::{Shards, check_consistency, mismatched_reply};
+use crate::shards::{Shards, check_consistency};
 use crate::streams::{Messages, messages_of};
 
 /// Maximum number of scans that keep pairs which they have read ahead. If all shards have large
@@ -418,9 +418,7 @@ impl PageSource for ShardPages {
         // The scan was allowed when it began, and the replica decides again for each page.
         let query = Query::of(&context.caller, query::Kind::Scan(scan), self.consistency);
         let routed = self.shards.read(&context, shard_id, &query).await?;
-        let Some(query_result::Kind::Scan(mut page)) = routed.value.kind else {
-            return Err(mismatched_reply());
-        };
+        let mut page = ShardScanResult::try_from(routed.value.kind)?;
 
         // Other users may have the same slot.
         if !self.user.is_empty() {

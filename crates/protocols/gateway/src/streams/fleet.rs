@@ -13,7 +13,6 @@ use cirrus_platform::retry::RetryPolicy;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::{
     Caller, Query, SqlListRange, SqlShardQuery, SqlShardQueryResult, SqlUserResult, query,
-    query_result,
 };
 use cirrus_proto::v1::{
     SlotRange, SqlCell, SqlDatabase, SqlQueryAllRequest, SqlQueryAllResponse, SqlResult, sql_cell,
@@ -30,7 +29,7 @@ use super::shape_sample::{Shape, ShapeSample};
 use super::{Messages, Stopping, messages_of};
 use crate::context::RequestContext;
 use crate::metering::Meter;
-use crate::shards::{Shards, check_consistency, mismatched_reply};
+use crate::shards::{Shards, check_consistency};
 use crate::slow_log::Subject;
 
 /// Number of shards that are asked at once, for each node.
@@ -282,10 +281,8 @@ impl FleetQuery {
             }
 
             let may_forward = true;
-            let answer = router.query(shard_id, &query, deadline, may_forward).await;
-            match answer.map(|routed| routed.value.kind) {
-                Ok(Some(query_result::Kind::SqlQueryAll(page))) => return Ok(Some(page)),
-                Ok(_) => return Err(mismatched_reply()),
+            match router.query(shard_id, &query, deadline, may_forward).await {
+                Ok(routed) => return routed.value.kind.try_into().map(Some),
                 Err(failure) if failure.is_safe_to_retry() && retries.can_retry() => {
                     retries.pause().await;
                 }

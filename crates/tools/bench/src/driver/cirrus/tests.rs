@@ -104,20 +104,8 @@ impl FakeNode {
     }
 }
 
-fn unused<T>() -> Answer<T> {
-    Err(Status::unimplemented("the bench has no use for it"))
-}
-
 #[tonic::async_trait]
 impl KeyValue for FakeNode {
-    type ScanStream = Answers<v1::ScanResponse>;
-    type PipelineStream = Answers<v1::PipelineResponse>;
-    type WatchStream = Answers<v1::WatchResponse>;
-
-    async fn watch(&self, _: Request<v1::WatchRequest>) -> Answer<Self::WatchStream> {
-        unused()
-    }
-
     async fn get(&self, request: Request<GetRequest>) -> Answer<v1::GetResponse> {
         let key = request.into_inner().key;
         self.answer(&key, self.read(&key))
@@ -134,7 +122,7 @@ impl KeyValue for FakeNode {
     async fn pipeline(
         &self,
         request: Request<Streaming<v1::PipelineRequest>>,
-    ) -> Answer<Self::PipelineStream> {
+    ) -> Answer<Answers<v1::PipelineResponse>> {
         let node = self.clone();
         let answers = request.into_inner().map(move |request| {
             let v1::PipelineRequest { id, request } = request?;
@@ -166,50 +154,10 @@ impl KeyValue for FakeNode {
         });
         Ok(Response::new(Box::pin(answers)))
     }
-
-    async fn delete(&self, _: Request<v1::DeleteRequest>) -> Answer<v1::DeleteResponse> {
-        unused()
-    }
-    async fn expire(&self, _: Request<v1::ExpireRequest>) -> Answer<v1::ExpireResponse> {
-        unused()
-    }
-
-    async fn delete_range(
-        &self,
-        _: Request<v1::DeleteRangeRequest>,
-    ) -> Answer<v1::DeleteRangeResponse> {
-        unused()
-    }
-
-    async fn list_users(&self, _: Request<v1::ListUsersRequest>) -> Answer<v1::ListUsersResponse> {
-        unused()
-    }
-
-    async fn delete_user(
-        &self,
-        _: Request<v1::DeleteUserRequest>,
-    ) -> Answer<v1::DeleteUserResponse> {
-        unused()
-    }
-
-    async fn increment(&self, _: Request<v1::IncrementRequest>) -> Answer<v1::IncrementResponse> {
-        unused()
-    }
-    async fn batch(&self, _: Request<v1::BatchRequest>) -> Answer<v1::BatchResponse> {
-        unused()
-    }
-    async fn transact(&self, _: Request<v1::TransactRequest>) -> Answer<v1::TransactResponse> {
-        unused()
-    }
-    async fn scan(&self, _: Request<v1::ScanRequest>) -> Answer<Self::ScanStream> {
-        unused()
-    }
 }
 
 #[tonic::async_trait]
 impl Procedures for FakeNode {
-    type FollowLogsStream = Answers<v1::FollowLogsResponse>;
-
     async fn upload_library(
         &self,
         request: Request<UploadLibraryRequest>,
@@ -255,262 +203,10 @@ impl Procedures for FakeNode {
             },
         )
     }
-
-    async fn list_libraries(
-        &self,
-        _: Request<v1::ListLibrariesRequest>,
-    ) -> Answer<v1::ListLibrariesResponse> {
-        unused()
-    }
-    async fn get_library(
-        &self,
-        _: Request<v1::GetLibraryRequest>,
-    ) -> Answer<v1::GetLibraryResponse> {
-        unused()
-    }
-    async fn activate_library(
-        &self,
-        _: Request<v1::ActivateLibraryRequest>,
-    ) -> Answer<v1::ActivateLibraryResponse> {
-        unused()
-    }
-    async fn rollback_library(
-        &self,
-        _: Request<v1::RollbackLibraryRequest>,
-    ) -> Answer<v1::RollbackLibraryResponse> {
-        unused()
-    }
-    async fn set_library_limits(
-        &self,
-        _: Request<v1::SetLibraryLimitsRequest>,
-    ) -> Answer<v1::SetLibraryLimitsResponse> {
-        unused()
-    }
-    async fn list_library_versions(
-        &self,
-        _: Request<v1::ListLibraryVersionsRequest>,
-    ) -> Answer<v1::ListLibraryVersionsResponse> {
-        unused()
-    }
-    async fn follow_logs(
-        &self,
-        _: Request<v1::FollowLogsRequest>,
-    ) -> Answer<Self::FollowLogsStream> {
-        unused()
-    }
-    async fn list_running_calls(
-        &self,
-        _: Request<v1::ListRunningCallsRequest>,
-    ) -> Answer<v1::ListRunningCallsResponse> {
-        unused()
-    }
-    async fn list_call_errors(
-        &self,
-        _: Request<v1::ListCallErrorsRequest>,
-    ) -> Answer<v1::ListCallErrorsResponse> {
-        unused()
-    }
-    async fn kill_call(&self, _: Request<v1::KillCallRequest>) -> Answer<v1::KillCallResponse> {
-        unused()
-    }
-    async fn schedule_procedure(
-        &self,
-        _: Request<v1::ScheduleProcedureRequest>,
-    ) -> Answer<v1::ScheduleProcedureResponse> {
-        unused()
-    }
-    async fn list_schedules(
-        &self,
-        _: Request<v1::ListSchedulesRequest>,
-    ) -> Answer<v1::ListSchedulesResponse> {
-        unused()
-    }
-    async fn delete_schedule(
-        &self,
-        _: Request<v1::DeleteScheduleRequest>,
-    ) -> Answer<v1::DeleteScheduleResponse> {
-        unused()
-    }
-    async fn list_timers(
-        &self,
-        _: Request<v1::ListTimersRequest>,
-    ) -> Answer<v1::ListTimersResponse> {
-        unused()
-    }
-    async fn change_timers(
-        &self,
-        _: Request<v1::ChangeTimersRequest>,
-    ) -> Answer<v1::ChangeTimersResponse> {
-        unused()
-    }
-    async fn change_matching_timers(
-        &self,
-        _: Request<v1::ChangeMatchingTimersRequest>,
-    ) -> Answer<v1::ChangeMatchingTimersResponse> {
-        unused()
-    }
-    async fn list_timer_jobs(
-        &self,
-        _: Request<v1::ListTimerJobsRequest>,
-    ) -> Answer<v1::ListTimerJobsResponse> {
-        unused()
-    }
-    async fn cancel_timer_job(
-        &self,
-        _: Request<v1::CancelTimerJobRequest>,
-    ) -> Answer<v1::CancelTimerJobResponse> {
-        unused()
-    }
-    async fn pause_timers(
-        &self,
-        _: Request<v1::PauseTimersRequest>,
-    ) -> Answer<v1::PauseTimersResponse> {
-        unused()
-    }
-    async fn resume_timers(
-        &self,
-        _: Request<v1::ResumeTimersRequest>,
-    ) -> Answer<v1::ResumeTimersResponse> {
-        unused()
-    }
-    async fn list_timer_pauses(
-        &self,
-        _: Request<v1::ListTimerPausesRequest>,
-    ) -> Answer<v1::ListTimerPausesResponse> {
-        unused()
-    }
-    async fn import_timers(
-        &self,
-        _: Request<v1::ImportTimersRequest>,
-    ) -> Answer<v1::ImportTimersResponse> {
-        unused()
-    }
-    async fn lint_library(
-        &self,
-        _: Request<v1::LintLibraryRequest>,
-    ) -> Answer<v1::LintLibraryResponse> {
-        unused()
-    }
-    async fn test_library(
-        &self,
-        _: Request<v1::TestLibraryRequest>,
-    ) -> Answer<v1::TestLibraryResponse> {
-        unused()
-    }
-    async fn delete_library(
-        &self,
-        _: Request<v1::DeleteLibraryRequest>,
-    ) -> Answer<v1::DeleteLibraryResponse> {
-        unused()
-    }
 }
 
 #[tonic::async_trait]
 impl Cluster for FakeNode {
-    async fn recover(&self, _: Request<v1::RecoverRequest>) -> Answer<v1::RecoverResponse> {
-        unused()
-    }
-    async fn add_node(&self, _: Request<v1::AddNodeRequest>) -> Answer<v1::AddNodeResponse> {
-        unused()
-    }
-    async fn drain_node(&self, _: Request<v1::DrainNodeRequest>) -> Answer<v1::DrainNodeResponse> {
-        unused()
-    }
-    async fn remove_node(
-        &self,
-        _: Request<v1::RemoveNodeRequest>,
-    ) -> Answer<v1::RemoveNodeResponse> {
-        unused()
-    }
-    async fn get_plan(&self, _: Request<v1::GetPlanRequest>) -> Answer<v1::GetPlanResponse> {
-        unused()
-    }
-    async fn split_shards(
-        &self,
-        _: Request<v1::SplitShardsRequest>,
-    ) -> Answer<v1::SplitShardsResponse> {
-        unused()
-    }
-    async fn pause_moves(
-        &self,
-        _: Request<v1::PauseMovesRequest>,
-    ) -> Answer<v1::PauseMovesResponse> {
-        unused()
-    }
-    async fn list_events(
-        &self,
-        _: Request<v1::ListEventsRequest>,
-    ) -> Answer<v1::ListEventsResponse> {
-        unused()
-    }
-    async fn get_settings(
-        &self,
-        _: Request<v1::GetSettingsRequest>,
-    ) -> Answer<v1::GetSettingsResponse> {
-        unused()
-    }
-    async fn get_log_filter(
-        &self,
-        _: Request<v1::GetLogFilterRequest>,
-    ) -> Answer<v1::GetLogFilterResponse> {
-        unused()
-    }
-    async fn set_log_filter(
-        &self,
-        _: Request<v1::SetLogFilterRequest>,
-    ) -> Answer<v1::SetLogFilterResponse> {
-        unused()
-    }
-    async fn get_diagnostics(
-        &self,
-        _: Request<v1::GetDiagnosticsRequest>,
-    ) -> Answer<v1::GetDiagnosticsResponse> {
-        unused()
-    }
-    async fn change_settings(
-        &self,
-        _: Request<v1::ChangeSettingsRequest>,
-    ) -> Answer<v1::ChangeSettingsResponse> {
-        unused()
-    }
-    async fn top(&self, _: Request<v1::TopRequest>) -> Answer<v1::TopResponse> {
-        unused()
-    }
-    async fn kill_activity(
-        &self,
-        _: Request<v1::KillActivityRequest>,
-    ) -> Answer<v1::KillActivityResponse> {
-        unused()
-    }
-    async fn get_metrics(
-        &self,
-        _: Request<v1::GetMetricsRequest>,
-    ) -> Answer<v1::GetMetricsResponse> {
-        unused()
-    }
-    async fn init_cluster(
-        &self,
-        _: Request<v1::InitClusterRequest>,
-    ) -> Answer<v1::InitClusterResponse> {
-        unused()
-    }
-    async fn lift_quarantine(
-        &self,
-        _: Request<v1::LiftQuarantineRequest>,
-    ) -> Answer<v1::LiftQuarantineResponse> {
-        unused()
-    }
-    async fn finalize_upgrade(
-        &self,
-        _: Request<v1::FinalizeUpgradeRequest>,
-    ) -> Answer<v1::FinalizeUpgradeResponse> {
-        unused()
-    }
-    type VerifyStream = Answers<v1::VerifyResponse>;
-    async fn verify(&self, _: Request<v1::VerifyRequest>) -> Answer<Self::VerifyStream> {
-        unused()
-    }
-
     async fn status(&self, _: Request<StatusRequest>) -> Answer<StatusResponse> {
         let node = |(number, address): (usize, &String)| v1::NodeStatus {
             node_id: number as u64 + 1,

@@ -1,0 +1,15 @@
+//! The methods of the public API. `build/rpcs.rs` generates their list from `proto/`.
+
+use prost::Message;
+
+/// The request of a method of `cirrus.v1`. No two methods have the same one.
+pub trait Rpc: Message + Clone + 'static {
+    /// The answer, or each message of a stream of answers.
+    type Response: Message + Default + 'static;
+    /// The service and the method, such as "KeyValue/Get".
+    const NAME: &'static str;
+    /// The path in HTTP, such as "/cirrus.v1.KeyValue/Get".
+    const PATH: &'static str;
+}
+
+include!(concat!(env!("OUT_DIR"), "/rpcs.rs"));
