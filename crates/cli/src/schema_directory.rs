@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use cirrus_client::v1::{SqlMigration, SqlPutSchemaRequest, SqlSchema};
-use cirrus_evaluator::databases::SchemasByDbname;
 use cirrus_proto::Failure;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_sql::{FolderFiles, FolderRole, MigrationFolder, Schema};
+use cirrus_sql_evaluator::SchemasByDbname;
 
 use crate::failure::CommandError;
 use crate::library_directory::is_hidden;

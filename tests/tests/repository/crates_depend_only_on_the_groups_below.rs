@@ -3,6 +3,7 @@
 //! What only the tests of a crate use does not count.
 #![allow(clippy::unwrap_used)]
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 
@@ -30,6 +31,20 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("tools/lua-tools", &["data"]),
     ("tools", &["cli", "server", "protocols", "cluster", "shard", "security", "data", "clients"]),
 ];
+
+/// The crates that can be read and run without any feature (docs/decisions/0146).
+const CORE: &[&str] = &[
+    "data/kv",
+    "data/lua",
+    "security/auth",
+    "shard/storage",
+    "shard/replication",
+    "shard/catalog",
+    "shard/evaluator",
+];
+
+/// The core reaches no crate or library with one of these words in its name, not even indirectly.
+const FEATURES: &[&str] = &["sql", "redis", "shadows"];
 
 /// Every crate may depend on this group.
 const BASE: &str = "base";
@@ -106,6 +121,38 @@ fn every_edge_is_in_the_list() {
         .map(|edge| format!("{} must not depend on {}", edge.from, edge.to))
         .collect();
     assert!(forbidden.is_empty(), "\n{}", forbidden.join("\n"));
+}
+
+/// Returns the features' crates and libraries that a crate reaches through crates of ours.
+fn features_below<'e>(folder: &'e str, edges: &'e [Edge]) -> BTreeSet<&'e str> {
+    assert!(
+        edges.iter().any(|edge| edge.from == folder),
+        "{folder} is no crate"
+    );
+
+    let mut reached = BTreeSet::new();
+    let mut pending = vec![folder];
+    while let Some(next) = pending.pop() {
+        for edge in edges.iter().filter(|edge| edge.from == next) {
+            let is_new = reached.insert(edge.to.as_str());
+            if is_new {
+                pending.push(&edge.to);
+            }
+        }
+    }
+    reached.retain(|name| FEATURES.iter().any(|feature| name.contains(feature)));
+    reached
+}
+
+#[test]
+fn the_core_depends_on_no_feature() {
+    let edges = edges();
+    assert!(features_below("cluster/node", &edges).contains("data/sqlite"));
+
+    for folder in CORE {
+        let features = features_below(folder, &edges);
+        assert!(features.is_empty(), "{folder} depends on {features:?}");
+    }
 }
 
 #[test]

@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cirrus_evaluator::databases::databases_in_memory;
 use cirrus_evaluator::test_roles;
 use cirrus_lua_tools::Linker;
 use cirrus_lua_tools::testing::{
     MakeDatabases, TestFailure, TestFile, TestReport, TestSettings, run_tests,
 };
+use cirrus_sql_evaluator::databases_in_memory;
 use serde_json::Value;
 
 use crate::failure::CommandError;

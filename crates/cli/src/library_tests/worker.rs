@@ -10,7 +10,6 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bytes::Bytes;
 use cirrus_catalog::libraries::REMOVED_SOURCE;
-use cirrus_evaluator::databases::databases_in_memory;
 use cirrus_evaluator::test_roles;
 use cirrus_lua_tools::testing::{
     MakeDatabases, TestFailure, TestFile, TestReport, TestSettings, run_tests,
@@ -20,6 +19,7 @@ use cirrus_proto::internal::v1::test_worker_message::Kind;
 use cirrus_proto::internal::v1::{TestJob, TestWorkerMessage};
 use cirrus_proto::v1::{GetLibraryRequest, GetLibraryResponse, SourceFile, SqlSchema, TestResult};
 use cirrus_proto::{Failure, Reason};
+use cirrus_sql_evaluator::databases_in_memory;
 use prost::Message;
 
 use crate::schema_directory;

@@ -16,6 +16,7 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod config;
+mod features;
 mod node;
 mod open;
 mod restored_security;

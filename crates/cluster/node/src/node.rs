@@ -17,15 +17,19 @@ use cirrus_history::{
 };
 use cirrus_platform::tasks::Tasks;
 use cirrus_proto::Failure;
+use cirrus_redis_evaluator::RedisFeature;
 use cirrus_releases::Releases;
 use cirrus_replication::Replication;
 use cirrus_routing::{
     Calls, ClusterView, Databases, PeerClient, RedisPeers, ReplicaReader, Router, Top,
 };
 use cirrus_security_admin::Security;
+use cirrus_shadows::Shadows;
+use cirrus_sql_evaluator::SqlFeature;
 use cirrus_transactions::{Coordinator, Resolver};
 
 use crate::config::NodeConfig;
+use crate::features::Features;
 use crate::open::{Opened, disk_usage_of, open};
 use crate::restored_security::RestoredSecurity;
 
@@ -33,6 +37,7 @@ use crate::restored_security::RestoredSecurity;
 pub struct ClusterNode {
     replication: Arc<Replication>,
     evaluators: Arc<Evaluators>,
+    features: Features,
     cluster: Arc<ClusterView>,
     router: Arc<Router>,
     reader: Arc<ReplicaReader>,
@@ -80,6 +85,7 @@ impl ClusterNode {
         let Opened {
             replication,
             evaluators,
+            features,
             limits,
             identity_file,
             identity,
@@ -93,14 +99,15 @@ impl ClusterNode {
         // The path of a request.
         let cluster = ClusterView::new(limits, config.sql, &replication, &evaluators);
         let peers = PeerClient::new(config.machine.connector.clone(), &replication);
-        let router = Router::new(&cluster, &replication, &evaluators, &peers);
+        let large_replies = features.redis.reply_reader();
+        let router = Router::new(&cluster, &replication, &evaluators, large_replies, &peers);
         let watcher =
             CatalogWatcher::new(&cluster, &router, &replication, &evaluators, &identity_file);
         let reader = ReplicaReader::new(&cluster, &router, &replication, &peers);
         let databases = Databases::new(&cluster, &router);
         let definitions = Definitions::new(&cluster, &router, &evaluators, &databases);
         let rollouts = Rollouts::new(&cluster, &router, &databases, &definitions);
-        let calls = Calls::new(&cluster, &router, &evaluators, &peers);
+        let calls = Calls::new(&cluster, &router, &evaluators, &features.shadows, &peers);
         let top = Top::new(&cluster, &router, &replication, &evaluators, &peers);
         let timers = Timers::new(&cluster, &router);
         let serving = Tasks::default();
@@ -268,7 +275,7 @@ impl ClusterNode {
         tasks.start(TimerRunner::new(&cluster, &router, &replication));
         tasks.start(TimerUpkeep::new(&timers));
         timer_monitor.start(&tasks);
-        evaluators.shadows().start(&tasks, cluster.now_ms());
+        features.start(&tasks, cluster.now_ms());
         tasks.start(BackupSupervisor::new(
             &cluster, &router, &reader, &archivers, &backups,
         ));
@@ -280,6 +287,7 @@ impl ClusterNode {
         Ok(Arc::new(ClusterNode {
             replication,
             evaluators,
+            features,
             cluster,
             router,
             reader,
@@ -347,6 +355,21 @@ impl ClusterNode {
     #[inline]
     pub fn evaluators(&self) -> &Arc<Evaluators> {
         &self.evaluators
+    }
+
+    /// Returns the part that evaluates SQL.
+    pub fn sql(&self) -> &Arc<SqlFeature> {
+        &self.features.sql
+    }
+
+    /// Returns the part that evaluates Redis's commands.
+    pub fn redis(&self) -> &Arc<RedisFeature> {
+        &self.features.redis
+    }
+
+    /// Returns the part that tries releases on live calls.
+    pub fn shadows(&self) -> &Arc<Shadows> {
+        &self.features.shadows
     }
 
     /// Returns what the node knows about its cluster: nodes, limits, the time.

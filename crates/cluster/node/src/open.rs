@@ -5,21 +5,24 @@ use std::sync::Arc;
 
 use cirrus_control_plane::IdentityFile;
 use cirrus_encryption::Keys;
-use cirrus_evaluator::{EvaluatorSettings, Evaluators, RightsSettings};
+use cirrus_evaluator::{EvaluatorSettings, Evaluators, NodeContext, RightsSettings};
 use cirrus_platform::Disk;
 use cirrus_proto::internal::v1::NodeIdentity;
 use cirrus_proto::limits::CurrentLimits;
 use cirrus_proto::{Failure, Reason, SHARDS_MAX};
 use cirrus_quarantine::{Quarantine, QuarantineSettings};
 use cirrus_replication::{ReadDiskUsage, Replication, ReplicationConfig, WantedReplica};
+use cirrus_sql_evaluator::SqliteSchemas;
 use tokio::sync::mpsc;
 
 use crate::config::NodeConfig;
+use crate::features::Features;
 
 /// A node whose storage is open, and whose replicas do not run yet.
 pub(crate) struct Opened {
     pub(crate) replication: Arc<Replication>,
     pub(crate) evaluators: Arc<Evaluators>,
+    pub(crate) features: Features,
     pub(crate) limits: CurrentLimits,
     pub(crate) identity_file: Arc<IdentityFile>,
     pub(crate) identity: NodeIdentity,
@@ -52,7 +55,9 @@ pub(crate) fn open(config: &mut NodeConfig) -> Result<Opened, Failure> {
     } else {
         Keys::default()
     };
-    let evaluators = create_evaluators(config, &keys)?;
+    let context = create_context(config, &keys);
+    let features = Features::new(&context, config.sql)?;
+    let evaluators = Arc::new(Evaluators::new(context, features.attachments()));
 
     let limits = CurrentLimits::from(config.limits);
     let shard_evaluators = evaluators.clone();
@@ -77,6 +82,7 @@ pub(crate) fn open(config: &mut NodeConfig) -> Result<Opened, Failure> {
     Ok(Opened {
         replication,
         evaluators,
+        features,
         limits,
         identity_file,
         identity,
@@ -136,11 +142,10 @@ fn check_can_find_cluster(
     Err(Failure::invalid_field("join", problem))
 }
 
-fn create_evaluators(config: &NodeConfig, keys: &Keys) -> Result<Arc<Evaluators>, Failure> {
+fn create_context(config: &NodeConfig, keys: &Keys) -> NodeContext {
     let settings = EvaluatorSettings {
         node_id: config.node_id,
         limits: config.limits,
-        sql: config.sql,
         procedures: config.procedures,
         lua_extensions: cirrus_lua_extensions::EXTENSIONS,
     };
@@ -154,7 +159,8 @@ fn create_evaluators(config: &NodeConfig, keys: &Keys) -> Result<Arc<Evaluators>
         encrypts: config.security.encryption.is_some(),
         clock: config.machine.clock.clone(),
     }));
-    Ok(Arc::new(Evaluators::new(settings, rights, quarantine)?))
+    let schema_engine = SqliteSchemas::new(config.sql, quarantine.clone());
+    NodeContext::new(settings, rights, quarantine, Arc::new(schema_engine))
 }
 
 fn replication_config(

@@ -73,7 +73,7 @@ mod validate;
 pub use commands::batch::{RunSql, evaluate_batch, has_sql};
 pub use commands::delete_range::delete_range;
 pub use commands::description::{
-    Cost, Description, Dispatch, MayRead, Properties, Require, Right, Shards, Space,
+    Cost, Description, Dispatch, MayRead, Properties, QuotaRule, Require, Right, Shards, Space,
 };
 pub use commands::record::record_of;
 pub use commands::scope::Scope;

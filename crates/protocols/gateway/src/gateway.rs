@@ -142,7 +142,7 @@ impl Gateway {
         let database_streams = DatabaseStreams::new(
             &shards,
             node.databases(),
-            *sql_limits,
+            node.sql(),
             forwarder,
             Duration::from_millis(sql_limits.stream_idle_ms),
         );

@@ -222,7 +222,7 @@ async fn finish_sql_transactions(gateway: &Gateway) {
 
 /// Lets other nodes fetch the large Redis replies that this one holds, which needs open ports.
 async fn finish_large_replies(node: &ClusterNode, bound: Duration) {
-    let reader = node.evaluators().large_units().reply_reader();
+    let reader = node.redis().reply_reader();
     if !reader.has_open_replies() {
         return;
     }

@@ -145,7 +145,7 @@ impl NodeService {
                 execute_response::Kind::ListCallErrors(errors)
             }
             Some(execute_request::Kind::ShadowFindings(shadow_id)) => {
-                let findings = node.evaluators().shadows().findings(shadow_id);
+                let findings = node.shadows().findings(shadow_id);
                 execute_response::Kind::ShadowFindings(findings)
             }
             Some(execute_request::Kind::ListRunningCalls(_)) => {
@@ -182,7 +182,7 @@ impl NodeService {
             }
             Some(execute_request::Kind::RedisReply(request)) => {
                 let _until_answered = self.gateway.drain().hold();
-                let reader = node.evaluators().large_units().reply_reader();
+                let reader = node.redis().reply_reader();
                 let result = Box::pin(reader.serve(*request, deadline)).await?;
                 execute_response::Kind::RedisReply(Box::new(result))
             }

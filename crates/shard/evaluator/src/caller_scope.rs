@@ -11,16 +11,18 @@ use cirrus_proto::internal::v1::Caller;
 use crate::rights::Rights;
 
 /// Decides about each key that a command comes across, and audits the decision.
-pub(crate) struct CallerScope<'a> {
+pub struct CallerScope<'a> {
     rights: &'a Rights,
     policy: &'a Policy,
-    pub(crate) caller: &'a Caller,
+    /// Whose rights these are.
+    pub caller: &'a Caller,
     /// The last key that was allowed to change. One command asks for it several times.
     writable: RefCell<Option<Vec<u8>>>,
 }
 
 impl<'a> CallerScope<'a> {
-    pub(crate) fn new(rights: &'a Rights, policy: &'a Policy, caller: &'a Caller) -> Self {
+    /// Creates the scope of a caller under a policy that is enforced.
+    pub fn new(rights: &'a Rights, policy: &'a Policy, caller: &'a Caller) -> Self {
         CallerScope {
             rights,
             policy,
@@ -29,7 +31,8 @@ impl<'a> CallerScope<'a> {
         }
     }
 
-    pub(crate) fn require(&self, action: Action, resource: &Resource<'_>) -> Result<(), Failure> {
+    /// Fails with PERMISSION_DENIED unless the caller may do this.
+    pub fn require(&self, action: Action, resource: &Resource<'_>) -> Result<(), Failure> {
         self.rights.enforce(
             self.caller,
             self.policy.decide(self.caller, action, resource),

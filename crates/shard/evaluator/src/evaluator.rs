@@ -1,16 +1,17 @@
-//! The evaluator of one shard. Runs key-value commands, procedure calls, schedules, SQL and, on
-//! shard 0, the catalog's commands. A command with a request id takes effect at most once.
+//! The evaluator of one shard. Runs key-value commands, procedure calls, timers and schedules, and
+//! passes other commands to the catalog or a feature. A command with a request id takes effect at
+//! most once.
 //!
 //! A client's command passes these functions, each of which calls the next:
 //!
 //! | function | what it does |
 //! | --- | --- |
-//! | `evaluate` | informs Redis's runner, and applies the SQL gate and the `fences` of restores |
-//! | `dispatch` | checks that this shard may run it, and lets slow SQL yield (`yielding`) |
-//! | `run_guarded` | checks the caller's rights, and charges shares and quotas (`guarded`) |
+//! | `evaluate` | ends the run in each feature |
+//! | `dispatch` | checks that this shard may run the command, and begins the run in each feature |
+//! | `run_guarded` | checks the caller's rights; afterwards has the writes checked and counted |
 //! | `run_unguarded` | lets a dry run skip the next step |
 //! | `run_once` | repeats the reply to a known request id, or stores the new reply |
-//! | `run_supervised` | runs users' code through the quarantine |
+//! | `run_supervised` | runs a call through the quarantine |
 //! | `run` | chooses the code for the command's kind |
 
 mod fences;
@@ -18,61 +19,50 @@ mod guarded;
 mod participant;
 mod restores;
 mod scheduled;
-mod suspects;
 mod timers;
-mod yielding;
+mod write_checks;
 
 use std::borrow::Cow;
 use std::sync::Arc;
 
 use cirrus_catalog::{CATALOG_SHARD, CatalogEvaluator, CatalogHandle};
 use cirrus_kv::sessions::{self, Admission};
-use cirrus_kv::transactions::forecasts::{self, CallKind, Forecasts};
+use cirrus_kv::transactions::forecasts::{CallKind, Forecasts};
 use cirrus_kv::{
-    AnyKey, Cost, KeyScope, Savepoint, ShardHead, Transaction, describe, erasures, evaluate,
-    has_sql, split,
+    AnyKey, Cost, KeyScope, Savepoint, ShardHead, Transaction, collections, describe, erasures,
+    evaluate, has_sql, split, users,
 };
 use cirrus_lua::CallControl;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{self as pb, Command, RedisExecute, Reply, reply};
-use cirrus_proto::limits::SqlLimits;
-use cirrus_proto::routing::routing_key;
-use cirrus_proto::v1::{CallRequest, DeleteRangeRequest, RedisExecuteResponse, SlotRange};
+use cirrus_proto::internal::v1::{self as pb, Command, Reply, reply};
+use cirrus_proto::v1::{CallRequest, DeleteRangeRequest, SlotRange};
 use cirrus_proto::{Failure, Principal, Reason};
-use cirrus_quarantine::{Leak, Quarantine, Suspect};
-use cirrus_redis_commands::RunMode;
-use cirrus_replication::{
-    Attempt, Deferral, Evaluated, Evaluator, Outcome, Stopped, ThreadKind, WaitLimit,
-};
+use cirrus_quarantine::{Code, Leak, Quarantine, Suspect};
+use cirrus_replication::{Attempt, Deferral, Evaluated, Evaluator, Outcome, Stopped, ThreadKind};
 
 use self::fences::Fences;
 use self::participant::Participant;
-use self::yielding::Yielding;
 use crate::caller_scope::CallerScope;
-use crate::calls::{CallContext, CallRunner};
-use crate::databases::messages::failure_reply;
-use crate::databases::{Owner, Schemas, SqlCommands, one_shot};
-use crate::quotas::{Shares, StoredBytes};
+use crate::calls::CallRunner;
+use crate::context::NodeContext;
+use crate::features::{Attachments, ShardFeature, databases_of, not_attached};
+use crate::quotas::{Claim, Shares, StoredBytes};
 use crate::rights::Rights;
-use crate::sql_transactions::{Gate, erasures_of};
 
 /// A batch or a transaction leaves the runtime's thread if it has more values than this.
 const SHARED_VALUES_MAX: usize = 512;
 
-/// One shard's evaluator. It owns the shard's Luau VMs and open SQLite databases.
+/// One shard's evaluator. It owns the shard's Luau VMs, and its part of each feature.
 pub(crate) struct ShardEvaluator {
     shard_id: u32,
     calls: CallRunner,
-    sql: SqlCommands,
-    /// Created for the first of Redis's commands.
-    redis: Option<Box<crate::redis::Runner>>,
+    features: Vec<Box<dyn ShardFeature>>,
     catalog: Arc<CatalogHandle>,
     catalog_evaluator: CatalogEvaluator,
     rights: Arc<Rights>,
     shares: Arc<Shares>,
     stored: Arc<StoredBytes>,
     quarantine: Arc<Quarantine>,
-    yielding: Yielding,
     fences: Fences,
     forecasts: Forecasts,
 }
@@ -80,24 +70,21 @@ pub(crate) struct ShardEvaluator {
 impl Leak for ShardEvaluator {
     fn leak(&mut self) {
         self.calls.leak();
-        self.sql.leak();
+        if let Some(databases) = databases_of(&mut self.features) {
+            databases.leak();
+        }
     }
 }
 
 impl ShardEvaluator {
-    pub(crate) fn new(
-        shard_id: u32,
-        context: &CallContext,
-        sql_limits: SqlLimits,
-        gate: Gate,
-    ) -> Self {
-        let schemas = Schemas::Catalog(context.catalog.clone());
-        let sql = SqlCommands::new(Owner::Shard(shard_id), sql_limits, schemas).with_gate(gate);
+    pub(crate) fn new(shard_id: u32, context: &NodeContext, attachments: &Attachments) -> Self {
+        let features = attachments.features.iter();
         ShardEvaluator {
             shard_id,
-            calls: CallRunner::new(shard_id, context),
-            sql,
-            redis: None,
+            calls: CallRunner::new(shard_id, context, attachments),
+            features: features
+                .map(|feature| feature.for_shard(shard_id))
+                .collect(),
             catalog: context.catalog.clone(),
             catalog_evaluator: CatalogEvaluator::new(
                 &context.catalog,
@@ -108,7 +95,6 @@ impl ShardEvaluator {
             shares: context.shares.clone(),
             stored: context.stored.clone(),
             quarantine: context.quarantine.clone(),
-            yielding: Yielding::default(),
             fences: Fences::default(),
             forecasts: Forecasts::default(),
         }
@@ -123,7 +109,7 @@ impl ShardEvaluator {
     #[inline]
     fn dispatch(
         &mut self,
-        command: &Arc<Command>,
+        command: &Command,
         transaction: &mut Transaction<'_>,
         attempt: Attempt,
     ) -> Outcome {
@@ -133,16 +119,16 @@ impl ShardEvaluator {
             return Err(Failure::internal(problem).into());
         }
 
+        for feature in &mut self.features {
+            feature.begin_run(command, transaction, attempt)?;
+        }
+
         // The cluster's own commands to the catalog, and `RequireCatalog`, are how rights and keys
         // reach the shards. So they skip `run_guarded`, which waits for those.
         let brings_rights =
             self.shard_id == CATALOG_SHARD || matches!(command.kind, Some(Kind::RequireCatalog(_)));
         if brings_rights && matches!(command.principal(), Principal::Cluster) {
             self.run_unguarded(command, transaction, attempt.thread)
-        } else if yielding::may_yield(command) {
-            self.run_in_slice(command, transaction, attempt)
-        } else if matches!(command.kind, Some(Kind::Call(_))) {
-            self.run_call(command, transaction, attempt)
         } else {
             self.run_guarded(command, transaction, attempt)
         }
@@ -183,22 +169,41 @@ impl ShardEvaluator {
             // schema is fixed.
             Err(Stopped::Failed(failure)) if failure.reason == Reason::SchemaUpgradeFailed => {
                 transaction.rollback_to(before);
-                self.sql.record_upgrade_failure(transaction, &failure)?;
+                let databases = databases_of(&mut self.features).ok_or_else(not_attached)?;
+                databases.record_upgrade_failure(transaction, &failure)?;
                 return Ok(without_procedure(failure_reply(failure)));
             }
-            Err(Stopped::Failed(failure)) => {
-                return end_with_failure(command, failure, transaction, before);
-            }
-            Err(stopped) => return Err(stopped),
+            Err(stopped) => return end_stopped(command, stopped, transaction, before),
         };
 
-        if uses_request_id(command, &evaluated.reply, transaction) {
+        if self.uses_request_id(command, &evaluated.reply, transaction) {
             sessions::remember(transaction, command, &evaluated.reply)?;
         }
         Ok(evaluated)
     }
 
-    /// Runs a command, through the quarantine if it names users' code.
+    /// Whether a command's reply is to be stored under its request id, if it has one.
+    #[inline]
+    fn uses_request_id(
+        &self,
+        command: &Command,
+        reply: &Reply,
+        transaction: &Transaction<'_>,
+    ) -> bool {
+        // A failure in the response counts like one that is returned as an error: see
+        // `end_stopped`.
+        if let Some(reply::Kind::Call(response)) = &reply.kind
+            && let Some(failure) = &response.failure
+        {
+            return Reason::parse(&failure.reason).is_some_and(Reason::depends_on_data);
+        }
+
+        let mut features = self.features.iter();
+        !features.any(|feature| feature.leaves_id_unused(command, reply, transaction))
+    }
+
+    /// Runs a command, through the quarantine if it is a call. Whatever else runs users' code uses
+    /// the quarantine itself.
     #[inline]
     fn run_supervised(
         &mut self,
@@ -206,12 +211,19 @@ impl ShardEvaluator {
         transaction: &mut Transaction<'_>,
         thread: ThreadKind,
     ) -> Outcome {
-        match suspects::of_command(command) {
-            Some(suspect) => self.supervised(&suspect, |evaluator| {
-                evaluator.run(command, transaction, thread)
-            })?,
-            None => self.run(command, transaction, thread),
-        }
+        let call = match &command.kind {
+            Some(Kind::Call(request)) => Some(request),
+            Some(Kind::ReadCall(read)) => read.request.as_ref(),
+            _ => None,
+        };
+        let Some(call) = call else {
+            return self.run(command, transaction, thread);
+        };
+
+        let suspect = Claim::of_command(command).suspect(Code::Call(call));
+        self.supervised(&suspect, |evaluator| {
+            evaluator.run(command, transaction, thread)
+        })?
     }
 
     /// Runs users' code through the quarantine. `Err` means that the quarantine has refused or
@@ -241,14 +253,9 @@ impl ShardEvaluator {
                 reply::Kind::Sweep(pb::SweepOutcome::default())
             }
 
-            // These need neither Lua, SQL nor the catalog, except for a batch with statements.
+            // These need neither Lua nor the catalog.
             Kind::Batch(request) if has_sql(request) => {
-                // Without statements, a discarded run costs no more than this check.
-                forecasts::skip_if_remote(describe(command).scope(), transaction);
-                if transaction.is_discarded() {
-                    return Err(Deferral::Noted.into());
-                }
-                self.sql.batch(request, transaction)?
+                self.run_in_feature(command, transaction, thread)?
             }
             Kind::DeleteRange(request) => self.delete_range(command, request, transaction)?,
             Kind::Put(_)
@@ -271,39 +278,19 @@ impl ShardEvaluator {
                 });
             }
 
-            // Procedures, and Redis's commands.
+            // Procedures.
             Kind::Call(request) => {
                 return self.call_unless_foreseen(command, request, transaction, thread);
             }
             Kind::ReadCall(read) => self.read_call(command, read, transaction)?,
             Kind::RunSchedule(request) => return self.run_schedule(request, transaction, thread),
-            Kind::RunTimer(request) => return timers::run(self, request, transaction, thread),
-            Kind::Redis(request) => {
-                reply::Kind::Redis(self.run_redis(command, request, transaction, thread)?)
+            Kind::RunTimer(request) => {
+                return timers::run(self, command, request, transaction, thread);
             }
-            Kind::RedisCommit(step) => reply::Kind::Redis(self.take_redis_step(step, transaction)?),
 
             // Timers and messages, apart from their handlers.
             Kind::AdvanceTimers(_) => timers::advance(self, transaction)?,
             Kind::ImportTimers(import) => timers::import(self, import, transaction)?,
-
-            // Databases.
-            Kind::SqlExecute(execute) => self.sql.execute(execute, transaction)?,
-            Kind::SqlRemove(remove) => self.sql.remove(remove, transaction)?,
-            Kind::SqlImport(import) => self.sql.import(import, transaction)?,
-            Kind::SqlUpgrade(upgrade) => self.sql.upgrade(upgrade, transaction)?,
-            Kind::SqlCommit(commit) => {
-                let erasure_count = erasures_of(&self.rights, describe(command).scope().user())?;
-                self.sql.commit(commit, erasure_count, transaction)?
-            }
-            Kind::SqlOneShotStatement(statement) => {
-                self.sql.one_shot_statement(statement, transaction)?
-            }
-            Kind::SqlOneShotBatch(batch) => self.sql.one_shot_batch(batch, transaction)?,
-            Kind::SqlRun(_) => {
-                let problem = "a connection's statement has reached the executor";
-                return Err(Failure::internal(problem).into());
-            }
 
             // Transactions across shards.
             Kind::Lock(request) => self.lock(request, transaction)?,
@@ -316,7 +303,7 @@ impl ShardEvaluator {
             Kind::Load(request) => restores::load(request, transaction)?,
             Kind::RestoreUser(request) => self.restore_user(request, transaction)?,
             Kind::DeleteUser(request) => {
-                reply::Kind::DeleteUser(self.sql.delete_user(&request.user, transaction)?)
+                reply::Kind::DeleteUser(users::delete_step(&request.user, transaction)?)
             }
             Kind::FenceUsers(request) => self.fences.replace(request)?,
             Kind::RemoveErased(request) => {
@@ -324,10 +311,27 @@ impl ShardEvaluator {
                 restores::remove_erased(request, transaction)?
             }
 
-            // All others are the catalog's.
-            _ => self.catalog_evaluator.evaluate(kind, transaction)?,
+            _ if self.shard_id == CATALOG_SHARD => {
+                self.catalog_evaluator.evaluate(kind, transaction)?
+            }
+            _ => self.run_in_feature(command, transaction, thread)?,
         };
         Ok(evaluated(reply))
+    }
+
+    /// Offers a command to each feature, until one evaluates it.
+    fn run_in_feature(
+        &mut self,
+        command: &Command,
+        transaction: &mut Transaction<'_>,
+        thread: ThreadKind,
+    ) -> Result<reply::Kind, Failure> {
+        for feature in &mut self.features {
+            if let Some(outcome) = feature.evaluate(command, transaction, thread) {
+                return outcome;
+            }
+        }
+        Err(not_attached())
     }
 
     /// Takes one step of a range's deletion. The caller has the rights for the range's prefix, but
@@ -386,14 +390,15 @@ impl ShardEvaluator {
         transaction: &mut Transaction<'_>,
         thread: ThreadKind,
     ) -> Outcome {
-        let ShardEvaluator { calls, sql, .. } = self;
+        let calls = &mut self.calls;
+        let databases = databases_of(&mut self.features);
         let principal = command.principal();
         if request.dry_run {
-            let response = calls.dry_run(principal, request, transaction, thread, sql)?;
+            let response = calls.dry_run(principal, request, transaction, thread, databases)?;
             return Ok(evaluated(reply::Kind::Call(Box::new(response))));
         }
 
-        let response = calls.call(principal, request, transaction, thread, sql)?;
+        let response = calls.call(principal, request, transaction, thread, databases)?;
         let procedure = if response.failure.is_none() {
             Some((request.procedure.clone(), response.library_version))
         } else {
@@ -421,7 +426,7 @@ impl ShardEvaluator {
             request,
             read.reports_reads,
             transaction,
-            &mut self.sql,
+            databases_of(&mut self.features),
         )?;
         if reads.is_none() {
             return Ok(reply::Kind::Call(Box::new(response)));
@@ -432,58 +437,14 @@ impl ShardEvaluator {
         })))
     }
 
-    fn run_redis(
-        &mut self,
-        command: &Command,
-        request: &RedisExecute,
-        transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
-    ) -> Result<RedisExecuteResponse, Failure> {
-        let runner = self.redis.get_or_insert_default();
-        let mode = match thread {
-            ThreadKind::Shared => RunMode::SharedThread,
-            ThreadKind::Own => RunMode::OwnThread,
-        };
-        crate::redis::run(
-            runner,
-            &self.rights,
-            &self.quarantine,
-            command,
-            request,
-            transaction,
-            mode,
-        )
-    }
-
-    fn take_redis_step(
-        &mut self,
-        step: &pb::RedisCommit,
-        transaction: &mut Transaction<'_>,
-    ) -> Result<RedisExecuteResponse, Failure> {
-        if erasures_of(&self.rights, routing_key(&step.key))? != step.erasures {
-            let message = "the user was erased while its command ran";
-            return Err(Failure::new(Reason::ChangeRefused, message));
-        }
-        self.redis
-            .get_or_insert_default()
-            .take_step(step, transaction)
-    }
-
-    /// Locks users for another shard's transaction, once their databases and large units allow
-    /// that.
+    /// Locks users for another shard's transaction, once the features allow that.
     fn lock(
         &mut self,
         request: &pb::Lock,
         transaction: &mut Transaction<'_>,
     ) -> Result<reply::Kind, Stopped> {
-        if let Some(redis) = &self.redis
-            && let Some(key) = redis.key_locks.find_held(&request.users, transaction)
-        {
-            let limit = WaitLimit::Deadline;
-            return Err(Deferral::LocalLock { key, limit }.into());
-        }
-        if let Some(gate) = &mut self.sql.gate {
-            gate.check_lock(request, transaction)?;
+        for feature in &mut self.features {
+            feature.check_lock(request, transaction)?;
         }
         let locked = self.participant().lock(request, transaction)?;
         Ok(reply::Kind::Locked(locked))
@@ -534,14 +495,21 @@ impl ShardEvaluator {
     }
 
     /// Deletes some unused pages, and subtracts them from what their users have stored.
-    fn sweep_pages(&self, transaction: &mut Transaction<'_>) -> Result<reply::Kind, Failure> {
+    fn sweep_pages(&mut self, transaction: &mut Transaction<'_>) -> Result<reply::Kind, Failure> {
         let before = transaction.savepoint();
-        let outcome = crate::sweep_pages(transaction)?;
+        let of_databases = match databases_of(&mut self.features) {
+            Some(databases) => databases.sweep(transaction)?,
+            None => pb::SweepOutcome::default(),
+        };
+        let of_collections = collections::sweep(transaction)?;
 
         let policy = self.rights.policy();
         self.stored
             .count_swept(self.shard_id, &policy, transaction, before)?;
-        Ok(reply::Kind::Sweep(outcome))
+        Ok(reply::Kind::Sweep(pb::SweepOutcome {
+            removed: of_databases.removed + of_collections.removed,
+            more: of_databases.more || of_collections.more,
+        }))
     }
 }
 
@@ -559,35 +527,18 @@ impl Evaluator for ShardEvaluator {
         }
 
         let start = transaction.savepoint();
-        if let Some(redis) = &mut self.redis {
-            redis.begin_command(transaction);
-        }
-
         let mut outcome = self.dispatch(command, transaction, attempt);
-        if !self.fences.is_empty()
-            && outcome.is_ok()
-            && let Err(refusal) = self.fences.check_writes(command, transaction, start)
-        {
-            outcome = match self.uncount_stored(command, transaction, start) {
-                Ok(()) => fences::refuse(command, refusal, transaction, start),
-                Err(failure) => Err(failure.into()),
-            };
+        for feature in &mut self.features {
+            if let Err(stopped) = feature.end_run(command, transaction) {
+                outcome = Err(stopped);
+            }
         }
 
-        if let Some(redis) = &mut self.redis
-            && outcome.is_ok()
-            && !transaction.is_discarded()
-        {
-            redis.end_command(transaction, start);
+        if outcome.is_ok() && !transaction.is_discarded() {
+            for feature in &mut self.features {
+                feature.observe_writes(transaction, start);
+            }
         }
-
-        // A procedure may have caught the error with which the gate has ended its request.
-        if let Some(gate) = &mut self.sql.gate
-            && let Some(deferral) = gate.take_deferral(command, transaction)
-        {
-            outcome = Err(deferral.into());
-        }
-
         self.calls.end_command(&outcome, transaction);
         outcome
     }
@@ -610,8 +561,10 @@ impl Evaluator for ShardEvaluator {
             Cost::Values(count) => count > SHARED_VALUES_MAX,
             Cost::Procedure => match &command.kind {
                 Some(Kind::Call(request)) => !self.calls.is_quick(request),
-                Some(Kind::Redis(request)) => !request.scripts.is_empty(),
-                _ => true,
+                _ => !self
+                    .features
+                    .iter()
+                    .any(|feature| feature.is_quick(command)),
             },
             Cost::Sql | Cost::Long => true,
         }
@@ -632,60 +585,19 @@ fn without_procedure(reply: Reply) -> Evaluated {
     }
 }
 
-/// Whether a command's reply is to be stored under its request id, if it has one.
-#[inline]
-fn uses_request_id(command: &Command, reply: &Reply, transaction: &Transaction<'_>) -> bool {
-    // A failure in the response counts like one that is returned as an error: see
-    // `end_with_failure`.
-    if let Some(reply::Kind::Call(response)) = &reply.kind
-        && let Some(failure) = &response.failure
-        && !Reason::parse(&failure.reason).is_some_and(Reason::depends_on_data)
-    {
-        return false;
-    }
-
-    match &command.kind {
-        // The first step of a commit changes nothing.
-        Some(Kind::SqlCommit(commit)) => {
-            !matches!(commit.step, Some(pb::sql_commit::Step::Begin(_)))
-        }
-        Some(Kind::RedisCommit(commit)) => {
-            !matches!(commit.step, Some(pb::redis_commit::Step::Lock(_))) && !is_postponed(reply)
-        }
-        Some(Kind::SqlOneShotStatement(_)) => one_shot::is_outcome(reply),
-        Some(Kind::SqlOneShotBatch(batch)) => one_shot::may_write(batch),
-        // Its first unit is postponed, and it comes again with the same id.
-        Some(Kind::Redis(_)) if has_no_results(reply) => false,
-        // A first attempt that writes nothing needs no record. Its client either gets this reply,
-        // or ignores it and sends an attempt whose reply is stored. Idle workers thus write
-        // nothing.
-        Some(Kind::Redis(request)) if request.is_first_attempt => transaction.write_set_bytes() > 0,
-        _ => true,
-    }
-}
-
-/// Whether a large unit's step has yielded to blocked clients. It comes again with the same id.
-fn is_postponed(reply: &Reply) -> bool {
-    let Some(reply::Kind::Redis(response)) = &reply.kind else {
-        return false;
-    };
-    response.results.iter().any(|result| result.is_postponed)
-}
-
-fn has_no_results(reply: &Reply) -> bool {
-    matches!(&reply.kind, Some(reply::Kind::Redis(response)) if response.results.is_empty())
-}
-
-/// Ends a command that has failed. If the failure depends on the data, it replaces the command's
-/// writes since `start`, and becomes the reply to the request id. Otherwise a delayed copy could
-/// take effect after the client was told of the refusal (docs/decisions/0138).
+/// Ends a command that was deferred, or has failed. A failure that depends on the data replaces the
+/// command's writes since `start`, and becomes the reply to the request id. Otherwise a delayed
+/// copy could take effect after the client was told of the refusal (docs/decisions/0138).
 #[cold]
-fn end_with_failure(
+fn end_stopped(
     command: &Command,
-    failure: Failure,
+    stopped: Stopped,
     transaction: &mut Transaction<'_>,
     start: Savepoint,
 ) -> Outcome {
+    let Stopped::Failed(failure) = stopped else {
+        return Err(stopped);
+    };
     let stores_refusals = describe(command).properties().stores_refusals;
     let has_id = sessions::request_id(command).is_some();
     if !stores_refusals || !has_id || !failure.reason.depends_on_data() {
@@ -696,4 +608,15 @@ fn end_with_failure(
     let reply = failure_reply(failure);
     sessions::remember(transaction, command, &reply)?;
     Ok(without_procedure(reply))
+}
+
+/// Returns a failure as a reply, which can be stored under a request id.
+pub fn failure_reply(failure: Failure) -> Reply {
+    Reply {
+        kind: Some(reply::Kind::Failure(pb::CommandFailure {
+            reason: failure.reason.as_str().to_owned(),
+            message: failure.message,
+            metadata: failure.metadata.into_iter().collect(),
+        })),
+    }
 }

@@ -17,7 +17,7 @@ const READS_PER_CORE: usize = 2;
 
 /// Limits the concurrent reads of one kind. Keeps the objects that they need (`T`), for example
 /// Luau runtimes, so that later reads can reuse them.
-pub(crate) struct ReadPool<T> {
+pub struct ReadPool<T> {
     /// The name for this kind of read in messages, for example "call".
     name: &'static str,
     permits: FairSemaphore,
@@ -28,11 +28,13 @@ pub(crate) struct ReadPool<T> {
 }
 
 impl<T: Send + 'static> ReadPool<T> {
-    pub(crate) fn new(name: &'static str) -> Self {
+    /// Creates a pool of the usual size. `name` is the kind of read, for messages.
+    pub fn new(name: &'static str) -> Self {
         ReadPool::with_size(name, READS_PER_CORE)
     }
 
-    pub(crate) fn with_size(name: &'static str, per_core: usize) -> Self {
+    /// Like [`Self::new`], with this many concurrent reads for each core.
+    pub fn with_size(name: &'static str, per_core: usize) -> Self {
         let cores = cirrus_platform::processors();
         ReadPool {
             name,
@@ -43,7 +45,7 @@ impl<T: Send + 'static> ReadPool<T> {
 
     /// Drops all objects. Those in use return to the old list, which ends with the last of their
     /// reads.
-    pub(crate) fn discard_all(&self) {
+    pub fn discard_all(&self) {
         let old = std::mem::take(&mut *self.idle.lock());
         // Closing thousands of databases takes a while.
         drop(threads::spawn_blocking(move || drop(old)));
@@ -73,7 +75,7 @@ impl<T: Send + 'static> ReadPool<T> {
     ///
     /// # Errors
     /// DEADLINE_EXCEEDED; the errors of `make` and `read`.
-    pub(crate) async fn run<R: Send + 'static>(
+    pub async fn run<R: Send + 'static>(
         &self,
         shard: &Shard,
         user: &[u8],
@@ -93,7 +95,7 @@ impl<T: Send + 'static> ReadPool<T> {
 
     /// Like [`Self::run`], for a read whose lookups may see different states. After a snapshot, the
     /// state keeps its buffers sorted, which slows down the shard's writes.
-    pub(crate) async fn run_without_snapshot<R: Send + 'static>(
+    pub async fn run_without_snapshot<R: Send + 'static>(
         &self,
         shard: &Shard,
         user: &[u8],

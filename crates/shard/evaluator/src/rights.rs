@@ -92,7 +92,7 @@ impl Rights {
     }
 
     /// Returns how much a user may store, or 0 if there is no limit.
-    pub(crate) fn quota_bytes(&self, user: &[u8]) -> u64 {
+    pub fn quota_bytes(&self, user: &[u8]) -> u64 {
         let policy = self.policy();
         policy.quota(user).map_or(0, |quota| quota.stored_bytes)
     }
@@ -109,12 +109,23 @@ impl Rights {
 
     /// Returns the version of the node's key ring, which each erasure changes: `None` if the node
     /// does not encrypt, and 0 while it has no key ring yet.
-    pub(crate) fn key_ring_version(&self) -> Option<u64> {
+    pub fn key_ring_version(&self) -> Option<u64> {
         let keys = self.keys();
         if !keys.encrypts() {
             return None;
         }
         Some(keys.held().map_or(0, |ring| ring.version()))
+    }
+
+    /// Returns how often a user has been erased.
+    ///
+    /// # Errors
+    /// NOT_READY while a node that encrypts waits for its key ring.
+    pub fn erasures_of(&self, user: &[u8]) -> Result<u32, Failure> {
+        let Some(ring) = self.keys().ring()? else {
+            return Ok(0);
+        };
+        Ok(ring.generation(ring.leaf(user)))
     }
 
     /// Reloads the access policy and the encryption keys from this node's replica of the catalog,

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 /// A bucket for amounts in a unit that the caller chooses.
 #[derive(Debug)]
-pub(crate) struct TokenBucket {
+pub struct TokenBucket {
     per_second: f64,
     size: f64,
     level: f64,
@@ -22,7 +22,7 @@ pub(crate) struct TokenBucket {
 
 impl TokenBucket {
     /// Creates a full bucket, whose size is what it gains in one second. The rate must be above 0.
-    pub(crate) fn new(per_second: f64, now: Instant) -> Self {
+    pub fn new(per_second: f64, now: Instant) -> Self {
         TokenBucket {
             per_second,
             size: per_second,
@@ -40,13 +40,13 @@ impl TokenBucket {
     }
 
     /// Subtracts an amount that was used.
-    pub(crate) fn take(&mut self, amount: f64, now: Instant) {
+    pub fn take(&mut self, amount: f64, now: Instant) {
         self.grow(now);
         self.level -= amount;
     }
 
     /// Returns the time until the bucket is above zero; zero if it already is.
-    pub(crate) fn wait(&mut self, now: Instant) -> Duration {
+    pub fn wait(&mut self, now: Instant) -> Duration {
         self.grow(now);
         if self.level > 0.0 {
             return Duration::ZERO;

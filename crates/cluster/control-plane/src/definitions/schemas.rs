@@ -8,7 +8,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_catalog::offers_dbfile;
 use cirrus_catalog::schemas::not_found;
-use cirrus_evaluator::databases::SchemaChange;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::{self as pb, StoredSchema, query};
 use cirrus_proto::v1::{
@@ -18,6 +17,7 @@ use cirrus_proto::v1::{
     SqlSchemaStatusResponse, SqlVersionCount,
 };
 use cirrus_proto::{Failure, Principal, Reason};
+use cirrus_sql_evaluator::SchemaChange;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
@@ -61,10 +61,13 @@ impl Definitions {
         // The earlier versions may be large, so they are not fetched from the leader.
         let evaluators = self.evaluators.clone();
         let now_ms = self.cluster.now_ms();
-        let change =
-            threads::spawn_blocking(move || evaluators.begin_schema_change(&dbname, now_ms))
-                .await
-                .map_err(Failure::internal)??;
+        let begin = move || {
+            let catalog = evaluators.catalog();
+            catalog.read(|reads| SchemaChange::begin(reads, &dbname, now_ms))
+        };
+        let change = threads::spawn_blocking(begin)
+            .await
+            .map_err(Failure::internal)??;
         if *change.current() != latest {
             let problem = "this node's catalog does not have the schema's latest version yet";
             return Err(Failure::new(Reason::NotReady, problem));
@@ -298,6 +301,17 @@ impl Definitions {
         Ok(SqlPutSphivedbSettingsResponse {})
     }
 
+    /// Whether this node's catalog, which may lag or be missing, lets SPHiveDB's protocol offer
+    /// both a dbfile and a dbname.
+    pub fn is_offered_locally(&self, dbfile: u32, dbname: &str) -> bool {
+        let is_offered = self.evaluators.catalog().read(|reads| {
+            let settings = cirrus_catalog::schemas::sphivedb_settings(reads)?;
+            let has_schema = cirrus_catalog::schemas::current(reads, dbname)?.is_some();
+            Ok(has_schema && offers_dbfile(&settings, dbfile))
+        });
+        is_offered == Ok(true)
+    }
+
     /// Returns whether clients may use this dbfile through SPHiveDB's protocol, and whether they
     /// may use this dbname. If this node's copy of the catalog does not allow both, asks the
     /// catalog's leader, whose copy may be newer.
@@ -310,10 +324,8 @@ impl Definitions {
         dbname: &str,
         deadline: Instant,
     ) -> Result<(bool, bool), Failure> {
-        let local_answer = self.evaluators.sphivedb_offers(dbfile, dbname);
-        let are_both_offered = local_answer == Ok((true, true));
-        if are_both_offered {
-            return local_answer;
+        if self.is_offered_locally(dbfile, dbname) {
+            return Ok((true, true));
         }
 
         let query = query::Kind::SqlGetSphivedbSettings(pb::Done {});

@@ -67,10 +67,12 @@ impl LeftoverSweep {
         let trying = threads::spawn_blocking(move || {
             let view = shard.view();
             let head = shard.clock().head_now(&view)?;
-            cirrus_evaluator::sweep_pages(&mut Transaction::new(&view, head, &limits))
+            let mut transaction = Transaction::new(&view, head, &limits);
+            let of_databases = cirrus_sql::sweep_page_sets(&mut transaction)?;
+            let of_collections = cirrus_kv::collections::sweep(&mut transaction)?;
+            Ok(of_databases.removed + of_collections.removed != 0)
         });
-        let outcome = trying.await.map_err(Failure::internal)??;
-        Ok(outcome.removed != 0)
+        trying.await.map_err(Failure::internal)?
     }
 }
 

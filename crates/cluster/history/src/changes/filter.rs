@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use cirrus_encryption::Keys;
-use cirrus_evaluator::databases::{database_id, database_message};
 use cirrus_kv::tables::{self, UserData};
 use cirrus_kv::{effect, restoring};
 use cirrus_proto::history::LoggedCommand;
@@ -15,6 +14,7 @@ use cirrus_proto::v1::{
 };
 use cirrus_proto::{Failure, Reason};
 use cirrus_sql::DatabaseId;
+use cirrus_sql_evaluator::{database_id, database_message};
 
 use super::index::Interest;
 

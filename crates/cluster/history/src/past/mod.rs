@@ -9,7 +9,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cirrus_archive::{Archive, base_of, end_of, included_by, usable_from_ms};
 use cirrus_encryption::Keys;
-use cirrus_evaluator::databases::{database_id, results, statements};
 use cirrus_kv::tables::timer_keys::RECORDS;
 use cirrus_kv::{View as _, check_key, named_database};
 use cirrus_proto::internal::v1::history_request::Kind;
@@ -22,6 +21,7 @@ use cirrus_proto::v1::{
 use cirrus_proto::{Failure, Reason, time_with_ms};
 use cirrus_routing::{ClusterView, ReplicaReader};
 use cirrus_sql::{Databases, Request};
+use cirrus_sql_evaluator::{database_id, results, statements};
 
 use self::chunk_filter::ChunkFilter;
 use self::excerpt::{Excerpt, Selection, live_value};

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use cirrus_evaluator::databases::{database_id, database_message};
 use cirrus_kv::collections::{OWNER_PAGE, staged_id};
 use cirrus_kv::page_sets::PART_BYTES;
 use cirrus_kv::tables::collection_keys::{PageSet, is_collection_entry};
@@ -22,6 +21,7 @@ use cirrus_proto::v1::{DatabaseDifference, KeyDifference, UserDifference};
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_quarantine::{Code, Quarantine, Suspect};
 use cirrus_sql::{DatabaseId, Databases, has_contents_of};
+use cirrus_sql_evaluator::{database_id, database_message};
 
 use super::desired_timers::{DesiredTimers, count_timers};
 use crate::past::excerpt::live_value;

@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_encryption::KeyRing;
-use cirrus_evaluator::databases::database_id;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
@@ -24,6 +23,7 @@ use cirrus_proto::v1::{Moment, RestoreUsersResponse, UserDifference, UserToResto
 use cirrus_proto::{Failure, Reason};
 use cirrus_routing::REQUEST_TIMEOUT;
 use cirrus_sql::DatabaseId;
+use cirrus_sql_evaluator::database_id;
 use tokio::time::Instant;
 
 use super::desired_state::{DesiredState, has_data};

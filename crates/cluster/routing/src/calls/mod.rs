@@ -5,7 +5,7 @@ mod logs;
 
 use std::sync::Arc;
 
-use cirrus_evaluator::{CallId, ErrorGroups, Evaluators, ShadowTally};
+use cirrus_evaluator::{CallId, ErrorGroups, Evaluators};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{ExecuteRequest, execute_request, execute_response};
 use cirrus_proto::v1::{
@@ -13,6 +13,7 @@ use cirrus_proto::v1::{
     ListCallErrorsResponse, ListRunningCallsRequest, ListRunningCallsResponse, Shadow,
 };
 use cirrus_replication::{Node, Recipient};
+use cirrus_shadows::{ShadowTally, Shadows};
 use tokio::time::Instant;
 
 use crate::fan_out::{self, Answers};
@@ -25,6 +26,7 @@ pub struct Calls {
     cluster: Arc<ClusterView>,
     router: Arc<Router>,
     evaluators: Arc<Evaluators>,
+    shadows: Arc<Shadows>,
     peers: Arc<PeerClient>,
 }
 
@@ -34,12 +36,14 @@ impl Calls {
         cluster: &Arc<ClusterView>,
         router: &Arc<Router>,
         evaluators: &Arc<Evaluators>,
+        shadows: &Arc<Shadows>,
         peers: &Arc<PeerClient>,
     ) -> Arc<Self> {
         Arc::new(Calls {
             cluster: cluster.clone(),
             router: router.clone(),
             evaluators: evaluators.clone(),
+            shadows: shadows.clone(),
             peers: peers.clone(),
         })
     }
@@ -118,7 +122,7 @@ impl Calls {
             execute_response::Kind::ShadowFindings(findings) => Some(findings),
             _ => None,
         };
-        let local = self.evaluators.shadows().findings(shadow.id);
+        let local = self.shadows.findings(shadow.id);
         let answers = self.ask_all(question, local, unpack, deadline).await;
 
         let mut report = GetShadowResponse::default();

@@ -6,8 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_evaluator::databases::database_id;
-use cirrus_evaluator::{await_consistency, check_user};
+use cirrus_evaluator::await_consistency;
 use cirrus_kv::transactions::Footprint;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::command::Kind;
@@ -16,6 +15,7 @@ use cirrus_proto::v1::{ReadConsistency, RequestId, SqlDatabase, SqlRemoveRequest
 use cirrus_proto::{Advice, Failure, Reason};
 use cirrus_replication::Shard;
 use cirrus_sql::{GENERATION, IDLE_MS, Import, ImportPart};
+use cirrus_sql_evaluator::{check_user, database_id};
 use tokio::time::Instant;
 
 use crate::router::{MAY_FORWARD, Route, Routed, Router, may_read};

@@ -22,7 +22,7 @@ impl Router {
     ) -> Result<RedisResult, Failure> {
         let node_id = request.holder_node_id;
         if node_id == self.cluster.node_id() {
-            let reader = self.evaluators.large_units().reply_reader();
+            let reader = &self.large_replies;
             return reader.serve(request, deadline).await;
         }
 

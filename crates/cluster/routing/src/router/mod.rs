@@ -4,7 +4,6 @@
 //! | --- | --- |
 //! | this one | runs commands and queries, here or by forwarding them |
 //! | `leaders` | finds a shard's leader, and waits for one during an election |
-//! | `services` | passes commands to the features that run them beside the executor |
 //! | `large_replies` | fetches a large reply from the node that holds it, whoever leads |
 //! | `kills` | finds out whether a killed request may have gone to another leader |
 //! | `load_shedding` | refuses the requests that would not be answered in time |
@@ -24,7 +23,6 @@ mod large_replies;
 mod leaders;
 mod load_shedding;
 mod lock_free;
-mod services;
 mod shard_map;
 
 use std::sync::atomic::AtomicBool;
@@ -44,6 +42,7 @@ use cirrus_proto::{
     CALLER_METADATA, CATALOG_SHARD, FORWARDED_METADATA, Failure, Principal, Reason, ShardMap,
     unexpected_reply,
 };
+use cirrus_redis_evaluator::ReplyReader;
 use cirrus_replication::{
     DiskHealth, Executed, Node, PipelineId, Recipient, Replication, Shard, Submitted,
 };
@@ -141,6 +140,7 @@ pub struct Router {
     cluster: Arc<ClusterView>,
     replication: Arc<Replication>,
     evaluators: Arc<Evaluators>,
+    large_replies: Arc<ReplyReader>,
     peers: Arc<PeerClient>,
     /// Made when it is first needed after the node has joined a cluster.
     map: OnceLock<ArcSwap<ShardMap>>,
@@ -159,12 +159,14 @@ impl Router {
         cluster: &Arc<ClusterView>,
         replication: &Arc<Replication>,
         evaluators: &Arc<Evaluators>,
+        large_replies: &Arc<ReplyReader>,
         peers: &Arc<PeerClient>,
     ) -> Arc<Self> {
         Arc::new(Router {
             cluster: cluster.clone(),
             replication: replication.clone(),
             evaluators: evaluators.clone(),
+            large_replies: large_replies.clone(),
             peers: peers.clone(),
             map: OnceLock::new(),
             growing_map: Mutex::default(),
@@ -325,7 +327,7 @@ impl Router {
             }
             Dispatch::Continuation => None,
             Dispatch::Service => {
-                let reply = self.run_in_service(shard, &command, deadline).await?;
+                let reply = self.evaluators.serve(shard, &command, deadline).await?;
                 return Ok(without_log_entry(reply));
             }
         };
@@ -335,7 +337,11 @@ impl Router {
         if dispatch == Dispatch::ReadFirst {
             let drawn = Seed::draw();
             seed = Some(drawn);
-            match self.try_as_read(shard, &command, drawn, deadline).await? {
+            let limits = self.cluster.limits();
+            let read = self
+                .evaluators
+                .try_as_read(shard, &command, drawn, limits, deadline);
+            match read.await? {
                 ReadRun::Done(reply) => return Ok(without_log_entry(reply)),
                 ReadRun::Incomplete(needs) => needs_of_read = Some(Box::new(needs)),
                 ReadRun::Blocked(_) | ReadRun::NeedsExecutor => {}

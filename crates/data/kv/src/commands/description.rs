@@ -86,6 +86,8 @@ pub struct Properties {
     pub cost: Cost,
     /// Whether it needs free disk space.
     pub space: Space,
+    /// What the quotas on stored bytes do with its writes.
+    pub quota_rule: QuotaRule,
     /// How the leader's router passes it on.
     pub dispatch: Dispatch,
     /// Whether it can draw random numbers, so that all its runs need the same seed.
@@ -118,6 +120,7 @@ impl Properties {
             shards,
             cost,
             space,
+            quota_rule: QuotaRule::EnforcedForClients,
             dispatch: Dispatch::Executor,
             needs_seed: false,
             uses_local_lock: false,
@@ -131,6 +134,10 @@ impl Properties {
 
     pub(super) const fn dispatched(self, dispatch: Dispatch) -> Self {
         Properties { dispatch, ..self }
+    }
+
+    pub(super) const fn with_quota(self, quota_rule: QuotaRule) -> Self {
+        Properties { quota_rule, ..self }
     }
 
     pub(super) const fn seeded(self) -> Self {
@@ -194,6 +201,17 @@ pub enum Dispatch {
     Continuation,
     /// A service beside the executor runs it, and sends commands of its own.
     Service,
+}
+
+/// What the quotas on stored bytes do with a command's writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum QuotaRule {
+    /// The writes are checked and counted if a client has sent the command.
+    EnforcedForClients,
+    /// The writes are checked and counted, even if the cluster has sent the command.
+    Enforced,
+    /// The writes are counted, but never refused.
+    CountedOnly,
 }
 
 /// The shards that evaluate a command.

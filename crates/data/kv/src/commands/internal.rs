@@ -2,6 +2,7 @@
 
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::restore_user::Step;
 use cirrus_proto::internal::v1::{
     BackfillTagIndex, ChangeBackups, ChangeLayout, CreateCluster, FenceUsers, Load, NoteArchive,
     RegisterNode, RemoveErased, ReplaceRecord, RequireCatalog, RestoreUser, RunSchedule,
@@ -12,7 +13,7 @@ use cirrus_proto::name::check_name;
 use cirrus_proto::v1::{Cause, RequestId, SlotRange};
 
 use super::description::{
-    Cost, Description, INTERNAL, Properties, Require, Shards, Space, has_request_id,
+    Cost, Description, INTERNAL, Properties, QuotaRule, Require, Shards, Space, has_request_id,
 };
 use super::scope::Scope;
 use super::sql;
@@ -293,7 +294,13 @@ impl Internal for NoteArchive {
 
 impl Internal for RestoreUser {
     fn properties(&self) -> Properties {
+        // Staged pages count once they are published.
+        let quota_rule = match self.step {
+            Some(Step::Publish(_)) => QuotaRule::CountedOnly,
+            _ => QuotaRule::EnforcedForClients,
+        };
         Properties::new(Cause::Restore, Shards::Data, Cost::Long, Space::Needed)
+            .with_quota(quota_rule)
     }
 
     fn scope(&self) -> Scope<'_> {

@@ -10,7 +10,9 @@ use cirrus_proto::{Failure, Reason, is_redis_batch};
 use prost::Message as _;
 
 use super::batch::check_count;
-use super::description::{Cost, Description, Dispatch, Properties, Require, Right, Shards, Space};
+use super::description::{
+    Cost, Description, Dispatch, Properties, QuotaRule, Require, Right, Shards, Space,
+};
 use super::scope::Scope;
 use crate::check_key;
 
@@ -121,6 +123,8 @@ impl Description for RedisCommit {
         Properties::new(Cause::Redis, Shards::Data, Cost::Long, space)
             .leaders_own()
             .under_local_lock()
+            // The unit was checked as a whole. Even a removal takes more space until the sweep.
+            .with_quota(QuotaRule::CountedOnly)
     }
 
     fn label(&self) -> Option<&str> {

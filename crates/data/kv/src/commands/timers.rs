@@ -4,7 +4,7 @@ use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{ChangeUserTimers, ControlTimers, ImportUserTimers, RunTimer};
 use cirrus_proto::v1::Cause;
 
-use super::description::{Cost, Properties, Shards, Space};
+use super::description::{Cost, Properties, QuotaRule, Shards, Space};
 use super::internal::Internal;
 use super::scope::Scope;
 
@@ -19,7 +19,9 @@ impl Internal for RunTimer {
         } else {
             Cause::Timer
         };
-        Properties::new(cause, Shards::Data, Cost::Long, Space::Needed).leaders_own()
+        Properties::new(cause, Shards::Data, Cost::Long, Space::Needed)
+            .leaders_own()
+            .with_quota(QuotaRule::Enforced)
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -66,6 +68,7 @@ impl Internal for ChangeUserTimers {
 impl Internal for ImportUserTimers {
     fn properties(&self) -> Properties {
         Properties::new(Cause::Timer, Shards::Data, Cost::Long, Space::Needed)
+            .with_quota(QuotaRule::Enforced)
     }
 
     fn scope(&self) -> Scope<'_> {

@@ -6,7 +6,9 @@ use cirrus_proto::internal::v1::{ForgetCommit, Lock, ReadCall, Release, Resolve}
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{CallRequest, Cause, RequestId, SlotRange};
 
-use super::description::{Cost, Description, Dispatch, Properties, Require, Right, Shards, Space};
+use super::description::{
+    Cost, Description, Dispatch, Properties, QuotaRule, Require, Right, Shards, Space,
+};
 use super::internal::Internal;
 use super::scope::Scope;
 
@@ -34,7 +36,10 @@ impl Internal for Lock {
 
 impl Internal for Release {
     fn properties(&self) -> Properties {
-        step_properties(Cost::Values(self.writes.len()), Space::NotNeeded).during_restore()
+        step_properties(Cost::Values(self.writes.len()), Space::NotNeeded)
+            .during_restore()
+            // The transaction's own shard has checked the quotas before it committed.
+            .with_quota(QuotaRule::CountedOnly)
     }
 
     fn scope(&self) -> Scope<'_> {

@@ -16,7 +16,10 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::StoredDatabase;
 use cirrus_proto::v1::SlotRange;
+use prost::Message as _;
 
 use super::DatabaseId;
 
@@ -36,6 +39,15 @@ pub(super) const END_BYTES: usize = 2;
 const DBFILE_BYTES: usize = size_of::<u32>();
 const SET_BYTES: usize = size_of::<u64>();
 const PAGE_NUMBER_BYTES: usize = size_of::<u32>();
+
+/// Decodes a database's entry.
+pub fn decode_entry(stored: &[u8]) -> Result<StoredDatabase, Failure> {
+    StoredDatabase::decode(stored).map_err(|error| {
+        Failure::internal(format!(
+            "the entry of a database cannot be decoded: {error}"
+        ))
+    })
+}
 
 /// Returns the key of a database's entry.
 pub fn entry_key(id: &DatabaseId) -> Vec<u8> {

@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use cirrus_kv::Transaction;
+pub use cirrus_kv::tables::database_keys::decode_entry;
 use cirrus_proto::internal::v1::{DatabaseStage, StoredDatabase, Table};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::{Failure, Reason};
@@ -31,15 +32,6 @@ pub(crate) fn entry(reads: &dyn Reads, id: &DatabaseId) -> Result<Option<StoredD
         return Ok(None);
     };
     Ok(Some(decode_entry(&stored)?))
-}
-
-/// Decodes a database's entry.
-pub fn decode_entry(stored: &[u8]) -> Result<StoredDatabase, Failure> {
-    StoredDatabase::decode(stored).map_err(|error| {
-        Failure::internal(format!(
-            "the entry of a database cannot be decoded: {error}"
-        ))
-    })
 }
 
 /// Returns the entry of a usable database; `None` if it does not exist.

@@ -1,7 +1,11 @@
 //! Notices the changes of a result that no feed reports: a library's version or rights, and the
 //! schemas of databases.
 
+use std::collections::BTreeSet;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+
 use cirrus_proto::v1::{CallRequest, SqlDatabase};
+use cirrus_sql_evaluator::schema_of;
 
 use super::Services;
 
@@ -23,10 +27,7 @@ impl CatalogWatch {
     ) -> CatalogWatch {
         // The index comes first, so that a change in between causes another look.
         let read_at = services.cluster.read_at();
-        let digest = services
-            .shards
-            .evaluators()
-            .digest_of_definitions(call, databases);
+        let digest = digest_of_definitions(services, call, databases);
         CatalogWatch {
             read_at,
             digest,
@@ -67,4 +68,31 @@ impl CatalogWatch {
             ..current
         };
     }
+}
+
+/// Returns a number that changes with what this node's catalog says about a call and these
+/// databases: the library's version and rights, and the schemas. A part that is unreadable counts
+/// as missing.
+fn digest_of_definitions(
+    services: &Services,
+    call: Option<&CallRequest>,
+    databases: &[SqlDatabase],
+) -> u64 {
+    let evaluators = services.shards.evaluators();
+    let mut hasher = DefaultHasher::new();
+    if let Some(request) = call {
+        evaluators.hash_library(request, &mut hasher);
+    }
+
+    // The digest depends neither on the databases' order, nor on how many share a dbname.
+    let dbnames: BTreeSet<_> = databases.iter().map(|database| &database.dbname).collect();
+    for dbname in dbnames {
+        let catalog = evaluators.catalog().current();
+        let version = match catalog.and_then(|catalog| schema_of(&catalog, dbname)) {
+            Ok(Some(schema)) => Some(schema.version()),
+            Ok(None) | Err(_) => None,
+        };
+        version.hash(&mut hasher);
+    }
+    hasher.finish()
 }

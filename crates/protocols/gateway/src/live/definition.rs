@@ -1,13 +1,13 @@
 //! A live query that has been validated.
 
 use cirrus_auth::needs::{self, Check};
-use cirrus_evaluator::databases::database_id;
 use cirrus_kv::describe_query;
 use cirrus_proto::internal::v1::{Caller, Command, Query, ReadSet, command, query};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{CallRequest, LiveQuery, ReadConsistency, SqlQueryRequest, live_query};
 use cirrus_proto::{Failure, Principal};
 use cirrus_quarantine::{Code, Suspect};
+use cirrus_sql_evaluator::database_id;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 

@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use cirrus_evaluator::databases::database_id;
 use cirrus_kv::transactions::Footprint;
 use cirrus_limiter::{Permit, Tenant};
 use cirrus_proto::internal::v1::{KeyRange, ReadSet};
@@ -12,6 +11,7 @@ use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{Change, FollowRequest, FollowResponse, SqlDatabase};
 use cirrus_proto::{Failure, Reason};
+use cirrus_sql_evaluator::database_id;
 use futures::stream::{self, AbortHandle, BoxStream, SelectAll};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use cirrus_auth::{Action, Resource, needs};
-use cirrus_evaluator::databases::result_sets;
-use cirrus_evaluator::only_refuses_one_shot;
 use cirrus_platform::requesters;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::{SqlExecute, SqlOneShotBatch, SqlOneShotResults, command, reply};
 use cirrus_proto::{Failure, Principal, Reason, v1};
 use cirrus_routing::Routed;
 use cirrus_sql::json_rpc::{Answer, Call, check_offered};
+use cirrus_sql_evaluator::only_refuses_one_shot;
+use cirrus_sql_evaluator::result_sets;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
@@ -394,12 +394,8 @@ impl Operation for SphivedbCall {
         };
 
         // This node's catalog may lag, so only the catalog's leader can refuse a database.
-        let evaluators = gateway.node.evaluators();
-        let is_offered = matches!(
-            evaluators.sphivedb_offers(database.dbfile, &database.dbname),
-            Ok((has_dbfile, has_dbname)) if has_dbfile && has_dbname
-        );
-        if !is_offered {
+        let definitions = gateway.node.definitions();
+        if !definitions.is_offered_locally(database.dbfile, &database.dbname) {
             check_offered_at_leader(gateway, context, &call, &database).await?;
         }
 

@@ -9,11 +9,11 @@ use std::time::Duration;
 use bytes::BytesMut;
 use cirrus_auth::needs::{self, Check};
 use cirrus_auth::{Action, Resource};
-use cirrus_evaluator::{Evaluators, KillOnDrop, export_database};
+use cirrus_evaluator::KillOnDrop;
 use cirrus_limiter::Permit;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::Caller;
-use cirrus_proto::limits::{Limits, SqlLimits};
+use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{
     SqlDatabase, SqlExportRequest, SqlExportResponse, SqlQueryStreamRequest,
     SqlQueryStreamResponse, SqlStatement,
@@ -21,6 +21,7 @@ use cirrus_proto::v1::{
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{Recipient, Shard};
 use cirrus_routing::{Databases, Route};
+use cirrus_sql_evaluator::{SqlFeature, export_database};
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -207,8 +208,7 @@ pub(crate) trait Streamed: Send + Sized + 'static {
     /// Produces the messages. This blocks the thread.
     fn produce(
         &self,
-        evaluators: &Evaluators,
-        limits: &SqlLimits,
+        sql: &SqlFeature,
         shard: &Shard,
         caller: &Caller,
         sender: &mut StreamSender<Self::Message>,
@@ -228,7 +228,7 @@ pub(crate) trait Streamed: Send + Sized + 'static {
 pub(crate) struct DatabaseStreams {
     shards: Arc<Shards>,
     databases: Arc<Databases>,
-    limits: SqlLimits,
+    sql: Arc<SqlFeature>,
     forwarder: Arc<dyn Forwarder>,
     idle: Duration,
 }
@@ -238,14 +238,14 @@ impl DatabaseStreams {
     pub(crate) fn new(
         shards: &Arc<Shards>,
         databases: &Arc<Databases>,
-        limits: SqlLimits,
+        sql: &Arc<SqlFeature>,
         forwarder: Arc<dyn Forwarder>,
         idle: Duration,
     ) -> Self {
         DatabaseStreams {
             shards: shards.clone(),
             databases: databases.clone(),
-            limits,
+            sql: sql.clone(),
             forwarder,
             idle,
         }
@@ -282,16 +282,13 @@ impl DatabaseStreams {
                 let policy = rights.for_read(&shard, consistency, deadline).await?;
                 rights.check_quietly(&policy, caller, |check| R::needs(resource, check))?;
 
-                let evaluators = self.shards.evaluators().clone();
-                let limits = self.limits;
-                let meter = Meter::new(&evaluators, caller, user);
+                let sql = self.sql.clone();
+                let meter = Meter::new(self.shards.evaluators(), caller, user);
                 let running = meter.enter(deadline).await?;
                 let shards = self.shards.clone();
                 let mut context = context.clone();
                 threads::spawn_blocking(move || {
-                    let produce = || {
-                        request.produce(&evaluators, &limits, &shard, &context.caller, &mut sender)
-                    };
+                    let produce = || request.produce(&sql, &shard, &context.caller, &mut sender);
                     let outcome = if R::RUNS_SQL {
                         meter.run_sql(produce)
                     } else {
@@ -356,8 +353,7 @@ impl Streamed for SqlExportRequest {
 
     fn produce(
         &self,
-        _: &Evaluators,
-        limits: &SqlLimits,
+        sql: &SqlFeature,
         shard: &Shard,
         _: &Caller,
         sender: &mut StreamSender<Self::Message>,
@@ -366,7 +362,7 @@ impl Streamed for SqlExportRequest {
         export_database(
             shard,
             cirrus_kv::named_database(self.database.as_ref())?,
-            limits,
+            sql.limits(),
             &mut |page| {
                 chunk.extend_from_slice(page);
                 if chunk.len() < CHUNK_BYTES {
@@ -425,14 +421,13 @@ impl Streamed for SqlQueryStreamRequest {
 
     fn produce(
         &self,
-        evaluators: &Evaluators,
-        _: &SqlLimits,
+        sql: &SqlFeature,
         shard: &Shard,
         caller: &Caller,
         sender: &mut StreamSender<Self::Message>,
     ) -> Result<(), Failure> {
         let killed = Arc::clone(&sender.killed);
-        evaluators.stream_query(shard, caller, self, &killed, &mut |message| {
+        sql.stream_query(shard, caller, self, &killed, &mut |message| {
             sender.send(message)
         })
     }

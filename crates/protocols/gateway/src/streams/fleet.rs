@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use cirrus_auth::{Resource, needs};
 use cirrus_evaluator::KillOnDrop;
-use cirrus_evaluator::databases::{result_sets, results, statements};
 use cirrus_limiter::Permit;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_platform::threads;
@@ -20,6 +19,7 @@ use cirrus_proto::v1::{
 use cirrus_proto::{Failure, Reason};
 use cirrus_routing::ClusterView;
 use cirrus_sql::{DatabaseId, Statement, Summary};
+use cirrus_sql_evaluator::{result_sets, results, statements};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::mpsc;

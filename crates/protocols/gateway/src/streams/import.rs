@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cirrus_auth::{Action, needs};
-use cirrus_evaluator::databases::database_id;
 use cirrus_limiter::Limiter;
 use cirrus_platform::threads;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{SqlImportRequest, SqlImportResponse};
 use cirrus_proto::{Failure, Reason};
 use cirrus_routing::Databases;
+use cirrus_sql_evaluator::database_id;
 use futures::TryStreamExt as _;
 use tokio::time::{Instant, timeout_at};
 

@@ -6,18 +6,25 @@ use std::time::Duration;
 
 use cirrus_auth::Policy;
 use cirrus_catalog::Found;
+use cirrus_catalog::releases::Candidate;
+use cirrus_kv::Transaction;
 use cirrus_kv::schedules::{Tick, call_at};
 use cirrus_kv::timers::Timer;
-use cirrus_lua::{Arguments, Invocation, Trace, fit_arguments};
+use cirrus_lua::{
+    AnyKey, Arguments, CallOutcome, Invocation, KeyScope, Runtime, Trace, fit_arguments,
+};
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::name::ProcedureName;
+use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{CallRequest, ProcedureDeclaration, Schedule, Trigger};
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_replication::ThreadKind;
 
+use super::databases::CallDatabases;
 use super::handlers::CatalogHandlers;
 use super::library_scope::{LibraryScope, users_of};
 use super::read_recorder::Reads;
+use crate::features::AttachedDatabases;
 use crate::rights::Rights;
 
 /// A call that was expected to be quick, and therefore runs on a shared thread, is stopped after
@@ -26,16 +33,19 @@ const SHARED_THREAD_TIME_MAX: Duration = Duration::from_millis(2);
 
 /// What has caused a call.
 #[derive(Clone, Copy)]
-pub(super) enum Origin<'r> {
+pub enum Origin<'r> {
+    /// A client's request.
     Request,
     /// A timer or a message.
     Timer(&'r Timer),
+    /// A schedule.
     Tick(&'r Schedule, Tick),
 }
 
 impl Origin<'_> {
+    /// Returns what the procedure must be declared to handle.
     #[inline]
-    pub(super) fn trigger(self) -> Trigger {
+    pub fn trigger(self) -> Trigger {
         match self {
             Origin::Timer(timer) => timer.trigger(),
             Origin::Request | Origin::Tick(..) => Trigger::Unspecified,
@@ -44,7 +54,7 @@ impl Origin<'_> {
 
     /// Returns a call as a function with this declaration gets it. A handler only gets the
     /// arguments that it declares.
-    pub(super) fn request_for(
+    pub fn request_for(
         self,
         request: &CallRequest,
         declaration: Option<&ProcedureDeclaration>,
@@ -63,13 +73,17 @@ impl Origin<'_> {
 }
 
 /// The procedure that a call runs, as found in the catalog.
-pub(super) struct Callee<'r> {
-    pub(super) procedure: ProcedureName<'r>,
-    pub(super) found: Found,
+pub struct Callee<'r> {
+    /// The name in the request.
+    pub procedure: ProcedureName<'r>,
+    /// The version of the library, and the catalog that has it.
+    pub found: Found,
     /// The rights of the same release; `None` if the cluster checks none.
-    pub(super) policy: Option<Arc<Policy>>,
-    pub(super) principal: Principal<'r>,
-    pub(super) origin: Origin<'r>,
+    pub policy: Option<Arc<Policy>>,
+    /// On whose behalf the call runs.
+    pub principal: Principal<'r>,
+    /// What has caused the call.
+    pub origin: Origin<'r>,
     /// Who is to blame if it is killed. For a message that is the sender, who chooses the
     /// receivers.
     pub(super) user: &'r [u8],
@@ -77,12 +91,68 @@ pub(super) struct Callee<'r> {
     pub(super) reads: Option<RefCell<Reads>>,
 }
 
-impl Callee<'_> {
-    pub(super) fn declaration(&self) -> Option<&ProcedureDeclaration> {
+impl<'r> Callee<'r> {
+    /// Describes the procedure of a client's request. Checks nothing.
+    #[inline]
+    pub fn new(
+        procedure: ProcedureName<'r>,
+        found: Found,
+        policy: Option<Arc<Policy>>,
+        principal: Principal<'r>,
+        request: &'r CallRequest,
+    ) -> Self {
+        Callee {
+            procedure,
+            found,
+            policy,
+            principal,
+            origin: Origin::Request,
+            user: routing_key(&request.key),
+            reads: None,
+        }
+    }
+
+    /// Whether the call is a run of a live query.
+    pub fn is_live_query(&self) -> bool {
+        self.reads.is_some()
+    }
+
+    /// Runs the procedure without the governor, the metrics and the audit log. The transaction must
+    /// be dropped afterwards. The handlers that the call names are first sought in `candidate`.
+    pub fn rehearse(
+        &self,
+        runtime: &mut Runtime,
+        request: &CallRequest,
+        candidate: Option<&Candidate>,
+        transaction: &mut Transaction<'_>,
+        databases: AttachedDatabases<'_>,
+    ) -> Result<CallOutcome, Failure> {
+        let library_scope = self.library_scope(request, None);
+        let scope: &dyn KeyScope = match &library_scope {
+            Some(library_scope) => library_scope,
+            None => &AnyKey,
+        };
+        let handlers = CatalogHandlers {
+            catalog: &self.found.catalog,
+            scope: library_scope.as_ref(),
+            candidate,
+        };
+        let invocation = Invocation {
+            dry_run: true,
+            ..self.invocation(request, &handlers, None, ThreadKind::Own)
+        };
+
+        let mut databases = CallDatabases::new(databases, &self.found);
+        runtime.call(invocation, transaction, scope, Some(&mut databases))
+    }
+
+    /// Returns the function's declaration, if it has one.
+    pub fn declaration(&self) -> Option<&ProcedureDeclaration> {
         self.found.runnable.declaration(self.procedure.function)
     }
 
-    pub(super) fn is_read_only(&self) -> bool {
+    /// Whether the function is declared read-only.
+    pub fn is_read_only(&self) -> bool {
         self.declaration()
             .is_some_and(|declaration| declaration.read_only)
     }
@@ -95,7 +165,7 @@ impl Callee<'_> {
     /// If a guest calls a function that is not shared, returns her as an ordinary caller, who needs
     /// the right to the call's keys. Anybody else is checked unchanged.
     #[inline]
-    pub(super) fn demoted_guest(&self, caller: &Caller) -> Option<Caller> {
+    pub fn demoted_guest(&self, caller: &Caller) -> Option<Caller> {
         let is_demoted = caller.is_guest && !self.is_shared();
         is_demoted.then(|| Caller {
             is_guest: false,
@@ -164,7 +234,8 @@ impl Callee<'_> {
     }
 }
 
-pub(super) fn not_read_only(request: &CallRequest) -> Failure {
+/// Returns the refusal of a read whose procedure may write.
+pub fn not_read_only(request: &CallRequest) -> Failure {
     let problem = format!(
         "{} is not declared read-only, and runs on the shard's leader",
         request.procedure

@@ -17,55 +17,33 @@ use cirrus_lua::{
 use cirrus_proto::internal::v1::{Caller, ReadSet};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::name::ProcedureName;
-use cirrus_proto::routing::routing_key;
-use cirrus_proto::v1::{
-    CallEffect, CallRequest, CallResponse, CallStep, DatabaseEffect, DryRun, Schedule,
-};
+use cirrus_proto::v1::{CallEffect, CallRequest, CallResponse, CallStep, DryRun, Schedule};
 use cirrus_proto::{Advice, Failure, Principal, Reason};
-use cirrus_quarantine::{Leak, Quarantine};
+use cirrus_quarantine::Leak;
 use cirrus_replication::{Deferral, Outcome, Stopped, ThreadKind, is_final};
-use cirrus_sql::changed_databases;
 use prost::Message as _;
 use tokio::time::Instant;
 
 use super::callee::{Callee, Origin, not_read_only};
 use super::canaries::Canaries;
+use super::databases::CallDatabases;
 use super::error_groups::FailedCall;
 use super::handler_seeds::HandlerSeeds;
 use super::handlers::CatalogHandlers;
 use super::log_book::{LogBook, RunnerLines};
 use super::quick_procedures::QuickProcedures;
 use super::read_recorder::ReadRecorder;
-use super::shadows::Shadows;
-use super::version_counts::{RunnerCounts, VersionCounts};
-use crate::call_metrics::{CallMetrics, KnownProcedures};
-use crate::databases::{CallDatabases, SqlCommands, database_message};
+use super::version_counts::RunnerCounts;
+use crate::call_metrics::CallMetrics;
+use crate::context::NodeContext;
+use crate::features::{AttachedDatabases, Attachments, CallObserver};
 use crate::governor::{Governor, is_refusal};
-use crate::quotas::{Shares, StoredBytes};
 use crate::rights::Rights;
 
 /// A call that has begun may finish although its library's budget is used up, until the library
 /// owes this many times a call's limit on processor time. That is more than all runs of one call
 /// may take, so they alone never get it refused.
 const OVERDRAFT_CPU_LIMITS: u64 = 25;
-
-/// The settings and state that all [`CallRunner`]s of a node share.
-#[derive(Clone)]
-pub(crate) struct CallContext {
-    pub(crate) limits: Limits,
-    pub(crate) lua_extensions: cirrus_lua::Extensions,
-    pub(crate) catalog: Arc<CatalogHandle>,
-    pub(crate) procedures: Arc<KnownProcedures>,
-    pub(crate) versions: Arc<VersionCounts>,
-    pub(crate) governor: Arc<Governor>,
-    pub(crate) log_book: Arc<LogBook>,
-    pub(crate) canaries: Arc<Canaries>,
-    pub(crate) shadows: Arc<Shadows>,
-    pub(crate) rights: Arc<Rights>,
-    pub(crate) shares: Arc<Shares>,
-    pub(crate) stored: Arc<StoredBytes>,
-    pub(crate) quarantine: Arc<Quarantine>,
-}
 
 /// A Luau runtime, together with everything that its calls need except the shard's data.
 pub(crate) struct CallRunner {
@@ -77,7 +55,7 @@ pub(crate) struct CallRunner {
     governor: Arc<Governor>,
     rights: Arc<Rights>,
     canaries: Arc<Canaries>,
-    shadows: Arc<Shadows>,
+    observer: Option<Arc<dyn CallObserver>>,
     metrics: CallMetrics,
     versions: Arc<RunnerCounts>,
     quick: QuickProcedures,
@@ -85,10 +63,14 @@ pub(crate) struct CallRunner {
 }
 
 impl CallRunner {
-    pub(crate) fn new(shard_id: u32, context: &CallContext) -> Self {
+    pub(crate) fn new(shard_id: u32, context: &NodeContext, attachments: &Attachments) -> Self {
         let lines = context.log_book.lines(shard_id);
-        let runtime = Runtime::new(context.limits, context.lua_extensions, rand::random())
-            .with_log(lines.clone());
+        let runtime = Runtime::new(
+            context.settings.limits,
+            context.settings.lua_extensions,
+            rand::random(),
+        )
+        .with_log(lines.clone());
 
         CallRunner {
             shard_id,
@@ -99,7 +81,7 @@ impl CallRunner {
             governor: context.governor.clone(),
             rights: context.rights.clone(),
             canaries: context.canaries.clone(),
-            shadows: context.shadows.clone(),
+            observer: attachments.call_observer.clone(),
             metrics: CallMetrics::new(context.procedures.clone()),
             versions: context.versions.register(),
             quick: QuickProcedures::of_executor(),
@@ -108,10 +90,10 @@ impl CallRunner {
     }
 
     /// Creates a runner for read-only calls. Each of them must set its shard with [`Self::serve`].
-    pub(crate) fn for_reads(context: &CallContext) -> Self {
+    pub(crate) fn for_reads(context: &NodeContext, attachments: &Attachments) -> Self {
         CallRunner {
             quick: QuickProcedures::of_reader(),
-            ..CallRunner::new(0, context)
+            ..CallRunner::new(0, context, attachments)
         }
     }
 
@@ -141,10 +123,10 @@ impl CallRunner {
         request: &CallRequest,
         transaction: &mut Transaction<'_>,
         thread: ThreadKind,
-        sql: &mut SqlCommands,
+        databases: AttachedDatabases<'_>,
     ) -> Result<CallResponse, Stopped> {
         let callee = self.resolve(principal, request, transaction, thread)?;
-        self.answer(request, &callee, transaction, thread, sql)
+        self.answer(request, &callee, transaction, thread, databases)
     }
 
     /// Like [`call`](Self::call), but the procedure must be declared read-only. If `reports_reads`
@@ -156,7 +138,7 @@ impl CallRunner {
         request: &CallRequest,
         reports_reads: bool,
         transaction: &mut Transaction<'_>,
-        sql: &mut SqlCommands,
+        databases: AttachedDatabases<'_>,
     ) -> Result<(CallResponse, Option<ReadSet>), Stopped> {
         let thread = if transaction.scheduling().is_thread_shared() {
             ThreadKind::Shared
@@ -169,7 +151,7 @@ impl CallRunner {
             return Err(not_read_only(request).into());
         }
 
-        let response = self.answer(request, &callee, transaction, thread, sql)?;
+        let response = self.answer(request, &callee, transaction, thread, databases)?;
         let read_set = callee.reads.map(|reads| reads.into_inner().into_message());
         Ok((response, read_set))
     }
@@ -183,7 +165,7 @@ impl CallRunner {
         schedule: &Schedule,
         tick: Tick,
         transaction: &mut Transaction<'_>,
-        sql: &mut SqlCommands,
+        databases: AttachedDatabases<'_>,
     ) -> Result<(u64, Result<CallResponse, Failure>), Stopped> {
         // The arguments depend on the procedure's declaration, so a first request only finds that.
         let lookup = call_at(schedule, tick, None);
@@ -193,7 +175,7 @@ impl CallRunner {
 
         self.handler_seeds
             .lend(&schedule.name, callee.user, transaction);
-        let answer = self.answer(&request, &callee, transaction, ThreadKind::Own, sql);
+        let answer = self.answer(&request, &callee, transaction, ThreadKind::Own, databases);
 
         let outcome = match answer {
             Ok(response) => Ok(response),
@@ -210,7 +192,7 @@ impl CallRunner {
         &mut self,
         timer: &Timer,
         transaction: &mut Transaction<'_>,
-        sql: &mut SqlCommands,
+        databases: AttachedDatabases<'_>,
     ) -> Result<u64, Stopped> {
         // The arguments depend on the procedure's declaration, so a first request only finds that.
         let lookup = timer.call()?;
@@ -226,7 +208,7 @@ impl CallRunner {
 
         self.handler_seeds
             .lend(timer.id.encode_to_vec(), callee.user, transaction);
-        self.answer(&request, &callee, transaction, ThreadKind::Own, sql)?;
+        self.answer(&request, &callee, transaction, ThreadKind::Own, databases)?;
         Ok(callee.library_version())
     }
 
@@ -244,13 +226,21 @@ impl CallRunner {
         request: &CallRequest,
         transaction: &mut Transaction<'_>,
         thread: ThreadKind,
-        sql: &mut SqlCommands,
+        mut databases: AttachedDatabases<'_>,
     ) -> Result<CallResponse, Stopped> {
         let callee = self.resolve(principal, request, transaction, thread)?;
 
         let before = transaction.savepoint();
         let trace = Trace::begin();
-        let outcome = match self.invoke(request, &callee, Some(&trace), transaction, thread, sql) {
+        let outcome = self.invoke(
+            request,
+            &callee,
+            Some(&trace),
+            transaction,
+            thread,
+            databases.as_deref_mut(),
+        );
+        let outcome = match outcome {
             Ok(outcome) => Ok(outcome),
             Err(Stopped::Failed(failure)) if is_result_of_dry_run(&failure) => Err(failure),
             Err(stopped) => return Err(stopped),
@@ -258,7 +248,7 @@ impl CallRunner {
 
         // A call that fails would write nothing.
         let mut report = if outcome.is_ok() {
-            report_writes(transaction, before)?
+            report_writes(transaction, before, databases)?
         } else {
             DryRun::default()
         };
@@ -308,15 +298,10 @@ impl CallRunner {
         let procedure = ProcedureName::parse(&request.procedure)?;
         let found = catalog.runnable(&procedure, &request.key)?;
 
-        let callee = Callee {
-            procedure,
-            policy: self.rights.for_call(&found.catalog)?,
-            found,
-            principal,
-            origin,
-            user: routing_key(&request.key),
-            reads: None,
-        };
+        let policy = self.rights.for_call(&found.catalog)?;
+        let mut callee = Callee::new(procedure, found, policy, principal, request);
+        callee.origin = origin;
+
         let runnable = &callee.found.runnable;
         let declaration = callee.declaration();
         // Without any declarations, the runtime calls whatever the top level exports this time.
@@ -367,11 +352,18 @@ impl CallRunner {
         callee: &Callee<'_>,
         transaction: &mut Transaction<'_>,
         thread: ThreadKind,
-        sql: &mut SqlCommands,
+        databases: AttachedDatabases<'_>,
     ) -> Result<CallResponse, Stopped> {
         let trace = request.trace.then(Trace::begin);
         let before = transaction.savepoint();
-        let outcome = self.invoke(request, callee, trace.as_ref(), transaction, thread, sql);
+        let outcome = self.invoke(
+            request,
+            callee,
+            trace.as_ref(),
+            transaction,
+            thread,
+            databases,
+        );
 
         let mut response = match outcome {
             Ok(outcome) => call_response(callee.library_version(), outcome),
@@ -410,7 +402,7 @@ impl CallRunner {
         trace: Option<&Trace>,
         transaction: &mut Transaction<'_>,
         thread: ThreadKind,
-        sql: &mut SqlCommands,
+        databases: AttachedDatabases<'_>,
     ) -> Result<CallOutcome, Stopped> {
         if let Some(refusal) = transaction.refusal() {
             if !transaction.is_discarded() {
@@ -450,7 +442,7 @@ impl CallRunner {
         } else {
             self.governor.begin(called, began)?
         };
-        let mut databases = CallDatabases::new(sql, &callee.found);
+        let mut databases = CallDatabases::new(databases, &callee.found);
         let outcome = self
             .runtime
             .call(invocation, transaction, scope, Some(&mut databases));
@@ -510,7 +502,7 @@ impl CallRunner {
     }
 
     /// Adds a call that has ended to the metrics, its version's counts, and the failed calls.
-    /// Offers it to the shadows.
+    /// Shows it to the observer.
     #[inline]
     fn count_call(
         &mut self,
@@ -535,9 +527,8 @@ impl CallRunner {
                     self.record_failure(request, callee, failure, self.runtime.stack_of_last_call())
                 }
             }
-            if self.shadows.is_any_running() {
-                self.shadows
-                    .offer(self.shard_id, request, callee, transaction);
+            if let Some(observer) = &self.observer {
+                observer.observe(self.shard_id, request, callee, transaction);
             }
         }
     }
@@ -587,7 +578,11 @@ fn overdraft(limits: &Limits) -> Duration {
 }
 
 /// Describes what a dry run has written since the savepoint.
-fn report_writes(transaction: &Transaction<'_>, since: Savepoint) -> Result<DryRun, Failure> {
+fn report_writes(
+    transaction: &Transaction<'_>,
+    since: Savepoint,
+    databases: AttachedDatabases<'_>,
+) -> Result<DryRun, Failure> {
     let mut report = DryRun::default();
 
     for (key, value) in transaction.values_written_after(since)? {
@@ -607,12 +602,8 @@ fn report_writes(transaction: &Transaction<'_>, since: Savepoint) -> Result<DryR
         report.effects.push(effect);
     }
 
-    for (id, change) in changed_databases(transaction, since) {
-        report.databases.push(DatabaseEffect {
-            database: Some(database_message(&id)),
-            pages: change.pages as u64,
-            bytes: change.bytes as u64,
-        });
+    if let Some(databases) = databases {
+        report.databases = databases.effects(transaction, since);
     }
 
     let (set_timers, cancelled_timers) = timers::written_after(transaction, since)?;

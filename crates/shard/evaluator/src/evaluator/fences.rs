@@ -175,20 +175,11 @@ pub(super) fn paused_turn() -> Evaluated {
     evaluated(reply::Kind::TimerTurn(turn))
 }
 
-/// Returns the outcome of a command that [`Fences::check_writes`] has refused, and takes back what
-/// it has written since `start`.
-#[cold]
-pub(super) fn refuse(
-    command: &Command,
-    refusal: Failure,
-    transaction: &mut Transaction<'_>,
-    start: Savepoint,
-) -> Outcome {
+/// Ends the turn of a timer whose handler [`Fences::check_writes`] has refused, and takes back what
+/// the handler has written since `start`.
+pub(super) fn pause_handler(transaction: &mut Transaction<'_>, start: Savepoint) -> Evaluated {
     transaction.rollback_to(start);
-    match command.kind {
-        Some(Kind::RunTimer(_)) => Ok(paused_turn()),
-        _ => Err(refusal.into()),
-    }
+    paused_turn()
 }
 
 fn refusal(user: &[u8]) -> Failure {
@@ -270,8 +261,7 @@ mod tests {
         let start = transaction.savepoint();
         transaction.put("ada".into(), Bytes::new(), 0, 0).unwrap();
 
-        let outcome = refuse(&run_timer("bob"), refusal(b"ada"), &mut transaction, start);
-        let reply = outcome.ok().and_then(|evaluated| evaluated.reply.kind);
+        let reply = pause_handler(&mut transaction, start).reply.kind;
         assert!(matches!(reply, Some(reply::Kind::TimerTurn(turn)) if turn.pause_ms > 0));
         assert_eq!(transaction.write_set_bytes(), 0);
     }

@@ -7,18 +7,18 @@ use std::time::Duration;
 use arc_swap::Guard;
 use cirrus_auth::{Action, Policy, Resource, needs};
 use cirrus_catalog::CATALOG_WAIT;
-use cirrus_kv::{Cost, Savepoint, Transaction, describe};
+use cirrus_kv::{Cost, Transaction, describe};
 use cirrus_proto::internal::v1::Command;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::{Failure, Principal, Reason};
-use cirrus_replication::{Attempt, Deferral, Outcome, Stopped, ThreadKind, WaitLimit};
+use cirrus_proto::{Principal, Reason};
+use cirrus_replication::{Attempt, Deferral, Outcome, Stopped, ThreadKind};
 
-use super::{ShardEvaluator, end_with_failure};
+use super::{ShardEvaluator, end_stopped};
 use crate::quotas::Claim;
 
 impl ShardEvaluator {
     /// Runs a command if its caller may send it, and charges it. The cluster's own commands only
-    /// wait for the rights and the keys, and its handlers for large units.
+    /// wait for the rights and the keys. The writes of both are checked.
     pub(super) fn run_guarded(
         &mut self,
         command: &Command,
@@ -28,7 +28,7 @@ impl ShardEvaluator {
         let thread = attempt.thread;
         let policy = self.required_policy(transaction, thread)?;
         let Principal::Client(caller) = command.principal() else {
-            return self.run_own(command, transaction, thread);
+            return self.run_own(command, &policy, transaction, thread);
         };
         self.rights
             .check_quietly(&policy, caller, |check| needs::of_command(command, check))?;
@@ -45,23 +45,8 @@ impl ShardEvaluator {
             outcome?
         };
 
-        let is_of_large_unit = matches!(command.kind, Some(Kind::RedisCommit(_)));
-        if !is_of_large_unit && let Some(deferral) = self.wait_for_large_unit(transaction, before) {
-            return Err(deferral.into());
-        }
-
-        // What it has written counts towards its users' quotas and its caller's share.
-        if policy.has_byte_quotas() && !transaction.is_discarded() {
-            // A large unit was checked as a whole. Even a removal takes more space until the sweep.
-            if is_of_large_unit {
-                self.stored
-                    .count_committed(self.shard_id, &policy, transaction, before)?;
-            } else {
-                let counted = self.count_stored(command, &policy, transaction, before);
-                if let Err(failure) = counted {
-                    return end_with_failure(command, failure, transaction, before);
-                }
-            }
+        if let Err(stopped) = self.accept_writes(command, &policy, transaction, before) {
+            return end_stopped(command, stopped, transaction, before);
         }
         self.shares
             .charge_bytes(claim, transaction.write_set_bytes(), true);
@@ -81,70 +66,21 @@ impl ShardEvaluator {
     fn run_own(
         &mut self,
         command: &Command,
+        policy: &Policy,
         transaction: &mut Transaction<'_>,
         thread: ThreadKind,
     ) -> Outcome {
         let before = transaction.savepoint();
         let evaluated = self.run_unguarded(command, transaction, thread)?;
 
-        let is_handler = matches!(command.kind, Some(Kind::RunTimer(_) | Kind::RunSchedule(_)));
-        if is_handler && let Some(deferral) = self.wait_for_large_unit(transaction, before) {
-            self.uncount_stored(command, transaction, before)?;
-            return Err(deferral.into());
+        // A timer has had its handler's writes checked, since it must record a refusal.
+        let is_checked = matches!(command.kind, Some(Kind::RunTimer(_)));
+        if !is_checked
+            && let Err(stopped) = self.accept_writes(command, policy, transaction, before)
+        {
+            return end_stopped(command, stopped, transaction, before);
         }
         Ok(evaluated)
-    }
-
-    /// Returns what to wait for if a large unit has locked a key that was written since `start`.
-    #[inline]
-    fn wait_for_large_unit(
-        &mut self,
-        transaction: &Transaction<'_>,
-        start: Savepoint,
-    ) -> Option<Deferral> {
-        let redis = self.redis.as_mut()?;
-        let key = redis.key_locks.find_conflict(transaction, start)?;
-        let limit = WaitLimit::Deadline;
-        Some(Deferral::LocalLock { key, limit })
-    }
-
-    /// Counts what a client's command has written since `start`, unless a quota refuses it.
-    fn count_stored(
-        &self,
-        command: &Command,
-        policy: &Policy,
-        transaction: &Transaction<'_>,
-        start: Savepoint,
-    ) -> Result<(), Failure> {
-        if let Some(Kind::Call(call)) = &command.kind
-            && let Principal::Client(caller) = command.principal()
-            && caller.is_guest
-            && let Some(guest) = caller.end_user()
-        {
-            self.stored
-                .check_guest_call(self.shard_id, policy, guest, call, transaction, start)?;
-        }
-        self.stored.count(self.shard_id, policy, transaction, start)
-    }
-
-    /// Takes what a command has written since `start` off its users' quotas again, since it is
-    /// refused after all. Its retries would otherwise use them up.
-    #[cold]
-    pub(super) fn uncount_stored(
-        &self,
-        command: &Command,
-        transaction: &Transaction<'_>,
-        start: Savepoint,
-    ) -> Result<(), Failure> {
-        let counts_towards_quotas = matches!(command.principal(), Principal::Client(_))
-            || matches!(command.kind, Some(Kind::RunTimer(_)));
-        if !counts_towards_quotas || transaction.is_discarded() {
-            return Ok(());
-        }
-
-        let policy = self.rights.policy();
-        self.stored
-            .uncount(self.shard_id, &policy, transaction, start)
     }
 
     /// Returns a policy that is as new as the shard's log requires. Only the shard's own thread may

@@ -41,23 +41,16 @@ impl Participant<'_> {
         Ok(locked)
     }
 
-    /// Releases the locks of another shard's transaction. Applies its writes, if it has committed,
-    /// and counts them towards their users' quotas.
+    /// Releases the locks of another shard's transaction. Applies its writes, if it has committed.
     pub(super) fn release(
         &self,
         command: &Release,
         transaction: &mut Transaction<'_>,
     ) -> Result<Released, Failure> {
         let ring = self.rights.keys().ring()?;
-        let before = transaction.savepoint();
         let open = |write: &Effect| unseal(ring.as_deref(), write);
         participant::release(command, open, transaction)?;
 
-        let policy = self.rights.policy();
-        if policy.has_byte_quotas() {
-            self.stored
-                .count_committed(self.shard_id, &policy, transaction, before)?;
-        }
         Ok(Released {
             clock_ms: transaction.now_ms(),
         })

@@ -4,20 +4,18 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use cirrus_kv::{Transaction, archiving, effect, named_database, restoring, timers};
+use cirrus_kv::tables::{self, UserData, database_keys, may_load};
+use cirrus_kv::{Transaction, archiving, effect, restoring, timers};
 use cirrus_proto::internal::v1::restore_user::Step;
 use cirrus_proto::internal::v1::{
     Done, Effect, Load, RemoveErased, RestoreUser, SweepOutcome, reply,
 };
 use cirrus_proto::routing::key_of_user;
-use cirrus_proto::v1::{SlotRange, SqlDatabase};
+use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{Failure, Reason};
-use cirrus_sql::DatabaseId;
 
 use super::ShardEvaluator;
-use crate::databases::database_id;
-use crate::erasures::Erasures;
-use cirrus_kv::tables::{self, UserData, may_load};
+use crate::features::{databases_of, not_attached};
 
 /// Maximum number of keys that one command clears.
 const CLEARED_MAX: usize = 1000;
@@ -65,7 +63,7 @@ pub(super) fn remove_erased(
         let is_counted = match tables::user_data(deletion.table()) {
             None => false,
             Some(UserData::Keys) => own_slots.has_key(&deletion.key),
-            Some(UserData::Databases) => cirrus_sql::database_of_entry(&deletion.key)
+            Some(UserData::Databases) => database_keys::database_of_entry(&deletion.key)
                 .is_some_and(|id| own_slots.covers(SlotRange::of_user(&id.user))),
         };
         let was_deleted = restoring::remove_erased(deletion.table(), &deletion.key, transaction)?;
@@ -120,10 +118,8 @@ impl ShardEvaluator {
             return;
         }
 
-        self.sql.close_all();
-        if let Some(redis) = &mut self.redis {
-            let erasures = Erasures::new(self.rights.keys());
-            redis.forget_users(&|user| erasures.of_user(user) > 0);
+        for feature in &mut self.features {
+            feature.forget_erased();
         }
     }
 
@@ -142,7 +138,7 @@ impl ShardEvaluator {
             restore_id,
             ..
         } = command;
-        if crate::sql_transactions::erasures_of(&self.rights, user)? != *erasures {
+        if self.rights.erasures_of(user)? != *erasures {
             return Err(Failure::new(
                 Reason::ChangeRefused,
                 "the user was erased during the restore",
@@ -154,13 +150,9 @@ impl ShardEvaluator {
         };
 
         match step {
-            Step::Stage(part) => {
-                self.sql.databases()?.stage(
-                    transaction,
-                    (&database_of_user(part.database.as_ref(), user)?, *token),
-                    part.first_page,
-                    &part.pages,
-                )?;
+            Step::Stage(_) => {
+                let databases = databases_of(&mut self.features).ok_or_else(not_attached)?;
+                databases.restore(command, transaction)?;
             }
             Step::StageCollections(part) => {
                 cirrus_kv::collections::stage(user, &part.pages, transaction)?
@@ -171,12 +163,9 @@ impl ShardEvaluator {
             Step::Publish(restored) => {
                 let before = transaction.savepoint();
                 restoring::publish(user, *token, &restored.keys, transaction)?;
-                for database in &restored.databases {
-                    self.sql.databases()?.switch(
-                        transaction,
-                        (&database_of_user(database.database.as_ref(), user)?, *token),
-                        database.entry.as_ref(),
-                    )?;
+                if !restored.databases.is_empty() {
+                    let databases = databases_of(&mut self.features).ok_or_else(not_attached)?;
+                    databases.restore(command, transaction)?;
                 }
                 if let Some(restored_timers) = &restored.timers {
                     timers::restore::replace(user, restored_timers, transaction)?;
@@ -185,23 +174,10 @@ impl ShardEvaluator {
 
                 // A run that has met a lock is repeated later.
                 if !transaction.is_discarded() {
-                    let policy = self.rights.policy();
-                    self.stored
-                        .count_committed(self.shard_id, &policy, transaction, before)?;
                     self.fences.lift(*restore_id, user);
                 }
             }
         }
         Ok(reply::Kind::Done(Done {}))
     }
-}
-
-/// Returns the database that a step names. Fails unless it belongs to the user who is restored.
-fn database_of_user(database: Option<&SqlDatabase>, user: &[u8]) -> Result<DatabaseId, Failure> {
-    let database = named_database(database)?;
-    if database.user[..] != *user {
-        let problem = "must belong to the user";
-        return Err(Failure::invalid_field("database", problem));
-    }
-    Ok(database_id(database))
 }

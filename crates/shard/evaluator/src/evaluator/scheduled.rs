@@ -16,6 +16,7 @@ use cirrus_replication::{Deferral, Evaluated, Stopped, ThreadKind};
 use tokio::time::Instant;
 
 use super::{ShardEvaluator, evaluated};
+use crate::features::databases_of;
 
 impl ShardEvaluator {
     /// Runs the schedule's due tick. If the schedule no longer exists and the request has `forget`
@@ -107,8 +108,9 @@ impl ShardEvaluator {
         // retried. The check then refuses it, and that refusal is recorded as its outcome.
         let ticked = match self.quarantine.check(&suspect) {
             Ok(()) => self.supervised(&suspect, |this| {
+                let databases = databases_of(&mut this.features);
                 this.calls
-                    .tick(catalog, schedule, tick, transaction, &mut this.sql)
+                    .tick(catalog, schedule, tick, transaction, databases)
             })?,
             Err(refusal) => Err(refusal.into()),
         };

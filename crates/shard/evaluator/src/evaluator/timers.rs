@@ -12,8 +12,8 @@ use cirrus_diagnosis::HandlerRun;
 use cirrus_kv::timers::{self, Holds, Timer};
 use cirrus_kv::{Savepoint, Transaction, users};
 use cirrus_proto::internal::v1::{
-    Caller, ChangeUserTimers, ImportUserTimers, RunTimer, SweepOutcome, TimerOutcome, TimerTurn,
-    reply,
+    Caller, ChangeUserTimers, Command, ImportUserTimers, RunTimer, SweepOutcome, TimerOutcome,
+    TimerTurn, reply,
 };
 use cirrus_proto::{Failure, Principal};
 use cirrus_quarantine::{Code, Suspect};
@@ -21,12 +21,14 @@ use cirrus_replication::{Deferral, Evaluated, Stopped, ThreadKind};
 use tokio::time::Instant;
 
 use super::{ShardEvaluator, evaluated, fences};
+use crate::features::databases_of;
 use crate::quotas::{Claim, Running};
 
 /// Runs the timer or message that the request names, if it is still due, is not held, and its user
 /// may run anything now.
 pub(super) fn run(
     evaluator: &mut ShardEvaluator,
+    command: &Command,
     request: &RunTimer,
     transaction: &mut Transaction<'_>,
     thread: ThreadKind,
@@ -93,8 +95,11 @@ pub(super) fn run(
         Some(failure) => Err(Stopped::Failed(failure)),
         None => {
             let handled = evaluator.supervised(&suspect, |evaluator| {
-                run_handler(evaluator, &timer, claim, transaction, before)
+                run_handler(evaluator, command, &timer, claim, transaction)
             })?;
+            if matches!(&handled, Err(Stopped::Failed(failure)) if failure.is_awaiting_restore()) {
+                return Ok(fences::pause_handler(transaction, before));
+            }
             if !transaction.is_discarded() {
                 note_run(evaluator, &timer, began.elapsed(), &handled);
             }
@@ -207,12 +212,6 @@ pub(super) fn import(
     let before = transaction.savepoint();
     let stored_count = timers::import(transaction, request)?;
     spare_from_drops(evaluator, transaction, before)?;
-
-    let policy = evaluator.rights.policy();
-    if policy.has_byte_quotas() && !transaction.is_discarded() {
-        let stored = &evaluator.stored;
-        stored.count(evaluator.shard_id, &policy, transaction, before)?;
-    }
     Ok(reply::Kind::Sweep(SweepOutcome {
         removed: stored_count,
         more: false,
@@ -248,35 +247,33 @@ fn postponed(refusal: &Failure, late_ms: u64) -> Evaluated {
     }))
 }
 
-/// Deletes the timer's record, runs its handler, and counts what both have written. Returns the
+/// Deletes the timer's record, runs its handler, and has the writes of both checked. Returns the
 /// version of the library that ran, or 0 after a step of a user's deletion.
 fn run_handler(
     evaluator: &mut ShardEvaluator,
+    command: &Command,
     timer: &Timer,
     claim: Claim<'_>,
     transaction: &mut Transaction<'_>,
-    before: Savepoint,
 ) -> Result<u64, Stopped> {
     let ShardEvaluator {
-        shard_id,
         calls,
-        sql,
-        rights,
+        features,
         shares,
-        stored,
         ..
     } = evaluator;
+    let before = transaction.savepoint();
     let version = if users::is_deletion_request(timer) {
-        shares.measure(claim, || sql.delete_user(&timer.id.user, transaction))?;
+        shares.measure(claim, || users::delete_step(&timer.id.user, transaction))?;
         0
     } else {
         timer.begin_attempt(transaction)?;
-        shares.measure(claim, || calls.handle(timer, transaction, sql))?
+        shares.measure(claim, || {
+            calls.handle(timer, transaction, databases_of(features))
+        })?
     };
 
-    let policy = rights.policy();
-    if policy.has_byte_quotas() && !transaction.is_discarded() {
-        stored.count(*shard_id, &policy, transaction, before)?;
-    }
+    let policy = evaluator.rights.policy();
+    evaluator.accept_writes(command, &policy, transaction, before)?;
     Ok(version)
 }

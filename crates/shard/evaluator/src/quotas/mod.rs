@@ -26,7 +26,7 @@ use tokio::time::Instant;
 
 use self::ledger::{Allowance, Bill, Tenant, UserLoad};
 use self::partitions::{Ledgers, Partitions};
-pub use self::stored::StoredBytes;
+pub use self::stored::{Growth, StoredBytes, growth_since};
 pub use self::turns::Turn;
 use crate::token_bucket::TokenBucket;
 
@@ -111,7 +111,7 @@ impl<'a> Claim<'a> {
     }
 
     /// Returns the user for whom the request counts; empty if it concerns many.
-    pub(crate) fn user(&self) -> &'a [u8] {
+    pub fn user(&self) -> &'a [u8] {
         self.user
     }
 
@@ -628,7 +628,7 @@ impl Shares {
     }
 
     /// Refuses a request whose tenant has run into debt while the request waited for its shard.
-    pub(crate) fn check_debt(&self, claim: Claim<'_>) -> Result<(), Failure> {
+    pub fn check_debt(&self, claim: Claim<'_>) -> Result<(), Failure> {
         let ids = self.ids(claim);
         let now = Instant::now();
         let debt = longest_debt(&self.ledgers.lock(ids), ids, now);

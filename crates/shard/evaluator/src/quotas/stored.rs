@@ -22,8 +22,8 @@ use prost::Message as _;
 
 use cirrus_kv::tables::collection_keys::{PageSet, RECORDS};
 use cirrus_kv::tables::database_keys::{
-    UNUSED_SETS, database_of_entry, database_of_page, entry_key, page_prefix, set_of_record,
-    set_record_key,
+    UNUSED_SETS, database_of_entry, database_of_page, decode_entry, entry_key, page_prefix,
+    set_of_record, set_record_key,
 };
 use cirrus_kv::tables::{self, owner_of, timer_keys};
 use cirrus_proto::internal::v1::{StoredDatabase, StoredValue, Table};
@@ -109,7 +109,7 @@ impl UnusedPages {
 
 /// Returns how many pages of a set the database with this entry uses.
 fn used_page_count(stored_entry: Option<Bytes>, set: u64) -> Result<u32, Failure> {
-    let entry = cirrus_sql::decode_entry(&stored_entry.unwrap_or_default())?;
+    let entry = decode_entry(&stored_entry.unwrap_or_default())?;
     Ok(if entry.page_set == set {
         entry.page_count
     } else {
@@ -283,7 +283,7 @@ impl StoredBytes {
     }
 
     /// Fails if a user's data cannot grow by so many bytes within a quota. Counts nothing.
-    pub(crate) fn check_growth(
+    pub fn check_growth(
         &self,
         shard_id: u32,
         user: &[u8],
@@ -293,16 +293,15 @@ impl StoredBytes {
         check_quota(user, self.of_user(shard_id, user), growth, limit)
     }
 
-    /// Fails if a transaction's writes would take a user above its quota. Counts nothing.
-    pub(crate) fn check(
-        &self,
-        shard_id: u32,
-        policy: &Policy,
-        transaction: &Transaction<'_>,
-        since: Savepoint,
-    ) -> Result<(), Failure> {
-        for (user, change) in changes(policy, transaction, since)? {
-            self.check_growth(shard_id, &user, change.checked_growth, change.limit)?;
+    /// Fails if writes would take a user above its quota, but never if the user's data shrinks.
+    /// Counts nothing.
+    pub fn check(&self, shard_id: u32, growth: &Growth) -> Result<(), Failure> {
+        for (user, change) in &growth.by_user {
+            let stored = match change.stored_elsewhere {
+                Some(stored) => stored,
+                None => self.of_user(shard_id, user),
+            };
+            check_quota(user, stored, change.checked_growth, change.limit)?;
         }
         Ok(())
     }
@@ -315,8 +314,8 @@ impl StoredBytes {
         policy: &Policy,
         guest: &[u8],
         call: &CallRequest,
+        growth: &Growth,
         transaction: &Transaction<'_>,
-        since: Savepoint,
     ) -> Result<(), Failure> {
         let may_be_invented = |user: &&[u8]| {
             let has_default_quota = policy
@@ -331,70 +330,32 @@ impl StoredBytes {
             return Ok(());
         }
 
-        for (user, change) in changes(policy, transaction, since)? {
+        for (user, change) in &growth.by_user {
             if change.growth <= 0 || !unknown.contains(&user[..]) {
                 continue;
             }
             let exists = match change.stored_elsewhere {
                 Some(stored) => stored > 0,
                 // A new leader has no sums yet, and a full map drops the small ones.
-                None => has_data(&user, transaction)?,
+                None => has_data(user, transaction)?,
             };
             if !exists {
-                return Err(unknown_workspace(&user));
+                return Err(unknown_workspace(user));
             }
         }
         Ok(())
     }
 
-    /// Counts what a command has written. Fails if that takes a user above its quota, but never if
-    /// the user's data shrinks. The users of other shards are only checked, since their own shards
-    /// count the writes.
-    pub(crate) fn count(
-        &self,
-        shard_id: u32,
-        policy: &Policy,
-        transaction: &Transaction<'_>,
-        since: Savepoint,
-    ) -> Result<(), Failure> {
-        let changes = changes(policy, transaction, since)?;
+    /// Counts writes that have passed all checks. The users of other shards are left out, since
+    /// their own shards count the writes.
+    pub(crate) fn count(&self, shard_id: u32, growth: &Growth) {
         let mut shards = self.lock(shard_id);
         let sums = shards.entry(shard_id).or_default();
-
-        // All users are checked first, so that a refused command counts for none of them.
-        for (user, change) in &changes {
-            let stored = match change.stored_elsewhere {
-                Some(stored) => stored,
-                None => sums.get(&user[..]).copied().unwrap_or(0),
-            };
-            check_quota(user, stored, change.checked_growth, change.limit)?;
-        }
-
-        for (user, change) in &changes {
+        for (user, change) in &growth.by_user {
             if change.stored_elsewhere.is_none() {
                 add(sums, user, change.growth);
             }
         }
-        Ok(())
-    }
-
-    /// Takes back what [`Self::count`] has counted for a command that is refused afterwards.
-    pub(crate) fn uncount(
-        &self,
-        shard_id: u32,
-        policy: &Policy,
-        transaction: &Transaction<'_>,
-        since: Savepoint,
-    ) -> Result<(), Failure> {
-        let changes = changes(policy, transaction, since)?;
-        let mut shards = self.lock(shard_id);
-        let sums = shards.entry(shard_id).or_default();
-        for (user, change) in &changes {
-            if change.stored_elsewhere.is_none() {
-                add(sums, user, -change.growth);
-            }
-        }
-        Ok(())
     }
 
     /// Subtracts the pages of collections that a sweep has freed from their users' stored bytes.
@@ -420,25 +381,6 @@ impl StoredBytes {
                 let mut shards = self.lock(shard_id);
                 add(shards.entry(shard_id).or_default(), &set.user, -freed_bytes);
             }
-        }
-        Ok(())
-    }
-
-    /// Counts writes that no quota may refuse: those of another shard's transaction, which has
-    /// checked the quotas, and those of a user's restore.
-    pub(crate) fn count_committed(
-        &self,
-        shard_id: u32,
-        policy: &Policy,
-        transaction: &Transaction<'_>,
-        since: Savepoint,
-    ) -> Result<(), Failure> {
-        for (user, change) in changes(policy, transaction, since)? {
-            add(
-                self.lock(shard_id).entry(shard_id).or_default(),
-                &user,
-                change.growth,
-            );
         }
         Ok(())
     }
@@ -469,6 +411,11 @@ fn unknown_workspace(user: &[u8]) -> Failure {
     Failure::new(Reason::StorageQuotaExceeded, text).with("quota", "stored_bytes")
 }
 
+/// What a command does to the users who have a quota of stored bytes.
+pub struct Growth {
+    by_user: BTreeMap<Vec<u8>, Change>,
+}
+
 /// What a command does to a user with a quota, in bytes.
 struct Change {
     limit: u64,
@@ -481,11 +428,11 @@ struct Change {
 
 /// Returns by how much the writes since a savepoint change the data of each user who has a quota of
 /// stored bytes.
-fn changes(
+pub fn growth_since(
     policy: &Policy,
     transaction: &Transaction<'_>,
     since: Savepoint,
-) -> Result<BTreeMap<Vec<u8>, Change>, Failure> {
+) -> Result<Growth, Failure> {
     let mut changes = BTreeMap::new();
     for table in tables::with_user_data() {
         for (key, stored) in transaction.written_after(since, table) {
@@ -529,7 +476,7 @@ fn changes(
             }
         }
     }
-    Ok(changes)
+    Ok(Growth { by_user: changes })
 }
 
 /// Whether no quota may refuse a write, since it is a way to get rid of data: it requests its
@@ -585,8 +532,8 @@ fn growth_by_switch(
     }
 
     // A database that did not exist counts as an empty one.
-    let old_entry = cirrus_sql::decode_entry(before.map_or(&[], |stored| stored))?;
-    let new_entry = cirrus_sql::decode_entry(after)?;
+    let old_entry = decode_entry(before.map_or(&[], |stored| stored))?;
+    let new_entry = decode_entry(after)?;
 
     let growth = pages_bytes(key, &new_entry) - pages_bytes(key, &old_entry);
     let has_switched = old_entry.page_set != new_entry.page_set;
@@ -603,7 +550,7 @@ fn retired_bytes(
     let Some(id) = database_of_entry(key) else {
         return Ok(0);
     };
-    let entry = cirrus_sql::decode_entry(removed)?;
+    let entry = decode_entry(removed)?;
     if !transaction.has_written(Table::Objects, &set_record_key(&id, entry.page_set)) {
         return Ok(0);
     }

@@ -20,12 +20,13 @@ use tokio::time::Instant;
 
 use super::command::{CommandRead, ReadRun, check_rights};
 use super::query::Reader;
-use crate::calls::CallContext;
+use crate::context::NodeContext;
 use crate::erasures::Erasures;
+use crate::features::Attachments;
 
 /// A request that only reads, and the cluster's data as it was at one moment.
 pub struct SnapshotRead {
-    /// A `ReadCall`, a `Transact` without writes, or Redis's commands.
+    /// A `ReadCall`, a `Transact` without writes, or a feature's command.
     pub command: Arc<Command>,
     /// The seed of all its runs.
     pub seed: Option<Seed>,
@@ -45,14 +46,14 @@ pub(super) struct SnapshotJob {
     pub(super) shard_id: u32,
     pub(super) read: SnapshotRead,
     clock: Arc<ShardClock>,
-    context: CallContext,
+    context: NodeContext,
 }
 
 impl Reader {
     /// Checks the caller's rights, and runs the request once.
     pub(crate) async fn run_on_snapshot(
         &self,
-        context: &CallContext,
+        context: &NodeContext,
         shard: &Shard,
         read: SnapshotRead,
         deadline: Instant,
@@ -80,7 +81,8 @@ impl Reader {
         if matches!(command.kind, Some(Kind::ReadCall(_))) {
             return self.calls.run_job(shard, user, job, deadline).await;
         }
-        let work = move |(): &mut (), _: &ShardState| job.run_without_lua();
+        let attachments = self.attachments.clone();
+        let work = move |(): &mut (), _: &ShardState| job.run_without_lua(&attachments);
         self.disk
             .run_without_snapshot(shard, user, deadline, || Ok(()), work)
             .await
@@ -88,19 +90,19 @@ impl Reader {
 }
 
 impl SnapshotJob {
-    fn run_without_lua(&self) -> Result<ReadRun, Failure> {
+    fn run_without_lua(&self, attachments: &Attachments) -> Result<ReadRun, Failure> {
         let command = &*self.read.command;
-        let Some(Kind::Redis(request)) = &command.kind else {
+        if matches!(command.kind, Some(Kind::Transact(_))) {
             return self.run(|transaction| {
                 let reply = evaluate(command, transaction)?;
                 reply
                     .kind
                     .ok_or_else(|| Failure::internal("a read has no reply"))
             });
-        };
+        }
 
         let view = WithoutScans(&self.read.snapshot);
-        Ok(self.read_on(&view)?.run_redis(request))
+        Ok(self.read_on(&view)?.run_in_feature(attachments))
     }
 
     /// Lets `work` evaluate the request, in a transaction that refuses writes, and charges it.
@@ -127,7 +129,7 @@ impl SnapshotJob {
     }
 }
 
-/// A view for Redis's commands, since only the executor's runner keeps the cursors of SCAN.
+/// A view for a feature's command. A scan may leave a cursor, which only the executor can keep.
 struct WithoutScans<'v>(&'v dyn View);
 
 impl View for WithoutScans<'_> {
@@ -143,6 +145,8 @@ impl View for WithoutScans<'_> {
         _: Option<&[u8]>,
         _: Visit<'_>,
     ) -> Result<(), ViewError> {
-        Err(ViewError("only the executor scans for Redis".to_owned()))
+        Err(ViewError(
+            "only the executor scans for a command".to_owned(),
+        ))
     }
 }

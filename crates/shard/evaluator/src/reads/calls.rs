@@ -14,7 +14,7 @@ use cirrus_kv::transactions::{Interruption, Isolation};
 use cirrus_kv::{Scheduling, Scope, ShardHead, Transaction, View};
 use cirrus_platform::chance::Seed;
 use cirrus_proto::internal::v1::{CallWithReads, Query, ReadSet, command, query_result, reply};
-use cirrus_proto::limits::{Limits, SqlLimits};
+use cirrus_proto::limits::Limits;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{CallRequest, CallResponse, ReadConsistency};
 use cirrus_proto::{Failure, OwnedPrincipal, Reason};
@@ -27,26 +27,26 @@ use super::across_shards::SnapshotJob;
 use super::command::ReadRun;
 use super::outcome::ReadOutcome;
 use super::timed::{ReadTime, Timed};
-use crate::calls::{CallContext, CallControls, CallRunner, RuntimeId};
-use crate::databases::{Owner, Schemas, SqlCommands};
+use crate::calls::{CallControls, CallRunner, RuntimeId};
+use crate::context::NodeContext;
+use crate::features::{Attachments, DatabaseEngine};
 use crate::pool::ReadPool;
 use crate::quotas::{Claim, Shares};
 
 /// Runs this node's read-only calls.
 pub(crate) struct ReadCalls {
-    context: CallContext,
+    context: NodeContext,
     controls: Arc<CallControls>,
-    sql: SqlLimits,
+    attachments: Arc<Attachments>,
     pool: ReadPool<Reader>,
     /// Number of runtimes created so far.
     made: AtomicU32,
 }
 
-/// A runtime, and the databases that its calls have opened. `databases.rs` explains how outdated
-/// ones are recognised.
+/// A runtime, and the databases that its calls have opened.
 struct Reader {
     runner: CallRunner,
-    sql: SqlCommands,
+    databases: Option<Box<dyn DatabaseEngine>>,
 }
 
 impl Reader {
@@ -67,8 +67,15 @@ impl Reader {
 
         self.runner.serve(job.shard_id);
         let principal = command.principal();
-        let call = |Reader { runner, sql }: &mut Reader| {
-            runner.read(principal, request, read.reports_reads, transaction, sql)
+        let call = |Reader { runner, databases }: &mut Reader| {
+            let databases = databases.as_deref_mut();
+            runner.read(
+                principal,
+                request,
+                read.reports_reads,
+                transaction,
+                databases,
+            )
         };
         let suspect = Claim::of_command(command).suspect(Code::Call(request));
         match query_answer(quarantine.run_with(&suspect, self, call)?)? {
@@ -82,16 +89,22 @@ impl Reader {
 impl Leak for Reader {
     fn leak(&mut self) {
         self.runner.leak();
-        self.sql.leak();
+        if let Some(databases) = &mut self.databases {
+            databases.leak();
+        }
     }
 }
 
 impl ReadCalls {
-    pub(crate) fn new(context: CallContext, controls: Arc<CallControls>, sql: SqlLimits) -> Self {
+    pub(crate) fn new(
+        context: NodeContext,
+        controls: Arc<CallControls>,
+        attachments: Arc<Attachments>,
+    ) -> Self {
         ReadCalls {
             context,
             controls,
-            sql,
+            attachments,
             pool: ReadPool::new("call"),
             made: AtomicU32::new(0),
         }
@@ -137,7 +150,7 @@ impl ReadCalls {
             reports_reads: query.reports_reads,
             time,
             seed,
-            limits: self.context.limits,
+            limits: self.context.settings.limits,
             clock: shard.clock().clone(),
             catalog: self.context.catalog.clone(),
             shares: self.context.shares.clone(),
@@ -174,19 +187,14 @@ impl ReadCalls {
     }
 
     fn new_reader(&self) -> Reader {
-        let runner = CallRunner::for_reads(&self.context);
+        let runner = CallRunner::for_reads(&self.context, &self.attachments);
         self.controls.register(
             RuntimeId::Reader(self.made.fetch_add(1, Relaxed)),
             runner.control(),
         );
-        Reader {
-            runner,
-            sql: SqlCommands::new(
-                Owner::Queries,
-                self.sql,
-                Schemas::Catalog(self.context.catalog.clone()),
-            ),
-        }
+        let mut features = self.attachments.features.iter();
+        let databases = features.find_map(|feature| feature.databases_for_reads());
+        Reader { runner, databases }
     }
 }
 
@@ -293,8 +301,15 @@ impl ReadCall {
         }
 
         let reports_reads = self.reports_reads;
-        let call = |Reader { runner, sql }: &mut Reader| {
-            runner.read(principal, request, reports_reads, &mut transaction, sql)
+        let call = |Reader { runner, databases }: &mut Reader| {
+            let databases = databases.as_deref_mut();
+            runner.read(
+                principal,
+                request,
+                reports_reads,
+                &mut transaction,
+                databases,
+            )
         };
         let suspect = claim.suspect(Code::Call(request));
         let supervised = || self.quarantine.run_with(&suspect, reader, call);

@@ -4,17 +4,16 @@ use cirrus_auth::needs;
 use cirrus_kv::transactions::{Clocks, Footprint, Interruption, Isolation, Needs, RemoteData};
 use cirrus_kv::{ShardHead, Transaction, View, describe, split};
 use cirrus_platform::chance::Seed;
-use cirrus_proto::internal::v1::{Command, RedisExecute, reply};
+use cirrus_proto::internal::v1::{Command, reply};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::ReadConsistency;
 use cirrus_proto::{Failure, Principal, Reason};
-use cirrus_redis_commands::RunMode;
 use cirrus_replication::{Shard, ShardClock, is_final};
 use tokio::time::Instant;
 
-use crate::calls::CallContext;
+use crate::context::NodeContext;
+use crate::features::Attachments;
 use crate::quotas::Claim;
-use crate::redis;
 use crate::rights::Rights;
 
 /// How a read's run outside the executor has ended, unless the request has failed.
@@ -30,16 +29,18 @@ pub enum ReadRun {
 }
 
 /// One run of such a command, on the leader of its home shard.
-pub(super) struct CommandRead<'a> {
-    pub(super) context: &'a CallContext,
-    pub(super) command: &'a Command,
+pub struct CommandRead<'a> {
+    pub(super) context: &'a NodeContext,
+    /// The command, whose rights have been checked.
+    pub command: &'a Command,
     pub(super) seed: Option<Seed>,
     pub(super) limits: &'a Limits,
     pub(super) shard_id: u32,
     pub(super) clock: &'a ShardClock,
-    /// The home shard's state, and the head that is stored in it.
+    /// The home shard's state.
     pub(super) view: &'a dyn View,
-    pub(super) head: ShardHead,
+    /// The head that is stored in the home shard's state.
+    pub head: ShardHead,
     /// What was fetched from other shards; `None` in a first run, which only sees its own.
     pub(super) remote: Option<&'a RemoteData>,
     /// The earliest clock that one of those shards has stored, in Unix milliseconds.
@@ -47,7 +48,7 @@ pub(super) struct CommandRead<'a> {
 }
 
 /// Checks a command against rights that are at least as new as its shard requires.
-pub(crate) async fn check_rights(
+pub async fn check_rights(
     rights: &Rights,
     shard: &Shard,
     command: &Command,
@@ -63,8 +64,18 @@ pub(crate) async fn check_rights(
 }
 
 impl CommandRead<'_> {
+    /// Offers the command to each feature, until one runs it.
+    pub(super) fn run_in_feature(&self, attachments: &Attachments) -> ReadRun {
+        for feature in &attachments.features {
+            if let Some(run) = feature.try_as_read(self) {
+                return run;
+            }
+        }
+        ReadRun::NeedsExecutor
+    }
+
     /// Lets `work` evaluate the command, in a transaction that refuses writes, and charges it.
-    pub(super) fn run(
+    pub fn run(
         &self,
         work: impl FnOnce(&mut Transaction<'_>) -> Result<reply::Kind, Failure>,
     ) -> Result<ReadRun, Failure> {
@@ -116,36 +127,5 @@ impl CommandRead<'_> {
             return Ok(ReadRun::NeedsExecutor);
         }
         Ok(ReadRun::Done(answer?))
-    }
-
-    /// Runs Redis's commands. The view must refuse scans, since only the executor's runner keeps
-    /// the cursors of SCAN.
-    pub(super) fn run_redis(&self, request: &RedisExecute) -> ReadRun {
-        let mut has_tried_to_write = false;
-        let outcome = self.run(|transaction| {
-            let response = redis::run(
-                &mut redis::Runner::default(),
-                &self.context.rights,
-                &self.context.quarantine,
-                self.command,
-                request,
-                transaction,
-                RunMode::Read,
-            );
-            // TIME changes the head, so that no later one can show the same time.
-            let has_shown_time = transaction.head().shown_time_us != self.head.shown_time_us;
-            has_tried_to_write = has_shown_time
-                || matches!(&response, Err(failure) if failure.reason == Reason::ReadOnly);
-            response.map(reply::Kind::Redis)
-        });
-
-        match outcome {
-            Ok(_) if has_tried_to_write => ReadRun::NeedsExecutor,
-            Ok(ReadRun::Incomplete(needs)) if needs.has_ranges() => ReadRun::NeedsExecutor,
-            Ok(run) => run,
-            // In this mode, commands also fail if they are not brief. The executor finds out
-            // whether the failure is real.
-            Err(_) => ReadRun::NeedsExecutor,
-        }
     }
 }

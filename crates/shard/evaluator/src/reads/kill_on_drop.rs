@@ -11,7 +11,7 @@ pub struct KillOnDrop {
 }
 
 impl KillOnDrop {
-    /// Returns the flag, for [`cirrus_sql::Request::killed`].
+    /// Returns the flag, which the query must poll.
     pub fn flag(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.killed)
     }

@@ -1,9 +1,7 @@
 //! How reads end that have not failed.
 
 use cirrus_platform::chance::Seed;
-use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{QueryResult, RemoteRead, query_result};
-use cirrus_sql::{Databases, Staging};
 
 /// How a query ends on a replica.
 pub enum ReadOutcome {
@@ -22,25 +20,5 @@ pub enum ReadOutcome {
 impl From<query_result::Kind> for ReadOutcome {
     fn from(kind: query_result::Kind) -> Self {
         ReadOutcome::Done(QueryResult { kind: Some(kind) })
-    }
-}
-
-/// How one attempt at a SQL query ends.
-pub(super) enum SqlAttempt<T> {
-    Done(T),
-    /// Its database's upgrade must be stored first.
-    NeedsUpgrade,
-}
-
-impl<T> SqlAttempt<T> {
-    /// Takes the result of the last request to these databases.
-    pub(super) fn of(
-        result: Result<T, Failure>,
-        databases: &mut Databases,
-    ) -> Result<Self, Failure> {
-        match databases.take_needed_staging() {
-            Staging::Upgrade => Ok(SqlAttempt::NeedsUpgrade),
-            Staging::Nothing | Staging::Request => result.map(SqlAttempt::Done),
-        }
     }
 }

@@ -20,10 +20,9 @@ use prost::Message as _;
 use tokio::time::Instant;
 
 use super::calls::ReadCalls;
-use super::databases::SqlReads;
-use super::key_counts::KeyCounts;
 use super::outcome::ReadOutcome;
 use super::timed::{ReadTime, Timed};
+use crate::features::{Attachments, not_attached};
 use crate::pool::ReadPool;
 use crate::quotas::{Claim, Shares};
 use crate::rights::Rights;
@@ -32,8 +31,7 @@ use crate::rights::Rights;
 pub(crate) struct Reader {
     pub(crate) limits: Limits,
     pub(crate) calls: ReadCalls,
-    pub(crate) databases: SqlReads,
-    pub(crate) key_counts: KeyCounts,
+    pub(crate) attachments: Arc<Attachments>,
     /// Reads that need the disk, and long scans.
     pub(crate) disk: ReadPool<()>,
     pub(crate) scan_pages: ScanPageCounters,
@@ -145,7 +143,7 @@ impl Reader {
             .answer
     }
 
-    /// Passes a query to the code for its source: a procedure, databases, or the state itself.
+    /// Passes a query to the code for its source: a procedure, a feature, or the state itself.
     /// The first run of a call sets `seed`, for the next one.
     async fn read(
         &self,
@@ -166,8 +164,10 @@ impl Reader {
                 )
                 .await
             }
-            Source::Databases if shard.id() != CATALOG_SHARD => {
-                let kind = Box::pin(self.databases.run(shard, query, deadline)).await?;
+            Source::Databases | Source::KeyCounts(_) if shard.id() != CATALOG_SHARD => {
+                let mut features = self.attachments.features.iter();
+                let answer = features.find_map(|feature| feature.answer(shard, query, deadline));
+                let kind = answer.ok_or_else(not_attached)?.await?;
                 Ok(Timed {
                     answer: Ok(kind.into()),
                     relies_on_clock: false,
@@ -187,15 +187,7 @@ impl Reader {
                     relies_on_clock: false,
                 })
             }
-            Source::KeyCounts(request) => {
-                let count =
-                    Box::pin(self.key_counts.count(shard, query, request, deadline)).await?;
-                Ok(Timed {
-                    answer: Ok(query_result::Kind::KeyCount(count).into()),
-                    relies_on_clock: false,
-                })
-            }
-            Source::State | Source::Procedure(_) | Source::Databases => {
+            Source::State | Source::Procedure(_) | Source::Databases | Source::KeyCounts(_) => {
                 self.read_state(shard, query, time, deadline).await
             }
         }

@@ -1,0 +1,528 @@
+//! The steps of work on a private copy: locking its database, making the copy, and committing it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_auth::{Action, Resource};
+use cirrus_catalog::{CATALOG_WAIT, CatalogHandle};
+use cirrus_diagnosis::{Registration, listing};
+use cirrus_evaluator::{
+    Claim, NodeContext, ReadPool, Rights, Shares, StoredBytes, pause_after_part, without_effect,
+};
+use cirrus_kv::transactions::Footprint;
+use cirrus_limiter::{Limiter, Permit, Tenant};
+use cirrus_platform::chance::Seed;
+use cirrus_platform::threads;
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::sql_commit::Step;
+use cirrus_proto::internal::v1::{Command, Done, Reply, SqlCommit, reply};
+use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::routing::key_of_user;
+use cirrus_proto::v1::{Activity, ActivityKind, RequestId, SlotRange};
+use cirrus_proto::{Failure, OwnedPrincipal, Principal, Reason};
+use cirrus_quarantine::{Code, Quarantine};
+use cirrus_replication::{Executed, LocalLock, LockOutcome, OwnedSnapshot, Shard};
+use cirrus_sql::{DatabaseId, PendingChange, PrivateCopy, Schema};
+use prost::Message as _;
+use tokio::time::Instant;
+
+use super::idle_connections::IdleConnections;
+use crate::databases::messages::database_message;
+use crate::databases::schema_of;
+
+/// Statements may take seconds, and a few of those must not keep the short ones waiting.
+const THREADS_PER_CORE: usize = 8;
+/// A waiter gives up this long before its deadline, so that its client learns why.
+const REFUSAL_MARGIN: Duration = Duration::from_millis(50);
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(10);
+/// A simulation's databases are small, so one of this many changes is staged all the same.
+const SIMULATED_STAGING_INTERVAL: u64 = 4;
+
+/// What all private copies on a node share.
+pub(crate) struct CopyContext {
+    pub(super) limits: SqlLimits,
+    pub(super) catalog: Arc<CatalogHandle>,
+    pub(super) rights: Arc<Rights>,
+    pub(super) shares: Arc<Shares>,
+    pub(super) idle_connections: IdleConnections,
+    stored: Arc<StoredBytes>,
+    quarantine: Arc<Quarantine>,
+    copies: Limiter,
+    /// Counts bytes.
+    memory: Limiter,
+    pool: ReadPool<()>,
+}
+
+impl CopyContext {
+    pub(crate) fn new(limits: SqlLimits, node: &NodeContext) -> Arc<Self> {
+        let pool = ReadPool::with_size("statement", THREADS_PER_CORE);
+        Arc::new(CopyContext {
+            limits,
+            catalog: node.catalog.clone(),
+            rights: node.rights.clone(),
+            shares: node.shares.clone(),
+            idle_connections: IdleConnections::new(&limits),
+            stored: node.stored.clone(),
+            quarantine: node.quarantine.clone(),
+            copies: Limiter::new("SQL transactions", limits.transactions),
+            memory: Limiter::of_reserved_bytes(
+                "sql_transactions",
+                "bytes in SQL transactions",
+                memory_capacity_bytes(&limits),
+            ),
+            pool,
+        })
+    }
+}
+
+/// Returns how much memory all private copies may take. That is the configured amount, or more if
+/// needed, so that other users keep three quarters of it while one user has the largest change.
+fn memory_capacity_bytes(limits: &SqlLimits) -> usize {
+    let largest_copy_bytes =
+        limits.file_bytes() + limits.scaled_to(limits.database_bytes).memory_bytes;
+    let bytes_for_others = limits.transaction_bytes / 4 * 3;
+    limits
+        .transaction_bytes
+        .max(largest_copy_bytes + bytes_for_others)
+}
+
+/// Counts one private copy, or one connection that the leader keeps.
+pub(super) struct CopyPermit {
+    _place: Permit,
+    /// Its weight is in bytes.
+    pub(super) memory: Permit,
+}
+
+/// A database on its shard's leader, and for whom and until when it is used.
+#[derive(Clone)]
+pub(super) struct Target {
+    pub(super) context: Arc<CopyContext>,
+    pub(super) shard: Arc<Shard>,
+    pub(super) id: DatabaseId,
+    /// An upgrade is the cluster's own work, and all other work is a client's.
+    principal: OwnedPrincipal,
+    pub(super) deadline: Instant,
+    /// How often the user had been erased when the work began.
+    pub(super) erasures: u32,
+}
+
+/// A database that is locked until this is dropped.
+pub(super) struct Locked {
+    pub(super) lock: LocalLock,
+    /// The reply that is stored with the commit's id, if that has been used.
+    pub(super) earlier_reply: Option<reply::Kind>,
+}
+
+/// A new copy of a database, and the schema of its dbname.
+pub(super) struct CopyAndSchema {
+    pub(super) copy: PrivateCopy,
+    pub(super) schema: Option<Arc<Schema>>,
+}
+
+/// Identifies a commit, so that a retry gets the stored reply instead of committing twice. The
+/// default has no request id.
+#[derive(Default)]
+pub(super) struct CommitId {
+    pub(super) request_id: Option<RequestId>,
+    /// The request to which the id belongs.
+    pub(super) origin: Option<Kind>,
+}
+
+impl CommitId {
+    pub(super) fn of(command: &Command) -> CommitId {
+        let description = cirrus_kv::describe(command);
+        CommitId {
+            request_id: description.request_id().cloned(),
+            origin: description.without_request_id(),
+        }
+    }
+}
+
+impl Target {
+    pub(super) fn new(
+        context: &Arc<CopyContext>,
+        shard: &Arc<Shard>,
+        id: DatabaseId,
+        principal: Principal<'_>,
+        deadline: Instant,
+    ) -> Result<Self, Failure> {
+        id.check(&context.limits)?;
+        let erasures = context.rights.erasures_of(&id.user)?;
+        Ok(Target {
+            context: context.clone(),
+            shard: shard.clone(),
+            id,
+            principal: principal.into_owned(),
+            deadline,
+            erasures,
+        })
+    }
+
+    fn is_upgrade(&self) -> bool {
+        matches!(self.principal, OwnedPrincipal::Cluster)
+    }
+
+    pub(super) fn principal(&self) -> Principal<'_> {
+        self.principal.as_principal()
+    }
+
+    /// Whether the database may be changed. A denial leaves nothing in the audit log.
+    pub(super) fn may_write(&self) -> bool {
+        let Principal::Client(caller) = self.principal() else {
+            return true;
+        };
+        let resource = Resource::Database(&self.id.user, &self.id.dbname);
+        let policy = self.context.rights.policy();
+        let decision = policy.decide(caller, Action::Write, &resource);
+        decision.allowed
+    }
+
+    pub(super) fn claim(&self) -> Claim<'_> {
+        Claim::new(self.principal.as_principal(), &self.id.user)
+    }
+
+    /// Lets operators see and kill work on the database, until the result is dropped.
+    pub(super) fn register(
+        &self,
+        kind: ActivityKind,
+        description: String,
+        lock: Option<&LocalLock>,
+    ) -> Registration {
+        let activity = self.context.quarantine.monitor().register(Activity {
+            shard_id: self.shard.id(),
+            dbname: self.id.dbname.clone(),
+            description,
+            ..listing(kind, self.principal(), &self.id.user)
+        });
+        if let Some(lock) = lock {
+            activity.set_lock(lock.id());
+        }
+        activity
+    }
+
+    /// Reserves a place and memory for one private copy. Fails at once if the node's limit or the
+    /// caller's share is used up.
+    pub(super) fn permit(&self) -> Result<CopyPermit, Failure> {
+        let tenant = Tenant::of_principal_for_user(self.principal.as_principal(), &self.id.user);
+        Ok(CopyPermit {
+            _place: self.context.copies.try_acquire(tenant)?,
+            memory: self.context.memory.try_acquire(tenant)?,
+        })
+    }
+
+    /// Runs blocking work on another thread, through the quarantine, and charges its processor time
+    /// to the caller. If the work crashes, whatever it owns is leaked, so it must own no lock.
+    pub(super) async fn blocking<R: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Target) -> Result<R, Failure> + Send + 'static,
+    ) -> Result<R, Failure> {
+        let target = self.clone();
+        let measured = move |(): &mut (), _: &_| {
+            let context = &target.context;
+            let code = if target.is_upgrade() {
+                Code::Upgrade(&target.id.dbname)
+            } else {
+                Code::Sql(&[])
+            };
+            let supervised = || {
+                let claim = target.claim();
+                context
+                    .quarantine
+                    .run(&claim.suspect(code), || work(&target))?
+            };
+            context.shares.measure(target.claim(), supervised)
+        };
+
+        let pool = &self.context.pool;
+        pool.run_without_snapshot(
+            &self.shard,
+            &self.id.user,
+            self.deadline,
+            || Ok(()),
+            measured,
+        )
+        .await
+    }
+
+    /// Waits for other work that keeps the database busy, such as its upgrade. Fails with
+    /// DATABASE_BUSY shortly before the deadline.
+    pub(super) async fn wait_for<T>(&self, work: impl Future<Output = T>) -> Result<T, Failure> {
+        tokio::time::timeout_at(self.deadline - REFUSAL_MARGIN, work)
+            .await
+            .map_err(|_| busy())
+    }
+
+    /// Waits while the shard is being handed over or split, but only until shortly before the
+    /// deadline.
+    pub(super) async fn wait_until_resumed(&self) {
+        let quiescence = self.shard.quiescence();
+        quiescence
+            .wait_until_resumed(self.deadline - REFUSAL_MARGIN)
+            .await;
+    }
+
+    /// Locks the database, and waits until all earlier writes are applied.
+    pub(super) async fn lock(&self, commit_id: &CommitId) -> Result<Locked, Failure> {
+        let begin = self.command(Step::Begin(Done {}), commit_id, None);
+        let key = cirrus_sql::entry_key(&self.id).into();
+        let deadline = self.deadline - REFUSAL_MARGIN;
+
+        match self.shard.execute_locking(begin, key, deadline).await {
+            Ok(LockOutcome::Granted(lock, executed)) => Ok(Locked {
+                lock,
+                earlier_reply: stored_reply(*executed),
+            }),
+            Ok(LockOutcome::Busy) => Err(busy()),
+            Err(failure) => Err(without_effect(failure)),
+        }
+    }
+
+    /// Has the shard's executor run a one-shot transaction, once the database is not locked.
+    /// Returns `None` if the executor declines.
+    pub(super) async fn run_one_shot(
+        &self,
+        kind: Kind,
+        seed: Seed,
+    ) -> Result<Option<reply::Kind>, Failure> {
+        let command = Command::new(self.principal(), kind);
+        let deadline = self.deadline - REFUSAL_MARGIN;
+        match self
+            .shard
+            .execute_unless_busy(command, seed, deadline)
+            .await?
+        {
+            Some(executed) => Ok(stored_reply(executed)),
+            None => Err(busy()),
+        }
+    }
+
+    /// Waits until this replica has applied all acknowledged writes, so that a copy made afterwards
+    /// includes them.
+    pub(super) async fn await_readable(&self) -> Result<(), Failure> {
+        self.shard.read_barrier(self.deadline).await?;
+
+        // A transaction across shards that has locked the user may have been acknowledged already.
+        if self.shard.may_have_locks() {
+            let footprint = Footprint::of_key(&key_of_user(&self.id.user));
+            self.shard.await_unlocked(footprint, self.deadline).await?;
+        }
+        Ok(())
+    }
+
+    /// Opens a private copy of the database on a snapshot of the shard, and looks up its schema.
+    /// Fails if a split has moved the user to another shard. Blocks.
+    pub(super) fn copy(&self) -> Result<CopyAndSchema, Failure> {
+        let catalog = &self.context.catalog;
+        let limits = &self.context.limits;
+
+        let snapshot = OwnedSnapshot::of(self.shard.state());
+        let head = self.shard.clock().head_now(&snapshot)?;
+        if let Some(own_slots) = head.own_slots {
+            own_slots.check([SlotRange::of_user(&self.id.user)])?;
+        }
+
+        let catalog = catalog.snapshot(head.catalog_index, CATALOG_WAIT)?;
+        let schema = schema_of(&catalog, &self.id.dbname)?;
+        let copy = PrivateCopy::open(Arc::new(snapshot), self.id.clone(), *limits, head.clock_ms)?;
+        Ok(CopyAndSchema { copy, schema })
+    }
+
+    /// Stores a private copy's change in the shard. If it is too large for one command, its pages
+    /// are staged in several commands first. Returns `reply`, or the earlier reply if `commit_id`
+    /// has been used before. With `unlocks`, the next writer gets that lock as soon as the change
+    /// has its place in the log.
+    pub(super) async fn commit(
+        &self,
+        change: PendingChange,
+        unlocks: Option<&LocalLock>,
+        commit_id: &CommitId,
+        reply: Option<reply::Kind>,
+    ) -> Result<Option<reply::Kind>, Failure> {
+        // The id is never 0, which stands for pages that were never staged.
+        let page_set = rand::random::<u64>().max(1);
+        let write_set_bytes = self.shard.limits().write_set_bytes;
+        let is_staged_for_test =
+            threads::are_simulated() && page_set.is_multiple_of(SIMULATED_STAGING_INTERVAL);
+        let needs_staging = !change.fits(write_set_bytes) || is_staged_for_test;
+        if !needs_staging {
+            let step = Step::Change(Box::new(change.into_message(page_set)));
+            return self.send_last(step, unlocks, commit_id, reply).await;
+        }
+
+        let change = self.check_quota(change).await?;
+
+        // This must outlive the last step, since dropping it discards pages that are not in use.
+        let staged_set = StagedSet {
+            target: self.clone(),
+            page_set,
+        };
+        let change = staged_set.stage(change, write_set_bytes).await?;
+
+        let step = Step::Change(Box::new(change.into_message(page_set)));
+        self.send_last(step, unlocks, commit_id, reply).await
+    }
+
+    /// Like [`Self::send`], for the step that ends a commit.
+    async fn send_last(
+        &self,
+        step: Step,
+        unlocks: Option<&LocalLock>,
+        commit_id: &CommitId,
+        reply: Option<reply::Kind>,
+    ) -> Result<Option<reply::Kind>, Failure> {
+        let Some(lock) = unlocks else {
+            return self.send(step, commit_id, reply).await;
+        };
+        let command = self.command(step, commit_id, reply);
+        let executed = self
+            .shard
+            .execute_unlocking(command, lock, self.deadline)
+            .await?;
+        Ok(stored_reply(executed))
+    }
+
+    /// Checks a large change against the user's storage quota, so that no pages are replicated for
+    /// a commit that the executor would refuse. Returns the change unmodified. Upgrades are exempt.
+    async fn check_quota(&self, change: PendingChange) -> Result<PendingChange, Failure> {
+        let limit_bytes = self.context.rights.quota_bytes(&self.id.user);
+        let has_quota = limit_bytes > 0;
+        if !has_quota || self.is_upgrade() {
+            return Ok(change);
+        }
+
+        let check = move |target: &Target| {
+            let growth_bytes = change.staged_growth_bytes()?;
+            let stored = &target.context.stored;
+            stored.check_growth(
+                target.shard.id(),
+                &target.id.user,
+                growth_bytes,
+                limit_bytes,
+            )?;
+            Ok(change)
+        };
+        self.blocking(check).await
+    }
+
+    /// Records in the database's entry why its upgrade has failed.
+    pub(super) async fn record_upgrade_failure(&self, failure: Failure) -> Result<(), Failure> {
+        let step = Step::UpgradeFailure(failure.into());
+        self.send(step, &CommitId::default(), None).await?;
+        Ok(())
+    }
+
+    /// Sends one step of a commit to the shard's executor, and waits for it. Returns `reply`, or
+    /// the earlier reply if `commit_id` has been used before.
+    pub(super) async fn send(
+        &self,
+        step: Step,
+        commit_id: &CommitId,
+        reply: Option<reply::Kind>,
+    ) -> Result<Option<reply::Kind>, Failure> {
+        let command = self.command(step, commit_id, reply);
+        let executed = self.shard.execute(command, self.deadline).await?;
+        Ok(stored_reply(executed))
+    }
+
+    fn command(&self, step: Step, commit_id: &CommitId, reply: Option<reply::Kind>) -> Command {
+        let reply = Reply { kind: reply };
+        let commit = SqlCommit {
+            request_id: commit_id.request_id.clone(),
+            origin: Command::encode_kind(commit_id.origin.clone()).into(),
+            reply: reply.encode_to_vec().into(),
+            ..self.step_message(step)
+        };
+
+        let kind = Kind::SqlCommit(Box::new(commit));
+        Command::new(self.principal.as_principal(), kind)
+    }
+
+    /// Returns a message with the fields that all steps have.
+    fn step_message(&self, step: Step) -> SqlCommit {
+        SqlCommit {
+            database: Some(database_message(&self.id)),
+            step: Some(step),
+            is_upgrade: self.is_upgrade(),
+            erasures: self.erasures,
+            ..Default::default()
+        }
+    }
+}
+
+fn busy() -> Failure {
+    Failure::new(
+        Reason::DatabaseBusy,
+        "database is locked: by another transaction, or by its upgrade",
+    )
+}
+
+/// Returns the client's reply that a step has stored or found, if any.
+fn stored_reply(executed: Executed) -> Option<reply::Kind> {
+    match executed.reply.kind {
+        Some(reply::Kind::Done(_)) => None,
+        kind => kind,
+    }
+}
+
+/// Pages that are being staged. However their commit ends, they are deleted unless the database
+/// uses them.
+struct StagedSet {
+    target: Target,
+    page_set: u64,
+}
+
+impl StagedSet {
+    /// Replicates all pages of the changed database, with one command for each part. Returns the
+    /// rest of the change, which only switches the database to the staged pages.
+    async fn stage(
+        &self,
+        mut change: PendingChange,
+        write_set_bytes: usize,
+    ) -> Result<PendingChange, Failure> {
+        let target = &self.target;
+        loop {
+            let take_part = move |_: &Target| {
+                let part = change.next_part(write_set_bytes)?;
+                Ok((part, change))
+            };
+            let (part, remainder) = target.blocking(take_part).await?;
+            change = remainder;
+            let Some(part) = part else {
+                return Ok(change);
+            };
+
+            let shares = &target.context.shares;
+            shares.charge_bytes(target.claim(), part.encoded_len(), true);
+
+            let began = Instant::now();
+            let command = self.command(Step::Stage(part));
+            target.shard.execute(command, target.deadline).await?;
+            pause_after_part(began).await;
+        }
+    }
+
+    /// Builds the command for a step on this page set. It is the cluster's own command, since the
+    /// pages count towards a quota only once the database uses them.
+    fn command(&self, step: Step) -> Command {
+        let commit = SqlCommit {
+            page_set: self.page_set,
+            ..self.target.step_message(step)
+        };
+        Command::own(Kind::SqlCommit(Box::new(commit)))
+    }
+}
+
+impl Drop for StagedSet {
+    fn drop(&mut self) {
+        let shard = self.target.shard.clone();
+        let command = self.command(Step::Discard(Done {}));
+
+        // If this fails, the leader deletes the pages later, as abandoned ones.
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn(async move {
+                let deadline = Instant::now() + DISCARD_TIMEOUT;
+                shard.execute(command, deadline).await
+            });
+        }
+    }
+}
