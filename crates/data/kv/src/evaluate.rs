@@ -18,22 +18,36 @@ use crate::{Transaction, archiving, split, sweep, timers};
 ///
 /// The command must have passed [`crate::validate`].
 pub fn evaluate(command: &Command, transaction: &mut Transaction<'_>) -> Result<Reply, Failure> {
-    let savepoint = transaction.savepoint();
-    match run(command, transaction) {
-        Ok(kind) => Ok(Reply { kind: Some(kind) }),
-        Err(failure) => {
-            transaction.rollback_to(savepoint);
-            Err(failure)
-        }
+    match try_evaluate(command, transaction)? {
+        Some(kind) => Ok(Reply { kind: Some(kind) }),
+        None => Err(Failure::internal(
+            "the command is not the engine's to evaluate",
+        )),
     }
+}
+
+/// Like [`evaluate`], but returns `None` for a kind of command that is evaluated elsewhere.
+pub fn try_evaluate(
+    command: &Command,
+    transaction: &mut Transaction<'_>,
+) -> Result<Option<reply::Kind>, Failure> {
+    let savepoint = transaction.savepoint();
+    let outcome = run(command, transaction);
+    if outcome.is_err() {
+        transaction.rollback_to(savepoint);
+    }
+    outcome
 }
 
 fn no_sql(_: &SqlExecuteRequest, _: &mut Transaction<'_>) -> Result<SqlExecuteResponse, Failure> {
     Err(Failure::internal("SQL is not the engine's to evaluate"))
 }
 
-fn run(command: &Command, transaction: &mut Transaction<'_>) -> Result<reply::Kind, Failure> {
-    Ok(match &command.kind {
+fn run(
+    command: &Command,
+    transaction: &mut Transaction<'_>,
+) -> Result<Option<reply::Kind>, Failure> {
+    let reply = match &command.kind {
         Some(Kind::Put(request)) => reply::Kind::Put(single_key::put(request, transaction)?),
         Some(Kind::Delete(request)) => {
             reply::Kind::Delete(single_key::delete(request, transaction)?.response)
@@ -70,13 +84,10 @@ fn run(command: &Command, transaction: &mut Transaction<'_>) -> Result<reply::Ki
         Some(Kind::ForgetCommit(request)) => {
             reply::Kind::Done(commits::forget(request, transaction)?)
         }
-        Some(_) => {
-            return Err(Failure::internal(
-                "the command is not the engine's to evaluate",
-            ));
-        }
+        Some(_) => return Ok(None),
         None => return Err(Failure::invalid_field("kind", "no command is set")),
-    })
+    };
+    Ok(Some(reply))
 }
 
 /// Retries or drops a user's timers. The reply has the form of a sweep's, with the number of

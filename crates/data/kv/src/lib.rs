@@ -80,7 +80,7 @@ pub use commands::scope::Scope;
 pub use commands::sql::{named_database, statements};
 pub use commands::transact::may_write;
 pub use commands::{databases, describe, keys, slots_of_command};
-pub use evaluate::evaluate;
+pub use evaluate::{evaluate, try_evaluate};
 pub use key_range::{KeyRange, check_bound, common_prefix};
 pub use key_scope::{AnyKey, KeyScope};
 pub use number::parse_integer;

@@ -30,7 +30,7 @@ use cirrus_kv::sessions::{self, Admission};
 use cirrus_kv::transactions::forecasts::{CallKind, Forecasts};
 use cirrus_kv::{
     AnyKey, Cost, KeyScope, Savepoint, ShardHead, Transaction, collections, describe, erasures,
-    evaluate, has_sql, split, users,
+    has_sql, split, try_evaluate, users,
 };
 use cirrus_lua::CallControl;
 use cirrus_proto::internal::v1::command::Kind;
@@ -88,7 +88,7 @@ impl ShardEvaluator {
             catalog: context.catalog.clone(),
             catalog_evaluator: CatalogEvaluator::new(
                 &context.catalog,
-                context.lua_extensions,
+                context.settings.lua_extensions,
                 &context.quarantine,
             ),
             rights: context.rights.clone(),
@@ -258,25 +258,6 @@ impl ShardEvaluator {
                 self.run_in_feature(command, transaction, thread)?
             }
             Kind::DeleteRange(request) => self.delete_range(command, request, transaction)?,
-            Kind::Put(_)
-            | Kind::Delete(_)
-            | Kind::Increment(_)
-            | Kind::Expire(_)
-            | Kind::ChangeItem(_)
-            | Kind::Batch(_)
-            | Kind::Transact(_)
-            | Kind::SweepExpired(_)
-            | Kind::ChangeTimers(_)
-            | Kind::SplitShard(_)
-            | Kind::BackfillTagIndex(_)
-            | Kind::Resolve(_)
-            | Kind::ForgetCommit(_)
-            | Kind::NoteArchive(_) => {
-                return Ok(Evaluated {
-                    reply: evaluate(command, transaction)?,
-                    procedure: None,
-                });
-            }
 
             // Procedures.
             Kind::Call(request) => {
@@ -311,10 +292,14 @@ impl ShardEvaluator {
                 restores::remove_erased(request, transaction)?
             }
 
-            _ if self.shard_id == CATALOG_SHARD => {
-                self.catalog_evaluator.evaluate(kind, transaction)?
-            }
-            _ => self.run_in_feature(command, transaction, thread)?,
+            // A put and the other commands on keys, then the catalog's, or those of a feature.
+            _ => match try_evaluate(command, transaction)? {
+                Some(reply) => reply,
+                None if self.shard_id == CATALOG_SHARD => {
+                    self.catalog_evaluator.evaluate(kind, transaction)?
+                }
+                None => self.run_in_feature(command, transaction, thread)?,
+            },
         };
         Ok(evaluated(reply))
     }
