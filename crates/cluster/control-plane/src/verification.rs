@@ -16,8 +16,8 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::v1::{NodeState, ShardStatus, VerifiedReplica, VerifyOutcome, VerifyResponse};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
-use cirrus_replication::{Recipient, Replication};
-use cirrus_routing::{ClusterView, PeerClient, Router};
+use cirrus_replication::{Node, Recipient, Replication};
+use cirrus_routing::{Answers, ClusterView, PeerClient, Router, ask_all};
 use futures::future::join_all;
 use tokio::sync::Semaphore;
 
@@ -38,7 +38,7 @@ const HASH_TIMEOUT: Duration = Duration::from_secs(3600);
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// Each node's answer about its replica of a shard: the replica's status, or `None` if it has none.
-type Descriptions = BTreeMap<u64, Result<Option<ShardStatus>, Failure>>;
+type Descriptions = Answers<Option<ShardStatus>>;
 
 /// The status of a shard's replicas.
 struct Replicas {
@@ -223,11 +223,7 @@ impl Verifier {
     /// those that do not answer are added to it.
     async fn replicas(&self, shard_id: u32, silent: &mut BTreeMap<u64, Failure>) -> Replicas {
         let descriptions = self.describe_replicas(shard_id, silent).await;
-        for (node_id, description) in &descriptions {
-            if let Err(failure) = description {
-                silent.insert(*node_id, failure.clone());
-            }
-        }
+        silent.extend(descriptions.failures.clone());
 
         let members = self.members_to_verify(shard_id, &descriptions, silent);
         let applied_index = statuses(&descriptions)
@@ -238,14 +234,16 @@ impl Verifier {
         // Nodes that are no longer members are left out, since their replicas may never catch up.
         let mut nodes = BTreeMap::new();
         for node_id in members {
-            let status = match descriptions.get(&node_id) {
-                Some(Ok(Some(status))) => Ok(status.clone()),
-                Some(Ok(None)) => Err(Failure::new(
+            let status = match descriptions.responses.get(&node_id) {
+                Some(Some(status)) => Ok(status.clone()),
+                Some(None) => Err(Failure::new(
                     Reason::NotReady,
                     "the node has no replica yet",
                 )),
-                Some(Err(failure)) => Err(failure.clone()),
-                None => Err(Failure::internal("the node is not in this node's catalog")),
+                None => match descriptions.failures.get(&node_id) {
+                    Some(failure) => Err(failure.clone()),
+                    None => Err(Failure::internal("the node is not in this node's catalog")),
+                },
             };
             nodes.insert(node_id, status);
         }
@@ -262,16 +260,16 @@ impl Verifier {
         shard_id: u32,
         silent: &BTreeMap<u64, Failure>,
     ) -> Descriptions {
-        let nodes = self.cluster.members().into_iter();
-        let requests = nodes.map(|(node_id, node)| async move {
+        let ask = |node: Node| async move {
+            let node_id = node.node_id;
             let answer = match silent.get(&node_id) {
                 Some(failure) => Err(failure.clone()),
                 None if node_id == self.cluster.node_id() => Ok(self.local_replica(shard_id)),
                 None => self.peers.describe_replica(&(&node).into(), shard_id).await,
             };
-            (node_id, answer.map(|answer| answer.replica))
-        });
-        join_all(requests).await.into_iter().collect()
+            answer.map(|answer| answer.replica)
+        };
+        ask_all(self.cluster.members(), ask).await
     }
 
     /// Returns the nodes that should have a replica of a shard; all nodes if no replica names any.
@@ -306,7 +304,8 @@ impl Verifier {
         }
 
         if members.is_empty() {
-            members.extend(descriptions.keys());
+            members.extend(descriptions.responses.keys());
+            members.extend(descriptions.failures.keys());
         }
         members
     }
@@ -314,10 +313,7 @@ impl Verifier {
 
 /// Returns the status of each replica that was described.
 fn statuses(descriptions: &Descriptions) -> impl Iterator<Item = &ShardStatus> {
-    descriptions.values().filter_map(|answer| match answer {
-        Ok(Some(status)) => Some(status),
-        Ok(None) | Err(_) => None,
-    })
+    descriptions.responses.values().flatten()
 }
 
 /// Whether a replica had passed `log_index`, did not reach it in time, or was on a node that was

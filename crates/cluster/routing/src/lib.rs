@@ -9,6 +9,7 @@
 //! | `router` | [`Router`] | the shard map, leaders, forwarding and its retries |
 //! | `view` | [`ClusterView`] | what this node has read from the catalog |
 //! | `peers` | [`PeerClient`] | calls to other nodes |
+//! | `fan_out` | [`ask_all`] | puts one question to several nodes at once |
 //! | `request_stream` | [`RequestReceiver`] | carries requests between two nodes in batches |
 //!
 //! No part uses one in a row above it. `cirrus-control-plane` decides where shards belong, and
@@ -34,6 +35,7 @@ mod view;
 
 pub use calls::Calls;
 pub use databases::Databases;
+pub use fan_out::{Answers, ask_all};
 pub use peers::PeerClient;
 pub use redis_peers::{AbsentNodes, RedisAnswers, RedisPeers, RedisResponder};
 pub use replica_reader::{REQUEST_TIMEOUT, ReplicaReader, check_cursor, read_page};

@@ -1,5 +1,6 @@
 //! Sends requests to other nodes, for example a client's request to the shard's leader.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,9 +19,9 @@ use cirrus_proto::v1::{
 };
 use cirrus_proto::{FORWARDED_METADATA, Failure, NODE_METADATA, Reason, was_never_sent};
 use cirrus_replication::{
-    MESSAGE_BYTES_MAX, NodeChannel, NodeChannels, Recipient, Replication, Windows, channel,
+    MESSAGE_BYTES_MAX, Node, NodeChannel, NodeChannels, Recipient, Replication, Windows, channel,
 };
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join};
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
 use tokio::time::Instant;
@@ -28,6 +29,7 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use crate::fan_out::{Answers, ask_all};
 use crate::request_stream::{Outcome, StreamPool};
 use crate::trace_context;
 
@@ -88,9 +90,7 @@ impl PeerClient {
         let response = ClusterClient::new(self.channels.to(to))
             .status(outgoing)
             .await;
-        response
-            .map(tonic::Response::into_inner)
-            .map_err(|status| failure_of(to, &status))
+        answer_of(to, response)
     }
 
     /// Returns a node's own metrics.
@@ -107,9 +107,7 @@ impl PeerClient {
         let response = ClusterClient::new(self.channels.to(to))
             .get_metrics(outgoing)
             .await;
-        response
-            .map(tonic::Response::into_inner)
-            .map_err(|status| failure_of(to, &status))
+        answer_of(to, response)
     }
 
     /// Returns the filter of a node's log.
@@ -239,6 +237,31 @@ impl PeerClient {
         }
     }
 
+    /// Like [`Self::ask`], for all `members` at once, with a question about a node as a whole.
+    /// `own_answer` runs meanwhile, if this node is one of them.
+    pub async fn ask_members<T: TryFrom<Option<execute_response::Kind>, Error = Failure>>(
+        &self,
+        mut members: BTreeMap<u64, Node>,
+        question: &execute_request::Kind,
+        own_answer: impl Future<Output = Result<T, Failure>>,
+        deadline: Instant,
+    ) -> Answers<T> {
+        let own_id = self.replication.node().node_id;
+        let own_node = members.remove(&own_id);
+        let asking_others = ask_all(members, |node: Node| async move {
+            let recipient = Recipient::from(&node);
+            let asking = self.ask(&recipient, ANY_SHARD, question.clone(), deadline);
+            T::try_from(asking.await?)
+        });
+        if own_node.is_none() {
+            return asking_others.await;
+        }
+
+        let (own_outcome, mut answers) = join(own_answer, asking_others).await;
+        answers.insert(own_id, own_outcome);
+        answers
+    }
+
     /// Streams the log lines of a node's procedure calls.
     ///
     /// # Errors
@@ -249,9 +272,7 @@ impl PeerClient {
         message: FollowLogsRequest,
     ) -> Result<BoxStream<'static, Result<FollowLocalLogsResponse, Failure>>, Failure> {
         let opened = self.client(&to).follow_local_logs(request(message)).await;
-        let messages = opened
-            .map_err(|status| failure_of(&to, &status))?
-            .into_inner();
+        let messages = answer_of(&to, opened)?;
         Ok(messages
             .map_err(move |status| failure_of(&to, &status))
             .boxed())
@@ -278,9 +299,7 @@ impl PeerClient {
         let response = tokio::time::timeout(DESCRIBE_TIMEOUT, describing)
             .await
             .map_err(|_| unreached("does not answer"))?;
-        response
-            .map(tonic::Response::into_inner)
-            .map_err(|status| failure_of(to, &status))
+        answer_of(to, response)
     }
 
     /// Makes a node hash its replica of a shard. Dropping the future cancels this.
@@ -293,9 +312,7 @@ impl PeerClient {
         message: HashReplicaRequest,
     ) -> Result<HashReplicaResponse, Failure> {
         let response = self.client(to).hash_replica(request(message)).await;
-        response
-            .map(tonic::Response::into_inner)
-            .map_err(|status| failure_of(to, &status))
+        answer_of(to, response)
     }
 
     /// Sends this node's identity to the node at `address`, and returns that node's identity. The
@@ -315,9 +332,7 @@ impl PeerClient {
             let text = format!("{node} does not answer");
             return Err(Failure::new(Reason::NoLeader, text));
         };
-        response
-            .map(tonic::Response::into_inner)
-            .map_err(|status| failure_of(&node, &status))
+        answer_of(&node, response)
     }
 
     /// Returns the feature level that the node at `address` reports for its cluster. `own_id` is
@@ -366,11 +381,18 @@ async fn call_with_deadline<T, U, F: Future<Output = Result<tonic::Response<U>, 
 ) -> Result<U, Failure> {
     request.set_timeout(deadline.saturating_duration_since(Instant::now()));
     match tokio::time::timeout_at(deadline, call(request)).await {
-        Ok(response) => response
-            .map(tonic::Response::into_inner)
-            .map_err(|status| failure_of(node, &status)),
+        Ok(response) => answer_of(node, response),
         Err(_) => Err(too_late(node)),
     }
+}
+
+fn answer_of<T>(
+    node: &impl Display,
+    response: Result<tonic::Response<T>, Status>,
+) -> Result<T, Failure> {
+    response
+        .map(tonic::Response::into_inner)
+        .map_err(|status| failure_of(node, &status))
 }
 
 fn too_late(node: &impl Display) -> Failure {

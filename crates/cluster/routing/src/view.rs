@@ -218,6 +218,13 @@ impl ClusterView {
             .collect()
     }
 
+    /// Like [`Self::members`], without this node.
+    pub fn other_members(&self) -> BTreeMap<u64, Node> {
+        let mut members = self.members();
+        members.remove(&self.node_id);
+        members
+    }
+
     /// Returns a node with its latest known address.
     pub fn recipient(&self, node: &Node) -> Recipient {
         Recipient {

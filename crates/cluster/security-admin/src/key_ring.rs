@@ -212,27 +212,24 @@ impl KeyRingKeeper {
         record: &StoredEncryption,
         deadline: Instant,
     ) -> Result<bool, Failure> {
-        let mut outcome = Ok(false);
-        for (_, answer) in self
-            .nodes
-            .ask_security(Question::FetchKeyRing(Blank {}), deadline)
-            .await
-        {
-            match answer.map(|answer| answer.key_ring) {
-                Ok(Some(ring))
-                    if record.key_ring_id.is_empty() || ring.id == record.key_ring_id =>
-                {
-                    self.evaluators
-                        .rights()
-                        .keys()
-                        .hold(KeyRing::from_stored(&ring)?);
-                    return Ok(true);
-                }
-                Ok(_) => {}
-                Err(failure) => outcome = Err(failure),
+        let question = Question::FetchKeyRing(Blank {});
+        let mut answers = self.nodes.ask_security(question, deadline).await;
+        for answer in answers.responses.into_values() {
+            if let Some(ring) = answer.key_ring
+                && (record.key_ring_id.is_empty() || ring.id == record.key_ring_id)
+            {
+                self.evaluators
+                    .rights()
+                    .keys()
+                    .hold(KeyRing::from_stored(&ring)?);
+                return Ok(true);
             }
         }
-        outcome
+
+        match answers.failures.pop_last() {
+            Some((_, failure)) => Err(failure),
+            None => Ok(false),
+        }
     }
 }
 

@@ -1,17 +1,17 @@
 //! Puts changes into force on all nodes, asks them about their certificates and key rings, and
 //! answers such questions.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_proto::internal::v1::security_request::Kind as Question;
 use cirrus_proto::internal::v1::{
-    ExecuteRequest, RequireCatalog, SecurityAnswer, SecurityRequest, StoredEncryption,
-    execute_request, execute_response,
+    RequireCatalog, SecurityAnswer, SecurityRequest, StoredEncryption, execute_request,
 };
 use cirrus_proto::v1::{GetSecurityStatusRequest, GetSecurityStatusResponse, NodeSecurity};
-use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
-use cirrus_routing::{ClusterView, PeerClient, Router};
+use cirrus_proto::{Failure, Reason};
+use cirrus_routing::{Answers, ClusterView, PeerClient, Router};
 use tokio::time::Instant;
 
 use crate::abandoned_keys::KeyRegistry;
@@ -113,35 +113,15 @@ impl SecurityPeers {
         &self,
         question: Question,
         deadline: Instant,
-    ) -> Vec<(u64, Result<SecurityAnswer, Failure>)> {
-        let ask = async |node: cirrus_replication::Node| {
-            let request = SecurityRequest {
-                kind: Some(question.clone()),
-            };
-            if node.node_id == self.cluster.node_id() {
-                return self.answer_security(request, deadline).await;
-            }
-            let request = ExecuteRequest {
-                shard_id: CATALOG_SHARD,
-                kind: Some(execute_request::Kind::Security(request)),
-            };
-            match self
-                .peers
-                .execute(&(&node).into(), request, deadline)
-                .await?
-                .kind
-            {
-                Some(execute_response::Kind::Security(answer)) => Ok(answer),
-                _ => Err(Failure::internal(format!(
-                    "{} answered with something else",
-                    node.address
-                ))),
-            }
+    ) -> Answers<SecurityAnswer> {
+        let request = SecurityRequest {
+            kind: Some(question),
         };
-        let members = self.cluster.members();
-        let answers =
-            futures::future::join_all(members.values().cloned().map(ask).collect::<Vec<_>>()).await;
-        members.into_keys().zip(answers).collect()
+        let own_answer = self.answer_security(request.clone(), deadline);
+        let question = execute_request::Kind::Security(request);
+        self.peers
+            .ask_members(self.cluster.members(), &question, own_answer, deadline)
+            .await
     }
 
     /// Answers another node's question.
@@ -173,19 +153,23 @@ impl SecurityPeers {
     /// Describes all nodes, after they have put the catalog up to an index into force.
     pub(crate) async fn describe_nodes(&self, index: u64, deadline: Instant) -> Vec<NodeSecurity> {
         let until = (deadline - ANSWER_MARGIN).min(Instant::now() + ANSWER_TIMEOUT);
-        let describe = |(node_id, answer): (u64, Result<SecurityAnswer, Failure>)| match answer {
-            Ok(answer) => answer.node.unwrap_or_default(),
-            Err(failure) => NodeSecurity {
+        let answers = self
+            .ask_security(Question::DescribeAfter(index), until)
+            .await;
+
+        let mut nodes = BTreeMap::new();
+        for (node_id, answer) in answers.responses {
+            nodes.insert(node_id, answer.node.unwrap_or_default());
+        }
+        for (node_id, failure) in answers.failures {
+            let silent = NodeSecurity {
                 node_id,
                 problem: format!("does not answer: {}", failure.message),
                 ..Default::default()
-            },
-        };
-        self.ask_security(Question::DescribeAfter(index), until)
-            .await
-            .into_iter()
-            .map(describe)
-            .collect()
+            };
+            nodes.insert(node_id, silent);
+        }
+        nodes.into_values().collect()
     }
 
     /// Returns the status once every node is done or has a problem, or shortly before the deadline.

@@ -48,19 +48,19 @@ impl UsageReporter {
         deadline: Instant,
     ) -> Result<GetUsageResponse, Failure> {
         self.cluster.check_knows_cluster()?;
-        let mut sums = BTreeMap::new();
-        let mut response = GetUsageResponse::default();
-        for (node_id, answer) in self
+        let answers = self
             .nodes
             .ask_security(Question::Usage(request.clone()), deadline - ANSWER_MARGIN)
-            .await
-        {
-            match answer {
-                Ok(answer) => answer.usage.iter().for_each(|usage| add(&mut sums, usage)),
-                Err(_) => response.unreachable_node_ids.push(node_id),
-            }
+            .await;
+
+        let mut sums = BTreeMap::new();
+        for usage in answers.responses.values().flat_map(|answer| &answer.usage) {
+            add(&mut sums, usage);
         }
-        response.users = top(sums.into_values().collect());
+        let mut response = GetUsageResponse {
+            users: top(sums.into_values().collect()),
+            unreachable_node_ids: answers.failures.into_keys().collect(),
+        };
         if response.users.is_empty() && !request.user.is_empty() {
             response.users.push(Usage {
                 user: request.user,

@@ -10,7 +10,7 @@ use cirrus_evaluator::Evaluators;
 use cirrus_proto::Failure;
 use cirrus_proto::name::check_name;
 use cirrus_proto::v1::{FunctionCount, GetMetricsRequest, GetMetricsResponse, MetricsSample};
-use cirrus_routing::ClusterView;
+use cirrus_routing::{Answers, ClusterView};
 use parking_lot::Mutex;
 
 use crate::context::RequestContext;
@@ -184,18 +184,13 @@ impl RecentMetrics {
         }
 
         let others = if context.is_forwarded {
-            Vec::new()
+            Answers::default()
         } else {
             self.surveyor.metrics_of_others(&request).await
         };
 
         let mut sums = self.series.lock().select(&request);
-        let mut unreachable_node_ids = Vec::new();
-        for (node_id, answer) in others {
-            let Some(answer) = answer else {
-                unreachable_node_ids.push(node_id);
-                continue;
-            };
+        for answer in others.responses.into_values() {
             for sample in answer.samples {
                 sums.add(sample);
             }
@@ -203,7 +198,7 @@ impl RecentMetrics {
         Ok(GetMetricsResponse {
             samples: sums.0.into_values().collect(),
             interval_ms: INTERVAL_MS,
-            unreachable_node_ids,
+            unreachable_node_ids: others.failures.into_keys().collect(),
         })
     }
 }

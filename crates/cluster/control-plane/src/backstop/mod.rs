@@ -16,23 +16,19 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use cirrus_platform::threads;
-use cirrus_proto::internal::v1::{
-    Incident, IncidentList, IncidentListAnswer, execute_request, execute_response,
-};
+use cirrus_proto::internal::v1::{Incident, IncidentList, IncidentListAnswer, execute_request};
 use cirrus_proto::v1::{LiftQuarantineRequest, LiftQuarantineResponse, ShardStatus};
 use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_quarantine::{Incidents, Quarantine, Taint, describe};
-use cirrus_replication::Node;
-use futures::future::{BoxFuture, join, join_all};
+use cirrus_replication::{Node, Recipient};
+use futures::future::{BoxFuture, join};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 pub use self::file::QuarantineFile;
 use crate::status::LocalStatus;
 use cirrus_platform::tasks::{Cadence, Next, Task, Tasks};
-use cirrus_routing::ClusterView;
-use cirrus_routing::PeerClient;
-use cirrus_routing::unexpected;
+use cirrus_routing::{Answers, ClusterView, PeerClient, ask_all};
 
 /// How long the thread of aborted code waits for the disk and the other nodes. It may be the one
 /// that sends heartbeats.
@@ -62,18 +58,12 @@ pub struct Backstop {
     postponements: AtomicU64,
 }
 
-/// What an exchange has shown about another node.
-struct Peer {
-    node_id: u64,
-    state: PeerState,
-}
-
+/// What another node has said about itself in an exchange.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PeerState {
     Ready,
     NotReady,
     Restarting,
-    Unreachable,
 }
 
 impl Backstop {
@@ -157,39 +147,21 @@ impl Backstop {
     }
 
     /// Merges this node's incidents with those of each other node.
-    async fn exchange(&self, peers: &PeerClient) -> Vec<Peer> {
-        let others = self
-            .cluster
-            .members()
-            .into_values()
-            .filter(|node| node.node_id != self.cluster.node_id());
-        let exchanges = others.map(|node| async move {
-            let node_id = node.node_id;
-            let state = match self.exchange_with(peers, &node).await {
-                Ok(state) => state,
-                Err(failure) => {
-                    tracing::debug!(node = node_id, %failure, "has not exchanged incidents");
-                    PeerState::Unreachable
-                }
-            };
-            Peer { node_id, state }
-        });
-        join_all(exchanges).await
+    async fn exchange(&self, peers: &PeerClient) -> Answers<PeerState> {
+        let others = self.cluster.other_members();
+        ask_all(others, |node| self.exchange_with(peers, node)).await
     }
 
-    async fn exchange_with(&self, peers: &PeerClient, node: &Node) -> Result<PeerState, Failure> {
+    async fn exchange_with(&self, peers: &PeerClient, node: Node) -> Result<PeerState, Failure> {
         let list = IncidentList {
             incidents: self.quarantine.incidents().all().to_vec(),
         };
         let request = execute_request::Kind::Incidents(list);
         let deadline = Instant::now() + EXCHANGE_TIMEOUT;
         let response = peers
-            .ask(&node.into(), CATALOG_SHARD, request, deadline)
+            .ask(&Recipient::from(&node), CATALOG_SHARD, request, deadline)
             .await?;
-        let answer = match response {
-            Some(execute_response::Kind::Incidents(answer)) => answer,
-            other => return Err(unexpected(other)),
-        };
+        let answer = IncidentListAnswer::try_from(response)?;
 
         self.quarantine
             .change(|incidents| incidents.merge(answer.incidents));
@@ -242,11 +214,8 @@ impl Backstop {
             self.store().await?;
 
             let peers = self.exchange(&self.peers).await;
-            let unreachable = peers
-                .iter()
-                .filter(|peer| peer.state == PeerState::Unreachable);
             Ok(LiftQuarantineResponse {
-                unreachable_node_ids: unreachable.map(|peer| peer.node_id).collect(),
+                unreachable_node_ids: peers.failures.into_keys().collect(),
             })
         })
     }
@@ -304,13 +273,13 @@ impl Backstop {
         let peers = self.exchange(&self.peers).await;
 
         let may_stop = self.quarantine.taint() == Taint::Crashed || self.can_be_spared(&peers);
-        let has_turn = may_stop && !peers.iter().any(|peer| self.is_restarting(peer));
+        let has_turn = may_stop && !self.is_any_restarting(&peers);
         self.has_claimed_turn.store(has_turn, Ordering::SeqCst);
         has_turn
     }
 
     /// Whether no shard needs this node for its majority.
-    fn can_be_spared(&self, peers: &[Peer]) -> bool {
+    fn can_be_spared(&self, peers: &Answers<PeerState>) -> bool {
         let node_id = self.cluster.node_id();
         let shards = self.status.status().shards;
         shards
@@ -321,30 +290,34 @@ impl Backstop {
 
     /// Whether a node says that it is restarting, or does not serve shortly after an incident of
     /// its own.
-    fn is_restarting(&self, peer: &Peer) -> bool {
-        match peer.state {
-            PeerState::Ready => false,
-            PeerState::Restarting => true,
-            PeerState::NotReady | PeerState::Unreachable => {
-                let since_ms = self.cluster.now_ms().saturating_sub(RESTART_WINDOW_MS);
-                let is_recent = |incident: &Incident| {
-                    incident.node_id == peer.node_id && incident.at_ms >= since_ms
-                };
-                self.quarantine.incidents().all().iter().any(is_recent)
-            }
+    fn is_any_restarting(&self, peers: &Answers<PeerState>) -> bool {
+        let mut states = peers.responses.values();
+        if states.any(|state| *state == PeerState::Restarting) {
+            return true;
         }
+
+        let is_down = |node_id: u64| {
+            peers.failures.contains_key(&node_id)
+                || peers.responses.get(&node_id) == Some(&PeerState::NotReady)
+        };
+        let since_ms = self.cluster.now_ms().saturating_sub(RESTART_WINDOW_MS);
+        let incidents = self.quarantine.incidents();
+        incidents
+            .all()
+            .iter()
+            .any(|incident| incident.at_ms >= since_ms && is_down(incident.node_id))
     }
 }
 
 /// Whether the other nodes can serve a shard in which this node votes.
-fn have_majority(peers: &[Peer], shard: &ShardStatus) -> bool {
-    let is_working_voter = |peer: &&Peer| {
-        peer.state == PeerState::Ready
-            && shard.voters.contains(&peer.node_id)
-            && !shard.lost_voters.contains(&peer.node_id)
-            && !shard.voters_awaiting_snapshot.contains(&peer.node_id)
+fn have_majority(peers: &Answers<PeerState>, shard: &ShardStatus) -> bool {
+    let is_working_voter = |&(node_id, state): &(&u64, &PeerState)| {
+        *state == PeerState::Ready
+            && shard.voters.contains(node_id)
+            && !shard.lost_voters.contains(node_id)
+            && !shard.voters_awaiting_snapshot.contains(node_id)
     };
-    let working = peers.iter().filter(is_working_voter).count();
+    let working = peers.responses.iter().filter(is_working_voter).count();
 
     // A change needs majorities of the old and of the new voters, which the status does not list.
     if shard.changing {

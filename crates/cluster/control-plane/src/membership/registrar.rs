@@ -10,7 +10,7 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
 use cirrus_replication::{Node, Replication};
-use cirrus_routing::{ClusterView, PeerClient, Router};
+use cirrus_routing::{ClusterView, PeerClient, Router, ask_all};
 use tokio::time::Instant;
 
 use crate::status::survey::Surveyor;
@@ -216,18 +216,17 @@ impl Registrar {
         if self.replication.is_connected(node_id) {
             return true;
         }
-        let own_id = self.cluster.node_id();
-        let others = self
-            .cluster
-            .members()
-            .into_values()
-            .filter(|node| node.node_id != own_id && node.node_id != node_id);
-        let asked = others.map(|node| async move {
-            let answer = self.ask_who(&node.address).await;
-            // A node that does not answer cannot confirm a link.
-            answer.is_ok_and(|answer| answer.linked_node_ids.contains(&node_id))
-        });
-        futures::future::join_all(asked).await.contains(&true)
+        let mut others = self.cluster.other_members();
+        others.remove(&node_id);
+        let answers = ask_all(
+            others,
+            |node| async move { self.ask_who(&node.address).await },
+        )
+        .await;
+
+        // A node that does not answer cannot confirm a link.
+        let mut greetings = answers.responses.values();
+        greetings.any(|answer| answer.linked_node_ids.contains(&node_id))
     }
 
     pub(super) async fn register(&self, node: Node) -> Result<(), Failure> {

@@ -20,7 +20,7 @@ use std::time::Duration;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::recovery_request::Kind;
 use cirrus_proto::internal::v1::{
-    ArchiveEnd, BackupTarget, Blank, LogId, LostNodes, Membership, StoredLayout, Survivor, VoterSet,
+    ArchiveEnd, BackupTarget, LogId, LostNodes, Membership, StoredLayout, Survivor, VoterSet,
 };
 use cirrus_proto::v1::{RecoverRequest, RecoverResponse, ShardRecovery};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
@@ -435,15 +435,14 @@ impl Recovery {
         let mut to_ask = self.survivors.recipients();
         while !to_ask.is_empty() {
             known_ids.extend(to_ask.keys());
-            let question = Kind::DescribeNode(Blank {});
             let deadline = Instant::now() + ANSWER_TIMEOUT;
-            let asking = self.survivors.ask_each(to_ask.clone(), question, deadline);
+            let answers = self
+                .survivors
+                .describe_nodes(to_ask.clone(), deadline)
+                .await;
 
-            for (node_id, answer) in asking.await {
-                let Ok(answer) = answer else {
-                    found.silent.push(node_id);
-                    continue;
-                };
+            found.silent.extend(answers.failures.keys());
+            for (node_id, answer) in answers.responses {
                 if let Some(recipient) = to_ask.remove(&node_id) {
                     found.answering.insert(node_id, recipient);
                 }

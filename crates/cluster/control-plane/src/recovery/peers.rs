@@ -6,11 +6,10 @@ use std::sync::Arc;
 use cirrus_proto::internal::v1::recovery_request::Kind;
 use cirrus_proto::internal::v1::{
     Blank, LostNodes, Membership, RecoveryAnswer, RecoveryRequest, execute_request,
-    execute_response,
 };
 use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_replication::{Recipient, Replication};
-use cirrus_routing::{ClusterView, PeerClient, REQUEST_TIMEOUT, Router};
+use cirrus_routing::{Answers, ClusterView, PeerClient, REQUEST_TIMEOUT, Router, ask_all};
 use tokio::time::Instant;
 
 use super::{ANSWER_TIMEOUT, PAUSE, refused};
@@ -101,12 +100,7 @@ impl RecoveryPeers {
             .peers
             .ask(node, shard_id, remote_request, deadline)
             .await?;
-        match response {
-            Some(execute_response::Kind::Recovery(answer)) => Ok(answer),
-            _ => Err(Failure::internal(format!(
-                "{node} answered with something else"
-            ))),
-        }
+        response.try_into()
     }
 
     /// Asks the catalog's leader, and waits for one during an election.
@@ -130,21 +124,18 @@ impl RecoveryPeers {
             .collect()
     }
 
-    /// Asks several nodes at once. Returns each node's id with its answer.
-    pub(super) async fn ask_each(
+    /// Asks several nodes at once for their replicas and layouts.
+    pub(super) async fn describe_nodes(
         &self,
         nodes: BTreeMap<u64, Recipient>,
-        kind: Kind,
         deadline: Instant,
-    ) -> Vec<(u64, Result<RecoveryAnswer, Failure>)> {
-        let ask = |(node_id, node): (u64, Recipient)| {
-            let kind = kind.clone();
-            async move {
-                let asking = self.ask_survivor(&node, CATALOG_SHARD, kind, deadline);
-                (node_id, asking.await)
-            }
+    ) -> Answers<RecoveryAnswer> {
+        let ask = |node: Recipient| async move {
+            let question = Kind::DescribeNode(Blank {});
+            self.ask_survivor(&node, CATALOG_SHARD, question, deadline)
+                .await
         };
-        futures::future::join_all(nodes.into_iter().map(ask).collect::<Vec<_>>()).await
+        ask_all(nodes, ask).await
     }
 
     /// Waits until every node that answers knows a change of the layout, but not beyond the
@@ -155,16 +146,9 @@ impl RecoveryPeers {
         knows: impl Fn(&RecoveryAnswer) -> bool,
     ) {
         while Instant::now() < deadline {
-            let nodes = self.recipients();
-            let question = Kind::DescribeNode(Blank {});
             let round_deadline = deadline.min(Instant::now() + ANSWER_TIMEOUT);
-            let outcomes = self.ask_each(nodes, question, round_deadline).await;
-
-            let is_known = outcomes
-                .iter()
-                .filter_map(|(_, outcome)| outcome.as_ref().ok())
-                .all(&knows);
-            if is_known {
+            let answers = self.describe_nodes(self.recipients(), round_deadline).await;
+            if answers.responses.values().all(&knows) {
                 return;
             }
             tokio::time::sleep(PAUSE).await;

@@ -11,9 +11,8 @@ use cirrus_proto::v1::{
 };
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
 use cirrus_replication::{Node, Recipient, Replication};
-use cirrus_routing::{ClusterView, PeerClient};
-use futures::future::join_all;
-use tokio::time::Instant;
+use cirrus_routing::{Answers, ClusterView, PeerClient, ask_all};
+use tokio::time::{Instant, timeout};
 
 use super::LocalStatus;
 use super::warnings::{has_hung_disk, notes, warnings};
@@ -143,16 +142,11 @@ impl Surveyor {
     /// Asks every node that this one can call.
     pub(crate) async fn survey(&self) -> Survey {
         let complete_splits = self.cluster.layout().splits.len();
-        let linked = self
-            .cluster
-            .members()
-            .into_values()
-            .filter(|node| self.replication.can_call(node.node_id));
-        let requests = linked.map(|node| self.status_of(node));
-        let answers = join_all(requests).await.into_iter().flatten();
-        let others = answers
-            .map(|answer| (answer.answering_node_id, answer))
-            .collect();
+        let mut linked = self.cluster.members();
+        linked.retain(|node_id, _| self.replication.can_call(*node_id));
+        let mut others = ask_all(linked, |node| self.status_of(node)).await.responses;
+        // A different node may answer at a member's address.
+        others.retain(|node_id, answer| answer.answering_node_id == *node_id);
 
         let first_shard_count = self
             .cluster
@@ -171,15 +165,10 @@ impl Surveyor {
         }
     }
 
-    /// Returns another node's status; `None` if it does not answer, or a different node does.
-    async fn status_of(&self, node: Node) -> Option<StatusResponse> {
+    async fn status_of(&self, node: Node) -> Result<StatusResponse, Failure> {
         let recipient = Recipient::from(&node);
-        match tokio::time::timeout(ANSWER_TIMEOUT, self.peers.status(&recipient)).await {
-            Ok(Ok(answer)) if answer.answering_node_id == node.node_id => Some(answer),
-            // The survey shows that an answer is missing. The reason makes no difference to its
-            // users.
-            _ => None,
-        }
+        let answer = timeout(ANSWER_TIMEOUT, self.peers.status(&recipient)).await;
+        answer.map_err(Failure::internal)?
     }
 
     /// Returns the ids of the members that are registered with this address, and do not answer
@@ -220,28 +209,22 @@ impl Surveyor {
         greeting.node.map(|node| node.node_id)
     }
 
-    /// Returns the id of each other node, and its metrics if it answers.
+    /// Asks the other nodes for their metrics.
     pub async fn metrics_of_others(
         &self,
         request: &GetMetricsRequest,
-    ) -> Vec<(u64, Option<GetMetricsResponse>)> {
-        let others = self
-            .cluster
-            .members()
-            .into_values()
-            .filter(|node| node.node_id != self.cluster.node_id());
-        let asked = others.map(|node| async move {
+    ) -> Answers<GetMetricsResponse> {
+        let ask = |node: Node| async move {
             if !self.replication.can_call(node.node_id) {
-                return (node.node_id, None);
+                return Err(Failure::new(Reason::NoLeader, "the node is not reached"));
             }
             let recipient = Recipient::from(&node);
             let asking = self.peers.metrics(&recipient, request.clone());
-            match tokio::time::timeout(ANSWER_TIMEOUT, asking).await {
-                Ok(Ok(metrics)) => (node.node_id, Some(metrics)),
-                Ok(Err(_)) | Err(_) => (node.node_id, None),
-            }
-        });
-        join_all(asked).await
+            timeout(ANSWER_TIMEOUT, asking)
+                .await
+                .map_err(Failure::internal)?
+        };
+        ask_all(self.cluster.other_members(), ask).await
     }
 }
 

@@ -12,11 +12,11 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::note_archive::Note;
 use cirrus_proto::internal::v1::{
     ArchiveEnd, ArchivedLogProgress, ArchivingAnswer, ArchivingReport, ArchivingRequest,
-    BackupTarget, Base, Command, NoteArchive, ShardArchiving, execute_request, execute_response,
+    BackupTarget, Base, Command, NoteArchive, ShardArchiving, execute_request,
 };
 use cirrus_proto::v1::NodeDetails;
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, time_with_ms};
-use cirrus_replication::{Node, Replication, Shard, StateView};
+use cirrus_replication::{Replication, Shard, StateView};
 use cirrus_routing::{ClusterView, PeerClient, REQUEST_TIMEOUT};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -255,44 +255,22 @@ impl Archivers {
         request: ArchivingRequest,
     ) -> Reports {
         let deadline = Instant::now() + REPORT_TIMEOUT;
-        let nodes: Vec<Node> = self.cluster.members().into_values().collect();
-        let asking: Vec<_> = nodes
-            .iter()
-            .map(|node| self.ask_node(node, request, deadline))
-            .collect();
-        let answers = futures::future::join_all(asking).await;
+        let question = execute_request::Kind::Archiving(request);
+        let own_answer = async { Ok(self.describe_archiving(request)) };
+        let answers = self
+            .peers
+            .ask_members(self.cluster.members(), &question, own_answer, deadline)
+            .await;
 
         let mut reports = Reports::default();
-        for (node, answer) in nodes.iter().zip(answers) {
+        for (node_id, answer) in answers.responses {
             for report in answer.reports {
                 if report.archive_id == archive_id {
-                    reports.add(node.node_id, report);
+                    reports.add(node_id, report);
                 }
             }
         }
         reports
-    }
-
-    /// Asks a node, which may be this one. The answer is empty if none comes.
-    async fn ask_node(
-        &self,
-        node: &Node,
-        request: ArchivingRequest,
-        deadline: Instant,
-    ) -> ArchivingAnswer {
-        if node.node_id == self.cluster.node_id() {
-            return self.describe_archiving(request);
-        }
-
-        let kind = execute_request::Kind::Archiving(request);
-        let response = self
-            .peers
-            .ask(&node.into(), CATALOG_SHARD, kind, deadline)
-            .await;
-        match response {
-            Ok(Some(execute_response::Kind::Archiving(answer))) => answer,
-            _ => ArchivingAnswer::default(),
-        }
     }
 
     /// Returns what the tasks for a target share, and creates it on first use.

@@ -12,11 +12,10 @@ use cirrus_proto::v1::{
     GetShadowResponse, KillCallRequest, KillCallResponse, ListCallErrorsRequest,
     ListCallErrorsResponse, ListRunningCallsRequest, ListRunningCallsResponse, Shadow,
 };
-use cirrus_replication::{Node, Recipient};
 use cirrus_shadows::{ShadowTally, Shadows};
+use futures::future::ok;
 use tokio::time::Instant;
 
-use crate::fan_out::{self, Answers};
 use crate::peers::{ANY_SHARD, PeerClient};
 use crate::router::Router;
 use crate::view::ClusterView;
@@ -66,12 +65,11 @@ impl Calls {
     /// that answer before the deadline.
     pub async fn list_running_calls(&self, deadline: Instant) -> ListRunningCallsResponse {
         let question = execute_request::Kind::ListRunningCalls(ListRunningCallsRequest {});
-        let unpack = |answer| match answer {
-            execute_response::Kind::ListRunningCalls(response) => Some(response),
-            _ => None,
-        };
         let local = self.local_running_calls();
-        let answers = self.ask_all(question, local, unpack, deadline).await;
+        let answers = self
+            .peers
+            .ask_members(self.cluster.members(), &question, ok(local), deadline)
+            .await;
 
         let mut all = ListRunningCallsResponse {
             unreachable_node_ids: answers.failures.into_keys().collect(),
@@ -96,12 +94,11 @@ impl Calls {
         deadline: Instant,
     ) -> ListCallErrorsResponse {
         let question = execute_request::Kind::ListCallErrors(request.clone());
-        let unpack = |answer| match answer {
-            execute_response::Kind::ListCallErrors(response) => Some(response),
-            _ => None,
-        };
         let local = self.evaluators.call_errors(&request.library);
-        let answers = self.ask_all(question, local, unpack, deadline).await;
+        let answers = self
+            .peers
+            .ask_members(self.cluster.members(), &question, ok(local), deadline)
+            .await;
 
         let mut merged = ErrorGroups::default();
         for response in answers.responses.into_values() {
@@ -118,12 +115,11 @@ impl Calls {
     /// Adds up what the nodes that answer before the deadline have found for a shadow.
     pub async fn shadow_report(&self, shadow: Shadow, deadline: Instant) -> GetShadowResponse {
         let question = execute_request::Kind::ShadowFindings(shadow.id);
-        let unpack = |answer| match answer {
-            execute_response::Kind::ShadowFindings(findings) => Some(findings),
-            _ => None,
-        };
         let local = self.shadows.findings(shadow.id);
-        let answers = self.ask_all(question, local, unpack, deadline).await;
+        let answers = self
+            .peers
+            .ask_members(self.cluster.members(), &question, ok(local), deadline)
+            .await;
 
         let mut report = GetShadowResponse::default();
         for node_id in answers.failures.keys() {
@@ -142,40 +138,6 @@ impl Calls {
             functions: tally.functions(),
             ..report
         }
-    }
-
-    /// Asks all other nodes at once. `local` is this node's own answer. A node counts as
-    /// unreachable if it gives no answer that `unpack` accepts.
-    async fn ask_all<T>(
-        &self,
-        question: execute_request::Kind,
-        local: T,
-        unpack: fn(execute_response::Kind) -> Option<T>,
-        deadline: Instant,
-    ) -> Answers<T> {
-        let own_id = self.cluster.node_id();
-        let mut others = self.cluster.members();
-        let own_node = others.remove(&own_id);
-
-        let ask = |node| self.ask(node, question.clone(), unpack, deadline);
-        let mut answers = fan_out::ask_all(others, ask).await;
-        if own_node.is_some() {
-            answers.responses.insert(own_id, local);
-        }
-        answers
-    }
-
-    async fn ask<T>(
-        &self,
-        node: Node,
-        question: execute_request::Kind,
-        unpack: fn(execute_response::Kind) -> Option<T>,
-        deadline: Instant,
-    ) -> Result<T, Failure> {
-        let recipient = Recipient::from(&node);
-        let asking = self.peers.ask(&recipient, ANY_SHARD, question, deadline);
-        let response = asking.await?.and_then(unpack);
-        response.ok_or_else(|| Failure::internal("the response is of another kind"))
     }
 
     /// Kills a call, on this node or, if `may_forward` is set, on another one. A killed call has no

@@ -21,8 +21,7 @@ use tokio::time::Instant;
 
 use self::id::{ActivityId, LocalId};
 use crate::calls::request_to_node;
-use crate::fan_out::ask_all;
-use crate::peers::{ANY_SHARD, PeerClient};
+use crate::peers::PeerClient;
 use crate::router::Router;
 use crate::view::ClusterView;
 
@@ -78,8 +77,12 @@ impl Top {
             check_limits(request)?;
             let node_deadline = deadline_for_nodes(request, deadline)?;
 
-            let ask = |node| self.ask(node, request, node_deadline);
-            let answers = ask_all(self.cluster.members(), ask).await;
+            let question = execute_request::Kind::Top(request);
+            let watching = self.watch_node(request, node_deadline);
+            let answers = self
+                .peers
+                .ask_members(self.cluster.members(), &question, watching, node_deadline)
+                .await;
             let reports = Vec::from_iter(answers.responses.into_values());
 
             let limit = match request.limit {
@@ -96,25 +99,6 @@ impl Top {
             }
             Ok(response)
         })
-    }
-
-    async fn ask(
-        &self,
-        node: Node,
-        request: TopRequest,
-        deadline: Instant,
-    ) -> Result<NodeTop, Failure> {
-        if node.node_id == self.cluster.node_id() {
-            return self.watch_node(request, deadline).await;
-        }
-
-        let recipient = Recipient::from(&node);
-        let question = execute_request::Kind::Top(request);
-        let asking = self.peers.ask(&recipient, ANY_SHARD, question, deadline);
-        match asking.await? {
-            Some(execute_response::Kind::Top(report)) => Ok(*report),
-            _ => Err(wrong_answer(&node)),
-        }
     }
 
     /// Counts on this node for the request's window, and then lists what runs and waits here.
