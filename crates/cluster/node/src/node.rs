@@ -414,13 +414,13 @@ impl ClusterNode {
         &self.rollouts
     }
 
-    /// Returns the part that serves `cirrus top`.
+    /// Returns the part that serves `cirrus top`, and kills calls and other work.
     #[inline]
     pub fn top(&self) -> &Arc<Top> {
         &self.top
     }
 
-    /// Returns the part that lists and kills calls, and streams their logs.
+    /// Returns the part that lists calls, and streams their logs.
     #[inline]
     pub fn calls(&self) -> &Arc<Calls> {
         &self.calls

@@ -152,8 +152,8 @@ impl NodeService {
                 execute_response::Kind::ListRunningCalls(node.calls().local_running_calls())
             }
             Some(execute_request::Kind::KillCall(request)) => {
-                let calls = node.calls();
-                let response = calls.kill_call(request, deadline, MAY_FORWARD).await?;
+                // Only nodes of 0.3 send this. Later ones forward the kill of an activity.
+                let response = node.top().kill_call(request, deadline, MAY_FORWARD).await?;
                 execute_response::Kind::KillCall(response)
             }
             Some(execute_request::Kind::Top(request)) => {

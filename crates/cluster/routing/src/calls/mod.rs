@@ -1,22 +1,20 @@
-//! Lists the running, failed and compared calls of all nodes, and kills calls. `logs` streams
-//! their lines.
+//! Lists the running, failed and compared calls of all nodes. `logs` streams their lines.
 
 mod logs;
 
 use std::sync::Arc;
 
-use cirrus_evaluator::{CallId, ErrorGroups, Evaluators};
-use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{ExecuteRequest, execute_request, execute_response};
+use cirrus_evaluator::{ErrorGroups, Evaluators};
+use cirrus_proto::internal::v1::execute_request;
 use cirrus_proto::v1::{
-    GetShadowResponse, KillCallRequest, KillCallResponse, ListCallErrorsRequest,
-    ListCallErrorsResponse, ListRunningCallsRequest, ListRunningCallsResponse, Shadow,
+    GetShadowResponse, ListCallErrorsRequest, ListCallErrorsResponse, ListRunningCallsRequest,
+    ListRunningCallsResponse, Shadow,
 };
 use cirrus_shadows::{ShadowTally, Shadows};
 use futures::future::ok;
 use tokio::time::Instant;
 
-use crate::peers::{ANY_SHARD, PeerClient};
+use crate::peers::PeerClient;
 use crate::router::Router;
 use crate::view::ClusterView;
 
@@ -138,52 +136,5 @@ impl Calls {
             functions: tally.functions(),
             ..report
         }
-    }
-
-    /// Kills a call, on this node or, if `may_forward` is set, on another one. A killed call has no
-    /// effects.
-    ///
-    /// # Errors
-    /// INVALID_FIELD if the id is malformed, or names a node outside the cluster. Also the errors
-    /// of the request to the other node, and KILL_UNCERTAIN.
-    pub async fn kill_call(
-        &self,
-        request: KillCallRequest,
-        deadline: Instant,
-        may_forward: bool,
-    ) -> Result<KillCallResponse, Failure> {
-        let id = CallId::parse(&request.call_id)?;
-        if id.node_id() == self.cluster.node_id() {
-            let attempt = self.evaluators.kill(&id, &*self.router.shard_map()?);
-            let killed = self.router.confirm_kill(attempt, deadline).await?;
-            return Ok(KillCallResponse { killed });
-        }
-
-        let members = self.cluster.members();
-        let node = match members.get(&id.node_id()) {
-            Some(node) if may_forward => node,
-            _ => {
-                let problem = format!("there is no node {}", id.node_id());
-                return Err(Failure::invalid_field("call_id", problem));
-            }
-        };
-
-        let kill = request_to_node(execute_request::Kind::KillCall(request));
-        let answer = self.peers.execute(&node.into(), kill, deadline).await?;
-        match answer.kind {
-            Some(execute_response::Kind::KillCall(response)) => Ok(response),
-            other => Err(Failure::internal(format!(
-                "{} answered a kill with {other:?}",
-                node.address
-            ))),
-        }
-    }
-}
-
-/// Wraps a request that concerns a node as a whole.
-pub(crate) fn request_to_node(kind: execute_request::Kind) -> ExecuteRequest {
-    ExecuteRequest {
-        shard_id: ANY_SHARD,
-        kind: Some(kind),
     }
 }

@@ -8,20 +8,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_diagnosis::{short_name, visible_user};
-use cirrus_evaluator::Evaluators;
+use cirrus_evaluator::{CallId, Evaluators};
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{NodeActivity, NodeTop, execute_request, execute_response};
+use cirrus_proto::internal::v1::{ExecuteRequest, NodeActivity, NodeTop, execute_request};
 use cirrus_proto::v1::{
-    Activity, ActivityKind, KillActivityRequest, KillActivityResponse, RunningCall, TopNode,
-    TopRequest, TopResponse,
+    Activity, ActivityKind, KillActivityRequest, KillActivityResponse, KillCallRequest,
+    KillCallResponse, RunningCall, TopNode, TopRequest, TopResponse,
 };
-use cirrus_replication::{Node, Recipient, Replication};
+use cirrus_replication::{Recipient, Replication};
 use futures::future::{BoxFuture, join_all};
 use tokio::time::Instant;
 
 use self::id::{ActivityId, LocalId};
-use crate::calls::request_to_node;
-use crate::peers::PeerClient;
+use crate::peers::{ANY_SHARD, PeerClient};
 use crate::router::Router;
 use crate::view::ClusterView;
 
@@ -37,7 +36,7 @@ const SHARD_TIMEOUT: Duration = Duration::from_secs(1);
 /// A node reports only this many of its oldest activities, and as many lock waits.
 const REPORTED_MAX: usize = 1000;
 
-/// Serves `Cluster.Top` and `Cluster.KillActivity`.
+/// Serves `Cluster.Top`, `Cluster.KillActivity` and `Procedures.KillCall`.
 pub struct Top {
     cluster: Arc<ClusterView>,
     router: Arc<Router>,
@@ -206,6 +205,36 @@ impl Top {
         deadline: Instant,
         may_forward: bool,
     ) -> BoxFuture<'_, Result<KillActivityResponse, Failure>> {
+        self.kill_named("id", request, deadline, may_forward)
+    }
+
+    /// Like [`Self::kill`], with the same errors, but refuses any id that is not a call's. The
+    /// right to kill calls does not extend to other work.
+    pub async fn kill_call(
+        &self,
+        request: KillCallRequest,
+        deadline: Instant,
+        may_forward: bool,
+    ) -> Result<KillCallResponse, Failure> {
+        CallId::parse(&request.call_id)?;
+
+        let request = KillActivityRequest {
+            id: request.call_id,
+        };
+        let killing = self.kill_named("call_id", request, deadline, may_forward);
+        Ok(KillCallResponse {
+            killed: killing.await?.killed,
+        })
+    }
+
+    /// `field` is the name of the id in the client's request.
+    fn kill_named(
+        &self,
+        field: &'static str,
+        request: KillActivityRequest,
+        deadline: Instant,
+        may_forward: bool,
+    ) -> BoxFuture<'_, Result<KillActivityResponse, Failure>> {
         Box::pin(async move {
             let ActivityId { node_id, local } = ActivityId::parse(&request.id)?;
             if node_id == self.cluster.node_id() {
@@ -218,17 +247,17 @@ impl Top {
                 Some(node) if may_forward => node,
                 _ => {
                     let problem = format!("there is no node {node_id}");
-                    return Err(Failure::invalid_field("id", problem));
+                    return Err(Failure::invalid_field(field, problem));
                 }
             };
 
             let recipient = Recipient::from(node);
-            let kill = request_to_node(execute_request::Kind::KillActivity(request));
+            let kill = ExecuteRequest {
+                shard_id: ANY_SHARD,
+                kind: Some(execute_request::Kind::KillActivity(request)),
+            };
             let answer = self.peers.execute(&recipient, kill, deadline).await?;
-            match answer.kind {
-                Some(execute_response::Kind::KillActivity(response)) => Ok(response),
-                _ => Err(wrong_answer(node)),
-            }
+            answer.kind.try_into()
         })
     }
 
@@ -291,8 +320,4 @@ fn activity_of(call: RunningCall) -> NodeActivity {
         activity: Some(activity),
         lock_id: None,
     }
-}
-
-fn wrong_answer(node: &Node) -> Failure {
-    Failure::internal(format!("{} has answered another request", node.address))
 }

@@ -87,7 +87,7 @@ operations! {
         };
     v1::KillCallRequest => one, Need::Right(Action::Upload),
         |gateway, context, request| {
-            gateway.node.calls().kill_call(request, context.deadline, true).await
+            gateway.node.top().kill_call(request, context.deadline, true).await
         };
     v1::ScheduleProcedureRequest => one, Need::Right(Action::Upload),
         |gateway, context, request| {

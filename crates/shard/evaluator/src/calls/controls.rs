@@ -109,11 +109,6 @@ impl std::fmt::Display for CallId {
 }
 
 impl CallId {
-    /// Returns the id of the node that runs the call.
-    pub fn node_id(&self) -> u64 {
-        self.node_id
-    }
-
     /// Parses an id from a list of running calls.
     ///
     /// # Errors
