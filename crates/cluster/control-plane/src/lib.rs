@@ -56,7 +56,6 @@ pub use definitions::Definitions;
 pub use definitions::canary_rollback::CanaryRollback;
 pub use definitions::schedule_runner::ScheduleRunner;
 pub use definitions::schema_catch_up::SchemaCatchUp;
-pub use definitions::schemas::MigrationProgress;
 pub use forwarded_commands::ForwardedCommands;
 pub use health::HealthSource;
 pub use identity::{FORMAT_VERSION as DATA_FORMAT, IdentityFile, directory_owner};

@@ -12,13 +12,13 @@ use cirrus_platform::threads;
 use cirrus_proto::internal::v1::{self as pb, StoredSchema, query};
 use cirrus_proto::v1::{
     SqlDatabase, SqlDatabaseInfo, SqlGetSchemaRequest, SqlGetSchemaResponse, SqlListRequest,
-    SqlListSchemasRequest, SqlListSchemasResponse, SqlPutSphivedbSettingsRequest,
-    SqlPutSphivedbSettingsResponse, SqlRollout, SqlRolloutState, SqlSchemaStatusRequest,
-    SqlSchemaStatusResponse, SqlVersionCount,
+    SqlListSchemasRequest, SqlListSchemasResponse, SqlMigrateDatabasesResponse,
+    SqlPutSphivedbSettingsRequest, SqlPutSphivedbSettingsResponse, SqlRollout, SqlRolloutState,
+    SqlSchemaStatusRequest, SqlSchemaStatusResponse, SqlVersionCount,
 };
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_sql_evaluator::SchemaChange;
-use futures::future::BoxFuture;
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::Definitions;
@@ -31,18 +31,6 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often a migration reports its progress within a page.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Progress of a migration, which examines all databases of a dbname and upgrades the outdated
-/// ones.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct MigrationProgress {
-    /// Number of databases examined, including those that were up to date.
-    pub examined: u64,
-    /// Number of databases that were upgraded.
-    pub upgraded: u64,
-    /// Number of databases whose upgrade failed.
-    pub failed: u64,
-}
 
 impl Definitions {
     /// Begins a change to a dbname's schema that is never stored, for a dry run. Fails with
@@ -198,8 +186,8 @@ impl Definitions {
     }
 
     /// Upgrades the outdated databases of a dbname to its schema's version, at most
-    /// `databases_per_second`. Calls `progress` at least once per page, and stops if it returns
-    /// false.
+    /// `databases_per_second`. Sends the totals to `progress` at least once per page. Unlike a
+    /// rollout, it stops when their receiver has gone (docs/decisions/0151).
     ///
     /// # Errors
     /// SCHEMA_NOT_FOUND, and those of [`Router::query`](cirrus_routing::Router::query). A database
@@ -208,8 +196,8 @@ impl Definitions {
         &self,
         dbname: &str,
         databases_per_second: u32,
-        progress: impl Fn(MigrationProgress) -> BoxFuture<'static, bool> + Send,
-    ) -> Result<MigrationProgress, Failure> {
+        progress: &mpsc::Sender<Result<SqlMigrateDatabasesResponse, Failure>>,
+    ) -> Result<SqlMigrateDatabasesResponse, Failure> {
         let step_deadline = || Instant::now() + STEP_TIMEOUT;
         let current_version = self
             .stored_schema(dbname.to_owned(), step_deadline())
@@ -228,7 +216,7 @@ impl Definitions {
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
 
         let mut reported_at = Instant::now();
-        let mut totals = MigrationProgress::default();
+        let mut totals = SqlMigrateDatabasesResponse::default();
         let mut page_token = Bytes::new();
         loop {
             let listing = list_request(dbname, page_token);
@@ -247,14 +235,14 @@ impl Definitions {
 
                 if reported_at.elapsed() >= PROGRESS_INTERVAL {
                     reported_at = Instant::now();
-                    if !progress(totals).await {
+                    if progress.send(Ok(totals)).await.is_err() {
                         return Ok(totals);
                     }
                 }
             }
 
             page_token = page.next_page_token;
-            if page_token.is_empty() || !progress(totals).await {
+            if page_token.is_empty() || progress.send(Ok(totals)).await.is_err() {
                 return Ok(totals);
             }
         }
@@ -265,7 +253,7 @@ impl Definitions {
         &self,
         dbname: &str,
         database: SqlDatabase,
-        totals: &mut MigrationProgress,
+        totals: &mut SqlMigrateDatabasesResponse,
     ) {
         let is_rollout = false;
         let Err(failure) = self.databases.upgrade(database, is_rollout).await else {

@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
-use cirrus_control_plane::{Definitions, MigrationProgress};
+use cirrus_control_plane::Definitions;
 use cirrus_limiter::Permit;
 use cirrus_proto::Failure;
 use cirrus_proto::v1::{SqlMigrateDatabasesRequest, SqlMigrateDatabasesResponse};
-use futures::FutureExt as _;
 use tokio::sync::mpsc;
 
 use super::{Messages, messages_of};
@@ -36,31 +35,15 @@ pub(crate) fn start(
     let definitions = Arc::clone(definitions);
     tokio::spawn(async move {
         let _permit = permit;
-        // Returns whether the client is still there.
-        let report = |progress| {
-            let messages = messages.clone();
-            async move { messages.send(Ok(message(progress, false))).await.is_ok() }.boxed()
-        };
-        let last = definitions
-            .migrate_databases(&dbname, rate, report)
-            .await
-            .map(|progress| message(progress, true));
+        let outcome = definitions
+            .migrate_databases(&dbname, rate, &messages)
+            .await;
+        let last = outcome.map(|totals| SqlMigrateDatabasesResponse {
+            done: true,
+            ..totals
+        });
         // If this fails, the client has left and needs no answer.
         let _ = messages.send(last).await;
     });
     Ok(messages_of(stream))
-}
-
-fn message(progress: MigrationProgress, done: bool) -> SqlMigrateDatabasesResponse {
-    let MigrationProgress {
-        examined,
-        upgraded,
-        failed,
-    } = progress;
-    SqlMigrateDatabasesResponse {
-        examined,
-        upgraded,
-        failed,
-        done,
-    }
 }
