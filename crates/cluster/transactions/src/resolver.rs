@@ -8,7 +8,6 @@ use std::time::Duration;
 use cirrus_kv::ShardHead;
 use cirrus_kv::transactions::commits;
 use cirrus_platform::tasks::{Cadence, Next, Task, log_failure};
-use cirrus_platform::threads;
 use cirrus_proto::internal::v1::{LockReceipt, StoredCommit, StoredLock};
 use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{CATALOG_SHARD, Failure};
@@ -149,7 +148,7 @@ impl Resolver {
     async fn check(&mut self, shard: &Arc<Shard>) -> Result<(), Failure> {
         let head = match shard.head_in_memory() {
             Some(head) => head,
-            None => read_blocking(shard, |shard| ShardHead::load(&shard.view())).await?,
+            None => shard.read_state(ShardHead::load).await?,
         };
 
         if head.lock_buckets == 0 {
@@ -223,7 +222,7 @@ impl Resolver {
         }
         let is_new_leader = scan_in_term.is_none();
 
-        let mut commits = read_blocking(shard, |shard| commits::all(&shard.view())).await?;
+        let mut commits = shard.read_state(commits::all).await?;
         let scan = Scan {
             term,
             at: Instant::now(),
@@ -290,17 +289,6 @@ fn holders_of(locks: &[StoredLock], now_ms: u64) -> BTreeMap<u64, Holder> {
     holders
 }
 
-/// Reads a shard's state on a thread that may block.
-async fn read_blocking<T: Send + 'static>(
-    shard: &Arc<Shard>,
-    read: fn(&Shard) -> Result<T, Failure>,
-) -> Result<T, Failure> {
-    let shard = shard.clone();
-    threads::spawn_blocking(move || read(&shard))
-        .await
-        .map_err(Failure::internal)?
-}
-
 impl Task for Resolver {
     const NAME: &str = "the check for unfinished transactions";
     const CADENCE: Cadence = Cadence::every_ms(500);
@@ -308,8 +296,7 @@ impl Task for Resolver {
     async fn run(&mut self) -> Result<Next, Failure> {
         self.collect_ended_tasks();
 
-        let mut shards = self.replication.shards();
-        shards.retain(|_, shard| shard.leads());
+        let shards = self.replication.led_shards();
 
         // The locks of a shard that this node no longer leads are for its new leader to report.
         self.scanned

@@ -217,11 +217,7 @@ impl ScheduleRunner {
             return wake_at;
         }
 
-        for (shard_id, shard) in self.replication.shards() {
-            if shard_id == CATALOG_SHARD || !shard.leads() {
-                continue;
-            }
-
+        for (shard_id, shard) in self.replication.led_data_shards() {
             let mut due = Vec::new();
             for schedule in self.known.in_shard(shard_id) {
                 if self.running.contains(&schedule.id) {

@@ -6,11 +6,10 @@ use std::time::Duration;
 
 use cirrus_kv::ShardHead;
 use cirrus_platform::tasks::{Cadence, Next, Task};
-use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, RequireCatalog, SplitShard};
 use cirrus_proto::{Failure, Reason};
-use cirrus_replication::{MemoryView, Node, Quiesced, Replication, Shard, ShardReport, StateView};
+use cirrus_replication::{MemoryView, Node, Quiesced, Replication, Shard, ShardReport};
 use cirrus_routing::{ClusterSnapshot, ClusterView, Router};
 use tokio::time::Instant;
 
@@ -301,12 +300,10 @@ async fn load_head(shard: &Shard) -> Result<ShardHead, Failure> {
         return in_memory;
     }
 
-    let state = shard.state().clone();
-    let loading = threads::spawn_blocking(move || ShardHead::load(&StateView(&state)));
-    match tokio::time::timeout(Reconciler::CADENCE.period(), loading).await {
-        Ok(joined) => joined.map_err(Failure::internal)?,
-        Err(elapsed) => Err(Failure::internal(elapsed)),
-    }
+    let loading = shard.read_state(ShardHead::load);
+    tokio::time::timeout(Reconciler::CADENCE.period(), loading)
+        .await
+        .map_err(Failure::internal)?
 }
 
 /// Quiesces a shard before a step that would abort its open transactions. A leader with broken

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use cirrus_kv::Transaction;
 use cirrus_platform::tasks::{Cadence, Next, Task, log_failure, throttle};
-use cirrus_platform::threads;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Done};
@@ -49,7 +48,9 @@ impl LeftoverSweep {
         // that refer to them, so they would look unused.
         while self.cluster.check_not_restoring(None).is_ok() {
             let began = Instant::now();
-            if !self.has_unused_pages(shard.clone()).await? {
+            // The dry run keeps sweeps out of an idle shard's log.
+            let trial = shard.dry_run(self.cluster.limits(), removes_pages);
+            if !trial.await? {
                 return Ok(());
             }
 
@@ -58,21 +59,6 @@ impl LeftoverSweep {
             throttle(began, PAUSE_MAX).await;
         }
         Ok(())
-    }
-
-    /// Whether the shard has pages to delete. Finds that out by evaluating a sweep on the applied
-    /// state and discarding its effects, which keeps sweeps out of an idle shard's log.
-    async fn has_unused_pages(&self, shard: Arc<Shard>) -> Result<bool, Failure> {
-        let limits = self.cluster.limits();
-        let trying = threads::spawn_blocking(move || {
-            let view = shard.view();
-            let head = shard.clock().head_now(&view)?;
-            let mut transaction = Transaction::new(&view, head, &limits);
-            let of_databases = cirrus_sql::sweep_page_sets(&mut transaction)?;
-            let of_collections = cirrus_kv::collections::sweep(&mut transaction)?;
-            Ok(of_databases.removed + of_collections.removed != 0)
-        });
-        trying.await.map_err(Failure::internal)?
     }
 }
 
@@ -120,4 +106,11 @@ async fn sweep_split_leftovers(shard: &Shard) -> Result<(), Failure> {
 fn leads_with_leftovers(shard: &Shard) -> Result<bool, Failure> {
     let has_leftovers = shard.own_slots()?.is_some_and(|slots| slots.has_leftovers);
     Ok(has_leftovers && shard.leads())
+}
+
+/// Evaluates a sweep of pages, and returns whether it has removed anything.
+fn removes_pages(transaction: &mut Transaction<'_>) -> Result<bool, Failure> {
+    let of_databases = cirrus_sql::sweep_page_sets(transaction)?;
+    let of_collections = cirrus_kv::collections::sweep(transaction)?;
+    Ok(of_databases.removed + of_collections.removed != 0)
 }

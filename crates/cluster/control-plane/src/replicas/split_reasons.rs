@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_kv::{ShardHead, Transaction, split};
+use cirrus_platform::IdleProcessors;
 use cirrus_platform::tasks::{Cadence, Next, Task, Tasks, throttle};
-use cirrus_platform::{IdleProcessors, threads};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{StatePosition, StoredLayout};
 use cirrus_proto::settings::{SHARDS_PER_NODE, SPLIT_BUSY_PERCENT};
@@ -305,12 +305,11 @@ impl SplitReasons {
 
             let began = Instant::now();
             let limits = self.cluster.limits();
-            let step = threads::spawn_blocking(move || {
-                let view = shard.view();
-                let transaction = Transaction::new(&view, ShardHead::default(), &limits);
+            let step = shard.read_state(move |view| {
+                let transaction = Transaction::new(view, ShardHead::default(), &limits);
                 split::walk(&transaction, &from)
             });
-            let (items, next_position) = step.await.map_err(Failure::internal)??;
+            let (items, next_position) = step.await?;
 
             for item in items {
                 if upper.covers(item.slot) {

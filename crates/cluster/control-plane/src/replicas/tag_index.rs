@@ -14,10 +14,10 @@ use cirrus_kv::tables::tag_keys;
 use cirrus_kv::users::tag_index;
 use cirrus_platform::tasks::{Cadence, Next, Task, log_failure, throttle};
 use cirrus_platform::threads;
+use cirrus_proto::Failure;
 use cirrus_proto::feature_level::KEYS_AND_CALLS;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{BackfillTagIndex, Command, ReadState, Table};
-use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_replication::{Replication, Shard};
 use cirrus_routing::{REQUEST_TIMEOUT, read_page};
 use tokio::time::Instant;
@@ -50,8 +50,7 @@ impl Task for TagIndexBackfill {
             return Ok(Next::Period);
         }
 
-        let mut shards = self.replication.shards();
-        shards.retain(|shard_id, shard| *shard_id != CATALOG_SHARD && shard.leads());
+        let mut shards = self.replication.led_data_shards();
         // A shard whose state is unreadable is kept, so that its backfill reports the failure.
         let checking = threads::spawn_blocking(move || {
             shards.retain(|_, shard| !is_indexed(shard).unwrap_or(false));

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use cirrus_catalog::running_rollouts;
 use cirrus_platform::tasks::{Cadence, Next, Task};
-use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{SqlAdvanceRollout, StoredRollout};
 use cirrus_proto::v1::{SlotRange, SqlDatabase, SqlDatabaseInfo, SqlListRequest};
@@ -73,8 +72,7 @@ impl RolloutRunner {
             return Ok(Vec::new());
         };
 
-        let reading = threads::spawn_blocking(move || running_rollouts(&catalog.view()));
-        let rollouts = reading.await.map_err(Failure::internal)??;
+        let rollouts = catalog.read_state(running_rollouts).await?;
         Ok(rollouts
             .into_iter()
             .map(|(dbname, stored)| RunningRollout { dbname, stored })

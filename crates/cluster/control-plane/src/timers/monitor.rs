@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cirrus_kv::{Transaction, timers};
+use cirrus_kv::timers;
 use cirrus_platform::tasks::{Cadence, Next, Task, Tasks, log_failure};
-use cirrus_platform::threads;
+use cirrus_proto::Failure;
 use cirrus_proto::v1::{NodeDetails, TimerHealth};
-use cirrus_proto::{CATALOG_SHARD, Failure};
-use cirrus_replication::{Replication, Shard};
+use cirrus_replication::Replication;
 use cirrus_routing::ClusterView;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -100,16 +99,16 @@ impl TimerMonitor {
     /// Counts in all shards that this node leads, apart from those that never had a failure.
     async fn count_all(&self) {
         let mut counts = BTreeMap::new();
-        for (shard_id, shard) in self.replication.shards() {
-            if shard_id == CATALOG_SHARD || !shard.leads() {
-                continue;
-            }
+        for (shard_id, shard) in self.replication.led_data_shards() {
             let head = shard.head_in_memory();
             if head.is_some_and(|head| !head.has_timer_failures) {
                 continue;
             }
 
-            match self.count(shard).await {
+            let counting = shard.dry_run(self.cluster.limits(), |transaction| {
+                timers::census(transaction)
+            });
+            match counting.await {
                 Ok(health) => {
                     counts.insert(shard_id, health);
                 }
@@ -117,16 +116,6 @@ impl TimerMonitor {
             }
         }
         *self.counts.lock() = counts;
-    }
-
-    async fn count(&self, shard: Arc<Shard>) -> Result<TimerHealth, Failure> {
-        let limits = self.cluster.limits();
-        let counting = threads::spawn_blocking(move || {
-            let view = shard.view();
-            let head = shard.clock().head_now(&view)?;
-            timers::census(&Transaction::new(&view, head, &limits))
-        });
-        counting.await.map_err(Failure::internal)?
     }
 
     fn record_metrics(&self) {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use cirrus_kv::ShardHead;
 use cirrus_kv::timers::DueScan;
 use cirrus_platform::tasks::{Cadence, Next, Task};
-use cirrus_proto::{CATALOG_SHARD, Failure};
+use cirrus_proto::Failure;
 use cirrus_replication::{Replication, TIMER_NOTICE_MS};
 use cirrus_routing::{ClusterView, Router};
 use tokio::task::{Id, JoinError, JoinSet};
@@ -81,8 +81,8 @@ impl Task for TimerRunner {
         self.cluster.check_not_restoring(None)?;
 
         let mut pause = Self::CADENCE.period();
-        for (shard_id, shard) in self.replication.shards() {
-            if shard_id == CATALOG_SHARD || !shard.leads() || self.busy.contains_key(&shard_id) {
+        for (shard_id, shard) in self.replication.led_data_shards() {
+            if self.busy.contains_key(&shard_id) {
                 continue;
             }
 

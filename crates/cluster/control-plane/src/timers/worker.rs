@@ -12,12 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_kv::Transaction;
 use cirrus_kv::tables::timer_keys::record_key;
 use cirrus_kv::timers::DueScan;
 use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_platform::tasks::log_failure;
-use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Done, RunTimer, TimerOutcome, TimerTurn};
 use cirrus_proto::v1::TimerId;
@@ -127,7 +125,10 @@ impl Worker {
         loop {
             let holds = self.cluster.timer_controls()?.holds.clone();
             let scan = self
-                .read(move |transaction| Ok(DueScan::begin(transaction.head(), &holds)))
+                .shard
+                .dry_run(self.cluster.limits(), move |transaction| {
+                    Ok(DueScan::begin(transaction.head(), &holds))
+                })
                 .await?;
             match scan {
                 Some(scan) => {
@@ -221,7 +222,8 @@ impl Worker {
         let skipped = self.slices.skipped();
         let began = Instant::now();
         let (due, advanced) = self
-            .read(move |transaction| {
+            .shard
+            .dry_run(self.cluster.limits(), move |transaction| {
                 let due = copy.next(transaction, count, &skipped)?;
                 Ok((due, copy))
             })
@@ -322,24 +324,6 @@ impl Worker {
         let took = Duration::from_micros(turn.took_us);
         self.estimate = Some(averaged(self.estimate, took));
         self.slices.note_time(user, took);
-    }
-
-    /// Reads the applied state at the shard's time, on a thread that may wait for the disk.
-    fn read<
-        T: Send + 'static,
-        F: FnOnce(&Transaction<'_>) -> Result<T, Failure> + Send + 'static,
-    >(
-        &self,
-        read: F,
-    ) -> impl Future<Output = Result<T, Failure>> + use<T, F> {
-        let shard = self.shard.clone();
-        let limits = self.cluster.limits();
-        let reading = threads::spawn_blocking(move || {
-            let view = shard.view();
-            let head = shard.clock().head_now(&view)?;
-            read(&Transaction::new(&view, head, &limits))
-        });
-        async { reading.await.map_err(Failure::internal)? }
     }
 }
 

@@ -7,7 +7,6 @@ use std::time::Duration;
 use cirrus_archive::{Archive, Stores, end_of};
 use cirrus_control_plane::{ArchiveProbe, HealthSource};
 use cirrus_kv::archiving;
-use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::note_archive::Note;
 use cirrus_proto::internal::v1::{
@@ -16,7 +15,7 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::v1::NodeDetails;
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, time_with_ms};
-use cirrus_replication::{Replication, Shard, StateView};
+use cirrus_replication::{Replication, Shard};
 use cirrus_routing::{ClusterView, PeerClient, REQUEST_TIMEOUT};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -137,15 +136,14 @@ impl Archiver {
 
     /// Reads what a shard has noted about this archive.
     pub(super) async fn notes(&self, shard: &Shard) -> Result<ShardNotes, Failure> {
-        let state = shard.state().clone();
         let archive_id = self.archive_id;
-        let reading = threads::spawn_blocking(move || {
-            let logs = archiving::logs(&StateView(&state))?;
+        let reading = shard.read_state(move |view| {
+            let logs = archiving::logs(view)?;
             let log = logs.into_iter().find(|log| log.archive_id == archive_id);
-            let base = archiving::base(&StateView(&state), archive_id)?;
+            let base = archiving::base(view, archive_id)?;
             Ok(ShardNotes { log, base })
         });
-        reading.await.map_err(Failure::internal)?
+        reading.await
     }
 }
 
@@ -303,11 +301,7 @@ impl Archivers {
     }
 
     pub(super) fn led_shards(&self) -> BTreeMap<u32, Arc<Shard>> {
-        self.replication
-            .shards()
-            .into_iter()
-            .filter(|(_, shard)| shard.leads())
-            .collect()
+        self.replication.led_shards()
     }
 
     /// Describes the progress of the shards that this node leads.

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use cirrus_kv::{ShardHead, tables};
 use cirrus_platform::tasks::{Cadence, Next, Task};
-use cirrus_platform::threads;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::note_archive::Note;
 use cirrus_proto::internal::v1::{
@@ -135,9 +134,7 @@ impl BaseCopy {
         shard: &Arc<Shard>,
         log: &ArchivedLogProgress,
     ) -> Result<Base, Failure> {
-        let replica = shard.clone();
-        let reading = threads::spawn_blocking(move || ShardHead::load(&replica.view()));
-        let head = reading.await.map_err(Failure::internal)??;
+        let head = shard.read_state(ShardHead::load).await?;
 
         let first_table = tables::backed_up().next().unwrap_or(Table::Unspecified);
         Ok(Base {

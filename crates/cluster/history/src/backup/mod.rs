@@ -27,10 +27,9 @@ use std::time::Duration;
 
 use cirrus_kv::archiving;
 use cirrus_platform::tasks::{Cadence, Next, Task, Tasks, log_failure};
-use cirrus_platform::threads;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::BackupTarget;
-use cirrus_replication::{Shard, StateView};
+use cirrus_replication::Shard;
 use cirrus_routing::{ClusterView, ReplicaReader, Router};
 use metrics::Unit;
 use tokio::time::Instant;
@@ -98,11 +97,8 @@ impl BackupSupervisor {
     /// Makes a shard forget the archives that are no longer backup targets. A shard keeps the log
     /// entries that one of its archives still lacks, so it could otherwise never purge its log.
     async fn forget_unused(&self, shard: &Shard) -> Result<(), Failure> {
-        let state = shard.state().clone();
         let backups = self.cluster.backups();
-        let reading = threads::spawn_blocking(move || archiving::logs(&StateView(&state)));
-        // The outer error is a failure of the thread, the inner one a failure of the read.
-        let archived_logs = reading.await.map_err(Failure::internal)??;
+        let archived_logs = shard.read_state(archiving::logs).await?;
 
         for log in archived_logs {
             let is_used = backups

@@ -166,8 +166,7 @@ impl Top {
         let now = Instant::now();
         let shard_deadline = now + SHARD_TIMEOUT.min(deadline.saturating_duration_since(now) / 2);
 
-        let mut shards = self.replication.shards();
-        shards.retain(|_, shard| shard.leads());
+        let shards = self.replication.led_shards();
         let mut questions = Vec::new();
         for shard in shards.values() {
             questions.push(shard.lock_waits(shard_deadline));

@@ -30,11 +30,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use cirrus_platform::{Machine, threads};
-use cirrus_proto::Failure;
 use cirrus_proto::cipher::Cipher;
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::internal::v1::LogOwner;
 use cirrus_proto::limits::CurrentLimits;
+use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_storage::{SharedResources, StorageConfig, SyncWatch, remove_directory};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, mpsc};
@@ -334,6 +334,20 @@ impl Replication {
     /// Returns every running replica by shard.
     pub fn shards(&self) -> BTreeMap<u32, Arc<Shard>> {
         self.groups.all()
+    }
+
+    /// Returns the replicas that lead their shards, which may include the catalog's.
+    pub fn led_shards(&self) -> BTreeMap<u32, Arc<Shard>> {
+        let mut shards = self.shards();
+        shards.retain(|_, shard| shard.leads());
+        shards
+    }
+
+    /// Like [`Self::led_shards`], without the catalog.
+    pub fn led_data_shards(&self) -> BTreeMap<u32, Arc<Shard>> {
+        let mut shards = self.led_shards();
+        shards.remove(&CATALOG_SHARD);
+        shards
     }
 
     /// Returns the signal that is notified when a shard that this node leads has a timer or a

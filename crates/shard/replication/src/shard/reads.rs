@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
-use cirrus_kv::ShardHead;
+use cirrus_kv::{ShardHead, Transaction, View};
+use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, LogCursor, LogId, LogSegment, SweepExpired};
+use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason};
 use cirrus_storage::StateHash;
 use futures::future::BoxFuture;
@@ -15,7 +17,7 @@ use super::Shard;
 use super::history::LogTail;
 use crate::errors::no_quorum;
 use crate::raft::state_hash::{Pause, hash_paused};
-use crate::state_view::MemoryView;
+use crate::state_view::{MemoryView, StateView};
 
 /// How often a read checks whether the split for which it waits has ended.
 const SPLIT_POLL: Duration = Duration::from_millis(2);
@@ -31,6 +33,30 @@ pub(super) struct LoadedHead {
 }
 
 impl Shard {
+    /// Reads the applied state on a thread that may wait for the disk.
+    pub async fn read_state<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&dyn View) -> Result<T, Failure> + Send + 'static,
+    ) -> Result<T, Failure> {
+        let state = self.state.clone();
+        let reading = threads::spawn_blocking(move || read(&StateView(&state)));
+        reading.await.map_err(Failure::internal)?
+    }
+
+    /// Like [`Self::read_state`], in a transaction at the shard's time. Its writes are discarded.
+    pub async fn dry_run<T: Send + 'static>(
+        &self,
+        limits: Limits,
+        run: impl FnOnce(&mut Transaction<'_>) -> Result<T, Failure> + Send + 'static,
+    ) -> Result<T, Failure> {
+        let clock = self.clock.clone();
+        self.read_state(move |view| {
+            let head = clock.head_now(view)?;
+            run(&mut Transaction::new(view, head, &limits))
+        })
+        .await
+    }
+
     /// Returns the state's head; `None` if reading it would need the disk, or fails. The head is
     /// cached until the state applies another entry, since each read would otherwise need a second
     /// lookup in RocksDB.

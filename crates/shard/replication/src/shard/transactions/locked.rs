@@ -2,7 +2,6 @@
 
 use cirrus_kv::transactions::{Footprint, locks};
 use cirrus_kv::{ShardHead, View};
-use cirrus_platform::threads;
 use cirrus_proto::internal::v1::StoredLock;
 use cirrus_proto::{Failure, Reason};
 use futures::future::BoxFuture;
@@ -11,7 +10,7 @@ use tokio::time::Instant;
 use super::{Contention, ContentionMeter};
 use crate::shard::Shard;
 use crate::shard::mailbox::Message;
-use crate::state_view::{MemoryView, StateView};
+use crate::state_view::MemoryView;
 
 impl Shard {
     /// Returns the locks in the applied state that a read with this footprint must wait for. If
@@ -32,10 +31,7 @@ impl Shard {
         }
 
         // What is not in memory is read from the disk, which may block.
-        let state = self.state.clone();
-        threads::spawn_blocking(move || read(&StateView(&state)))
-            .await
-            .map_err(Failure::internal)?
+        self.read_state(read).await
     }
 
     /// Whether the applied state may have locks. Never reads the disk: if the shard's head is not
