@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_evaluator::await_consistency;
+use cirrus_kv::page_sets::PART_BYTES;
 use cirrus_kv::transactions::Footprint;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::command::Kind;
@@ -21,10 +22,6 @@ use tokio::time::Instant;
 use crate::router::{MAY_FORWARD, Route, Routed, Router, may_read};
 use crate::view::ClusterView;
 
-/// Maximum number of bytes of an imported file in one command. It is small, so that other requests
-/// can be replicated between these commands.
-const IMPORT_PART_BYTES: usize = 512 * 1024;
-
 /// The attempts to store a part whose outcome is unknown.
 const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(50)).without_margin();
 
@@ -36,13 +33,6 @@ const UNDO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// In a removal: accepts an unfinished database of any generation.
 const ANY_GENERATION: u64 = 0;
-
-/// The answer to one command of a removal.
-struct RemovalStep {
-    /// Whether another command must continue the removal.
-    has_more: bool,
-    leader_address: Option<String>,
-}
 
 /// What the parts of one import have in common.
 struct RunningImport<'a> {
@@ -124,43 +114,34 @@ impl Databases {
             generation: ANY_GENERATION,
         });
         let first_command = Command::of(caller, removal);
-        let first_step = self
-            .removal_step(shard_id, first_command, deadline, may_forward)
-            .await?;
+        let next_command = removal_of_unfinished(&database, ANY_GENERATION);
+        self.remove_in_steps(shard_id, first_command, next_command, deadline, may_forward)
+            .await
+    }
 
-        let mut has_more = first_step.has_more;
-        while has_more {
-            let command = removal_of_unfinished(&database, ANY_GENERATION);
-            let step = self
-                .removal_step(shard_id, command, deadline, may_forward)
-                .await?;
-            has_more = step.has_more;
+    /// Sends the first command of a removal, and repeats the next one until nothing is left.
+    async fn remove_in_steps(
+        &self,
+        shard_id: u32,
+        first_command: Command,
+        next_command: Command,
+        deadline: Instant,
+        may_forward: bool,
+    ) -> Result<Routed<()>, Failure> {
+        let send = |command: Command| {
+            self.router
+                .command(shard_id, command, deadline, may_forward)
+        };
+        let first_step = send(first_command).await?;
+
+        let mut reply = first_step.value.reply;
+        while has_more_to_remove(reply)? {
+            reply = send(next_command.clone()).await?.value.reply;
         }
         Ok(Routed {
             value: (),
             leader_address: first_step.leader_address,
         })
-    }
-
-    /// Sends one command of a removal.
-    async fn removal_step(
-        &self,
-        shard_id: u32,
-        command: Command,
-        deadline: Instant,
-        may_forward: bool,
-    ) -> Result<RemovalStep, Failure> {
-        let routed = self
-            .router
-            .command(shard_id, command, deadline, may_forward)
-            .await?;
-        match routed.value.reply.kind {
-            Some(reply::Kind::Failure(failure)) => Err(failure.into()),
-            kind => Ok(RemovalStep {
-                has_more: pb::SqlRemoved::try_from(kind)?.more,
-                leader_address: routed.leader_address,
-            }),
-        }
     }
 
     /// Stores a file that [`Import::prepare`] has checked and converted as a new database, and
@@ -189,7 +170,7 @@ impl Databases {
             last_sequence: 0,
         };
 
-        let part_bytes = IMPORT_PART_BYTES.min(self.cluster.limits().write_set_bytes / 2);
+        let part_bytes = PART_BYTES.min(self.cluster.limits().write_set_bytes / 2);
         for mut part in import.parts(part_bytes) {
             part.migration = migration;
             let Err(failure) = self.store_part(&mut running, &part).await else {
@@ -297,24 +278,20 @@ impl Databases {
     async fn undo_import(&self, running: &RunningImport<'_>, generation: u64) {
         // The import's own deadline may have passed.
         let deadline = Instant::now() + UNDO_TIMEOUT;
-        loop {
-            let command = removal_of_unfinished(&running.database, generation);
-            let step = self
-                .removal_step(running.shard_id, command, deadline, MAY_FORWARD)
-                .await;
-
-            match step {
-                Ok(step) if step.has_more => {}
-                Ok(_) => return,
-                Err(failure) => {
-                    tracing::warn!(
-                        %failure,
-                        dbname = running.database.dbname,
-                        "a failed import was not undone"
-                    );
-                    return;
-                }
-            }
+        let command = removal_of_unfinished(&running.database, generation);
+        let removal = self.remove_in_steps(
+            running.shard_id,
+            command.clone(),
+            command,
+            deadline,
+            MAY_FORWARD,
+        );
+        if let Err(failure) = removal.await {
+            tracing::warn!(
+                %failure,
+                dbname = running.database.dbname,
+                "a failed import was not undone"
+            );
         }
     }
 
@@ -369,6 +346,13 @@ async fn await_readable(
         shard.await_unlocked(footprint, deadline).await?;
     }
     check_user(shard, user)
+}
+
+fn has_more_to_remove(reply: pb::Reply) -> Result<bool, Failure> {
+    match reply.kind {
+        Some(reply::Kind::Failure(failure)) => Err(failure.into()),
+        kind => Ok(pb::SqlRemoved::try_from(kind)?.more),
+    }
 }
 
 /// Returns the command that removes more of what an unfinished import or removal has left behind.
