@@ -38,7 +38,7 @@ pub use databases::Databases;
 pub use fan_out::{Answers, ask_all};
 pub use peers::PeerClient;
 pub use redis_peers::{AbsentNodes, RedisAnswers, RedisPeers, RedisResponder};
-pub use replica_reader::{REQUEST_TIMEOUT, ReplicaReader, check_cursor, read_page};
+pub use replica_reader::{REQUEST_TIMEOUT, ReplicaReader, StateScan, check_cursor, read_page};
 pub use request_stream::{RequestHandler, RequestReceiver};
 pub use router::{Queued, Route, Routed, Router};
 pub use top::Top;

@@ -12,7 +12,7 @@ use cirrus_kv::{ShardHead, View as _, effect};
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::history_request::Kind;
 use cirrus_proto::internal::v1::{
-    Blank, HistoryAnswer, HistoryRequest, LogCursor, LogSegment, ReadState, SecurityRecord,
+    Blank, Effect, HistoryAnswer, HistoryRequest, LogCursor, LogSegment, ReadState, SecurityRecord,
     StatePage, Table, execute_request,
 };
 use cirrus_proto::v1::SlotRange;
@@ -253,6 +253,17 @@ impl ReplicaReader {
         Ok(answer.page.unwrap_or_default())
     }
 
+    /// Begins to read the keys that have the request's `start` as their prefix.
+    pub fn scan(&self, shard_id: u32, request: ReadState) -> StateScan<'_> {
+        StateScan {
+            reader: self,
+            shard_id,
+            next_key: Some(request.start.clone()),
+            request,
+            slots: None,
+        }
+    }
+
     /// Reads a shard's stored head from its leader.
     pub async fn read_head(&self, shard_id: u32) -> Result<ShardHead, Failure> {
         let request = ReadState {
@@ -432,6 +443,36 @@ impl ReplicaReader {
             Reason::NotReady,
             "this node has not learned of a split yet",
         ))
+    }
+}
+
+/// Reads a shard's state from its leader, page by page. Each page shows another moment.
+pub struct StateScan<'r> {
+    reader: &'r ReplicaReader,
+    shard_id: u32,
+    request: ReadState,
+    next_key: Option<Bytes>,
+    /// The shard's slots after the latest page was read.
+    pub slots: Option<SlotRange>,
+}
+
+impl StateScan<'_> {
+    /// Returns the pairs of the next page. The last page may reach beyond the prefix.
+    pub async fn next_page(&mut self) -> Result<Option<Vec<Effect>>, Failure> {
+        let prefix = &self.request.start;
+        let Some(start) = self.next_key.clone().filter(|key| key.starts_with(prefix)) else {
+            return Ok(None);
+        };
+        let question = Kind::ReadState(ReadState {
+            start,
+            ..self.request.clone()
+        });
+        let answer = self.reader.ask_leader(self.shard_id, question).await?;
+
+        let page = answer.page.unwrap_or_default();
+        self.next_key = page.next_key;
+        self.slots = answer.position.and_then(|position| position.slots);
+        Ok(Some(page.pairs))
     }
 }
 

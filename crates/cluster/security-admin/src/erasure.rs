@@ -144,20 +144,18 @@ impl Erasure {
             .log_ends(|slots| slots.covers(SlotRange::of_user(user)))
             .await?
         {
-            let mut next_key = Some(Bytes::new());
-            while let Some(start) = next_key {
-                let request = ReadState {
-                    table: Table::Objects.into(),
-                    start,
-                    users: vec![user.clone()],
-                    with_pages: false,
-                    may_seek: true,
-                };
-                let page = self.reader.read_state(end.shard_id, request).await?;
-                if !page.pairs.is_empty() {
+            let request = ReadState {
+                table: Table::Objects.into(),
+                start: Bytes::new(),
+                users: vec![user.clone()],
+                with_pages: false,
+                may_seek: true,
+            };
+            let mut scan = self.reader.scan(end.shard_id, request);
+            while let Some(pairs) = scan.next_page().await? {
+                if !pairs.is_empty() {
                     return Ok(true);
                 }
-                next_key = page.next_key;
             }
         }
         Ok(false)
@@ -216,16 +214,14 @@ impl Erasure {
         }
         let mut stored = Vec::new();
         for shard_id in 1..=self.router.shard_count() {
-            let mut next_key = Some(Bytes::from_static(erasures::PREFIX));
-            while let Some(start) = next_key.filter(|key| key.starts_with(erasures::PREFIX)) {
-                let request = ReadState {
-                    table: Table::Meta.into(),
-                    start,
-                    ..ReadState::default()
-                };
-                let page = self.reader.read_state(shard_id, request).await?;
-                stored.extend(page.pairs.iter().filter_map(erasures::stored_by));
-                next_key = page.next_key;
+            let request = ReadState {
+                table: Table::Meta.into(),
+                start: Bytes::from_static(erasures::PREFIX),
+                ..ReadState::default()
+            };
+            let mut scan = self.reader.scan(shard_id, request);
+            while let Some(pairs) = scan.next_page().await? {
+                stored.extend(pairs.iter().filter_map(erasures::stored_by));
             }
         }
         self.key_rings.repeat_erasures(&stored).await
@@ -268,19 +264,18 @@ impl Erasure {
         counts: &mut EraseUsersResponse,
     ) -> Result<(), Failure> {
         for table in tables::erased() {
-            let mut next_key = Some(Bytes::new());
-            while let Some(start) = next_key {
-                let request = ReadState {
-                    table: table.into(),
-                    start,
-                    users: users.to_vec(),
-                    with_pages: true,
-                    // Erased values no longer say where the indexes by time have their names.
-                    may_seek: false,
-                };
-                let page = self.reader.read_state(shard_id, request).await?;
+            let request = ReadState {
+                table: table.into(),
+                start: Bytes::new(),
+                users: users.to_vec(),
+                with_pages: true,
+                // Erased values no longer say where the indexes by time have their names.
+                may_seek: false,
+            };
+            let mut scan = self.reader.scan(shard_id, request);
+            while let Some(pairs) = scan.next_page().await? {
                 let mut by_user: BTreeMap<Vec<u8>, Vec<Effect>> = BTreeMap::new();
-                for pair in &page.pairs {
+                for pair in &pairs {
                     let user = user_of_entry(table, &pair.key, true)
                         .unwrap_or_default()
                         .into_owned();
@@ -299,7 +294,6 @@ impl Erasure {
                         }
                     }
                 }
-                next_key = page.next_key;
             }
         }
         Ok(())

@@ -11,7 +11,6 @@ use cirrus_archive::{Archive, base_of, end_of, included_by, usable_from_ms};
 use cirrus_encryption::Keys;
 use cirrus_kv::tables::timer_keys::RECORDS;
 use cirrus_kv::{View as _, check_key, named_database};
-use cirrus_proto::internal::v1::history_request::Kind;
 use cirrus_proto::internal::v1::{Base, Chunk, LogCursor, LogSegment, Manifest, ReadState, Table};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{
@@ -314,7 +313,7 @@ impl Past {
         let tables: Vec<Table> = cirrus_kv::tables::with_user_data().collect();
         for table in tables {
             request.set_table(table);
-            self.read_present_range(excerpt, start, request.clone(), &[])
+            self.read_present_range(excerpt, start, request.clone())
                 .await?;
         }
 
@@ -326,44 +325,30 @@ impl Past {
                 with_pages: true,
                 ..request
             };
-            self.read_present_range(excerpt, start, request, &[RECORDS])
-                .await?;
+            self.read_present_range(excerpt, start, request).await?;
         }
         Ok(())
     }
 
-    /// Applies the owners' pairs from the request's start on, as the leader of the cursor's shard
-    /// has them now. Asks for no further page once the keys no longer begin with `prefix`.
+    /// Applies the owners' pairs that have the request's `start` as their prefix, as the leader of
+    /// the cursor's shard has them now.
     async fn read_present_range(
         &self,
         excerpt: &mut Excerpt,
         start: &LogCursor,
-        first_request: ReadState,
-        prefix: &[u8],
+        request: ReadState,
     ) -> Result<(), Failure> {
-        let mut next_key = Some(first_request.start.clone());
-        while let Some(key) = next_key.filter(|key| key.starts_with(prefix)) {
-            let request = ReadState {
-                start: key,
-                ..first_request.clone()
-            };
-            let answer = self
-                .reader
-                .ask_leader(start.shard_id, Kind::ReadState(request))
-                .await?;
-
-            let present_slots = answer.position.and_then(|position| position.slots);
-            if present_slots != start.slots {
+        let mut scan = self.reader.scan(start.shard_id, request);
+        while let Some(pairs) = scan.next_page().await? {
+            if scan.slots != start.slots {
                 return Err(Failure::new(
                     Reason::NotReady,
                     format!("shard {} was split meanwhile: try again", start.shard_id),
                 ));
             }
 
-            let page = answer.page.unwrap_or_default();
             let limits = self.cluster.sql_limits();
-            excerpt.apply(&page.pairs, None, start, &self.keys, limits)?;
-            next_key = page.next_key;
+            excerpt.apply(&pairs, None, start, &self.keys, limits)?;
         }
         Ok(())
     }

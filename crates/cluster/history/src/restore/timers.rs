@@ -21,16 +21,14 @@ pub(super) async fn count_and_pause(
 ) -> Result<u64, Failure> {
     let mut count = 0;
     for shard_id in 1..=loader.map.shard_count() {
-        let mut next_key = Some(Bytes::from_static(&[RECORDS]));
-        while let Some(start) = next_key.filter(|key| key.starts_with(&[RECORDS])) {
-            let request = ReadState {
-                table: Table::Objects.into(),
-                start,
-                ..ReadState::default()
-            };
-            let page = reader.read_state(shard_id, request).await?;
-
-            for pair in &page.pairs {
+        let request = ReadState {
+            table: Table::Objects.into(),
+            start: Bytes::from_static(&[RECORDS]),
+            ..ReadState::default()
+        };
+        let mut scan = reader.scan(shard_id, request);
+        while let Some(pairs) = scan.next_page().await? {
+            for pair in &pairs {
                 let Some(id) = id_of_record(&pair.key) else {
                     continue;
                 };
@@ -46,7 +44,6 @@ pub(super) async fn count_and_pause(
                     }
                 }
             }
-            next_key = page.next_key;
         }
     }
 

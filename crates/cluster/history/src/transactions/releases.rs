@@ -63,16 +63,14 @@ pub(crate) async fn await_releases(
 
 async fn read_locks(reader: &ReplicaReader, shard_id: u32) -> Result<Ledger, Failure> {
     let mut ledger = Ledger::default();
-    let mut next_key = Some(Bytes::from_static(locks::PREFIX));
-    while let Some(start) = next_key.filter(|key| key.starts_with(locks::PREFIX)) {
-        let request = ReadState {
-            table: Table::Meta.into(),
-            start,
-            ..ReadState::default()
-        };
-        let page = reader.read_state(shard_id, request).await?;
-        ledger.apply(&page.pairs)?;
-        next_key = page.next_key;
+    let request = ReadState {
+        table: Table::Meta.into(),
+        start: Bytes::from_static(locks::PREFIX),
+        ..ReadState::default()
+    };
+    let mut scan = reader.scan(shard_id, request);
+    while let Some(pairs) = scan.next_page().await? {
+        ledger.apply(&pairs)?;
     }
     Ok(ledger)
 }
