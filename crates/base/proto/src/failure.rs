@@ -139,6 +139,17 @@ impl Failure {
         self
     }
 
+    /// Converts the failure of a step that follows a committed change to OUTCOME_UNKNOWN, since it
+    /// must not claim that nothing has happened. `state` says how far the request has come.
+    #[must_use]
+    pub fn unfinished(self, state: &str) -> Self {
+        Failure {
+            reason: Reason::OutcomeUnknown,
+            message: format!("{state}: {self}"),
+            ..self
+        }
+    }
+
     /// Returns the gRPC status code for the reason. A procedure may choose the code for its error.
     /// In that case, the metadata contains the code's name as `code`.
     pub fn code(&self) -> Code {

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::security_request::Kind as Question;
 use cirrus_proto::internal::v1::{
     RequireCatalog, SecurityAnswer, SecurityRequest, StoredEncryption, execute_request,
 };
 use cirrus_proto::v1::{GetSecurityStatusRequest, GetSecurityStatusResponse, NodeSecurity};
-use cirrus_proto::{Failure, Reason};
 use cirrus_routing::{Answers, ClusterView, PeerClient, Router};
 use tokio::time::Instant;
 
@@ -93,14 +93,8 @@ impl SecurityPeers {
             )
             .await
             .map_err(|failure| {
-                let text = format!(
-                    "the catalog has the change, but not every shard requires it yet: {failure}"
-                );
-                Failure {
-                    reason: Reason::OutcomeUnknown,
-                    message: text,
-                    ..failure
-                }
+                failure
+                    .unfinished("the catalog has the change, but not every shard requires it yet")
             })?;
 
         // Asking makes each node put the change into force. The answers do not matter.

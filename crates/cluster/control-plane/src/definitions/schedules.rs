@@ -203,12 +203,5 @@ impl Definitions {
 
 /// Converts a failure to end a deleted schedule in its shard into one for the client.
 fn may_still_run(failure: Failure) -> Failure {
-    let message = format!(
-        "the catalog has no such schedule any more, but its shard may still run it: {failure}"
-    );
-    Failure {
-        reason: Reason::OutcomeUnknown,
-        message,
-        ..failure
-    }
+    failure.unfinished("the catalog has no such schedule any more, but its shard may still run it")
 }

@@ -62,10 +62,7 @@ impl Timers {
             .fence(controlled.catalog_index, deadline)
             .await
             .map_err(|failure| {
-                unfinished(
-                    "the pause is stored, but not every shard has confirmed it",
-                    failure,
-                )
+                failure.unfinished("the pause is stored, but not every shard has confirmed it")
             })?;
 
         self.await_own_catalog(&controlled, deadline).await;
@@ -106,10 +103,7 @@ impl Timers {
         }
 
         let job = self.take_turn(job, deadline).await.map_err(|failure| {
-            unfinished(
-                "the job has begun, and the cluster will finish it by itself",
-                failure,
-            )
+            failure.unfinished("the job has begun, and the cluster will finish it by itself")
         })?;
         if job.is_cancelled && job.changed == 0 {
             let text =
@@ -183,7 +177,7 @@ impl Timers {
         let updating = self.control(Change::UpdateJob(updated), deadline);
         let stored = updating
             .await
-            .map_err(|failure| unfinished("it is not known whether the drop has begun", failure))?;
+            .map_err(|failure| failure.unfinished("it is not known whether the drop has begun"))?;
 
         // A repetition of the request may have reached all shards in the meantime.
         match fenced {
@@ -281,16 +275,6 @@ impl Timers {
 fn awaits_fence(job: &StoredTimerJob) -> bool {
     let is_drop = timers::drop_token(job) != timers::NO_DROP;
     is_drop && !job.is_fenced && !job.is_done
-}
-
-/// Returns the failure of a request whose change is in the catalog already, and which therefore
-/// must not claim that nothing has happened.
-fn unfinished(state: &str, cause: Failure) -> Failure {
-    Failure {
-        reason: Reason::OutcomeUnknown,
-        message: format!("{state}: {cause}"),
-        ..cause
-    }
 }
 
 /// The task with which the catalog's leader finishes stalled jobs, cancels the drops that have lost

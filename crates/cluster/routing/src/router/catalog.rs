@@ -3,7 +3,7 @@
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, RequireCatalog, query, query_result, reply};
 use cirrus_proto::v1::SlotRange;
-use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
+use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_replication::Executed;
 use tokio::time::Instant;
 
@@ -52,14 +52,8 @@ impl Router {
         self.fence(catalog_index, deadline)
             .await
             .map_err(|failure| {
-                let message = format!(
-                    "the catalog has the change, but not every shard requires it yet: {failure}"
-                );
-                Failure {
-                    reason: Reason::OutcomeUnknown,
-                    message,
-                    ..failure
-                }
+                failure
+                    .unfinished("the catalog has the change, but not every shard requires it yet")
             })
     }
 
