@@ -1,10 +1,10 @@
-//! A restore, and the requests that its fence refuses, leave users the room that their quotas give
+//! A restore, and the requests that its cordon refuses, leave users the room that their quotas give
 //! them.
 
 use anyhow::Result;
 use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::node_client::NodeClient;
-use cirrus_proto::internal::v1::{Command, ExecuteRequest, FenceUsers, command, execute_request};
+use cirrus_proto::internal::v1::{Command, CordonUsers, ExecuteRequest, command, execute_request};
 use cirrus_tests::backups::moment;
 use cirrus_tests::cluster::TestCluster;
 use cirrus_tests::node_client::reason;
@@ -26,16 +26,16 @@ async fn cluster_with_quota() -> Result<TestCluster> {
     Ok(cluster)
 }
 
-/// Raises or renews the fence around a user, as a restore does.
-async fn fence(cluster: &TestCluster, user: &'static str) -> Result<()> {
-    let fence = command::Kind::FenceUsers(FenceUsers {
+/// Raises or renews the cordon around a user, as a restore does.
+async fn cordon(cluster: &TestCluster, user: &'static str) -> Result<()> {
+    let cordon = command::Kind::CordonUsers(CordonUsers {
         restore_id: 2,
         users: vec![user.into()],
         revokes: false,
     });
     let request = ExecuteRequest {
         shard_id: cluster.shard_of(user).await?,
-        kind: Some(execute_request::Kind::Command(Command::own(fence))),
+        kind: Some(execute_request::Kind::Command(Command::own(cordon))),
     };
     let mut leader = NodeClient::connect(format!("http://{}", cluster.endpoint(1)?)).await?;
     leader.execute(request).await?;
@@ -57,14 +57,14 @@ async fn what_a_restore_removes_makes_room_at_once() -> TestResult {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_fence_refuses_takes_no_room() -> TestResult {
+async fn what_a_cordon_refuses_takes_no_room() -> TestResult {
     let cluster = cluster_with_quota().await?;
     let node = cluster.node(1)?;
     node.upload("shop", SHOP).await?;
 
     let size = VALUE_BYTES.to_string();
     for _ in 0..3 {
-        fence(&cluster, "bob").await?;
+        cordon(&cluster, "bob").await?;
         let outcome = node.call("shop.buy", "ada", &["bob", &size]).await;
         let refusal = outcome.as_ref().err().and_then(reason);
         assert_eq!(refusal, Some(Reason::DatabaseBusy), "{outcome:?}");

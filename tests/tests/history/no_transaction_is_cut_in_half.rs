@@ -280,7 +280,7 @@ async fn a_restore_finishes_a_sealed_commit_except_for_erased_users() -> TestRes
     let client = cluster.client(true).await?;
     let url = cluster.begin_archive().await?;
     let [ada, _, bob, ben] = &four_users(&cluster).await?;
-    let (at_ms, count) = eventually("a release is later than its commit", async || {
+    let (at_ms, count) = eventually("an unlock is later than its commit", async || {
         let since_ms = moment().await?;
         let operations = vec![booking(ada, -2), booking(bob, 1), booking(ben, 1)];
         client
@@ -693,7 +693,7 @@ async fn a_recovery_names_the_transactions_of_which_it_loses_one_side() -> TestR
         [-1, 11, 0, -100]
     );
 
-    // One of the two has lost its commit, but its release names all users.
+    // One of the two has lost its commit, but its unlock names all users.
     assert_eq!(recovered.code, 0, "{recovered:?}");
     assert_eq!(torn["is_complete"], true, "{torn}");
 

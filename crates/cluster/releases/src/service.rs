@@ -309,7 +309,7 @@ impl Releases {
     /// every shard requires it. If the request asks for a shadow, starts that instead.
     ///
     /// # Errors
-    /// CHANGE_REFUSED if another change came first, and those of [`Router::change_and_fence`].
+    /// CHANGE_REFUSED if another change came first, and those of [`Router::change_and_propagate`].
     pub async fn conclude(
         &self,
         request: ReleaseRequest,
@@ -382,7 +382,7 @@ impl Releases {
         {
             self.access.put_into_force(index, deadline).await?;
         } else {
-            self.router.fence_committed(index, deadline).await?;
+            self.router.propagate_committed(index, deadline).await?;
         }
         Ok(verdict)
     }

@@ -75,19 +75,19 @@ impl SecurityPeers {
         .await
     }
 
-    /// Like [`Self::put_into_force`], but the caller supplies the fence, which is the command that
-    /// makes a shard require a catalog index. It may also carry erasures.
+    /// Like [`Self::put_into_force`], but the caller supplies the command that makes a shard
+    /// require a catalog index. It may also carry erasures.
     pub(crate) async fn require_everywhere(
         &self,
-        fence: RequireCatalog,
+        requirement: RequireCatalog,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        let index = fence.catalog_index;
+        let index = requirement.catalog_index;
         self.router
-            .fence_shards(
+            .propagate_requirement(
                 RequireCatalog {
                     security: true,
-                    ..fence
+                    ..requirement
                 },
                 deadline,
             )

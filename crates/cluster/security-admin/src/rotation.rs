@@ -93,12 +93,12 @@ impl KeyRings {
         };
         let ((version, erasures), index) = self.records.change_record(deadline, advance).await?;
 
-        let fence = RequireCatalog {
+        let requirement = RequireCatalog {
             catalog_index: index,
             erasures,
             ..Default::default()
         };
-        self.nodes.require_everywhere(fence, deadline).await?;
+        self.nodes.require_everywhere(requirement, deadline).await?;
 
         let done = "the old keys are being destroyed, but it is not known which nodes have done so";
         self.await_key_rings(version, index)

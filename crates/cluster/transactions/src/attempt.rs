@@ -292,7 +292,7 @@ impl<'a> Attempt<'a> {
     }
 
     /// Sends one round of Locks, and waits for all their answers, so that none arrives after its
-    /// Release.
+    /// Unlock.
     async fn lock(
         &mut self,
         mut locks: BTreeMap<u32, Lock>,
@@ -376,7 +376,7 @@ impl<'a> Attempt<'a> {
                 continue;
             }
 
-            // The lock may have been stored. Without its receipt, the Release looks in all buckets.
+            // The lock may have been stored. Without its receipt, the Unlock looks in all buckets.
             if failure.reason == Reason::OutcomeUnknown {
                 self.receipts.push(LockReceipt {
                     slots: lock.slots,

@@ -10,7 +10,7 @@ use cirrus_platform::retry::RetryPolicy;
 use cirrus_platform::tasks::log_failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
-    Command, ForgetCommit, LockReceipt, Release, Released, Resolution, Resolve, StoredCommit, reply,
+    Command, ForgetCommit, LockReceipt, Resolution, Resolve, StoredCommit, Unlock, Unlocked, reply,
 };
 use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{Failure, ShardMap};
@@ -34,7 +34,7 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
 const FORGET_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of commit records that one command deletes.
 const FORGOTTEN_MAX: usize = 512;
-/// Makes a Release look everywhere, for a lock whose buckets are not known.
+/// Makes an Unlock look everywhere, for a lock whose buckets are not known.
 pub(crate) const ALL_BUCKETS: u64 = u64::MAX;
 
 /// How a transaction has ended.
@@ -59,11 +59,11 @@ pub(crate) struct Unfinished {
     pub(crate) clock_ms: u64,
 }
 
-/// Whether the sender of a Release needs its answer soon.
+/// Whether the sender of an Unlock needs its answer soon.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Urgency {
     Awaited,
-    /// The Release may wait for its shard's next log entry, as long as nobody needs the lock.
+    /// The Unlock may wait for its shard's next log entry, as long as nobody needs the lock.
     Background,
 }
 
@@ -97,25 +97,25 @@ impl Unfinished {
         shards
     }
 
-    /// Returns the Release for the shard with these slots.
-    fn release_for(&self, slots: SlotRange, urgency: Urgency) -> Release {
-        let mut release = match &self.decision {
-            Decision::Committed(commit) => commits::release_of(commit, slots),
-            Decision::Aborted | Decision::Unknown => Release {
+    /// Returns the Unlock for the shard with these slots.
+    fn unlock_for(&self, slots: SlotRange, urgency: Urgency) -> Unlock {
+        let mut unlock = match &self.decision {
+            Decision::Committed(commit) => commits::unlock_of(commit, slots),
+            Decision::Aborted | Decision::Unknown => Unlock {
                 transaction_id: self.transaction_id,
                 slots: Some(slots),
                 clock_ms: self.clock_ms,
-                ..Release::default()
+                ..Unlock::default()
             },
         };
         for receipt in &self.receipts {
-            release.buckets |= receipt.buckets;
+            unlock.buckets |= receipt.buckets;
         }
-        release.may_ride = urgency == Urgency::Background;
-        release
+        unlock.may_ride = urgency == Urgency::Background;
+        unlock
     }
 
-    /// Notes a shard's answer to its Release. Unless that has succeeded, the shard gets a receipt
+    /// Notes a shard's answer to its Unlock. Unless that has succeeded, the shard gets a receipt
     /// again, for the next try.
     fn note_answer(
         &mut self,
@@ -123,9 +123,9 @@ impl Unfinished {
         locks: ShardLocks,
         answer: Result<Option<reply::Kind>, Failure>,
     ) {
-        let failure = match answer.and_then(Released::try_from) {
-            Ok(released) => {
-                self.clock_ms = self.clock_ms.max(released.clock_ms);
+        let failure = match answer.and_then(Unlocked::try_from) {
+            Ok(unlocked) => {
+                self.clock_ms = self.clock_ms.max(unlocked.clock_ms);
                 return;
             }
             Err(failure) => failure,
@@ -146,14 +146,14 @@ pub(crate) struct Completion {
     router: Arc<Router>,
     /// The transactions whose commit records are about to be deleted, by shard. Whoever adds a
     /// shard's first one deletes them all.
-    released: Arc<Mutex<BTreeMap<u32, Vec<u64>>>>,
+    unlocked: Arc<Mutex<BTreeMap<u32, Vec<u64>>>>,
 }
 
 impl Completion {
     pub(crate) fn new(router: &Arc<Router>) -> Self {
         Completion {
             router: router.clone(),
-            released: Arc::default(),
+            unlocked: Arc::default(),
         }
     }
 
@@ -163,10 +163,10 @@ impl Completion {
         let mut retries = RETRY.start_until(Instant::now() + FINISH_TIMEOUT);
         loop {
             let deadline = Instant::now() + COMMAND_TIMEOUT;
-            let is_released = self
-                .try_release(&mut unfinished, Urgency::Background, deadline)
+            let is_unlocked = self
+                .try_unlock(&mut unfinished, Urgency::Background, deadline)
                 .await;
-            if is_released {
+            if is_unlocked {
                 break;
             }
             if !retries.can_retry() {
@@ -186,8 +186,8 @@ impl Completion {
     pub(crate) async fn forget(&self, home: &Shard, transaction_id: u64, clock_ms: u64) {
         home.clock().catch_up(clock_ms);
         let is_first = {
-            let mut released = self.released.lock();
-            let of_shard = released.entry(home.id()).or_default();
+            let mut unlocked = self.unlocked.lock();
+            let of_shard = unlocked.entry(home.id()).or_default();
             of_shard.push(transaction_id);
             of_shard.len() == 1
         };
@@ -196,16 +196,16 @@ impl Completion {
         }
 
         tokio::time::sleep(FORGET_INTERVAL).await;
-        let gathered = self.released.lock().remove(&home.id()).unwrap_or_default();
+        let gathered = self.unlocked.lock().remove(&home.id()).unwrap_or_default();
         let deletions = gathered
             .chunks(FORGOTTEN_MAX)
             .map(|transaction_ids| delete_records(home, transaction_ids.to_vec()));
         join_all(deletions).await;
     }
 
-    /// Finds out the decision if necessary, and sends each shard its Release once. Returns whether
+    /// Finds out the decision if necessary, and sends each shard its Unlock once. Returns whether
     /// no lock is left.
-    pub(crate) async fn try_release(
+    pub(crate) async fn try_unlock(
         &self,
         unfinished: &mut Unfinished,
         urgency: Urgency,
@@ -230,11 +230,11 @@ impl Completion {
         }
 
         let shards = unfinished.locks_by_shard(&map);
-        let releases = shards.iter().map(|(shard_id, locks)| {
-            let release = unfinished.release_for(locks.slots, urgency);
-            send(&self.router, *shard_id, Kind::Release(release), deadline)
+        let unlocks = shards.iter().map(|(shard_id, locks)| {
+            let unlock = unfinished.unlock_for(locks.slots, urgency);
+            send(&self.router, *shard_id, Kind::Unlock(unlock), deadline)
         });
-        let answers = join_all(releases).await;
+        let answers = join_all(unlocks).await;
 
         unfinished.receipts.clear();
         for ((shard_id, locks), answer) in shards.into_iter().zip(answers) {

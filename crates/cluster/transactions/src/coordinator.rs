@@ -27,8 +27,8 @@ use crate::spans;
 
 /// How long a transaction pauses after a shard has failed to answer.
 const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(50));
-/// A transaction that begins again waits this long at most for its releases. Later ones do no harm.
-const RELEASE_WAIT: Duration = Duration::from_millis(200);
+/// A transaction that begins again waits this long at most for its unlocks. Later ones do no harm.
+const UNLOCK_WAIT: Duration = Duration::from_millis(200);
 
 /// Coordinates the transactions whose home shards this node leads.
 pub struct Coordinator {
@@ -102,7 +102,7 @@ impl Coordinator {
         progress.end(&mut result);
         handover.answer(result);
 
-        // The client does not wait for the releases.
+        // The client does not wait for the unlocks.
         let completions = unfinished
             .into_iter()
             .map(|attempt| self.completion.finish(&home, attempt));
@@ -202,12 +202,12 @@ impl Coordinator {
             progress.restart(&cause);
             settling = Settling::default();
 
-            let release_deadline = Instant::now() + RELEASE_WAIT;
-            let is_released = self
+            let unlock_deadline = Instant::now() + UNLOCK_WAIT;
+            let is_unlocked = self
                 .completion
-                .try_release(&mut closed, Urgency::Awaited, release_deadline)
+                .try_unlock(&mut closed, Urgency::Awaited, unlock_deadline)
                 .await;
-            if !is_released {
+            if !is_unlocked {
                 unfinished.push(closed);
             }
 

@@ -4,7 +4,7 @@
 //! ```text
 //! a shard's executor ── Handover ─► coordinator ─► home_queue ─► concurrency ─► attempt: Lock, run, Lock, run, … ─► the client's answer
 //!                                                                                  │
-//! stored locks and commit records ─► resolver ──────────────────────────────► completion: Resolve, Release, ForgetCommit
+//! stored locks and commit records ─► resolver ──────────────────────────────► completion: Resolve, Unlock, ForgetCommit
 //! ```
 //!
 //! `cirrus-kv` owns what the shards store, and `cirrus-replication` decides who waits for a lock.
@@ -13,7 +13,7 @@
 //! Invariants:
 //! - Locks are released without their writes only once their transaction cannot commit any more.
 //! - A commit record is deleted only after every shard with one of its locks has answered a
-//!   Release.
+//!   Unlock.
 //! - Another shard's errors about leaders never reach the client, whose next attempt must still go
 //!   to the home shard.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]

@@ -188,21 +188,21 @@ impl Resolver {
                 decision: Decision::Unknown,
                 clock_ms: 0,
             };
-            self.spawn_release(shard, unfinished);
+            self.spawn_unlock(shard, unfinished);
         }
         Ok(())
     }
 
     /// Starts one attempt to release a transaction's locks. If it fails, a later round finds them
     /// again.
-    fn spawn_release(&mut self, shard: &Shard, mut unfinished: Unfinished) {
+    fn spawn_unlock(&mut self, shard: &Shard, mut unfinished: Unfinished) {
         let completion = self.completion.clone();
         self.spawn(shard, unfinished.transaction_id, async move {
             let deadline = Instant::now() + RESOLVE_TIMEOUT;
-            let is_released = completion
-                .try_release(&mut unfinished, Urgency::Awaited, deadline)
+            let is_unlocked = completion
+                .try_unlock(&mut unfinished, Urgency::Awaited, deadline)
                 .await;
-            if is_released {
+            if is_unlocked {
                 metrics::counter!("cirrus_transactions_resolved_total").increment(1);
             }
         });

@@ -24,7 +24,7 @@ pub(crate) fn run(shard: u32) -> Span {
 pub(crate) fn command(shard: u32, kind: &Kind) -> Span {
     match kind {
         Kind::Lock(_) => debug_span!("lock", shard),
-        Kind::Release(_) => debug_span!("release", shard),
+        Kind::Unlock(_) => debug_span!("release", shard),
         Kind::Resolve(_) => debug_span!("resolve", shard),
         _ => Span::none(),
     }

@@ -18,7 +18,7 @@ pub const USERS_MAX: usize = 10_000;
 
 /// How long a leader keeps a user who waits for its restore out of transactions, unless the restore
 /// renews that.
-pub const FENCE_LEASE: Duration = Duration::from_secs(10);
+pub const CORDON_LEASE: Duration = Duration::from_secs(10);
 
 /// Maximum size of the keys, values, timers and messages that the restore of one user changes. They
 /// must fit into one log entry.

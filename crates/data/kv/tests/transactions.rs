@@ -15,8 +15,8 @@ use cirrus_kv::transactions::{
 use cirrus_kv::{MemoryShard, Scope, ShardHead, Transaction, effect};
 use cirrus_proto::ShardMap;
 use cirrus_proto::internal::v1::{
-    CommandRecord, Effect, Fetch, Fetched, KeyRange, Lock, Locked, Release, StoredCommit,
-    StoredDatabase, Table,
+    CommandRecord, Effect, Fetch, Fetched, KeyRange, Lock, Locked, StoredCommit, StoredDatabase,
+    Table, Unlock,
 };
 use cirrus_proto::merge::Direction;
 use cirrus_proto::v1::{CallRequest, SlotRange};
@@ -73,9 +73,9 @@ impl Cluster {
         self.change(shard_id, |tx| participant::lock(&lock, token, tx).unwrap())
     }
 
-    fn release(&mut self, shard_id: u32, release: &Release) {
+    fn unlock(&mut self, shard_id: u32, unlock: &Unlock) {
         self.change(shard_id, |tx| {
-            participant::release(release, |write| Ok(Some(write.clone())), tx).unwrap()
+            participant::unlock(unlock, |write| Ok(Some(write.clone())), tx).unwrap()
         });
     }
 
@@ -139,7 +139,7 @@ impl Cluster {
     fn transact<T>(&mut self, body: impl Fn(&mut Transaction<'_>) -> T) -> T {
         let (result, commit) = self.commit(body);
         for (shard_id, slots) in self.map.clone().shards() {
-            self.release(shard_id, &commits::release_of(&commit, slots));
+            self.unlock(shard_id, &commits::unlock_of(&commit, slots));
         }
         assert!(
             self.shards
@@ -255,8 +255,8 @@ fn a_late_copy_of_a_lock_does_not_apply_the_writes_again() {
     let mut cluster = Cluster::new(2);
     let bob = cluster.user_in(2);
     let ((), commit) = cluster.commit(|tx| _ = put(tx, &bob, "old"));
-    let release = commits::release_of(&commit, SlotRange::ALL);
-    cluster.release(2, &release);
+    let unlock = commits::unlock_of(&commit, SlotRange::ALL);
+    cluster.unlock(2, &unlock);
     cluster.change(2, |tx| put(tx, &bob, "new"));
     cluster.lock(
         2,
@@ -265,7 +265,7 @@ fn a_late_copy_of_a_lock_does_not_apply_the_writes_again() {
             ..Lock::default()
         },
     );
-    cluster.release(2, &release);
+    cluster.unlock(2, &unlock);
     assert_eq!(
         cluster.change(2, |tx| (
             tx.get(&bob).unwrap().unwrap().value,
@@ -518,7 +518,7 @@ proptest! {
 }
 
 #[test]
-fn a_release_logs_every_write_of_its_commit_even_if_it_changes_nothing() {
+fn an_unlock_logs_every_write_of_its_commit_even_if_it_changes_nothing() {
     let mut cluster = Cluster::new(2);
     let user = cluster.user_in(2);
     let (_, commit) = cluster.commit(|tx| {
@@ -528,13 +528,13 @@ fn a_release_logs_every_write_of_its_commit_even_if_it_changes_nothing() {
     assert_eq!(commit.writes.len(), 1, "{commit:?}");
 
     let slots = cluster.map.slots_of(2).unwrap();
-    cluster.release(2, &commits::release_of(&commit, slots));
+    cluster.unlock(2, &commits::unlock_of(&commit, slots));
     let logged = &cluster.shards[&2].last_effects;
     assert!(logged.contains(&commit.writes[0]), "{logged:?}");
 }
 
 #[test]
-fn a_release_names_the_users_of_all_shards_or_none() {
+fn an_unlock_names_the_users_of_all_shards_or_none() {
     let writes_to = |users: &[Bytes]| -> Vec<Effect> {
         let delete = |user: &Bytes| effect::delete(Table::Data, user.clone());
         users.iter().map(delete).collect()
@@ -547,8 +547,8 @@ fn a_release_names_the_users_of_all_shards_or_none() {
             writes,
             ..StoredCommit::default()
         };
-        let release = commits::release_of(&commit, SlotRange { first: 0, last: 9 });
-        release.origin.unwrap().written_users
+        let unlock = commits::unlock_of(&commit, SlotRange { first: 0, last: 9 });
+        unlock.origin.unwrap().written_users
     };
 
     // Each name has 1 KiB.
@@ -691,7 +691,7 @@ fn call(
                 writes,
                 ..StoredCommit::default()
             };
-            cluster.release(2, &commits::release_of(&commit, SlotRange::ALL));
+            cluster.unlock(2, &commits::unlock_of(&commit, SlotRange::ALL));
             return (answer, effort);
         };
 

@@ -14,7 +14,7 @@
 //! | `run_supervised` | runs a call through the quarantine |
 //! | `run` | chooses the code for the command's kind |
 
-mod fences;
+mod cordons;
 mod guarded;
 mod participant;
 mod restores;
@@ -40,7 +40,7 @@ use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_quarantine::{Code, Leak, Quarantine, Suspect};
 use cirrus_replication::{Attempt, Deferral, Evaluated, Evaluator, Outcome, Stopped, ThreadKind};
 
-use self::fences::Fences;
+use self::cordons::Cordons;
 use self::participant::Participant;
 use crate::caller_scope::CallerScope;
 use crate::calls::CallRunner;
@@ -63,7 +63,7 @@ pub(crate) struct ShardEvaluator {
     shares: Arc<Shares>,
     stored: Arc<StoredBytes>,
     quarantine: Arc<Quarantine>,
-    fences: Fences,
+    cordons: Cordons,
     forecasts: Forecasts,
 }
 
@@ -95,7 +95,7 @@ impl ShardEvaluator {
             shares: context.shares.clone(),
             stored: context.stored.clone(),
             quarantine: context.quarantine.clone(),
-            fences: Fences::default(),
+            cordons: Cordons::default(),
             forecasts: Forecasts::default(),
         }
     }
@@ -275,7 +275,7 @@ impl ShardEvaluator {
 
             // Transactions across shards.
             Kind::Lock(request) => self.lock(request, transaction)?,
-            Kind::Release(request) => return self.release(request, transaction),
+            Kind::Unlock(request) => return self.unlock(request, transaction),
 
             // The shard's upkeep.
             Kind::RequireCatalog(request) => self.require_catalog(request, transaction)?,
@@ -286,7 +286,7 @@ impl ShardEvaluator {
             Kind::DeleteUser(request) => {
                 reply::Kind::DeleteUser(users::delete_step(&request.user, transaction)?)
             }
-            Kind::FenceUsers(request) => self.fences.replace(request)?,
+            Kind::CordonUsers(request) => self.cordons.replace(request)?,
             Kind::RemoveErased(request) => {
                 self.forget_erased(&request.user);
                 restores::remove_erased(request, transaction)?
@@ -435,15 +435,15 @@ impl ShardEvaluator {
         Ok(reply::Kind::Locked(locked))
     }
 
-    fn release(&self, request: &pb::Release, transaction: &mut Transaction<'_>) -> Outcome {
-        let released = self.participant().release(request, transaction)?;
+    fn unlock(&self, request: &pb::Unlock, transaction: &mut Transaction<'_>) -> Outcome {
+        let unlocked = self.participant().unlock(request, transaction)?;
         let procedure = request
             .origin
             .as_ref()
             .map(|origin| (origin.procedure.clone(), origin.library_version));
         Ok(Evaluated {
             procedure,
-            ..evaluated(reply::Kind::Released(released))
+            ..evaluated(reply::Kind::Unlocked(unlocked))
         })
     }
 
@@ -505,8 +505,8 @@ impl Evaluator for ShardEvaluator {
         transaction: &mut Transaction<'_>,
         attempt: Attempt,
     ) -> Outcome {
-        if !self.fences.is_empty()
-            && let Some(outcome) = self.fences.intercept(command)
+        if !self.cordons.is_empty()
+            && let Some(outcome) = self.cordons.intercept(command)
         {
             return outcome;
         }

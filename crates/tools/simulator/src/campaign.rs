@@ -48,7 +48,7 @@ const RARE_PATHS: [(&str, &str); 52] = [
         "reads that began without locks",
     ),
     ("ambushes", "nodes that failed during a transaction"),
-    ("late_copies", "late copies of Lock and Release"),
+    ("late_copies", "late copies of Lock and Unlock"),
     ("cirrus_requests_shed_total", "requests shed in overload"),
     ("sql_commits", "transactions that span requests"),
     ("sql_aborts", "such transactions that were aborted"),

@@ -110,7 +110,7 @@ pub(crate) enum FaultKind {
     LostDisk { node: usize },
     /// A node fails in the middle of a transaction across shards.
     Ambush(Ambush),
-    /// Some Lock and Release commands arrive once more, up to two seconds later.
+    /// Some Lock and Unlock commands arrive once more, up to two seconds later.
     LateCopies,
     /// Commands take long, and clients send more of them than the shards can serve.
     Overload,
@@ -389,7 +389,7 @@ pub(crate) fn plan_for_bank(
         at += Duration::from_millis(dice.within(100..=pause_ms_max));
         let delay_ms_max = dice.one_of(&[0, 10, 40]);
         let ambush = Ambush {
-            message: dice.one_of(&[Message::Lock, Message::Release]),
+            message: dice.one_of(&[Message::Lock, Message::Unlock]),
             hits_sender: !dice.once_in(3),
             delay_ms: dice.within(0..=delay_ms_max),
             blow: dice.one_of(&[

@@ -81,7 +81,7 @@ impl Interference {
 
     /// Plans a late copy of the message, if its transaction is one of those that are copied.
     fn plan_copy(&mut self, now: Duration, overheard: Overheard) {
-        // All messages of a transaction are about equally late, so that a copy of Release often
+        // All messages of a transaction are about equally late, so that a copy of Unlock often
         // follows that of Lock.
         let mut dice = Dice::new(overheard.transaction_id, "copies");
         if now >= self.copies_until || !dice.once_in(COPIES_ONE_IN) {

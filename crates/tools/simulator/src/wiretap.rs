@@ -1,4 +1,4 @@
-//! Overhears the Lock and Release commands that nodes send each other, so that faults can be aimed
+//! Overhears the Lock and Unlock commands that nodes send each other, so that faults can be aimed
 //! at transactions across shards.
 
 use bytes::{Buf as _, Bytes, BytesMut};
@@ -16,7 +16,7 @@ const MESSAGE_HEADER_BYTES: usize = 5;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Message {
     Lock,
-    Release,
+    Unlock,
 }
 
 /// A command on its way from one node to another.
@@ -81,14 +81,14 @@ impl Wiretap {
             .collect()
     }
 
-    /// Returns the Lock or Release that a request carries.
+    /// Returns the Lock or Unlock that a request carries.
     fn overhear(&self, request: ExecuteRequest) -> Option<Overheard> {
         let execute_request::Kind::Command(command) = request.kind? else {
             return None;
         };
         let (message, transaction_id) = match command.kind.as_ref()? {
             command::Kind::Lock(lock) => (Message::Lock, lock.transaction_id),
-            command::Kind::Release(release) => (Message::Release, release.transaction_id),
+            command::Kind::Unlock(unlock) => (Message::Unlock, unlock.transaction_id),
             _ => return None,
         };
         let sender = self.sender;

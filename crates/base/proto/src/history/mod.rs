@@ -31,14 +31,14 @@ pub struct LoggedCommand<'e> {
 impl LoggedCommand<'_> {
     /// Whether the command applies the writes of a transaction that has committed in another shard.
     /// Its record then describes that request.
-    pub fn is_release(&self) -> bool {
+    pub fn is_unlock(&self) -> bool {
         self.record.committed_at_ms != 0
     }
 
     /// Returns the time at which the command's changes were decided. It is the same for all parts
     /// of a transaction.
     pub fn committed_at_ms(&self) -> u64 {
-        if self.is_release() {
+        if self.is_unlock() {
             self.record.committed_at_ms
         } else {
             self.at_ms
@@ -411,23 +411,23 @@ mod tests {
     }
 
     #[test]
-    fn a_time_includes_a_release_from_its_commit_on() {
+    fn a_time_includes_an_unlock_from_its_commit_on() {
         let record = CommandRecord {
             committed_at_ms: 60,
             ..Default::default()
         };
-        let release = LoggedCommand {
+        let unlock = LoggedCommand {
             address: ChangeAddress::default(),
             at_ms: 70,
             record: &record,
             effects: &[],
         };
-        assert!(Moment::at(60).includes(&release) && !Moment::at(59).includes(&release));
-        assert!(!Moment::just_before(release.address, 70).includes(&release));
+        assert!(Moment::at(60).includes(&unlock) && !Moment::at(59).includes(&unlock));
+        assert!(!Moment::just_before(unlock.address, 70).includes(&unlock));
     }
 
     #[test]
-    fn a_commit_by_a_clock_that_is_ahead_does_not_delay_its_release() {
+    fn a_commit_by_a_clock_that_is_ahead_does_not_delay_its_unlock() {
         let address = ChangeAddress::default();
         assert!(Moment::at(70).includes_commit(address, 70, 300_000));
         assert!(!Moment::at(69).includes_commit(address, 70, 300_000));

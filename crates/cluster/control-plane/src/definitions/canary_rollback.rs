@@ -43,7 +43,7 @@ impl Task for CanaryRollback {
             );
             let deadline = Instant::now() + ROLLBACK_TIMEOUT;
             self.router
-                .change_and_fence(Kind::EndCanary(canary), deadline)
+                .change_and_propagate(Kind::EndCanary(canary), deadline)
                 .await?;
         }
         Ok(Next::Period)

@@ -41,7 +41,7 @@ impl Definitions {
         let source = request.source.clone();
         let answer = self
             .router
-            .change_and_fence(request.into(), deadline)
+            .change_and_propagate(request.into(), deadline)
             .await?;
         let mut response = UploadLibraryResponse::try_from(answer)?;
 

@@ -67,7 +67,7 @@ impl Definitions {
         deadline: Instant,
     ) -> Result<Option<StoredScheduleProgress>, Failure> {
         let Some(schedule) = deleted else {
-            self.router.fence(catalog_index, deadline).await?;
+            self.router.propagate(catalog_index, deadline).await?;
             return Ok(None);
         };
 

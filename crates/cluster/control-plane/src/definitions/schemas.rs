@@ -283,7 +283,7 @@ impl Definitions {
     ) -> Result<SqlPutSphivedbSettingsResponse, Failure> {
         let pb::Done {} = self
             .router
-            .change_and_fence(request.into(), deadline)
+            .change_and_propagate(request.into(), deadline)
             .await?
             .try_into()?;
         Ok(SqlPutSphivedbSettingsResponse {})

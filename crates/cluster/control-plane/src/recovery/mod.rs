@@ -392,7 +392,7 @@ impl Recovery {
         steps.adopt_splits(&found.heads).await?;
         steps.check_slots().await?;
         steps.repeat_erasures().await?;
-        steps.replace_fences(deadline).await?;
+        steps.replace_required_indexes(deadline).await?;
 
         self.editor
             .change_layout(EditMode::Store, deadline, |draft| {

@@ -7,7 +7,7 @@
 //! | --- | --- | --- |
 //! | given slots to a new shard | no request would find these keys, and the next split would use the id again | the catalog adopts the split |
 //! | an erasure | the user's key would be back, and the user's newer values unreadable | the catalog repeats the erasure |
-//! | a fence beyond the catalog's last entry | every request would wait for that entry | the fence is replaced |
+//! | a required index beyond the catalog's last entry | every request would wait for that entry | the index is replaced |
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -161,15 +161,17 @@ impl Reconciliation {
     }
 
     /// Makes every shard require the catalog as it is now. This is a write to each of them.
-    pub(super) async fn replace_fences(&self, deadline: Instant) -> Result<(), Failure> {
+    pub(super) async fn replace_required_indexes(&self, deadline: Instant) -> Result<(), Failure> {
         let catalog_index = self.security.learn_rights(deadline).await?;
-        let fence = RequireCatalog {
+        let requirement = RequireCatalog {
             catalog_index,
             security: true,
             replaces: true,
             ..RequireCatalog::default()
         };
-        self.router.fence_shards(fence, deadline).await
+        self.router
+            .propagate_requirement(requirement, deadline)
+            .await
     }
 }
 

@@ -61,7 +61,7 @@ impl Rollouts {
     ) -> Result<SqlChangeRolloutResponse, Failure> {
         let reply = self
             .router
-            .change_and_fence(request.into(), deadline)
+            .change_and_propagate(request.into(), deadline)
             .await?;
         Ok(SqlChangeRolloutResponse {
             rollout: Some(reply.try_into()?),

@@ -38,7 +38,7 @@ pub struct RolloutRunner {
     /// The catalog's position when it last had no running rollout.
     idle_at: Option<u64>,
     /// The dbnames and versions that all shards are known to require.
-    fenced: BTreeSet<(String, u64)>,
+    propagated: BTreeSet<(String, u64)>,
 }
 
 impl RolloutRunner {
@@ -53,7 +53,7 @@ impl RolloutRunner {
             databases: databases.clone(),
             replication: replication.clone(),
             idle_at: None,
-            fenced: BTreeSet::new(),
+            propagated: BTreeSet::new(),
         }
     }
 
@@ -81,7 +81,7 @@ impl RolloutRunner {
 
     /// Makes all shards require the versions of these rollouts, unless they already do. A shard
     /// that does not know the version yet would answer that there is nothing to upgrade.
-    async fn fence_versions(
+    async fn propagate_versions(
         &mut self,
         rollouts: &[RunningRollout],
         position: u64,
@@ -92,15 +92,15 @@ impl RolloutRunner {
                 versions.insert((running.dbname.clone(), rollout.version));
             }
         }
-        if self.fenced == versions {
+        if self.propagated == versions {
             return Ok(());
         }
 
         // The rollouts were read after `position`, so the present position is preferred.
         let applied_index = self.position().unwrap_or(position).saturating_sub(1);
         let deadline = Instant::now() + REQUEST_TIMEOUT;
-        self.router.fence(applied_index, deadline).await?;
-        self.fenced = versions;
+        self.router.propagate(applied_index, deadline).await?;
+        self.propagated = versions;
         Ok(())
     }
 
@@ -118,7 +118,7 @@ impl RolloutRunner {
         let advance = Kind::SqlAdvanceRollout(progress);
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         if is_last_page {
-            self.router.change_and_fence(advance, deadline).await?;
+            self.router.change_and_propagate(advance, deadline).await?;
         } else {
             self.router.change_catalog(advance, deadline).await?;
         }
@@ -247,7 +247,7 @@ impl Task for RolloutRunner {
             return Ok(Next::Period);
         }
 
-        self.fence_versions(&rollouts, position).await?;
+        self.propagate_versions(&rollouts, position).await?;
         let outcomes = join_all(rollouts.iter().map(|running| self.run_page(running))).await;
         for outcome in outcomes {
             outcome?;

@@ -31,7 +31,7 @@ const OWN_CATALOG_WAIT: Duration = Duration::from_millis(250);
 /// A job that has made no step for this long is taken over by the catalog's leader.
 const STALLED_MS: u64 = 2000;
 /// A drop waits at most this long for its shards to learn of it, which is enough for a failover.
-const FENCE_WAIT: Duration = Duration::from_secs(10);
+const PROPAGATION_WAIT: Duration = Duration::from_secs(10);
 /// A drop that its shards have not confirmed for this long has lost its request.
 const ABANDONED_MS: u64 = 12_000;
 /// The time that the catalog's leader has for one turn at a job.
@@ -59,7 +59,7 @@ impl Timers {
     ) -> Result<PauseTimersResponse, Failure> {
         let controlled = self.control(Change::Pause(request), deadline).await?;
         self.router
-            .fence(controlled.catalog_index, deadline)
+            .propagate(controlled.catalog_index, deadline)
             .await
             .map_err(|failure| {
                 failure.unfinished("the pause is stored, but not every shard has confirmed it")
@@ -98,8 +98,10 @@ impl Timers {
     ) -> Result<ChangeMatchingTimersResponse, Failure> {
         let begun = self.control(Change::BeginJob(request), deadline).await?;
         let mut job = begun.job;
-        if awaits_fence(&job) {
-            job = self.fence_drop(job, begun.catalog_index, deadline).await?;
+        if awaits_propagation(&job) {
+            job = self
+                .propagate_drop(job, begun.catalog_index, deadline)
+                .await?;
         }
 
         let job = self.take_turn(job, deadline).await.map_err(|failure| {
@@ -149,7 +151,7 @@ impl Timers {
     ///
     /// # Errors
     /// CHANGE_REFUSED if a shard does not answer, and the drop is therefore cancelled.
-    async fn fence_drop(
+    async fn propagate_drop(
         &self,
         job: StoredTimerJob,
         catalog_index: u64,
@@ -157,19 +159,21 @@ impl Timers {
     ) -> Result<StoredTimerJob, Failure> {
         // The rest of the time is for storing the outcome.
         let now = Instant::now();
-        let until = now + FENCE_WAIT.min(deadline.saturating_duration_since(now) * 3 / 4);
+        let until = now + PROPAGATION_WAIT.min(deadline.saturating_duration_since(now) * 3 / 4);
 
         // One user's timers can be dropped even while another shard is down.
         let user = job.request.clone().unwrap_or_default().user;
-        let fenced = if user.is_empty() {
-            self.router.fence(catalog_index, until).await
+        let propagated = if user.is_empty() {
+            self.router.propagate(catalog_index, until).await
         } else {
-            self.router.fence_key(&user, catalog_index, until).await
+            self.router
+                .propagate_to_key(&user, catalog_index, until)
+                .await
         };
 
-        let updated = match fenced {
+        let updated = match propagated {
             Ok(()) => StoredTimerJob {
-                is_fenced: true,
+                is_propagated: true,
                 ..job
             },
             Err(_) => cancelled(job),
@@ -180,8 +184,8 @@ impl Timers {
             .map_err(|failure| failure.unfinished("it is not known whether the drop has begun"))?;
 
         // A repetition of the request may have reached all shards in the meantime.
-        match fenced {
-            Err(failure) if !stored.job.is_fenced => {
+        match propagated {
+            Err(failure) if !stored.job.is_propagated => {
                 let text = format!(
                     "nothing was dropped, since a shard does not answer. Try again later, or pause \
                      these timers and messages until then. The cause is {failure}"
@@ -272,9 +276,9 @@ impl Timers {
 }
 
 /// Whether a job is a drop that its shards have not confirmed yet.
-fn awaits_fence(job: &StoredTimerJob) -> bool {
+fn awaits_propagation(job: &StoredTimerJob) -> bool {
     let is_drop = timers::drop_token(job) != timers::NO_DROP;
-    is_drop && !job.is_fenced && !job.is_done
+    is_drop && !job.is_propagated && !job.is_done
 }
 
 /// The task with which the catalog's leader finishes stalled jobs, cancels the drops that have lost
@@ -317,7 +321,7 @@ impl Task for TimerUpkeep {
         let mut turns = Vec::new();
         for job in controls.jobs.iter().filter(|job| !job.is_done) {
             let idle_ms = now_ms.abs_diff(job.updated_at_ms);
-            if awaits_fence(job) {
+            if awaits_propagation(job) {
                 if idle_ms >= ABANDONED_MS {
                     let ending = Change::UpdateJob(cancelled(job.clone()));
                     self.timers.control(ending, deadline).await?;

@@ -29,7 +29,7 @@ use self::filter::Filter;
 use self::subscription::{Beginning, Delivery, HasRoom, Sources, Subscription};
 use crate::backup::archiver::Archivers;
 use crate::log_reader::LogReader;
-use crate::transactions::releases::await_releases;
+use crate::transactions::unlocks::await_unlocks;
 
 /// Begins streams of changes.
 pub struct ChangeFeed {
@@ -82,7 +82,7 @@ impl ChangeFeed {
         let is_wanted = move |slots: SlotRange| slot.is_none_or(|slot| slots.covers(slot));
         if request.until_now {
             // The stream ends with the logs, which must have all acknowledged transactions by then.
-            await_releases(reader, is_wanted, u64::MAX).await?;
+            await_unlocks(reader, is_wanted, u64::MAX).await?;
         }
 
         let beginning = match request.start {

@@ -181,7 +181,7 @@ impl Excerpt {
 
     /// Whether a transaction that has committed by the excerpt's moments may still have to apply
     /// its writes to an owner.
-    pub(crate) fn awaits_release(&self, ledger: &Ledger, cursor: &LogCursor) -> bool {
+    pub(crate) fn awaits_unlock(&self, ledger: &Ledger, cursor: &LogCursor) -> bool {
         let has_owner = |slot: SlotRange| cursor.follows(slot) && self.has_owner_in(slot);
         let mut locks = ledger.locks_on(has_owner, self.latest_ms());
         locks.next().is_some()
@@ -302,7 +302,7 @@ mod tests {
 
     const CHANGE_COUNT: u64 = 12;
 
-    /// Each change writes a key of its own. Some are releases, whose commits have any times.
+    /// Each change writes a key of its own. Some are unlocks, whose commits have any times.
     #[test]
     fn an_owner_gets_a_prefix_of_its_changes_whatever_the_clocks_say() {
         let key = |number: u64| Bytes::from(format!("{{{BOB}}}{number:02}"));
@@ -312,8 +312,8 @@ mod tests {
             let mut clock_ms = 1;
             for number in 0..CHANGE_COUNT {
                 clock_ms += random.random_range(0..5);
-                let is_release = random.random_bool(0.5);
-                let committed_at_ms = if is_release {
+                let is_unlock = random.random_bool(0.5);
+                let committed_at_ms = if is_unlock {
                     random.random_range(1..50)
                 } else {
                     0

@@ -28,7 +28,7 @@ use crate::backup::archiver::Archivers;
 use crate::changes::filter::pair_of;
 use crate::log_reader::LogReader;
 use crate::transactions::ledger::Ledger;
-use crate::transactions::releases::await_releases;
+use crate::transactions::unlocks::await_unlocks;
 
 /// A caller's clock may be this far ahead.
 const FUTURE_MS_MAX: u64 = 2000;
@@ -204,18 +204,18 @@ impl Past {
     }
 
     /// Waits until the logs have all writes to the wanted slots that were committed up to a time.
-    pub(crate) async fn await_releases(
+    pub(crate) async fn await_unlocks(
         &self,
         is_wanted: impl Fn(SlotRange) -> bool,
         until_ms: u64,
     ) -> Result<(), Failure> {
-        await_releases(&self.reader, is_wanted, until_ms).await
+        await_unlocks(&self.reader, is_wanted, until_ms).await
     }
 
     /// Fills an excerpt from the last backup before its moments.
     pub(crate) async fn read_past(&self, excerpt: &mut Excerpt) -> Result<(), Failure> {
         let archive = self.archive().await?;
-        self.await_releases(|slots| excerpt.has_owner_in(slots), excerpt.latest_ms())
+        self.await_unlocks(|slots| excerpt.has_owner_in(slots), excerpt.latest_ms())
             .await?;
 
         let manifest = self.backup_before(&excerpt.moments(), u64::MAX).await?;
@@ -274,7 +274,7 @@ impl Past {
         &self,
         excerpt: &mut Excerpt,
     ) -> Result<Vec<LogCursor>, Failure> {
-        self.await_releases(|slots| excerpt.has_owner_in(slots), u64::MAX)
+        self.await_unlocks(|slots| excerpt.has_owner_in(slots), u64::MAX)
             .await?;
         let starts = self
             .reader
@@ -422,7 +422,7 @@ impl Past {
             let ShardReplay { cursor, ledger } = &mut *shard;
             for entry in &segment.entries {
                 for command in entry.commands(cursor.shard_id) {
-                    if excerpt.ends_before(&command) && !excerpt.awaits_release(ledger, cursor) {
+                    if excerpt.ends_before(&command) && !excerpt.awaits_unlock(ledger, cursor) {
                         return Ok(());
                     }
                     ledger.apply(command.effects)?;
@@ -462,7 +462,7 @@ impl Past {
 
         // A transaction that committed before the wanted moments may have applied its writes inside
         // the gap. The excerpt would lack them, so it cannot end here.
-        if excerpt.awaits_release(ledger, cursor) || excerpt.has_place_after(cursor) {
+        if excerpt.awaits_unlock(ledger, cursor) || excerpt.has_place_after(cursor) {
             return Err(purged);
         }
         if self.is_gap_after(excerpt.latest_ms(), cursor).await? {

@@ -4,7 +4,7 @@
 //! ```text
 //! home           ───────────commit───────────────forget──
 //!                          ↗      ↘             ↗
-//! another shard  ──────lock────────────release───────────
+//! another shard  ──────lock────────────unlock────────────
 //! ```
 //! A cut that has a step must have the steps that point to it. A cut at one time nearly always
 //! does, since the steps pass their clocks on. What remains open at such a cut is then finished
@@ -186,7 +186,7 @@ impl Cut {
 /// Returns the writes of committed transactions that their shards have not applied at the cut, with
 /// their slots. They are still sealed. A shard has not applied them if it holds a lock with one of
 /// the record's tokens. All other locks belong to no commit, and just vanish.
-pub(super) fn unreleased_writes<'l>(
+pub(super) fn outstanding_writes<'l>(
     shards: &[(SlotRange, &'l Ledger)],
 ) -> Vec<(SlotRange, &'l Effect)> {
     let mut commits = Vec::new();
@@ -198,11 +198,11 @@ pub(super) fn unreleased_writes<'l>(
     for (slots, ledger) in shards {
         let held: BTreeSet<LockId> = ledger.locks().collect();
         for &commit in &commits {
-            let is_unreleased = commit
+            let is_outstanding = commit
                 .receipts
                 .iter()
                 .any(|receipt| held.contains(&LockId::of_receipt(commit, receipt)));
-            if !is_unreleased {
+            if !is_outstanding {
                 continue;
             }
             for write in &commit.writes {
@@ -299,12 +299,12 @@ mod tests {
         ledger
     }
 
-    fn unreleased(shards: &[(u32, u32, &Ledger)]) -> Vec<Effect> {
+    fn outstanding(shards: &[(u32, u32, &Ledger)]) -> Vec<Effect> {
         let shards: Vec<_> = shards
             .iter()
             .map(|&(first, last, ledger)| (SlotRange { first, last }, ledger))
             .collect();
-        unreleased_writes(&shards)
+        outstanding_writes(&shards)
             .into_iter()
             .map(|(_, write)| write.clone())
             .collect()
@@ -314,14 +314,14 @@ mod tests {
     fn a_commit_is_finished_only_under_a_lock_with_its_token() {
         let home = ledger(&[commit(7, 70, 1, 2)]);
         let none = Ledger::default();
-        let with = |home, other: &Ledger| unreleased(&[(0, 8191, home), (8192, 16383, other)]);
+        let with = |home, other: &Ledger| outstanding(&[(0, 8191, home), (8192, 16383, other)]);
         assert_eq!(with(&home, &ledger(&[lock(7, 70, 1)])), [write(BOB, 7)]);
         assert_eq!(
             with(&home, &ledger(&[lock(7, 71, 1)])),
             [],
             "a late copy of the Lock"
         );
-        assert_eq!(with(&home, &none), [], "released");
+        assert_eq!(with(&home, &none), [], "unlocked");
         assert_eq!(with(&none, &ledger(&[lock(7, 70, 1)])), [], "not committed");
     }
 
@@ -331,7 +331,7 @@ mod tests {
         let locked = ledger(&[lock(7, 70, 1)]);
         let none = Ledger::default();
         let with = |[a, b, c, d]: [&Ledger; 4]| {
-            unreleased(&[
+            outstanding(&[
                 (0, 4095, a),
                 (4096, 8191, b),
                 (8192, 12287, c),
@@ -342,7 +342,7 @@ mod tests {
         assert_eq!(
             with([&home, &home, &locked, &none]),
             [],
-            "bob's half has released"
+            "bob's half has unlocked"
         );
         assert_eq!(
             with([&none, &home, &locked, &locked]),

@@ -41,7 +41,7 @@ use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::time::Instant;
 
-use self::cut::{Cut, Ends, next_address, unreleased_writes};
+use self::cut::{Cut, Ends, next_address, outstanding_writes};
 use self::erasures::latest_erasures;
 use self::loader::{ANY_REVISION, Loader};
 use self::plan::RestorePlan;
@@ -357,7 +357,7 @@ impl ClusterRestore {
         }
         let catalog_index = loader.send(CATALOG_SHARD, ANY_REVISION).await?;
         self.router
-            .fence(catalog_index, Instant::now() + REQUEST_TIMEOUT)
+            .propagate(catalog_index, Instant::now() + REQUEST_TIMEOUT)
             .await?;
 
         let had_access_record = access.version != 0;
@@ -500,7 +500,7 @@ impl ClusterRestore {
                         .load_effects(command.effects, &self.keys, loader)
                         .await?;
                     if let Some(needs) = &mut shard.needs {
-                        needs.add_release(&command, None)?;
+                        needs.add_unlock(&command, None)?;
                     }
                 }
                 shard
@@ -516,7 +516,7 @@ impl ClusterRestore {
         Ok(children)
     }
 
-    /// Applies the writes that committed transactions had not released at the cut. Returns the
+    /// Applies the committed writes whose unlocks were still outstanding at the cut. Returns the
     /// highest of their versions.
     async fn finish_transactions(
         &self,
@@ -533,7 +533,7 @@ impl ClusterRestore {
         }
 
         let mut highest_version = 0;
-        for (slot, write) in unreleased_writes(&ledgers) {
+        for (slot, write) in outstanding_writes(&ledgers) {
             let opened = self.keys.open_effect(write).map_err(with_key_ring)?;
             if opened.table() == Table::Data
                 && let Some(value) = restoring::value_of(&opened)?

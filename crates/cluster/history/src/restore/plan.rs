@@ -367,10 +367,10 @@ async fn search_between(
     Ok(None)
 }
 
-/// Whether a command is the request with this id. The releases of a transaction have its id, too,
+/// Whether a command is the request with this id. The unlocks of a transaction have its id, too,
 /// but come after its commit.
 fn is_request(command: &LoggedCommand<'_>, id: &RequestId) -> bool {
     let record = command.record;
     let has_id = record.sequence == id.sequence && record.client_id == id.client_id;
-    has_id && !command.is_release()
+    has_id && !command.is_unlock()
 }

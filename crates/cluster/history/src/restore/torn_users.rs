@@ -132,7 +132,7 @@ mod tests {
     use crate::transactions::examples::{ADA, BOB, Logs};
 
     #[test]
-    fn a_commit_names_all_users_and_so_does_a_release_unless_they_are_too_many() {
+    fn a_commit_names_all_users_and_so_does_an_unlock_unless_they_are_too_many() {
         let mut logs = Logs::default();
         logs.transfer(7, [100, 101, 102, 103]);
         let search = |logs: &Logs, transaction_id: u64, shard_id: u32| {

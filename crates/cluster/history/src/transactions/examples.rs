@@ -109,12 +109,12 @@ impl Logs {
         });
     }
 
-    /// Adds a transaction that writes to both users, with the times of its lock, commit, release
+    /// Adds a transaction that writes to both users, with the times of its lock, commit, unlock
     /// and forget.
     pub(crate) fn transfer(
         &mut self,
         id: u64,
-        [lock_ms, commit_ms, release_ms, forget_ms]: [u64; 4],
+        [lock_ms, commit_ms, unlock_ms, forget_ms]: [u64; 4],
     ) {
         let origin = CommandRecord {
             transaction_id: id,
@@ -122,7 +122,7 @@ impl Logs {
             ..CommandRecord::default()
         };
         let token = id + 1000;
-        let released = CommandRecord {
+        let unlocked = CommandRecord {
             committed_at_ms: commit_ms,
             written_users: vec![BOB.into(), ADA.into()],
             ..origin.clone()
@@ -138,14 +138,14 @@ impl Logs {
         self.push(1, commit_ms, origin, vec![write(ADA, id), commit]);
         self.push(
             2,
-            release_ms,
-            released,
+            unlock_ms,
+            unlocked,
             vec![write(BOB, id), effect::delete(Table::Meta, bucket())],
         );
         self.push(1, forget_ms, CommandRecord::default(), vec![forget]);
     }
 
-    /// Replaces the list of users in all releases so far. An empty one stands for too many.
+    /// Replaces the list of users in all unlocks so far. An empty one stands for too many.
     pub(crate) fn set_written_users(&mut self, users: &[&'static str]) {
         let entries = self.0.values_mut().flatten();
         for proposal in entries.filter_map(|entry| entry.proposal.as_mut()) {

@@ -4,14 +4,14 @@
 //! | file | holds |
 //! | --- | --- |
 //! | `ledger` | a shard's locks and commit records, as its log shows them |
-//! | `releases` | the wait for the parts of acknowledged transactions that are still on their way |
+//! | `unlocks` | the wait for the parts of acknowledged transactions that are still on their way |
 //! | `torn` | the search for the transactions of which a recovery has lost a part |
 
 #[cfg(test)]
 pub(crate) mod examples;
 pub(crate) mod ledger;
-pub(crate) mod releases;
 pub(crate) mod torn;
+pub(crate) mod unlocks;
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -57,7 +57,7 @@ pub(crate) fn commit_of(command: &LoggedCommand<'_>) -> Result<Option<StoredComm
 }
 
 /// Returns the users to whom a command's transaction has written in other shards than its home, and
-/// perhaps those in its home. Only a [commit](commit_of) knows them, and a release unless they are
+/// perhaps those in its home. Only a [commit](commit_of) knows them, and an unlock unless they are
 /// too many.
 pub(crate) fn promised_users(
     record: &CommandRecord,

@@ -105,7 +105,7 @@ impl TornSearch {
         // Clients write again. Only the transactions with a part before these ends are judged, and
         // they get time to finish.
         let ends = self.reader.log_ends(|_| true).await?;
-        self.past.await_releases(|_| true, u64::MAX).await?;
+        self.past.await_unlocks(|_| true, u64::MAX).await?;
 
         let mut starts = Vec::new();
         for end in &ends {
@@ -202,7 +202,7 @@ struct Parts {
     described: TornTransaction,
     /// Whether one of the parts was in the logs when the search began.
     is_judged: bool,
-    /// Where the commit was, and whose request it was, according to a release.
+    /// Where the commit was, and whose request it was, according to an unlock.
     home_slot: u32,
     first_user: Bytes,
     /// The users whom the transaction promises writes; `None` if no part that was found has them.
@@ -245,7 +245,7 @@ impl Parts {
                 .filter(|user| log_reaches_back(SlotRange::of_key(user)))
                 .cloned()
                 .collect(),
-            // The commit is lost, and had so many users that the releases only name the first.
+            // The commit is lost, and had so many users that the unlocks only name the first.
             None if log_reaches_back(one_slot(self.home_slot)) => vec![self.first_user.clone()],
             None => Vec::new(),
         }
@@ -272,7 +272,7 @@ impl Comparison {
         parts.described = describe_transaction(command);
         parts.is_judged |= is_judged;
         parts.note_lagging_clocks(command, commit.as_ref());
-        if command.is_release() {
+        if command.is_unlock() {
             parts.home_slot = record.home_slot;
             parts.first_user = Bytes::copy_from_slice(&record.routing_key);
         }

@@ -252,8 +252,8 @@ impl Job<'_> {
             ..RestoreUser::default()
         };
         let difference = service.restore_user(&desired, &command, present).await?;
-        if let Some(fences) = &self.fences {
-            fences.forget(&desired.user);
+        if let Some(cordons) = &self.cordons {
+            cordons.forget(&desired.user);
         }
         Ok(difference)
     }

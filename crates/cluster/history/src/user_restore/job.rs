@@ -2,7 +2,7 @@
 //! ([decision 103](../../../../../docs/decisions/0103-a-restore-fences-its-users.md)).
 //!
 //! ```text
-//! fence the users ─► find their partners ─► restore each ─► check: does everybody fit? ─► done
+//! cordon users ────► find their partners ─► restore each ─► check: does everybody fit? ─► done
 //!        ▲                   │                   ▲                      │
 //!        └── new partners ◄──┘                   └── late partners ◄────┘
 //! ```
@@ -17,7 +17,7 @@ use cirrus_proto::v1::{Moment, Partner, Partners, RestoreUsersResponse, UserToRe
 use cirrus_proto::{Failure, Reason, counted};
 use tokio::sync::mpsc;
 
-use super::fences::Fences;
+use super::cordons::Cordons;
 use super::partner_search::{PartnerSearch, by_slots};
 use super::partners::{Findings, Goal, Treatment};
 use super::search::Damage;
@@ -39,7 +39,7 @@ pub(super) struct Job<'a> {
     /// Whether the restore's id can be found again in the history.
     pub(super) can_be_undone: bool,
     /// `None` if the restore has no id.
-    pub(super) fences: Option<Fences<'a>>,
+    pub(super) cordons: Option<Cordons<'a>>,
     /// What the request's search has found, if it has one.
     pub(super) damages: BTreeMap<Bytes, Damage>,
 }
@@ -61,7 +61,7 @@ impl Job<'_> {
         }
 
         self.check_reachable(&goal.moments).await?;
-        self.fence(&goal.moments).await?;
+        self.cordon(&goal.moments).await?;
         match self.treatment {
             Treatment::Restored => self.restore_with_partners(goal).await,
             Treatment::Named => self.restore_without_partners(users, goal).await,
@@ -100,7 +100,7 @@ impl Job<'_> {
                 return Ok(());
             }
 
-            // A transaction may have passed a fence, and has then been undone for only some.
+            // A transaction may have passed a cordon, and has then been undone for only some.
             let check = Goal {
                 restored: plan.moments,
                 ..Goal::default()
@@ -121,7 +121,7 @@ impl Job<'_> {
         Err(Failure::new(Reason::ConditionFailed, text))
     }
 
-    /// Finds the partners of a goal's users, and fences them, until that brings no further ones.
+    /// Finds the partners of a goal's users, and cordons them, until that brings no further ones.
     /// Fails if some of them could not be restored.
     async fn plan(
         &self,
@@ -152,9 +152,9 @@ impl Job<'_> {
                 continue;
             }
 
-            // Until they are fenced, partners may share further transactions.
-            let has_new_fences = self.fence(&moments).await?;
-            if !has_new_fences {
+            // Until they are cordoned, partners may share further transactions.
+            let has_new_cordons = self.cordon(&moments).await?;
+            if !has_new_cordons {
                 self.check_reachable(&moments).await?;
                 return Ok(Plan { moments, partners });
             }
@@ -233,10 +233,10 @@ impl Job<'_> {
         Ok(())
     }
 
-    /// Fences these users. Returns whether one of them was not fenced before.
-    async fn fence(&self, moments: &BTreeMap<Bytes, Moment>) -> Result<bool, Failure> {
-        match &self.fences {
-            Some(fences) => fences.raise(moments.keys().cloned().collect()).await,
+    /// Cordons these users. Returns whether one of them was not cordoned before.
+    async fn cordon(&self, moments: &BTreeMap<Bytes, Moment>) -> Result<bool, Failure> {
+        match &self.cordons {
+            Some(cordons) => cordons.raise(moments.keys().cloned().collect()).await,
             None => Ok(false),
         }
     }

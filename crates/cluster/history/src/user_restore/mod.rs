@@ -6,16 +6,16 @@
 //! | `job` | the order in which a request's users and their partners are dealt with |
 //! | `partner_search` | which parts of the logs are read to find the partners |
 //! | `timelines`, `partners` | what each user's data contains, and who does not fit |
-//! | `fences` | what keeps the users out of new transactions meanwhile |
+//! | `cordons` | what keeps the users out of new transactions meanwhile |
 //! | `each_user` | the steps that give one user its data |
 //! | `desired_state`, `desired_timers` | that data, and how it differs from the present |
 //! | `erased_users` | the timers and messages that lead to an erased user, and must not run |
 
+mod cordons;
 mod desired_state;
 mod desired_timers;
 mod each_user;
 mod erased_users;
-mod fences;
 mod job;
 mod partner_search;
 mod partners;
@@ -41,7 +41,7 @@ use cirrus_sql::DatabaseId;
 use futures::FutureExt as _;
 use tokio::sync::mpsc;
 
-use self::fences::Fences;
+use self::cordons::Cordons;
 use self::job::Job;
 use self::partners::Treatment;
 use self::restore_id::new_restore_id;
@@ -131,7 +131,7 @@ impl UserRestore {
     }
 
     /// Restores users one after the other, and sends each one's difference when it is done.
-    /// Dropping the future leaves no user half done, and lifts the fences.
+    /// Dropping the future leaves no user half done, and lifts the cordons.
     ///
     /// # Errors
     /// Like [`Past::get_past`]; WRITE_SET_TOO_LARGE, RESULT_TOO_LARGE, CHANGE_REFUSED,
@@ -158,9 +158,9 @@ impl UserRestore {
         if let Some(search) = &request.search {
             // The search would miss a user whom the restore changes after it.
             if let Some(undone_id) = restore_undone_by(search)
-                && job.fences.is_some()
+                && job.cordons.is_some()
             {
-                fences::revoke(&self.router, undone_id).await?;
+                cordons::revoke(&self.router, undone_id).await?;
             }
 
             let found = self.search(search).await?;
@@ -183,15 +183,15 @@ impl UserRestore {
             job.damages = found.damages;
         }
 
-        let Some(fences) = &job.fences else {
+        let Some(cordons) = &job.cordons else {
             return job.run(users).await;
         };
         let outcome = tokio::select! {
             biased;
-            failure = fences.keep_up() => Err(failure),
+            failure = cordons.keep_up() => Err(failure),
             outcome = job.run(users) => outcome,
         };
-        fences.lift().await;
+        cordons.lift().await;
         outcome
     }
 
@@ -212,7 +212,7 @@ impl UserRestore {
             },
             restore_id: 0,
             can_be_undone: false,
-            fences: None,
+            cordons: None,
             damages: BTreeMap::new(),
         };
 
@@ -220,7 +220,7 @@ impl UserRestore {
             let backup_number = self.newest_backup_number(request).await?;
             job.restore_id = new_restore_id(backup_number.unwrap_or(0), job.treatment);
             job.can_be_undone = backup_number.is_some();
-            job.fences = Some(Fences::new(&self.router, job.restore_id));
+            job.cordons = Some(Cordons::new(&self.router, job.restore_id));
         }
         Ok(job)
     }

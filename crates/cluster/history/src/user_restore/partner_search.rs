@@ -222,8 +222,8 @@ impl Incomplete {
 
 /// What a window has seen of a transaction across shards with a time before its beginning.
 enum EarlyTransaction {
-    /// Only releases.
-    Released { committed_at_ms: u64 },
+    /// Only unlocks.
+    Unlocked { committed_at_ms: u64 },
     /// The commit, which has writes for these users of other shards.
     Committed {
         locked_at_ms: u64,
@@ -336,7 +336,7 @@ impl Window {
     /// Reads on, up to all parts of the transactions that have committed.
     async fn read_on(&mut self, past: &Past, keys: &Keys) -> Result<(), Failure> {
         let has_shard = self.shard_filter();
-        past.await_releases(&has_shard, u64::MAX).await?;
+        past.await_unlocks(&has_shard, u64::MAX).await?;
 
         let ring = keys.ring()?;
         let cursors = self.ends.clone();
@@ -460,15 +460,15 @@ impl Window {
     }
 
     /// Notes a part of a transaction across shards, if another part may lie before the window. A
-    /// commit has the times of its locks, and a release the time of its commit, each by the clock
+    /// commit has the times of its locks, and an unlock the time of its commit, each by the clock
     /// of the shard concerned.
     fn note_if_early(&mut self, command: &LoggedCommand<'_>) -> Result<(), Failure> {
         let id = command.record.transaction_id;
-        if command.is_release() {
+        if command.is_unlock() {
             let committed_at_ms = command.committed_at_ms();
             if committed_at_ms <= self.complete_after_ms {
-                let released = EarlyTransaction::Released { committed_at_ms };
-                self.early_transactions.entry(id).or_insert(released);
+                let unlocked = EarlyTransaction::Unlocked { committed_at_ms };
+                self.early_transactions.entry(id).or_insert(unlocked);
             }
             return Ok(());
         }
@@ -518,7 +518,7 @@ impl Window {
 
     fn missing_since_ms(&self, transaction: &Transaction) -> Option<u64> {
         match self.early_transactions.get(&transaction.id)? {
-            EarlyTransaction::Released { committed_at_ms } => Some(*committed_at_ms),
+            EarlyTransaction::Unlocked { committed_at_ms } => Some(*committed_at_ms),
             EarlyTransaction::Committed {
                 locked_at_ms,
                 remote_users,
@@ -539,7 +539,7 @@ impl Window {
 /// Returns the timer or the message that a command has run, if it has run one.
 pub(super) fn handler_of(command: &LoggedCommand<'_>) -> Option<HandlerRun> {
     let record = command.record;
-    if !matches!(record.cause(), Cause::Timer | Cause::Message) || command.is_release() {
+    if !matches!(record.cause(), Cause::Timer | Cause::Message) || command.is_unlock() {
         return None;
     }
 

@@ -258,7 +258,7 @@ impl UserRestore {
         let has_user = |range: SlotRange| {
             slots.is_empty() || slots.range(range.first..=range.last).next().is_some()
         };
-        self.past.await_releases(has_user, u64::MAX).await?;
+        self.past.await_unlocks(has_user, u64::MAX).await?;
 
         let mut log = self.past.log_reader();
         let start = match (search.since_ms, self.first_sign_of(&survey.author).await?) {

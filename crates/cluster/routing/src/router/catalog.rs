@@ -31,25 +31,25 @@ impl Router {
     }
 
     /// Like [`Self::change_catalog`], but returns only when all later calls see the change.
-    pub async fn change_and_fence(
+    pub async fn change_and_propagate(
         &self,
         kind: Kind,
         deadline: Instant,
     ) -> Result<Option<reply::Kind>, Failure> {
         let executed = self.change_catalog(kind, deadline).await?;
-        self.fence_committed(executed.applied_index, deadline)
+        self.propagate_committed(executed.applied_index, deadline)
             .await?;
         Ok(executed.reply.kind)
     }
 
-    /// Like [`Self::fence`], after a request's own change. That is committed, so every failure is
-    /// OUTCOME_UNKNOWN: none may claim any more that nothing has happened.
-    pub async fn fence_committed(
+    /// Like [`Self::propagate`], after a request's own change. That is committed, so every failure
+    /// is OUTCOME_UNKNOWN: none may claim any more that nothing has happened.
+    pub async fn propagate_committed(
         &self,
         catalog_index: u64,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        self.fence(catalog_index, deadline)
+        self.propagate(catalog_index, deadline)
             .await
             .map_err(|failure| {
                 failure
@@ -59,16 +59,16 @@ impl Router {
 
     /// Makes every data shard require the catalog up to `catalog_index`. If the copy on the shard's
     /// leader is older, later calls wait until it has caught up.
-    pub async fn fence(&self, catalog_index: u64, deadline: Instant) -> Result<(), Failure> {
-        let fence = RequireCatalog {
+    pub async fn propagate(&self, catalog_index: u64, deadline: Instant) -> Result<(), Failure> {
+        let requirement = RequireCatalog {
             catalog_index,
             ..Default::default()
         };
-        self.fence_shards(fence, deadline).await
+        self.propagate_requirement(requirement, deadline).await
     }
 
-    /// Like [`Self::fence`], but only for the shard of one key. Other shards may be down.
-    pub async fn fence_key(
+    /// Like [`Self::propagate`], but only for the shard of one key. Other shards may be down.
+    pub async fn propagate_to_key(
         &self,
         key: &[u8],
         catalog_index: u64,
@@ -77,13 +77,16 @@ impl Router {
         loop {
             let map = self.shard_map()?;
             let shard_id = self.shard_of(key)?;
-            let fence = Command::own(Kind::RequireCatalog(RequireCatalog {
+            let requirement = Command::own(Kind::RequireCatalog(RequireCatalog {
                 catalog_index,
                 slots: Some(SlotRange::of_key(key)),
                 ..Default::default()
             }));
 
-            match self.command(shard_id, fence, deadline, MAY_FORWARD).await {
+            match self
+                .command(shard_id, requirement, deadline, MAY_FORWARD)
+                .await
+            {
                 Ok(_) => return Ok(()),
                 // A split has given the key to another shard.
                 Err(failure) if self.has_newer_map(&map, &failure) => {}
@@ -92,11 +95,11 @@ impl Router {
         }
     }
 
-    /// Like [`Self::fence`], but sends this command to every data shard, each time with the shard's
-    /// slots filled in.
-    pub async fn fence_shards(
+    /// Like [`Self::propagate`], but sends this command to every data shard, each time with the
+    /// shard's slots filled in.
+    pub async fn propagate_requirement(
         &self,
-        fence: RequireCatalog,
+        requirement: RequireCatalog,
         deadline: Instant,
     ) -> Result<(), Failure> {
         loop {
@@ -104,7 +107,7 @@ impl Router {
             let commands = map.shards().map(|(shard_id, slots)| {
                 let kind = Kind::RequireCatalog(RequireCatalog {
                     slots: Some(slots),
-                    ..fence.clone()
+                    ..requirement.clone()
                 });
                 self.command(shard_id, Command::own(kind), deadline, MAY_FORWARD)
             });

@@ -4,7 +4,7 @@ use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::restore_user::Step;
 use cirrus_proto::internal::v1::{
-    BackfillTagIndex, ChangeBackups, ChangeLayout, CreateCluster, FenceUsers, Load, NoteArchive,
+    BackfillTagIndex, ChangeBackups, ChangeLayout, CordonUsers, CreateCluster, Load, NoteArchive,
     RegisterNode, RemoveErased, ReplaceRecord, RequireCatalog, RestoreUser, RunSchedule,
     SecurityRecord, SplitShard, SqlAdvanceRollout, SqlUpgrade, SweepExpired,
 };
@@ -308,7 +308,7 @@ impl Internal for RestoreUser {
     }
 }
 
-impl Internal for FenceUsers {
+impl Internal for CordonUsers {
     fn properties(&self) -> Properties {
         Properties::new(
             Cause::Maintenance,

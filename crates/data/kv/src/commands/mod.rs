@@ -10,7 +10,7 @@
 //! | `sql` | changes to databases |
 //! | `definitions`, `releases` | changes to libraries, schedules and schemas, singly and together |
 //! | `timers` | what runs and changes timers and messages |
-//! | `transactions` | locks, releases and the other steps of transactions across shards |
+//! | `transactions` | locks, unlocks and the other steps of transactions across shards |
 //! | `internal` | what nodes send to each other and to themselves |
 
 pub(crate) mod batch;

@@ -15,8 +15,8 @@ use crate::tables::timer_keys::source_name;
 pub fn record_of(command: &Command) -> CommandRecord {
     // The writes of a transaction across shards are recorded as those of the request that made
     // them.
-    if let Some(Kind::Release(release)) = &command.kind
-        && let Some(origin) = &release.origin
+    if let Some(Kind::Unlock(unlock)) = &command.kind
+        && let Some(origin) = &unlock.origin
     {
         return origin.clone();
     }

@@ -2,7 +2,7 @@
 
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{ForgetCommit, Lock, ReadCall, Release, Resolve};
+use cirrus_proto::internal::v1::{ForgetCommit, Lock, ReadCall, Resolve, Unlock};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{CallRequest, Cause, RequestId, SlotRange};
 
@@ -34,7 +34,7 @@ impl Internal for Lock {
     }
 }
 
-impl Internal for Release {
+impl Internal for Unlock {
     fn properties(&self) -> Properties {
         step_properties(Cost::Values(self.writes.len()), Space::NotNeeded)
             .during_restore()

@@ -12,7 +12,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{
-    CommandRecord, Done, Effect, ForgetCommit, Release, Resolution, Resolve, StoredCommit, Table,
+    CommandRecord, Done, Effect, ForgetCommit, Resolution, Resolve, StoredCommit, Table, Unlock,
 };
 use cirrus_proto::v1::SlotRange;
 use prost::Message as _;
@@ -25,7 +25,7 @@ use crate::{Transaction, View};
 /// What all keys begin with.
 pub const PREFIX: &[u8] = b"commit/";
 
-/// Maximum size of the names that each release of a transaction carries.
+/// Maximum size of the names that each unlock of a transaction carries.
 const NAMES_BYTES_MAX: usize = 64 << 10;
 
 fn record_key(transaction_id: u64) -> Bytes {
@@ -78,7 +78,7 @@ pub fn store(commit: &StoredCommit, transaction: &mut Transaction<'_>) {
 }
 
 /// Returns the command that finishes a committed transaction in the shard with these slots.
-pub fn release_of(commit: &StoredCommit, slots: SlotRange) -> Release {
+pub fn unlock_of(commit: &StoredCommit, slots: SlotRange) -> Unlock {
     let tokens = commit.receipts.iter().map(|receipt| receipt.token);
     let writes = commit.writes.iter().filter(|write| lies_in(write, slots));
     let origin = commit.origin.clone().map(|origin| CommandRecord {
@@ -87,7 +87,7 @@ pub fn release_of(commit: &StoredCommit, slots: SlotRange) -> Release {
         ..origin
     });
 
-    Release {
+    Unlock {
         transaction_id: commit.transaction_id,
         slots: Some(slots),
         tokens: tokens.collect(),

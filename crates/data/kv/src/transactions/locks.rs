@@ -30,7 +30,7 @@
 //! - A read of `{max}name` waits for transaction 7.
 //! - A scan from `a` to `b` waits for both transactions, since they may have written `a{ada}` or
 //!   `a{ned}`. A lock on that range, which would go into bucket 63, conflicts with both, too.
-//! - The Release of transaction 7 names the buckets 16 and 58. It deletes the first, and leaves
+//! - The Unlock of transaction 7 names the buckets 16 and 58. It deletes the first, and leaves
 //!   only `ned` in the second. Now `lock_buckets = 1 << 58`.
 //!
 //! # Invariants
@@ -39,7 +39,7 @@
 //! 2. A part in the buckets 0 to 62 has only users, and all of them belong to that bucket. A part
 //!    in bucket 63 has only ranges. No part is empty.
 //! 3. All parts of a lock have the same transaction and token, and lie in the buckets that its
-//!    receipt names. So a Release need not look in any others.
+//!    receipt names. So an Unlock need not look in any others.
 //! 4. Adding a lock clears no bit. Removing one sets none, and clears only those that it names.
 //! 5. No two transactions hold the same user, and while one holds a range, no other holds any user.
 //!    Several may hold ranges. One transaction may hold a user twice, with different tokens, if a

@@ -6,14 +6,14 @@
 //! Transaction ─► Isolation ─┬─ own key: checked against locks
 //!                           ├─ in RemoteData ◄───── Locked ───── participant::lock
 //!                           └─ else: noted in Needs ─ Lock ────►
-//! commits::store ─────────────────────────────────── Release ──► participant::release
+//! commits::store ──────────────────────────────────── Unlock ──► participant::unlock
 //! ```
 //!
 //! Invariants:
 //! - A run that has met a lock, or has missed data of another shard, has no effects.
 //! - A lock on a user is exclusive. A lock on a range only keeps writers out: its holder locks each
 //!   user that it writes.
-//! - Only a Release drops a lock, and it applies its writes only if it finds a lock with one of its
+//! - Only an Unlock drops a lock, and it applies its writes only if it finds a lock with one of its
 //!   tokens.
 //!
 //! A request that only reads first tries to do without locks: see `lock_free`.

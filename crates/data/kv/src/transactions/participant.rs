@@ -1,4 +1,4 @@
-//! Evaluates Lock, Release and Fetch, in a shard that takes part in another shard's request.
+//! Evaluates Lock, Unlock and Fetch, in a shard that takes part in another shard's request.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -6,8 +6,8 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{
-    Effect, Fetch, Lock, LockReceipt, Locked, LockedUser, Release, RemoteRead, StoredDatabase,
-    StoredLock, Table,
+    Effect, Fetch, Lock, LockReceipt, Locked, LockedUser, RemoteRead, StoredDatabase, StoredLock,
+    Table, Unlock,
 };
 use cirrus_proto::merge::Direction;
 use cirrus_proto::v1::SlotRange;
@@ -292,8 +292,8 @@ fn is_wanted(range: &RemoteRead, table: Table, key: &[u8]) -> bool {
 
 /// Drops a transaction's locks, and applies its writes if it has locked with one of the command's
 /// tokens. `open` unseals a write, and returns `None` if its user was erased.
-pub fn release(
-    command: &Release,
+pub fn unlock(
+    command: &Unlock,
     open: impl Fn(&Effect) -> Result<Option<Effect>, Failure>,
     transaction: &mut Transaction<'_>,
 ) -> Result<(), Failure> {

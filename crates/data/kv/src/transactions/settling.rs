@@ -13,7 +13,7 @@
 //! | misses nothing | 109 | it commits |
 //!
 //! Invariant: a run's time is never earlier than the last write to a user whose data it sees. A run
-//! with the current time has that from the clocks that locks and releases pass on. A run with a
+//! with the current time has that from the clocks that locks and unlocks pass on. A run with a
 //! fixed time uses only what is locked, even in its home shard, and the time is set free again if a
 //! user was written between that time and its lock.
 

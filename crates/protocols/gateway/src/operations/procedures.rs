@@ -40,17 +40,17 @@ operations! {
     v1::ActivateLibraryRequest => one, Need::Right(Action::Upload),
         |gateway, context, request| {
             let router = gateway.node.router();
-            router.change_and_fence(request.into(), context.deadline).await?.try_into()
+            router.change_and_propagate(request.into(), context.deadline).await?.try_into()
         };
     v1::RollbackLibraryRequest => one, Need::Right(Action::Upload),
         |gateway, context, request| {
             let router = gateway.node.router();
-            router.change_and_fence(request.into(), context.deadline).await?.try_into()
+            router.change_and_propagate(request.into(), context.deadline).await?.try_into()
         };
     v1::SetLibraryLimitsRequest => one, Need::Right(Action::Upload),
         |gateway, context, request| {
             let router = gateway.node.router();
-            router.change_and_fence(request.into(), context.deadline).await?.try_into()
+            router.change_and_propagate(request.into(), context.deadline).await?.try_into()
         };
     v1::ListLibrariesRequest => one, Need::RightToLook(Action::Upload),
         |gateway, context, request| {
@@ -67,7 +67,7 @@ operations! {
     v1::DeleteLibraryRequest => one, Need::Right(Action::Upload),
         |gateway, context, request| {
             let router = gateway.node.router();
-            router.change_and_fence(request.into(), context.deadline).await?.try_into()
+            router.change_and_propagate(request.into(), context.deadline).await?.try_into()
         };
     v1::CallRequest => routed, Need::Data,
         |gateway, context, request| call(&gateway.shards, context, request).await;

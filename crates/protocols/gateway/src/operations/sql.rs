@@ -94,7 +94,7 @@ operations! {
     v1::SqlPutSchemaRequest => one, Need::Right(Action::Schema),
         |gateway, context, request| {
             let router = gateway.node.router();
-            router.change_and_fence(request.into(), context.deadline).await?.try_into()
+            router.change_and_propagate(request.into(), context.deadline).await?.try_into()
         };
     v1::SqlTrySchemaRequest => one, Need::Right(Action::Schema),
         |gateway, context, request| {
@@ -107,7 +107,7 @@ operations! {
     v1::SqlWithdrawSchemaRequest => one, Need::Right(Action::Schema),
         |gateway, context, request| {
             let router = gateway.node.router();
-            router.change_and_fence(request.into(), context.deadline).await?.try_into()
+            router.change_and_propagate(request.into(), context.deadline).await?.try_into()
         };
     v1::SqlGetSchemaRequest => one, Need::RightToLook(Action::Schema),
         |gateway, context, request| {

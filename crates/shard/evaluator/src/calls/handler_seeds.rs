@@ -81,7 +81,7 @@ impl HandlerSeeds {
 fn counts(outcome: &Outcome) -> bool {
     match outcome {
         Ok(evaluated) => match &evaluated.reply.kind {
-            // A turn that a restore's fence has paused has no outcome.
+            // A turn that a restore's cordon has paused has no outcome.
             Some(reply::Kind::TimerTurn(turn)) => !matches!(
                 turn.outcome(),
                 TimerOutcome::Unspecified | TimerOutcome::Postponed
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_handler_keeps_its_seed_while_it_is_discarded_deferred_fenced_or_postponed() {
+    fn a_handler_keeps_its_seed_while_it_is_discarded_deferred_cordoned_or_postponed() {
         let shard = MemoryShard::default();
         let mut seeds = HandlerSeeds::default();
         let done = Ok(turn(TimerOutcome::Done));

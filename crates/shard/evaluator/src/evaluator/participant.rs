@@ -1,4 +1,4 @@
-//! Lock and Release, together with what the engine does not know about the locked users: their keys
+//! Lock and Unlock, together with what the engine does not know about the locked users: their keys
 //! and their quotas.
 
 use cirrus_encryption::KeyRing;
@@ -6,7 +6,7 @@ use cirrus_kv::transactions::participant;
 use cirrus_kv::{Transaction, effect};
 use cirrus_proto::Failure;
 use cirrus_proto::cipher::{is_sealed, no_cipher};
-use cirrus_proto::internal::v1::{Effect, Lock, Locked, Release, Released};
+use cirrus_proto::internal::v1::{Effect, Lock, Locked, Unlock, Unlocked};
 
 use crate::quotas::StoredBytes;
 use crate::rights::Rights;
@@ -42,16 +42,16 @@ impl Participant<'_> {
     }
 
     /// Releases the locks of another shard's transaction. Applies its writes, if it has committed.
-    pub(super) fn release(
+    pub(super) fn unlock(
         &self,
-        command: &Release,
+        command: &Unlock,
         transaction: &mut Transaction<'_>,
-    ) -> Result<Released, Failure> {
+    ) -> Result<Unlocked, Failure> {
         let ring = self.rights.keys().ring()?;
         let open = |write: &Effect| unseal(ring.as_deref(), write);
-        participant::release(command, open, transaction)?;
+        participant::unlock(command, open, transaction)?;
 
-        Ok(Released {
+        Ok(Unlocked {
             clock_ms: transaction.now_ms(),
         })
     }

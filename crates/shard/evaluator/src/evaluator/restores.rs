@@ -144,7 +144,7 @@ impl ShardEvaluator {
                 "the user was erased during the restore",
             ));
         }
-        self.fences.check_not_revoked(*restore_id)?;
+        self.cordons.check_not_revoked(*restore_id)?;
         let Some(step) = step else {
             return Err(Failure::invalid_field("step", "one must be set"));
         };
@@ -174,7 +174,7 @@ impl ShardEvaluator {
 
                 // A run that has met a lock is repeated later.
                 if !transaction.is_discarded() {
-                    self.fences.lift(*restore_id, user);
+                    self.cordons.lift(*restore_id, user);
                 }
             }
         }

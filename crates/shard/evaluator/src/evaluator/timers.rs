@@ -20,7 +20,7 @@ use cirrus_quarantine::{Code, Suspect};
 use cirrus_replication::{Deferral, Evaluated, Stopped, ThreadKind};
 use tokio::time::Instant;
 
-use super::{ShardEvaluator, evaluated, fences};
+use super::{ShardEvaluator, cordons, evaluated};
 use crate::features::databases_of;
 use crate::quotas::{Claim, Running};
 
@@ -52,13 +52,13 @@ pub(super) fn run(
         return Ok(evaluated(reply::Kind::TimerTurn(TimerTurn::default())));
     }
 
-    // Only another shard's fence ends an attempt with a failure, by refusing its lock.
+    // Only another shard's cordon ends an attempt with a failure, by refusing its lock.
     let earlier_failure = request.failure.clone().map(Failure::from);
     if earlier_failure
         .as_ref()
         .is_some_and(Failure::is_awaiting_restore)
     {
-        return Ok(fences::paused_turn());
+        return Ok(cordons::paused_turn());
     }
 
     let began = Instant::now();
@@ -98,7 +98,7 @@ pub(super) fn run(
                 run_handler(evaluator, command, &timer, claim, transaction)
             })?;
             if matches!(&handled, Err(Stopped::Failed(failure)) if failure.is_awaiting_restore()) {
-                return Ok(fences::pause_handler(transaction, before));
+                return Ok(cordons::pause_handler(transaction, before));
             }
             if !transaction.is_discarded() {
                 note_run(evaluator, &timer, began.elapsed(), &handled);

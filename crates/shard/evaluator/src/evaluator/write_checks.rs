@@ -26,8 +26,8 @@ impl ShardEvaluator {
             feature.check_writes(command, transaction, start)?;
         }
         let growth = self.check_quotas(command, policy, transaction, start)?;
-        if !self.fences.is_empty() {
-            self.fences.check_writes(command, transaction, start)?;
+        if !self.cordons.is_empty() {
+            self.cordons.check_writes(command, transaction, start)?;
         }
 
         if let Some(growth) = growth {

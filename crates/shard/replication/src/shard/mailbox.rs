@@ -188,18 +188,18 @@ impl Envelope {
     #[inline]
     pub(crate) fn continues_transaction(&self) -> bool {
         match self.command.kind {
-            Some(Kind::Lock(_) | Kind::Release(_) | Kind::ForgetCommit(_) | Kind::Resolve(_)) => {
+            Some(Kind::Lock(_) | Kind::Unlock(_) | Kind::ForgetCommit(_) | Kind::Resolve(_)) => {
                 true
             }
             _ => self.run.is_some() || self.holds_local_lock(),
         }
     }
 
-    /// Whether the command is of no use any more, since its sender has left. A Release always is of
+    /// Whether the command is of no use any more, since its sender has left. An Unlock always is of
     /// use: without it, the locks would stay until they are found to be overdue.
     #[inline]
     pub(crate) fn is_abandoned(&self) -> bool {
-        self.reply_to.is_closed() && !matches!(self.command.kind, Some(Kind::Release(_)))
+        self.reply_to.is_closed() && !matches!(self.command.kind, Some(Kind::Unlock(_)))
     }
 
     /// Answers the client without evaluating the command. A client that has given up ignores this.

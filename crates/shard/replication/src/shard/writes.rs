@@ -177,10 +177,10 @@ impl Shard {
         }
         self.check_space(&envelope.command)?;
 
-        // A Release brings another shard's time, which this shard's clock must reach. A batch has
+        // An Unlock brings another shard's time, which this shard's clock must reach. A batch has
         // one time, so the clock must move before the command can become part of one.
-        if let Some(Kind::Release(release)) = &envelope.command.kind {
-            self.clock.catch_up(release.clock_ms);
+        if let Some(Kind::Unlock(unlock)) = &envelope.command.kind {
+            self.clock.catch_up(unlock.clock_ms);
         }
 
         let queued = if envelope.continues_transaction() || is_maintenance(&envelope.command) {

@@ -615,7 +615,7 @@ impl SqlCommands {
     }
 
     /// Refuses the change of a private copy that was upgraded to a version which has been withdrawn
-    /// since. The copy may be older than the fence of that withdrawal.
+    /// since. The copy may be older than the propagation of that withdrawal.
     fn check_not_withdrawn(
         &self,
         id: &DatabaseId,

@@ -38,7 +38,7 @@ pub(super) fn run(cluster: &mut Cluster) -> Result<()> {
     cluster.host(successor).controls().stall_catalog();
     cluster.run_for(SETTLING_TIME)?;
 
-    commit_without_fence(cluster, leader, second_release)?;
+    commit_without_propagation(cluster, leader, second_release)?;
     cluster.run_for(SETTLING_TIME)?;
     // This call migrates the database.
     check_runs(cluster, &client, 2)?;
@@ -81,7 +81,11 @@ fn approve_second_release(cluster: &mut Cluster, client: &Client) -> Result<Chan
 }
 
 /// Acts like a deploy that dies after its commit, before it has made the shards require it.
-fn commit_without_fence(cluster: &mut Cluster, id: usize, release: ChangeRelease) -> Result<()> {
+fn commit_without_propagation(
+    cluster: &mut Cluster,
+    id: usize,
+    release: ChangeRelease,
+) -> Result<()> {
     let node = cluster.node(id).context("the node is off")?;
     let kind = Kind::ChangeRelease(Box::new(release));
     cluster.block_on_node(id, async move {

@@ -166,7 +166,8 @@ impl<'r> Round<'r> {
         self.site.goes_on(1000).await;
         self.withdraw().await?;
 
-        // This write does not wait for the status, so it meets a shard that has missed the fence.
+        // This write does not wait for the status, so it meets a shard that has missed the
+        // propagation.
         let latecomer = self.database(LATECOMER);
         let (_, harmed) = join(latecomer.execute(WRITE, ()), self.harmed_users()).await;
         let harmed = harmed?;

@@ -174,7 +174,7 @@ impl Survey {
         };
         self.needs
             .add_commits(command.effects, Some(timed_address))?;
-        self.needs.add_release(command, Some(timed_address))?;
+        self.needs.add_unlock(command, Some(timed_address))?;
 
         for effect in command.effects {
             if let Some(commit) = commit_stored_by(effect)? {
@@ -267,20 +267,20 @@ impl Survey {
             });
         }
 
-        // If the commit is loaded and its record is gone already, only the releases themselves have
+        // If the commit is loaded and its record is gone already, only the unlocks themselves have
         // its writes. So they must be restored.
         let has_record = self.loaded_commits.contains(&transaction_id);
         if has_record {
             return;
         }
         match (need.step, need.by) {
-            // A loaded commit names one of its locks, which a release drops.
+            // A loaded commit names one of its locks, which an unlock drops.
             (Step::Lock(lock), None) => dependencies.extend(self.on_unlocks(lock, None)),
-            // A release names its loaded commit.
-            (Step::Commit(_), Some(release)) if is_step_loaded => dependencies.push(Dependency {
+            // An unlock names its loaded commit.
+            (Step::Commit(_), Some(unlock)) if is_step_loaded => dependencies.push(Dependency {
                 transaction_id,
                 effect: None,
-                cause: Some(release.address),
+                cause: Some(unlock.address),
             }),
             _ => {}
         }
@@ -292,7 +292,7 @@ impl Survey {
         for need in &self.needs.list {
             self.add_dependencies(need, &mut dependencies);
         }
-        // Without its record, a commit cannot be finished. So a forget needs all the releases.
+        // Without its record, a commit cannot be finished. So a forget needs all the unlocks.
         for forget in &self.forgets {
             dependencies.extend(self.on_unlocks(forget.lock, Some(forget.command)));
         }

@@ -1,4 +1,4 @@
-//! What commits and releases say about the earlier steps of their transactions, which are in other
+//! What commits and unlocks say about the earlier steps of their transactions, which are in other
 //! shards' logs.
 
 use cirrus_kv::tables::written_users;
@@ -90,14 +90,14 @@ impl Needs {
         Ok(())
     }
 
-    /// Notes that a command needs its commit, if it is a release with writes. `by` is the command's
+    /// Notes that a command needs its commit, if it is an unlock with writes. `by` is the command's
     /// place; `None` if it is loaded already.
-    pub(in crate::restore) fn add_release(
+    pub(in crate::restore) fn add_unlock(
         &mut self,
         command: &LoggedCommand<'_>,
         by: Option<TimedAddress>,
     ) -> Result<(), Failure> {
-        if !command.is_release() || written_users(command.effects).is_empty() {
+        if !command.is_unlock() || written_users(command.effects).is_empty() {
             return Ok(());
         }
         let step = Step::Commit(command.record.transaction_id);

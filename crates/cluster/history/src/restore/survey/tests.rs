@@ -2,7 +2,7 @@ use cirrus_kv::{MemoryView, View as _};
 use cirrus_proto::internal::v1::Table;
 
 use super::*;
-use crate::restore::cut::unreleased_writes;
+use crate::restore::cut::outstanding_writes;
 use crate::transactions::examples::{ADA, BOB, Logs, cursor};
 
 /// How many commands of a shard are loaded before the survey, are wanted, and are in the archive.
@@ -25,7 +25,7 @@ fn restore(logs: &Logs, counts: [Counts; 2]) -> ([u64; 2], Cut) {
             ledger.apply(command.effects).unwrap();
             needs
                 .add_commits(command.effects, None)
-                .and(needs.add_release(&command, None))
+                .and(needs.add_unlock(&command, None))
                 .unwrap();
             loaded_ms = command.at_ms;
         }
@@ -55,7 +55,7 @@ fn restore(logs: &Logs, counts: [Counts; 2]) -> ([u64; 2], Cut) {
         (cursor(1).slots.unwrap(), &ledgers[0]),
         (cursor(2).slots.unwrap(), &ledgers[1]),
     ];
-    unreleased_writes(&shards)
+    outstanding_writes(&shards)
         .into_iter()
         .for_each(|(_, write)| data.apply(std::slice::from_ref(write)));
     let last = |user: &str| {

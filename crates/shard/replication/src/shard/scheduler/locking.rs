@@ -58,7 +58,7 @@ pub(super) fn holds_user_locks(envelope: &Envelope) -> bool {
 
 /// Whether none of the transactions in a command's way is older than the command.
 fn is_oldest(place: Place, holders: &BTreeMap<u64, Age>) -> bool {
-    // A holder of the same age is this transaction's earlier attempt, whose release is on its way.
+    // A holder of the same age is this transaction's earlier attempt, whose unlock is on its way.
     let own_age = Place::first_of(place.age());
     holders
         .values()
@@ -143,7 +143,7 @@ impl Scheduler {
     /// Reserves the users whose locks are in a command's way, and parks the command until their
     /// holders have released them. A transaction that may not wait is told to begin again.
     pub(super) fn wait_for_user_locks(&mut self, mut envelope: Box<Envelope>, blocked: Blocked) {
-        // The holders' Releases may be here already.
+        // The holders' Unlocks may be here already.
         self.board_riders();
 
         let now = Instant::now();

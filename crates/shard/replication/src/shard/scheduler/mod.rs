@@ -78,7 +78,7 @@ enum Arrival {
     WaitersNextSlice,
 }
 
-/// The time slice that all waiters share. Without it, a release that wakes many users' commands
+/// The time slice that all waiters share. Without it, an unlock that wakes many users' commands
 /// would stop the shard for their sum.
 #[derive(PartialEq, Eq)]
 enum WaitersSlice {
@@ -508,8 +508,8 @@ impl Scheduler {
         if let Some(request) = &envelope.releases {
             self.unlock(request);
         }
-        if let Some(Kind::Release(release)) = &envelope.command.kind {
-            self.waiters.release_user_locks(release.transaction_id);
+        if let Some(Kind::Unlock(unlock)) = &envelope.command.kind {
+            self.waiters.release_user_locks(unlock.transaction_id);
         }
 
         if let Some(place) = envelope.place

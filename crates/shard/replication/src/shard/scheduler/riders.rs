@@ -1,7 +1,7 @@
 //! Holds back the last steps of transactions until their shard writes a log entry anyway
 //! ([decision 116](../../../../../../docs/decisions/0116-releases-ride-along.md)).
 //!
-//! A transaction's client has its answer before the Releases are sent. So they, and the deletion of
+//! A transaction's client has its answer before the Unlocks are sent. So they, and the deletion of
 //! the commit record, can *ride* in an entry that another command needs. All riders *board*, which
 //! makes them runnable, as soon as one of these happens:
 //!
@@ -20,8 +20,8 @@ use tokio::time::Instant;
 use super::Scheduler;
 use crate::shard::mailbox::Envelope;
 
-/// How long a Release waits for an entry at most.
-pub(super) const RELEASE_PATIENCE: Duration = Duration::from_millis(10);
+/// How long an Unlock waits for an entry at most.
+pub(super) const UNLOCK_PATIENCE: Duration = Duration::from_millis(10);
 /// The same for the deletion of commit records, which changes nothing that a client sees.
 const FORGET_PATIENCE: Duration = Duration::from_millis(100);
 
@@ -68,9 +68,9 @@ impl Scheduler {
     /// Returns how long a command may wait for an entry; `None` if it may not.
     fn patience_of(&self, envelope: &Envelope) -> Option<Duration> {
         match &envelope.command.kind {
-            Some(Kind::Release(release)) if release.may_ride => {
-                let is_awaited = self.waiters.any_waits_for(release.transaction_id);
-                (!is_awaited).then_some(RELEASE_PATIENCE)
+            Some(Kind::Unlock(unlock)) if unlock.may_ride => {
+                let is_awaited = self.waiters.any_waits_for(unlock.transaction_id);
+                (!is_awaited).then_some(UNLOCK_PATIENCE)
             }
             Some(Kind::ForgetCommit(_)) => Some(FORGET_PATIENCE),
             _ => None,

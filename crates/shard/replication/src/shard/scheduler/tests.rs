@@ -3,13 +3,13 @@
 use cirrus_kv::transactions::{Blocked, Footprint, Needs};
 use cirrus_kv::{MemoryView, ShardHead, Transaction};
 use cirrus_platform::SystemClock;
-use cirrus_proto::internal::v1::{Age, Lock, Release};
+use cirrus_proto::internal::v1::{Age, Lock, Unlock};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::PutRequest;
 use futures::FutureExt as _;
 use proptest::prelude::*;
 
-use super::riders::RELEASE_PATIENCE;
+use super::riders::UNLOCK_PATIENCE;
 use super::waiters::GRACE_MIN;
 use super::*;
 use crate::health::clock::{NodeClock, ShardClock};
@@ -141,8 +141,8 @@ impl Harness {
                     done.push(put.key.escape_ascii().to_string());
                 }
                 Some(Kind::Lock(lock)) => done.push(format!("lock {}", lock.transaction_id)),
-                Some(Kind::Release(release)) if release.may_ride => {
-                    done.push(format!("release {}", release.transaction_id));
+                Some(Kind::Unlock(unlock)) if unlock.may_ride => {
+                    done.push(format!("unlock {}", unlock.transaction_id));
                 }
                 _ => {}
             }
@@ -360,9 +360,9 @@ async fn a_waiter_keeps_younger_transactions_from_its_users() {
     assert!(shard.last_client_has_conflict());
 
     shard.submit(
-        Kind::Release(Release {
+        Kind::Unlock(Unlock {
             transaction_id: 1,
-            ..Release::default()
+            ..Unlock::default()
         }),
         |_| {},
     );
@@ -578,11 +578,11 @@ proptest! {
     }
 }
 
-fn riding_release(transaction_id: u64) -> Kind {
-    Kind::Release(Release {
+fn riding_unlock(transaction_id: u64) -> Kind {
+    Kind::Unlock(Unlock {
         transaction_id,
         may_ride: true,
-        ..Release::default()
+        ..Unlock::default()
     })
 }
 
@@ -595,49 +595,49 @@ fn behind_first_transaction() -> Deferral {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_rides_with_the_next_command_or_leaves_when_its_patience_ends() {
+async fn an_unlock_rides_with_the_next_command_or_leaves_when_its_patience_ends() {
     let mut shard = Harness::new();
-    shard.submit(riding_release(1), |_| {});
+    shard.submit(riding_unlock(1), |_| {});
     assert_eq!(shard.run(), NOTHING);
     shard.write("bob", "");
-    assert_eq!(shard.run(), ["bob", "release 1"]);
+    assert_eq!(shard.run(), ["bob", "unlock 1"]);
 
-    // A Lock may need the same users, so the Release goes first.
-    shard.submit(riding_release(2), |_| {});
+    // A Lock may need the same users, so the Unlock goes first.
+    shard.submit(riding_unlock(2), |_| {});
     shard.submit(Kind::Lock(lock_on_ada(3)), |_| {});
-    assert_eq!(shard.run(), ["release 2", "lock 3"]);
+    assert_eq!(shard.run(), ["unlock 2", "lock 3"]);
 
     // It also takes effect if its sender has died meanwhile.
-    shard.submit(riding_release(3), |_| {});
+    shard.submit(riding_unlock(3), |_| {});
     assert_eq!(shard.run(), NOTHING);
     shard.clients.clear();
     assert_eq!(
         shard.scheduler.due_at(),
-        Some(Instant::now() + RELEASE_PATIENCE)
+        Some(Instant::now() + UNLOCK_PATIENCE)
     );
-    tokio::time::advance(RELEASE_PATIENCE).await;
-    assert_eq!(shard.run(), ["release 3"]);
+    tokio::time::advance(UNLOCK_PATIENCE).await;
+    assert_eq!(shard.run(), ["unlock 3"]);
     assert_eq!(shard.scheduler.due_at(), None);
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_waits_for_a_release_that_rides() {
+async fn nobody_waits_for_an_unlock_that_rides() {
     let mut shard = Harness::new();
-    shard.submit(riding_release(1), |_| {});
+    shard.submit(riding_unlock(1), |_| {});
     shard.write("ada", "");
     shard.defer_next(behind_first_transaction());
-    assert_eq!(shard.run(), ["release 1", "ada"]);
+    assert_eq!(shard.run(), ["unlock 1", "ada"]);
 
     shard.write("ada", "");
     shard.defer_next(behind_first_transaction());
-    shard.submit(riding_release(1), |_| {});
-    assert_eq!(shard.run(), ["release 1", "ada"]);
+    shard.submit(riding_unlock(1), |_| {});
+    assert_eq!(shard.run(), ["unlock 1", "ada"]);
 
     let contention = shard.scheduler.contention.clone();
-    shard.submit(riding_release(2), |_| {});
+    shard.submit(riding_unlock(2), |_| {});
     assert_eq!(shard.run(), NOTHING);
     let _read = contention.begin_read_wait();
-    assert_eq!(shard.run(), ["release 2"]);
+    assert_eq!(shard.run(), ["unlock 2"]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -30,7 +30,7 @@ pub(super) enum Wait {
     User,
     Preparation,
     Task,
-    /// The releases of these transactions across shards.
+    /// The unlocks of these transactions across shards.
     UserLocks {
         holders: BTreeSet<u64>,
     },

@@ -54,7 +54,7 @@ impl Shard {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move {
-            // The index is taken before the locks are read, so that no Release in between is
+            // The index is taken before the locks are read, so that no Unlock in between is
             // missed.
             let mut next_index = self.applied_next();
             let mut awaited = self.locks(Some(footprint.clone())).await?;
@@ -65,7 +65,7 @@ impl Shard {
                 self.contention.note_wait(user);
             }
 
-            // The executor holds no Release back while a read waits.
+            // The executor holds no Unlock back while a read waits.
             let _waiting = self.contention.begin_read_wait();
             self.mailbox.tell(Message::Due);
 

@@ -2,7 +2,7 @@
 //! ([decision 73](../../../../../../docs/decisions/0073-transactions-across-shards.md)).
 //!
 //! ```text
-//!                       ┌─ met a lock ───────────► waits, until its Release
+//!                       ┌─ met a lock ───────────► waits, until its Unlock
 //! evaluate ─► scheduler ┤
 //!    ▲                  └─ missed another shard ─► handover ─► the coordinator (cirrus-transactions)
 //!    └──────────────────────────── run ◄────────────────────────────┘

@@ -1,4 +1,4 @@
-//! Waits for the releases of transactions. A client gets its answer at the commit, before the other
+//! Waits for the unlocks of transactions. A client gets its answer at the commit, before the other
 //! shards' logs have their parts.
 
 use std::collections::BTreeSet;
@@ -19,9 +19,9 @@ use super::ledger::{Ledger, LockId};
 const RETRY: RetryPolicy =
     RetryPolicy::exponential(Duration::from_millis(5), Duration::from_millis(200)).without_margin();
 
-/// Waits for the release of the present locks on users in the wanted slots, if they were taken up
-/// to `until_ms`. Fails with DEADLINE_EXCEEDED if one of them stays.
-pub(crate) async fn await_releases(
+/// Waits for the unlocks that end the present locks on users in the wanted slots, if they were
+/// taken up to `until_ms`. Fails with DEADLINE_EXCEEDED if one of them stays.
+pub(crate) async fn await_unlocks(
     reader: &ReplicaReader,
     is_wanted: impl Fn(SlotRange) -> bool,
     until_ms: u64,

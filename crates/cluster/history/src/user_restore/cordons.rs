@@ -6,18 +6,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_kv::restoring::FENCE_LEASE;
+use cirrus_kv::restoring::CORDON_LEASE;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_platform::tasks::log_failure;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, FenceUsers};
+use cirrus_proto::internal::v1::{Command, CordonUsers};
 use cirrus_proto::{Failure, Reason};
 use cirrus_routing::{REQUEST_TIMEOUT, Router};
 use futures::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// These leave time for a renewal that fails, within [`FENCE_LEASE`].
+/// These leave time for a renewal that fails, within [`CORDON_LEASE`].
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(100)).without_margin();
@@ -27,7 +27,7 @@ pub(super) async fn revoke(router: &Router, restore_id: u64) -> Result<(), Failu
     let deadline = Instant::now() + REQUEST_TIMEOUT;
     let mut sending = Vec::new();
     for shard_id in 1..=router.shard_map()?.shard_count() {
-        let command = Command::own(Kind::FenceUsers(FenceUsers {
+        let command = Command::own(Kind::CordonUsers(CordonUsers {
             restore_id,
             users: Vec::new(),
             revokes: true,
@@ -39,8 +39,8 @@ pub(super) async fn revoke(router: &Router, restore_id: u64) -> Result<(), Failu
     Ok(())
 }
 
-/// The fences of one restore.
-pub(super) struct Fences<'a> {
+/// The cordons of one restore.
+pub(super) struct Cordons<'a> {
     router: &'a Arc<Router>,
     restore_id: u64,
     state: Mutex<State>,
@@ -53,16 +53,16 @@ struct State {
     shard_ids: BTreeSet<u32>,
 }
 
-impl<'a> Fences<'a> {
+impl<'a> Cordons<'a> {
     pub(super) fn new(router: &'a Arc<Router>, restore_id: u64) -> Self {
-        Fences {
+        Cordons {
             router,
             restore_id,
             state: Mutex::default(),
         }
     }
 
-    /// Fences some users. Returns whether one of them was not fenced before.
+    /// Cordons some users. Returns whether one of them was not cordoned before.
     pub(super) async fn raise(&self, users: Vec<Bytes>) -> Result<bool, Failure> {
         let has_grown = {
             let mut state = self.state.lock();
@@ -91,12 +91,12 @@ impl<'a> Fences<'a> {
         }
     }
 
-    /// Stops renewing the fence of a user who is restored. Its leader has lifted it already.
+    /// Stops renewing the cordon of a user who is restored. Its leader has lifted it already.
     pub(super) fn forget(&self, user: &[u8]) {
         self.state.lock().users.remove(user);
     }
 
-    /// Renews the fences until the future is dropped. That also takes them to new leaders and new
+    /// Renews the cordons until the future is dropped. That also takes them to new leaders and new
     /// shards. Returns once they may have lapsed. The restore must then end, since somebody may
     /// have repeated it meanwhile, and would not have met it.
     pub(super) async fn keep_up(&self) -> Failure {
@@ -111,19 +111,19 @@ impl<'a> Fences<'a> {
             // The lapse comes first, so that it is noticed at once after this node was paused.
             let began = tokio::select! {
                 biased;
-                () = tokio::time::sleep_until(renewed_at + FENCE_LEASE) => None,
+                () = tokio::time::sleep_until(renewed_at + CORDON_LEASE) => None,
                 began = renewal => began,
             };
             renewed_at = began.unwrap_or(renewed_at);
 
-            if renewed_at.elapsed() < FENCE_LEASE {
+            if renewed_at.elapsed() < CORDON_LEASE {
                 continue;
             }
             let has_users = !self.state.lock().users.is_empty();
             if has_users {
                 let text = format!(
                     "the restore has not reached the shards of all its users for {} s",
-                    FENCE_LEASE.as_secs()
+                    CORDON_LEASE.as_secs()
                 );
                 return Failure::new(Reason::OutcomeUnknown, text);
             }
@@ -131,7 +131,7 @@ impl<'a> Fences<'a> {
         }
     }
 
-    /// Lifts all fences, so that nobody has to wait until they lapse.
+    /// Lifts all cordons, so that nobody has to wait until they lapse.
     pub(super) async fn lift(&self) {
         self.state.lock().users.clear();
         self.renew().await;
@@ -140,7 +140,7 @@ impl<'a> Fences<'a> {
     }
 
     /// Sends each shard its users once. Returns whether all that have any have got them. One
-    /// failure does no harm: a fence that stays lapses soon, and the restore notices a transaction
+    /// failure does no harm: a cordon that stays lapses soon, and the restore notices a transaction
     /// that a missing one has let through.
     async fn renew(&self) -> bool {
         // This only fails before the node belongs to a cluster, when nothing can have been sent.
@@ -160,7 +160,7 @@ impl<'a> Fences<'a> {
         !join_all(sending).await.contains(&false)
     }
 
-    /// Returns the fenced users of each shard that has or had any.
+    /// Returns the cordoned users of each shard that has or had any.
     fn users_by_shard(&self) -> Result<BTreeMap<u32, Vec<Bytes>>, Failure> {
         let mut state = self.state.lock();
         let mut by_shard: BTreeMap<u32, Vec<Bytes>> = BTreeMap::new();
@@ -182,7 +182,7 @@ impl<'a> Fences<'a> {
         users: Vec<Bytes>,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        let command = Command::own(Kind::FenceUsers(FenceUsers {
+        let command = Command::own(Kind::CordonUsers(CordonUsers {
             restore_id: self.restore_id,
             users,
             revokes: false,
@@ -195,9 +195,9 @@ impl<'a> Fences<'a> {
     }
 }
 
-/// Lifts the fences of a restore whose client has hung up. Its users would otherwise stay blocked
-/// until the fences lapse, even after the restore has been repeated or undone.
-impl Drop for Fences<'_> {
+/// Lifts the cordons of a restore whose client has hung up. Its users would otherwise stay blocked
+/// until the cordons lapse, even after the restore has been repeated or undone.
+impl Drop for Cordons<'_> {
     fn drop(&mut self) {
         let state = std::mem::take(self.state.get_mut());
         if state.shard_ids.is_empty() {
@@ -210,9 +210,9 @@ impl Drop for Fences<'_> {
         let router = self.router.clone();
         let restore_id = self.restore_id;
         runtime.spawn(async move {
-            let fences = Fences::new(&router, restore_id);
-            *fences.state.lock() = state;
-            fences.lift().await;
+            let cordons = Cordons::new(&router, restore_id);
+            *cordons.state.lock() = state;
+            cordons.lift().await;
         });
     }
 }

@@ -4,7 +4,7 @@
 //! The restore would undo such a user's part of a transaction, and leave the others theirs. What
 //! concerns one user alone goes on, and is undone with the rest.
 //!
-//! Fences are only in the leader's memory, and lapse unless they are renewed. So a failed restore
+//! Cordons are only in the leader's memory, and lapse unless they are renewed. So a failed restore
 //! leaves nobody blocked. A transaction may slip through after a failover, which the restore
 //! notices in the log.
 //!
@@ -15,12 +15,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_kv::restoring::FENCE_LEASE;
+use cirrus_kv::restoring::CORDON_LEASE;
 use cirrus_kv::tables::{self, owner_of};
 use cirrus_kv::{Savepoint, Transaction, describe};
 use cirrus_proto::change_json::transaction_text;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, Done, FenceUsers, TimerTurn, reply};
+use cirrus_proto::internal::v1::{Command, CordonUsers, Done, TimerTurn, reply};
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{Evaluated, Outcome};
 use tokio::time::Instant;
@@ -29,52 +29,52 @@ use super::evaluated;
 
 /// How many revoked restores are remembered. Each gives up at the first step that is refused.
 const REVOKED_MAX: usize = 1024;
-/// How long a refused request or a fenced user's timer waits before it is tried again.
+/// How long a refused request or a cordoned user's timer waits before it is tried again.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The fences in one shard.
+/// The cordons in one shard.
 #[derive(Default)]
-pub(super) struct Fences {
+pub(super) struct Cordons {
     /// By the ids of their restores.
-    standing: BTreeMap<u64, Fence>,
+    standing: BTreeMap<u64, Cordon>,
     /// The ids of the restores that were revoked, the oldest first.
     revoked: VecDeque<u64>,
 }
 
-struct Fence {
+struct Cordon {
     users: BTreeSet<Bytes>,
     lapses_at: Instant,
 }
 
-impl Fences {
+impl Cordons {
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
         self.standing.is_empty()
     }
 
-    /// Replaces the users whom a restore has fenced, and renews the lease. Revokes the other
+    /// Replaces the users whom a restore has cordoned, and renews the lease. Revokes the other
     /// restores that wait for one of them.
-    pub(super) fn replace(&mut self, command: &FenceUsers) -> Result<reply::Kind, Failure> {
+    pub(super) fn replace(&mut self, command: &CordonUsers) -> Result<reply::Kind, Failure> {
         let restore_id = command.restore_id;
         self.standing.remove(&restore_id);
         if command.revokes {
             self.revoke(restore_id);
         } else if !command.users.is_empty() {
             self.check_not_revoked(restore_id)?;
-            let fence = Fence {
+            let cordon = Cordon {
                 users: command.users.iter().cloned().collect(),
-                lapses_at: Instant::now() + FENCE_LEASE,
+                lapses_at: Instant::now() + CORDON_LEASE,
             };
-            self.revoke_rivals_of(&fence);
-            self.standing.insert(restore_id, fence);
+            self.revoke_rivals_of(&cordon);
+            self.standing.insert(restore_id, cordon);
         }
         Ok(reply::Kind::Done(Done {}))
     }
 
-    fn revoke_rivals_of(&mut self, fence: &Fence) {
+    fn revoke_rivals_of(&mut self, cordon: &Cordon) {
         let mut rival_ids = Vec::new();
         for (restore_id, other) in &self.standing {
-            if !other.users.is_disjoint(&fence.users) {
+            if !other.users.is_disjoint(&cordon.users) {
                 rival_ids.push(*restore_id);
             }
         }
@@ -103,19 +103,19 @@ impl Fences {
         Err(Failure::new(Reason::ChangeRefused, text))
     }
 
-    /// Takes a user out of a restore's fence.
+    /// Takes a user out of a restore's cordon.
     pub(super) fn lift(&mut self, restore_id: u64, user: &[u8]) {
-        if let Some(fence) = self.standing.get_mut(&restore_id) {
-            fence.users.remove(user);
+        if let Some(cordon) = self.standing.get_mut(&restore_id) {
+            cordon.users.remove(user);
         }
     }
 
-    /// Returns the outcome of a command that must not begin: one that runs a fenced user's timer or
-    /// message, or locks such a user for another shard. Drops the fences that have lapsed.
+    /// Returns the outcome of a command that must not begin: one that runs a cordoned user's timer
+    /// or message, or locks such a user for another shard. Drops the cordons that have lapsed.
     #[cold]
     pub(super) fn intercept(&mut self, command: &Command) -> Option<Outcome> {
         let now = Instant::now();
-        self.standing.retain(|_, fence| now < fence.lapses_at);
+        self.standing.retain(|_, cordon| now < cordon.lapses_at);
 
         match &command.kind {
             Some(Kind::RunTimer(run)) if self.contains(&run.id.as_ref()?.user) => {
@@ -129,7 +129,8 @@ impl Fences {
         }
     }
 
-    /// Refuses a command that has written to several users since `start`, if one of them is fenced.
+    /// Refuses a command that has written to several users since `start`, if one of them is
+    /// cordoned.
     #[cold]
     pub(super) fn check_writes(
         &self,
@@ -137,8 +138,8 @@ impl Fences {
         transaction: &Transaction<'_>,
         start: Savepoint,
     ) -> Result<(), Failure> {
-        // A transaction that has committed cannot be refused. The restore waits for its release.
-        let has_committed = matches!(command.kind, Some(Kind::Release(_)));
+        // A transaction that has committed cannot be refused. The restore waits for its unlock.
+        let has_committed = matches!(command.kind, Some(Kind::Unlock(_)));
         if has_committed || !describe(command).properties().cause.ties_users() {
             return Ok(());
         }
@@ -161,12 +162,12 @@ impl Fences {
     fn contains(&self, user: &[u8]) -> bool {
         self.standing
             .values()
-            .any(|fence| fence.users.contains(user))
+            .any(|cordon| cordon.users.contains(user))
     }
 }
 
-/// Returns the reply for a timer or a message that has met a fence. That is no fault of its own, so
-/// it stays as it is, and its user waits for a moment.
+/// Returns the reply for a timer or a message that has met a cordon. That is no fault of its own,
+/// so it stays as it is, and its user waits for a moment.
 pub(super) fn paused_turn() -> Evaluated {
     let turn = TimerTurn {
         pause_ms: PAUSE.as_millis() as u64,
@@ -175,8 +176,8 @@ pub(super) fn paused_turn() -> Evaluated {
     evaluated(reply::Kind::TimerTurn(turn))
 }
 
-/// Ends the turn of a timer whose handler [`Fences::check_writes`] has refused, and takes back what
-/// the handler has written since `start`.
+/// Ends the turn of a timer whose handler [`Cordons::check_writes`] has refused, and takes back
+/// what the handler has written since `start`.
 pub(super) fn pause_handler(transaction: &mut Transaction<'_>, start: Savepoint) -> Evaluated {
     transaction.rollback_to(start);
     paused_turn()
@@ -198,21 +199,21 @@ mod tests {
 
     const RESTORE_ID: u64 = 7;
 
-    fn fence(restore_id: u64, user: &'static str) -> FenceUsers {
-        FenceUsers {
+    fn cordon(restore_id: u64, user: &'static str) -> CordonUsers {
+        CordonUsers {
             restore_id,
             users: vec![user.into()],
             revokes: false,
         }
     }
 
-    fn fences_around(user: &'static str) -> Fences {
-        let mut fences = Fences::default();
-        fences.replace(&fence(RESTORE_ID, user)).unwrap();
-        fences
+    fn cordons_around(user: &'static str) -> Cordons {
+        let mut cordons = Cordons::default();
+        cordons.replace(&cordon(RESTORE_ID, user)).unwrap();
+        cordons
     }
 
-    fn may_write(fences: &Fences, keys: &[&'static str]) -> bool {
+    fn may_write(cordons: &Cordons, keys: &[&'static str]) -> bool {
         let shard = MemoryShard::default();
         let mut transaction = shard.begin();
         let start = transaction.savepoint();
@@ -220,7 +221,7 @@ mod tests {
             transaction.put((*key).into(), Bytes::new(), 0, 0).unwrap();
         }
         let batch = Command::own(Kind::Batch(BatchRequest::default()));
-        fences.check_writes(&batch, &transaction, start).is_ok()
+        cordons.check_writes(&batch, &transaction, start).is_ok()
     }
 
     fn lock(user: &'static str) -> Command {
@@ -242,20 +243,20 @@ mod tests {
     }
 
     #[test]
-    fn a_fenced_user_is_only_written_alone_until_it_is_restored() {
-        let mut fences = fences_around("ada");
-        assert!(may_write(&fences, &["{ada}.a", "{ada}.b"]));
-        assert!(may_write(&fences, &["bob", "eve"]));
-        assert!(!may_write(&fences, &["bob", "{ada}.a"]));
+    fn a_cordoned_user_is_only_written_alone_until_it_is_restored() {
+        let mut cordons = cordons_around("ada");
+        assert!(may_write(&cordons, &["{ada}.a", "{ada}.b"]));
+        assert!(may_write(&cordons, &["bob", "eve"]));
+        assert!(!may_write(&cordons, &["bob", "{ada}.a"]));
 
-        fences.lift(RESTORE_ID + 1, b"ada");
-        assert!(!may_write(&fences, &["bob", "{ada}.a"]));
-        fences.lift(RESTORE_ID, b"ada");
-        assert!(may_write(&fences, &["bob", "{ada}.a"]));
+        cordons.lift(RESTORE_ID + 1, b"ada");
+        assert!(!may_write(&cordons, &["bob", "{ada}.a"]));
+        cordons.lift(RESTORE_ID, b"ada");
+        assert!(may_write(&cordons, &["bob", "{ada}.a"]));
     }
 
     #[test]
-    fn a_timer_that_has_written_to_a_fenced_user_pauses_and_leaves_nothing() {
+    fn a_timer_that_has_written_to_a_cordoned_user_pauses_and_leaves_nothing() {
         let shard = MemoryShard::default();
         let mut transaction = shard.begin();
         let start = transaction.savepoint();
@@ -268,36 +269,36 @@ mod tests {
 
     #[test]
     fn a_restore_that_is_repeated_or_undone_can_take_no_further_step() {
-        let mut fences = fences_around("ada");
-        fences.replace(&fence(RESTORE_ID + 1, "bob")).unwrap();
-        fences.replace(&fence(RESTORE_ID, "ada")).unwrap();
-        assert!(fences.check_not_revoked(RESTORE_ID).is_ok());
+        let mut cordons = cordons_around("ada");
+        cordons.replace(&cordon(RESTORE_ID + 1, "bob")).unwrap();
+        cordons.replace(&cordon(RESTORE_ID, "ada")).unwrap();
+        assert!(cordons.check_not_revoked(RESTORE_ID).is_ok());
 
-        fences.replace(&fence(RESTORE_ID + 2, "ada")).unwrap();
-        assert!(fences.check_not_revoked(RESTORE_ID).is_err());
-        assert!(fences.replace(&fence(RESTORE_ID, "ada")).is_err());
-        assert!(fences.check_not_revoked(RESTORE_ID + 2).is_ok());
+        cordons.replace(&cordon(RESTORE_ID + 2, "ada")).unwrap();
+        assert!(cordons.check_not_revoked(RESTORE_ID).is_err());
+        assert!(cordons.replace(&cordon(RESTORE_ID, "ada")).is_err());
+        assert!(cordons.check_not_revoked(RESTORE_ID + 2).is_ok());
 
-        let undoing = FenceUsers {
+        let undoing = CordonUsers {
             restore_id: RESTORE_ID + 1,
             users: Vec::new(),
             revokes: true,
         };
-        fences.replace(&undoing).unwrap();
-        assert!(fences.check_not_revoked(RESTORE_ID + 1).is_err());
-        assert!(may_write(&fences, &["bob", "eve"]));
+        cordons.replace(&undoing).unwrap();
+        assert!(cordons.check_not_revoked(RESTORE_ID + 1).is_err());
+        assert!(may_write(&cordons, &["bob", "eve"]));
     }
 
     #[test]
-    fn a_fenced_users_timers_wait_and_no_shard_locks_it_until_the_fence_lapses() {
-        let mut fences = fences_around("ada");
-        assert!(matches!(fences.intercept(&lock("ada")), Some(Err(_))));
-        assert!(matches!(fences.intercept(&run_timer("ada")), Some(Ok(_))));
-        assert!(fences.intercept(&lock("bob")).is_none());
-        assert!(fences.intercept(&run_timer("bob")).is_none());
+    fn a_cordoned_users_timers_wait_and_no_shard_locks_it_until_the_cordon_lapses() {
+        let mut cordons = cordons_around("ada");
+        assert!(matches!(cordons.intercept(&lock("ada")), Some(Err(_))));
+        assert!(matches!(cordons.intercept(&run_timer("ada")), Some(Ok(_))));
+        assert!(cordons.intercept(&lock("bob")).is_none());
+        assert!(cordons.intercept(&run_timer("bob")).is_none());
 
-        fences.standing.get_mut(&RESTORE_ID).unwrap().lapses_at = Instant::now();
-        assert!(fences.intercept(&lock("ada")).is_none());
-        assert!(fences.is_empty());
+        cordons.standing.get_mut(&RESTORE_ID).unwrap().lapses_at = Instant::now();
+        assert!(cordons.intercept(&lock("ada")).is_none());
+        assert!(cordons.is_empty());
     }
 }
