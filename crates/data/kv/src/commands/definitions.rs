@@ -1,5 +1,5 @@
 //! Describes the commands that change libraries, schedules and schemas in the catalog.
-//! `cirrus-evaluator` runs them.
+//! `cirrus-catalog` runs them.
 //!
 //! The node that receives such a request checks the caller's rights, and then sends the command as
 //! its own.

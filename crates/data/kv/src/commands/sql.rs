@@ -1,4 +1,4 @@
-//! Describes the commands that change databases. `cirrus-evaluator` runs them.
+//! Describes the commands that change databases. `cirrus-sql-evaluator` runs them.
 
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;

@@ -1,5 +1,5 @@
 //! Tests `sql.*` with fake databases that echo the requests. The tests with SQLite are in
-//! `cirrus-evaluator`.
+//! `cirrus-sql-evaluator`.
 
 use std::cell::RefCell;
 use std::rc::Rc;

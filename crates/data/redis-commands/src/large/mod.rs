@@ -3,7 +3,7 @@
 //!
 //! Such a unit runs on a snapshot, with the same code as any other. Its writes become a
 //! [`StagedChange`], and its replies are fetched in parts. This module has the steps, which do no
-//! I/O of their own. `cirrus-evaluator` takes them on a shard's leader:
+//! I/O of their own. `cirrus-redis-evaluator` takes them on a shard's leader:
 //!
 //! | step | where | |
 //! | --- | --- | --- |
