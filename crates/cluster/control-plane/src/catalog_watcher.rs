@@ -159,6 +159,8 @@ impl Task for Watch {
 
     async fn run(&mut self) -> Result<Next, Failure> {
         let refreshed = self.watcher.refresh().await;
+
+        // Calls leave their snapshots of the catalog behind, which keep old entries on the disk.
         if let Some(replica) = self.watcher.replication.shard(CATALOG_SHARD) {
             replica.reclaim_snapshots();
         }

@@ -260,7 +260,12 @@ impl CatalogHandle {
         let Ok(procedure) = ProcedureName::parse(procedure) else {
             return Ok(false);
         };
-        let found = match self.runnable(&procedure, key, ANY_INDEX, Duration::ZERO) {
+        let snapshot = self.current()?;
+        // An earlier version's declaration could get a caller refused for good.
+        if snapshot.is_behind {
+            return Err(not_ready("this node's catalog is being rebuilt"));
+        }
+        let found = match snapshot.runnable(&procedure, key) {
             Ok(found) => found,
             Err(failure) if failure.is_node_fault() => return Err(failure),
             Err(_) => return Ok(false),
