@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use cirrus_auth::Policy;
 use cirrus_catalog::Found;
-use cirrus_catalog::releases::Candidate;
 use cirrus_evaluator::{Callee, Origin};
 use cirrus_kv::timers::Timer;
 use cirrus_kv::transactions::{Clocks, Isolation, RemoteData};
@@ -18,7 +17,7 @@ use prost::Message as _;
 use tokio::time::Instant;
 
 use super::tally::Skip;
-use super::{LocalShadow, ShadowContext};
+use super::{LoadedCandidate, LocalShadow, ShadowContext};
 
 /// Maximum size of a call's request, together with what it has read in other shards.
 const INPUT_BYTES_MAX: usize = 512 * 1024;
@@ -26,7 +25,7 @@ const INPUT_BYTES_MAX: usize = 512 * 1024;
 /// A live call that waits for its comparison.
 pub(super) struct Job {
     pub(super) shadow: Arc<LocalShadow>,
-    pub(super) candidate: Arc<Candidate>,
+    pub(super) candidate: Arc<LoadedCandidate>,
     pub(super) captured_at: Instant,
     pub(super) key_ring_version: Option<u64>,
 
@@ -57,7 +56,7 @@ impl Job {
     pub(super) fn capture(
         context: &ShadowContext,
         shadow: &Arc<LocalShadow>,
-        candidate: Arc<Candidate>,
+        candidate: Arc<LoadedCandidate>,
         shard_id: u32,
         request: &CallRequest,
         callee: &Callee<'_>,
@@ -74,7 +73,7 @@ impl Job {
         }
 
         // If the library is gone, the candidate's run reports that.
-        let runnable = candidate.runnable(callee.procedure.library).ok();
+        let runnable = candidate.release.runnable(callee.procedure.library).ok();
         let declaration = runnable
             .as_ref()
             .and_then(|runnable| runnable.declaration(callee.procedure.function));

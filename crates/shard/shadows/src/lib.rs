@@ -18,6 +18,7 @@ mod rows;
 mod tally;
 mod worker;
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 
@@ -73,12 +74,17 @@ struct LocalShadow {
     percent: u32,
     ends_at_ms: u64,
     /// Empty once the shadow has ended.
-    candidate: ArcSwapOption<Candidate>,
-    /// Those that the candidate adds or changes.
-    schemas: SchemasByDbname,
+    candidate: ArcSwapOption<LoadedCandidate>,
     /// What this node's counts lack.
     gaps: Vec<String>,
     tally: Mutex<ShadowTally>,
+}
+
+/// The release that a shadow tries, ready to run.
+struct LoadedCandidate {
+    release: Candidate,
+    /// The schemas that the release adds or changes.
+    schemas: SchemasByDbname,
 }
 
 impl Shadows {
@@ -249,7 +255,6 @@ impl LocalShadow {
             percent: stored.percent,
             ends_at_ms: stored.ends_at_ms,
             candidate: ArcSwapOption::empty(),
-            schemas: Arc::default(),
             gaps: Vec::new(),
             tally: Mutex::default(),
         };
@@ -265,26 +270,30 @@ impl LocalShadow {
     }
 
     fn load_candidate(
-        &mut self,
+        &self,
         catalog: &dyn View,
         plan: &ReleasePlan,
         limits: &SqlLimits,
     ) -> Result<(), Failure> {
         let mut candidate = Candidate::load(catalog, plan)?;
-        let schemas = Arc::make_mut(&mut self.schemas);
+        let mut schemas = BTreeMap::new();
         for stored in candidate.schemas.drain(..) {
             let dbname = stored.dbname.clone();
             schemas.insert(dbname, Arc::new(Schema::load(stored, limits)?));
         }
-        self.candidate.store(Some(Arc::new(candidate)));
+        self.candidate.store(Some(Arc::new(LoadedCandidate {
+            release: candidate,
+            schemas: Arc::new(schemas),
+        })));
         Ok(())
     }
 
     /// Returns the candidate, if a call of this library is to be compared this time.
-    fn choose(&self, library: &str) -> Option<Arc<Candidate>> {
+    fn choose(&self, library: &str) -> Option<Arc<LoadedCandidate>> {
         let candidate = self.candidate.load();
         let candidate = candidate.as_ref()?;
-        let is_chosen = candidate.concerns(library) && rand::random_range(0..100) < self.percent;
+        let is_chosen =
+            candidate.release.concerns(library) && rand::random_range(0..100) < self.percent;
         is_chosen.then(|| candidate.clone())
     }
 

@@ -100,7 +100,7 @@ impl RowReader<'_> {
     fn read(&mut self, run: &Run<'_>, id: &DatabaseId) -> Result<RowsByTable, Failure> {
         let Comparison { context, job, .. } = self.comparison;
         let limits = context.sql_limits;
-        let schema = match job.shadow.schemas.get(&id.dbname) {
+        let schema = match job.candidate.schemas.get(&id.dbname) {
             Some(schema) => Some(schema.clone()),
             None => schema_of(&job.active.catalog, &id.dbname)?,
         };

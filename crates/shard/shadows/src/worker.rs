@@ -85,7 +85,7 @@ async fn process(
 
         // If the candidate crashes, its source is blocked, and none of the caller's calls.
         let active = &job.active.runnable;
-        let candidate = job.candidate.runnable(&active.source.name);
+        let candidate = job.candidate.release.runnable(&active.source.name);
         let suspect = Suspect::definition(&candidate.as_ref().unwrap_or(active).source.source);
         let compare = |runners: &mut Runners| runners.compare(&context, &job);
         let report = match context
@@ -178,7 +178,7 @@ impl Runners {
             job,
             request: &job.candidate_request,
             policy: self.policy_after_release(job)?,
-            candidate: Some(&job.candidate),
+            candidate: Some(&job.candidate.release),
         };
         let mut run_active = || active.run(&mut self.active, job.begin(&active_view, head)?);
         let mut run_candidate =
@@ -201,7 +201,7 @@ impl Runners {
         };
         let cached = self.candidate_policy.as_ref();
         if cached.is_none_or(|policy| policy.stored().version != before.version) {
-            let after = Policy::new(job.candidate.rights_after(before.clone()))?;
+            let after = Policy::new(job.candidate.release.rights_after(before.clone()))?;
             self.candidate_policy = Some(Arc::new(after));
         }
         Ok(self.candidate_policy.clone())
@@ -284,7 +284,7 @@ impl Version<'_> {
         transaction: &mut Transaction<'_>,
     ) -> Result<CallOutcome, Failure> {
         let changed = match self.candidate {
-            Some(_) => self.job.shadow.schemas.clone(),
+            Some(_) => self.job.candidate.schemas.clone(),
             None => Arc::default(),
         };
         let catalog = callee.found.catalog.clone();
