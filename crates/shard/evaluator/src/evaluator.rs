@@ -480,6 +480,7 @@ impl ShardEvaluator {
     }
 
     /// Deletes some unused pages, and subtracts them from what their users have stored.
+    /// `LeftoverSweep` only sends this command if its `removes_pages` finds any.
     fn sweep_pages(&mut self, transaction: &mut Transaction<'_>) -> Result<reply::Kind, Failure> {
         let before = transaction.savepoint();
         let of_databases = match databases_of(&mut self.features) {

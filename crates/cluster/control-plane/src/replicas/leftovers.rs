@@ -108,7 +108,8 @@ fn leads_with_leftovers(shard: &Shard) -> Result<bool, Failure> {
     Ok(has_leftovers && shard.leads())
 }
 
-/// Evaluates a sweep of pages, and returns whether it has removed anything.
+/// Evaluates a sweep of pages, and returns whether it has removed anything. It must cover the
+/// same pages as the evaluator's `sweep_pages`.
 fn removes_pages(transaction: &mut Transaction<'_>) -> Result<bool, Failure> {
     let of_databases = cirrus_sql::sweep_page_sets(transaction)?;
     let of_collections = cirrus_kv::collections::sweep(transaction)?;
