@@ -240,8 +240,9 @@ impl CatalogHandle {
     }
 
     /// Whether the procedure is declared read-only, according to this node's current catalog.
-    pub fn is_read_only(&self, procedure: &str, key: &[u8]) -> bool {
-        self.is_declared(procedure, key, |declaration| declaration.read_only) == Ok(true)
+    /// Fails if that cannot be read.
+    pub fn is_read_only(&self, procedure: &str, key: &[u8]) -> Result<bool, Failure> {
+        self.is_declared(procedure, key, |declaration| declaration.read_only)
     }
 
     /// Whether the procedure exists and is declared `@shared`, according to this node's current

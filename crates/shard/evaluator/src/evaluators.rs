@@ -262,7 +262,10 @@ impl Evaluators {
     }
 
     /// Whether the procedure is declared read-only, according to this node's catalog.
-    pub fn is_read_only(&self, request: &CallRequest) -> bool {
+    ///
+    /// # Errors
+    /// NOT_READY or INTERNAL if the catalog cannot be read.
+    pub fn is_read_only(&self, request: &CallRequest) -> Result<bool, Failure> {
         self.context
             .catalog
             .is_read_only(&request.procedure, &request.key)

@@ -302,7 +302,7 @@ fn resource_of<'r>(
     Ok(Resource::Call {
         procedure: &request.procedure,
         key: &request.key,
-        read_only: gateway.node.evaluators().is_read_only(&call),
+        read_only: gateway.node.evaluators().is_read_only(&call)?,
     })
 }
 

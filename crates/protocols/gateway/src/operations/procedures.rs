@@ -163,6 +163,20 @@ fn is_refusal_by_function(failure: &Failure) -> bool {
     failure.reason == Reason::ProcedureFailed && code == Some("PERMISSION_DENIED")
 }
 
+/// Whether a call without a consistency is first sent as a read.
+fn is_expected_to_read(
+    shards: &Shards,
+    context: &RequestContext,
+    request: &v1::CallRequest,
+) -> bool {
+    match shards.evaluators().is_read_only(request) {
+        Ok(is_read_only) => is_read_only,
+        // This node's catalog is unreadable, so the leader decides. A command can run any
+        // procedure, but would get a token that may only read refused for good.
+        Err(_) => context.caller.read_only,
+    }
+}
+
 /// Runs a call. The call is a read if the procedure is declared read-only, or if the request sets a
 /// consistency. All other calls, and all dry runs, are commands.
 async fn run_call(
@@ -181,7 +195,7 @@ async fn run_call(
 
     let consistency = request.consistency;
     let has_consistency = consistency != v1::ReadConsistency::Unspecified as i32;
-    if !request.dry_run && (has_consistency || shards.evaluators().is_read_only(&request)) {
+    if !request.dry_run && (has_consistency || is_expected_to_read(shards, context, &request)) {
         // A read is validated and routed like the command, but needs fewer rights. This command is
         // never sent.
         let command = Command::own(command::Kind::Call(request));
