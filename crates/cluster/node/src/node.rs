@@ -99,8 +99,7 @@ impl ClusterNode {
         // The path of a request.
         let cluster = ClusterView::new(limits, config.sql, &replication, &evaluators);
         let peers = PeerClient::new(config.machine.connector.clone(), &replication);
-        let large_replies = features.redis.reply_reader();
-        let router = Router::new(&cluster, &replication, &evaluators, large_replies, &peers);
+        let router = Router::new(&cluster, &replication, &evaluators, &peers);
         let watcher =
             CatalogWatcher::new(&cluster, &router, &replication, &evaluators, &identity_file);
         let reader = ReplicaReader::new(&cluster, &router, &replication, &peers);
@@ -118,7 +117,8 @@ impl ClusterNode {
             evaluators.monitor(),
             &serving,
         );
-        let redis_peers = RedisPeers::new(&cluster, &replication, &peers);
+        let reply_reader = features.redis.reply_reader();
+        let redis_peers = RedisPeers::new(&cluster, &replication, &peers, reply_reader);
         serving.spawn(
             "reaching absent nodes for Redis's clients",
             redis_peers.clone().follow_absent_nodes(),

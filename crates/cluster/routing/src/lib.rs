@@ -4,7 +4,7 @@
 //! | module | part | what it does |
 //! | --- | --- | --- |
 //! | `calls`, `databases` | [`Calls`], [`Databases`] | requests that concern several nodes or shards, such as lists |
-//! | `redis_peers` | [`RedisPeers`] | asks the other nodes about their Redis clients |
+//! | `redis_peers` | [`RedisPeers`] | asks the other nodes about their Redis clients and large replies |
 //! | `replica_reader` | [`ReplicaReader`] | reads a shard's log and state from any replica |
 //! | `router` | [`Router`] | the shard map, leaders, forwarding and its retries |
 //! | `view` | [`ClusterView`] | what this node has read from the catalog |

@@ -8,9 +8,13 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use cirrus_platform::retry::RetryPolicy;
-use cirrus_proto::internal::v1::{RedisPeerRequest, RedisPeerResponse, execute_request};
+use cirrus_proto::internal::v1::{
+    RedisPeerRequest, RedisPeerResponse, RedisReplyRequest, execute_request,
+};
+use cirrus_proto::v1::RedisResult;
 use cirrus_proto::{Failure, Reason};
-use cirrus_replication::{Node, Replication};
+use cirrus_redis_evaluator::ReplyReader;
+use cirrus_replication::{Node, Recipient, Replication};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -61,6 +65,7 @@ pub struct RedisPeers {
     cluster: Arc<ClusterView>,
     replication: Arc<Replication>,
     peers: Arc<PeerClient>,
+    reply_reader: Arc<ReplyReader>,
     /// Weak, since the service holds the whole node.
     responder: Mutex<Option<Weak<dyn RedisResponder>>>,
     /// The ids of the absent nodes.
@@ -74,11 +79,13 @@ impl RedisPeers {
         cluster: &Arc<ClusterView>,
         replication: &Arc<Replication>,
         peers: &Arc<PeerClient>,
+        reply_reader: &Arc<ReplyReader>,
     ) -> Arc<Self> {
         Arc::new(RedisPeers {
             cluster: cluster.clone(),
             replication: replication.clone(),
             peers: peers.clone(),
+            reply_reader: reply_reader.clone(),
             responder: Mutex::default(),
             absent: Mutex::default(),
             has_absent: Notify::new(),
@@ -97,6 +104,32 @@ impl RedisPeers {
             Some(responder) => responder.answer(request).await,
             None => RedisPeerResponse::default(),
         }
+    }
+
+    /// Fetches a part of a large reply, or closes it, on the node that holds the reply
+    /// (docs/decisions/0125). No other node can answer, so the holder never counts as absent.
+    ///
+    /// # Errors
+    /// The holder's own; NO_LEADER or NOT_READY if it is not reached, so that the request is
+    /// repeated.
+    pub async fn ask_reply_holder(
+        &self,
+        request: RedisReplyRequest,
+        deadline: Instant,
+    ) -> Result<RedisResult, Failure> {
+        let node_id = request.holder_node_id;
+        if node_id == self.cluster.node_id() {
+            return self.reply_reader.serve(request, deadline).await;
+        }
+
+        // This node's copy of the catalog may lag.
+        let Some(holder) = self.cluster.members().get(&node_id).map(Recipient::from) else {
+            let message = format!("node {node_id}, which holds the reply, is not known here");
+            return Err(Failure::new(Reason::NotReady, message));
+        };
+        let kind = execute_request::Kind::RedisReply(Box::new(request));
+        let answer = self.peers.ask(&holder, ANY_SHARD, kind, deadline).await?;
+        answer.try_into()
     }
 
     /// Returns how many nodes have a lower id than this one.

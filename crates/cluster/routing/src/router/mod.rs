@@ -4,7 +4,6 @@
 //! | --- | --- |
 //! | this one | runs commands and queries, here or by forwarding them |
 //! | `leaders` | finds a shard's leader, and waits for one during an election |
-//! | `large_replies` | fetches a large reply from the node that holds it, whoever leads |
 //! | `kills` | finds out whether a killed request may have gone to another leader |
 //! | `load_shedding` | refuses the requests that would not be answered in time |
 //! | `lock_free` | answers reads that need several shards without locks, if it can |
@@ -19,7 +18,6 @@
 mod catalog;
 mod fetch_budget;
 mod kills;
-mod large_replies;
 mod leaders;
 mod load_shedding;
 mod lock_free;
@@ -42,7 +40,6 @@ use cirrus_proto::{
     CALLER_METADATA, CATALOG_SHARD, FORWARDED_METADATA, Failure, Principal, Reason, ShardMap,
     unexpected_reply,
 };
-use cirrus_redis_evaluator::ReplyReader;
 use cirrus_replication::{
     DiskHealth, Executed, Node, PipelineId, Recipient, Replication, Shard, Submitted,
 };
@@ -140,7 +137,6 @@ pub struct Router {
     cluster: Arc<ClusterView>,
     replication: Arc<Replication>,
     evaluators: Arc<Evaluators>,
-    large_replies: Arc<ReplyReader>,
     peers: Arc<PeerClient>,
     /// Made when it is first needed after the node has joined a cluster.
     map: OnceLock<ArcSwap<ShardMap>>,
@@ -159,14 +155,12 @@ impl Router {
         cluster: &Arc<ClusterView>,
         replication: &Arc<Replication>,
         evaluators: &Arc<Evaluators>,
-        large_replies: &Arc<ReplyReader>,
         peers: &Arc<PeerClient>,
     ) -> Arc<Self> {
         Arc::new(Router {
             cluster: cluster.clone(),
             replication: replication.clone(),
             evaluators: evaluators.clone(),
-            large_replies: large_replies.clone(),
             peers: peers.clone(),
             map: OnceLock::new(),
             growing_map: Mutex::default(),

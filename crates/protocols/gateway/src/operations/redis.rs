@@ -40,8 +40,8 @@ async fn ask_reply_holder(
     }
 
     request.caller = Some(context.caller.clone());
-    let router = gateway.shards.router();
-    router.ask_reply_holder(request, context.deadline).await
+    let peers = gateway.redis_peers();
+    peers.ask_reply_holder(request, context.deadline).await
 }
 
 /// Asks the shards that have the request's slots. That is one, unless it was split just now.
