@@ -182,7 +182,7 @@ impl CatalogHandle {
         Ok(self.publish(&self.replica_at_least(index, wait)?))
     }
 
-    /// Makes the next reader take a new snapshot. Only the simulator calls this, since its damage
+    /// Makes the next reader take a new snapshot. Only tests call this, since simulated damage
     /// does not reach earlier ones.
     pub fn forget_snapshot(&self) {
         self.published.store(None);

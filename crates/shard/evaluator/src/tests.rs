@@ -12,7 +12,7 @@ use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{
     CallRequest, GetRequest, PutRequest, ReadConsistency, UploadLibraryRequest,
 };
-use cirrus_proto::{Failure, feature_level};
+use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_quarantine::{Quarantine, QuarantineSettings};
 use cirrus_replication::{Replication, ReplicationConfig, Timing, WantedReplica};
 use cirrus_storage::StorageConfig;
@@ -83,10 +83,10 @@ impl Core {
         Ok(executed.reply.kind.unwrap())
     }
 
-    async fn upload(&self) {
+    async fn upload(&self, source: &'static str) {
         let request = UploadLibraryRequest {
             name: "app".to_owned(),
-            source: LIBRARY.into(),
+            source: source.into(),
             ..Default::default()
         };
         self.execute(CATALOG_SHARD, Kind::UploadLibrary(request))
@@ -169,7 +169,7 @@ fn deadline() -> Instant {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shard_without_features_serves_keys_and_procedures() {
     let core = Core::start().await;
-    core.upload().await;
+    core.upload(LIBRARY).await;
 
     let put = PutRequest {
         key: "{ada}.name".into(),
@@ -187,7 +187,7 @@ async fn a_shard_without_features_serves_keys_and_procedures() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_for_a_missing_feature_fails() {
     let core = Core::start().await;
-    core.upload().await;
+    core.upload(LIBRARY).await;
 
     let commands = RedisExecute {
         key: "ada".into(),
@@ -200,5 +200,47 @@ async fn a_request_for_a_missing_feature_fails() {
         let message = outcome.unwrap_err().message;
         assert!(message.contains(&not_attached().message), "{message}");
     }
+    core.replication.shutdown().await;
+}
+
+/// An earlier version's declarations could get a guest or a read-only token refused for good.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_catalog_that_is_being_rebuilt_reports_no_outdated_declarations() {
+    const UNDECLARED: &str = "function read(workspace) end";
+    const DECLARED: &str = "
+        ---@procedure read
+        ---@shared
+        ---@read_only
+        ---@key workspace
+        function read(workspace) end";
+
+    let core = Core::start().await;
+    let catalog = core.evaluators.catalog();
+    let replica = core.replication.shard(CATALOG_SHARD).unwrap();
+    let checkpoints = TempDir::new().unwrap();
+    let earlier = checkpoints.path().join("earlier");
+    let latest = checkpoints.path().join("latest");
+
+    core.upload(UNDECLARED).await;
+    replica.read_barrier(deadline()).await.unwrap();
+    replica.state().checkpoint(&earlier).unwrap();
+
+    core.upload(DECLARED).await;
+    replica.read_barrier(deadline()).await.unwrap();
+    replica.state().checkpoint(&latest).unwrap();
+    assert_eq!(catalog.is_shared("app.read", b"team"), Ok(true));
+
+    // As in a rebuild, the state goes back, and the next reader takes a new snapshot. Unlike
+    // there, the log is not applied again, so the earlier state lasts.
+    replica.state().install(&earlier).unwrap();
+    catalog.forget_snapshot();
+    let is_shared = catalog.is_shared("app.read", b"team");
+    let is_read_only = catalog.is_read_only("app.read", b"team");
+    assert_eq!(is_shared.unwrap_err().reason, Reason::NotReady);
+    assert_eq!(is_read_only.unwrap_err().reason, Reason::NotReady);
+
+    replica.state().install(&latest).unwrap();
+    assert_eq!(catalog.is_shared("app.read", b"team"), Ok(true));
+    assert_eq!(catalog.is_read_only("app.read", b"team"), Ok(true));
     core.replication.shutdown().await;
 }

@@ -16,6 +16,8 @@ mod comparison;
 mod job;
 mod rows;
 mod tally;
+#[cfg(test)]
+mod tests;
 mod worker;
 
 use std::collections::BTreeMap;

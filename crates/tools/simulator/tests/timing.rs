@@ -283,6 +283,11 @@ fn a_call_that_meets_a_damaged_catalog_can_be_retried() {
 }
 
 #[test]
+fn a_read_only_token_can_call_through_a_node_with_a_damaged_catalog() {
+    holds("damaged-catalog-under-reads");
+}
+
+#[test]
 fn a_damaged_block_costs_a_schedule_no_tick() {
     holds("damage-under-schedule");
 }
@@ -343,6 +348,11 @@ fn whoever_dies_during_a_deploy_no_call_sees_a_part_of_it() {
 #[test]
 fn a_leader_with_a_lagging_catalog_runs_no_old_library_on_a_migrated_database() {
     holds("lagging-catalog");
+}
+
+#[test]
+fn a_lent_snapshot_of_the_catalog_is_taken_back_a_minute_after_the_next_one() {
+    holds("lent-snapshot");
 }
 
 #[test]

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
-use cirrus_proto::v1::{ListSchedulesRequest, ReadConsistency, ScheduleProcedureRequest};
-use cirrus_proto::{CATALOG_SHARD, Reason};
+use anyhow::{Context as _, Result, bail, ensure};
+use cirrus_proto::v1::{
+    CreateTokenRequest, ListSchedulesRequest, ReadConsistency, ScheduleProcedureRequest,
+};
+use cirrus_proto::{CATALOG_SHARD, Reason, TOKEN_METADATA};
 use cirrus_storage::SimulatedDamage;
-use cirrus_tests::node_client::reason;
+use cirrus_tests::node_client::{NodeClient, call_request, reason};
 use tonic::Status;
 
 use super::cluster::{Cluster, NODES};
@@ -14,6 +16,7 @@ use super::networks::check_warns;
 use super::{SHARD, STOPS_WITHIN, keys, others};
 use crate::progress::PATIENCE;
 use crate::time;
+use crate::workloads::roles;
 
 /// The time between two passes of the scrub, in the scenarios that wait for it.
 pub(super) const SCRUB_INTERVAL: Duration = Duration::from_secs(10);
@@ -253,6 +256,81 @@ fn greet(cluster: &mut Cluster, id: usize, key: &str) -> Result<Result<Vec<u8>, 
     let client = cluster.client(id, PATIENCE)?;
     let key = key.to_owned();
     cluster.block_on(async move { client.call("greeter.greet", &key, &[]).await })
+}
+
+/// A node that cannot read a procedure's declaration sends a read-only token's call to the leader
+/// as a read. As a command, it would be refused for good.
+pub(super) fn in_the_catalog_under_reads(cluster: &mut Cluster) -> Result<()> {
+    const LIBRARY: &str = "
+        ---@procedure greet
+        ---@read_only
+        function greet() return 'hello' end";
+
+    let keys = fill(cluster)?;
+    let key = &keys[0];
+    let uploader = cluster.client(1, PATIENCE)?;
+    cluster.block_on(async move { uploader.upload("greeter", LIBRARY).await })??;
+    let token = create_read_only_token(cluster)?;
+
+    let follower = others(cluster.leader_of(SHARD)?)[0];
+    let node = cluster.node(follower).context("the node is down")?;
+    cluster.within(PATIENCE, "the follower checks rights", |_| {
+        node.evaluators().rights().policy().is_enforced()
+    })?;
+
+    // This also opens the connection, so that the second call arrives long before the rebuild.
+    let client = cluster.client(follower, PATIENCE)?;
+    check_greets(cluster, &client, key, &token).context("with an intact catalog")?;
+
+    damage_greeter(cluster, follower)?;
+    check_greets(cluster, &client, key, &token).context("with a damaged catalog")
+}
+
+/// Makes the cluster check rights, and returns a token that may only read.
+fn create_read_only_token(cluster: &mut Cluster) -> Result<String> {
+    let client = cluster.connect()?.with_timeout(PATIENCE);
+    let request = CreateTokenRequest {
+        read_only: true,
+        ..Default::default()
+    };
+    cluster.block_on(async move {
+        roles::enforce(&client).await?;
+        let issued = client.admin().create_token(request).await?;
+        anyhow::Ok(issued.token)
+    })?
+}
+
+/// Damages one block of a node's catalog after another, until the library "greeter" is unreadable.
+fn damage_greeter(cluster: &mut Cluster, id: usize) -> Result<()> {
+    const BLOCKS_MAX: u64 = 64;
+
+    for block in 0..BLOCKS_MAX {
+        damage_catalog(cluster, id, block)?;
+
+        let node = cluster.node(id).context("the node is down")?;
+        let is_unreadable = cluster.block_on_node(id, async move {
+            let catalog = node.evaluators().catalog();
+            catalog.forget_snapshot();
+            catalog.is_shared("greeter.greet", b"key").is_err()
+        })?;
+        if is_unreadable {
+            return Ok(());
+        }
+    }
+    bail!("the library lies in none of the damaged blocks")
+}
+
+/// Calls the library "greeter" once with a token, without retries. Fails unless it greets.
+fn check_greets(cluster: &mut Cluster, client: &NodeClient, key: &str, token: &str) -> Result<()> {
+    let mut request = tonic::Request::new(call_request("greeter.greet", key, &[]));
+    let header = format!("Bearer {token}").parse()?;
+    request.metadata_mut().insert(TOKEN_METADATA, header);
+
+    let mut procedures = client.procedures.clone();
+    let response = cluster.block_on(async move { procedures.call(request).await })??;
+    let greeting = response.into_inner().result;
+    ensure!(greeting == "hello", "the call has returned {greeting:?}");
+    Ok(())
 }
 
 /// A schedule's tick that meets a damaged block runs again on the next leader, instead of failing.

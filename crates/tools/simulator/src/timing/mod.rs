@@ -16,6 +16,7 @@ mod drain;
 mod growth;
 mod lagging_catalog;
 mod large_units;
+mod lent_snapshots;
 mod lock_free_reads;
 mod networks;
 mod overload;
@@ -154,6 +155,8 @@ pub(crate) enum Scenario {
     DamagedCatalog,
     /// Calls meet a damaged block in their leader's catalog.
     DamagedCatalogUnderCalls,
+    /// A read-only token's call arrives at a node whose catalog is damaged.
+    DamagedCatalogUnderReads,
     /// A schedule's tick meets a damaged block.
     DamageUnderSchedule,
     /// Blocks that nobody reads are damaged while the shards sleep.
@@ -194,6 +197,8 @@ pub(crate) enum Scenario {
     InterruptedDeploys,
     /// A new leader's catalog lacks the release that has migrated one of its databases.
     LaggingCatalog,
+    /// A reader never gives its snapshot of the catalog back.
+    LentSnapshot,
     /// Large Redis scripts and replies meet crashes of their leader, hand-overs and a split.
     LargeUnits,
 }
@@ -311,6 +316,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::DamageBesideSlowNode => damage::beside_a_slow_node(cluster),
             Scenario::DamagedCatalog => damage::in_the_catalog_at_a_start(cluster),
             Scenario::DamagedCatalogUnderCalls => damage::in_the_catalog_under_calls(cluster),
+            Scenario::DamagedCatalogUnderReads => damage::in_the_catalog_under_reads(cluster),
             Scenario::DamageUnderSchedule => damage::met_by_a_schedule(cluster),
             Scenario::Scrub => damage::found_by_scrub(cluster),
             Scenario::AllDamaged => damage::in_all_replicas(cluster),
@@ -331,6 +337,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::ReadsAcrossShards => lock_free_reads::run(cluster),
             Scenario::InterruptedDeploys => deploys::run(cluster),
             Scenario::LaggingCatalog => lagging_catalog::run(cluster),
+            Scenario::LentSnapshot => lent_snapshots::run(cluster),
             Scenario::LargeUnits => large_units::run(cluster, seed),
         }
     });

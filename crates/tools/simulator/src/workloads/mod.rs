@@ -39,7 +39,7 @@ pub(crate) mod poison;
 mod post;
 mod redis;
 pub(crate) mod releases;
-mod roles;
+pub(crate) mod roles;
 mod shadows;
 mod spare;
 pub(crate) mod user_restores;

@@ -74,7 +74,7 @@ async fn token(client: &Client, account: &str) -> Result<CreateTokenResponse> {
 }
 
 /// Makes the cluster check rights, and the client its administrator. Returns the client's token.
-pub(super) async fn enforce(client: &Client) -> Result<String> {
+pub(crate) async fn enforce(client: &Client) -> Result<String> {
     let issued = within(PATIENCE, "the administrator has a token", async || {
         set_role(client, "writer", "allow read,write").await?;
         set_library(client, bank::LIBRARY_NAME, &["writer"]).await?;
