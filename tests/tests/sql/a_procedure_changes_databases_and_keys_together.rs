@@ -546,6 +546,10 @@ async fn a_slow_upgrade_in_a_call_does_not_hold_up_the_shard() -> TestResult {
         cluster.metric(1, "cirrus_commands_yielded_total").await?,
         2.0
     );
+
+    // A run that has yielded is no call, and no failure.
+    assert_eq!(cluster.metric(1, "cirrus_calls_total").await?, 4.0);
+    assert_eq!(cluster.metric(1, "cirrus_call_failures_total").await?, 1.0);
     Ok(())
 }
 

@@ -16,7 +16,8 @@ pub trait SqlDatabases {
     ///
     /// Fails with [`Reason::CallTimeout`](cirrus_proto::Reason::CallTimeout) if the request's `cpu`
     /// was used up, with [`Reason::SqlKilled`](cirrus_proto::Reason::SqlKilled) if `killed` was
-    /// set, and otherwise with the reason of the statement that failed.
+    /// set, with [`Transaction::defer`] if the call must wait, and otherwise with the reason of the
+    /// statement that failed.
     fn run(&mut self, transaction: &mut Transaction<'_>, request: SqlRequest<'_>) -> SqlOutcome;
 }
 

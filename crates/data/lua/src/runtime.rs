@@ -325,8 +325,10 @@ impl Runtime {
         }
 
         // An exhausted budget and a fault of the node take precedence over the script's result,
-        // since the script may have caught their errors.
-        if is_exhausted {
+        // since the script may have caught their errors. A deferral exhausts the budget only to
+        // stop the script.
+        let is_deferred = matches!(&access.fault, Some(fault) if fault.reason == Reason::Deferred);
+        if is_exhausted && !is_deferred {
             let cpu_limit = Duration::from_millis(limits.call_cpu_ms);
             let failure = call_timeout(&library.name, function, cpu_limit);
             return Err(with_position(failure, &library.name, &self.stack));

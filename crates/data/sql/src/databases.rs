@@ -110,9 +110,9 @@ impl Databases {
         })
     }
 
-    /// Prepares for the SQL requests of a new command. They yield, by failing, once they have
-    /// together run for the time `slice`; `None` means never. They reuse the `prepared` outcomes
-    /// that are still valid.
+    /// Prepares for the SQL requests of a new command. They yield, with [`Failure::deferred`], once
+    /// they have together run for the time `slice`; `None` means never. They reuse the `prepared`
+    /// outcomes that are still valid.
     pub fn begin_command(&mut self, slice: Option<Duration>, prepared: Option<Prepared>) {
         self.slice = slice;
         self.upgrade_slice = None;
@@ -698,7 +698,7 @@ impl Databases {
 
         if running.budget.stopped() == Some(Stop::Yielded) {
             self.has_yielded = true;
-            return Err(errors::yielded());
+            return Err(Failure::deferred());
         }
         let results = match results {
             Ok(results) => results,

@@ -133,9 +133,8 @@ impl<'v> Transaction<'v> {
             || self.scheduling.needs_own_thread()
     }
 
-    /// Discards this run, since the command must wait, and returns the error that unwinds it. A
-    /// script may catch that error, but the run stays discarded. The evaluator must tell the
-    /// executor what to wait for.
+    /// Discards this run, since the command must wait, and returns the error that unwinds it. The
+    /// evaluator must tell the executor what to wait for.
     pub fn defer(&mut self) -> Failure {
         self.is_deferred = true;
         Failure::deferred()

@@ -331,6 +331,10 @@ impl<'a, 'v> Access<'a, 'v> {
                 if failure.is_node_fault() {
                     self.fault = Some(failure.clone());
                 }
+                // A script that retried with `pcall` would only hold up its shard.
+                if failure.reason == Reason::Deferred {
+                    self.budget.exhaust();
+                }
                 (failure.to_string(), failure)
             }
         };

@@ -51,6 +51,7 @@ impl SqlDatabases for Echo {
                     Err(Failure::new(Reason::CallTimeout, "too long"))
                 }
                 "killed" => Err(Failure::new(Reason::SqlKilled, "killed")),
+                "deferred" => Err(transaction.defer()),
                 "not ready" => Err(Failure::new(Reason::NotReady, "the catalog lags")),
                 "write" => transaction
                     .put(
@@ -403,6 +404,17 @@ fn a_failed_statement_is_an_error_that_a_script_may_catch() {
     // The call fails, even though `pcall` catches this error.
     let (reason, _) = failed(shard.run("pcall(sql.exec, 'd', 'not ready') return 1"));
     assert_eq!(reason, Reason::NotReady);
+}
+
+#[test]
+fn a_deferred_call_ends_at_once_even_if_it_retries() {
+    let (mut shard, asked) = shard();
+    let retrying = "for _ = 1, 100 do pcall(sql.exec, 'd', 'deferred') end return 1";
+
+    let (reason, _) = failed(shard.run(retrying));
+    assert_eq!(reason, Reason::Deferred);
+    assert_eq!(asked.borrow().len(), 1);
+    assert_eq!(shard.run("return 1").as_deref(), Ok("1"));
 }
 
 #[test]

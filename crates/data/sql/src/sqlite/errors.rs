@@ -66,7 +66,7 @@ fn of_stop(stop: Stop, running: &Running<'_>) -> Failure {
                 .with("limit", STACK_BYTES_MAX)
         }
         Stop::Killed => Failure::new(Reason::SqlKilled, "the request was killed"),
-        Stop::Yielded => yielded(),
+        Stop::Yielded => Failure::deferred(),
     }
 }
 
@@ -124,18 +124,13 @@ pub(crate) fn query_writes() -> Failure {
     )
 }
 
-/// Returns the failure of a request whose time slice has ended. Its client never sees it.
-pub(crate) fn yielded() -> Failure {
-    Failure::new(Reason::SqlKilled, "the request has yielded to others")
-}
-
 /// Whether the connection may be unfit for the next request after this failure.
 pub(crate) fn spoils_connection(failure: &Failure) -> bool {
-    use Reason::{DatabaseDamaged, Internal, SqlKilled, SqlMemory, SqlTimeout};
+    use Reason::{DatabaseDamaged, Deferred, Internal, SqlKilled, SqlMemory, SqlTimeout};
     // A request may be stopped by failing its allocations.
     matches!(
         failure.reason,
-        Internal | DatabaseDamaged | SqlMemory | SqlTimeout | SqlKilled
+        Internal | DatabaseDamaged | SqlMemory | SqlTimeout | SqlKilled | Deferred
     )
 }
 

@@ -337,9 +337,7 @@ fn query_answer(
             reads,
         }))),
         Err(Stopped::Failed(failure)) => Err(failure),
-        Err(Stopped::Deferred(_)) => {
-            Err(Failure::internal("a read-only call gave up its own thread"))
-        }
+        Err(Stopped::Deferred(_)) => Err(Failure::deferred()),
     }
 }
 

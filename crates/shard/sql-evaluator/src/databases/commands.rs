@@ -227,6 +227,10 @@ impl SqlCommands {
             .databases
             .as_mut()
             .map_or(Staging::Nothing, Databases::take_needed_staging);
+        // A request that is deferred and needs no copy has yielded. `end_slice` prepares it.
+        if needed == Staging::Nothing && failure.reason == Reason::Deferred {
+            return transaction.defer();
+        }
         // A real call would wait for its large upgrade, and then succeed. A shadow cannot.
         if needed != Staging::Nothing && self.is_shadow() {
             return transaction.defer();
@@ -260,9 +264,8 @@ impl SqlCommands {
         let Some(meters) = &mut self.meters else {
             return outcome;
         };
-        // A request that has yielded or was discarded runs again, and only that run counts.
-        let has_yielded = self.databases.as_ref().is_some_and(Databases::has_yielded);
-        if !has_yielded && !transaction.is_discarded() {
+        // A request that was discarded runs again, and only that run counts.
+        if !transaction.is_discarded() {
             // If the request was prepared, its statements ran before it began here.
             let statements_cpu = if matches!(kind, RequestKind::Execute | RequestKind::Batch) {
                 self.spent.cpu

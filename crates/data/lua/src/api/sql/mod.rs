@@ -152,6 +152,8 @@ fn run_statements(
         // Catching this error does not keep the call alive, since every later interrupt raises it
         // again.
         Err(failure) if failure.reason == Reason::SqlKilled => Err(out_of_time()),
+        // What the run waits for is known, so this ends the script.
+        Err(failure) if failure.reason == Reason::Deferred => Err(failure.into()),
         // This run will be repeated, and the database may only seem to lack its tables. Given empty
         // results, the run goes on, and finds the other databases that it needs, too.
         Err(_) if transaction.is_discarded() => {
