@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use cirrus_proto::Reason;
-use cirrus_proto::v1::{KillCallRequest, ListRunningCallsRequest, RunningCall};
+use cirrus_proto::v1::{CallRequest, KillCallRequest, ListRunningCallsRequest, RunningCall};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
-use cirrus_tests::node_client::{NodeClient, reason};
+use cirrus_tests::node_client::{NodeClient, call_request, reason};
 use cirrus_tests::outcome::TestResult;
+use cirrus_tests::shards::keys_of_shard;
 use cirrus_tests::wait::eventually;
 
 /// Names and bodies of procedures. Each would run for a minute, which is the limit that this test
@@ -187,6 +188,52 @@ async fn whatever_it_does() -> TestResult {
             .unwrap_err();
         assert_eq!(reason(&refused), Some(Reason::InvalidField));
         assert!(refused.message().contains(expected), "{refused:?}");
+    }
+    Ok(())
+}
+
+/// Such a run is discarded, and would be repeated if the kill were only a part of its response.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn even_in_a_run_that_has_missed_another_shards_data() -> TestResult {
+    let cluster = TestCluster::start(ClusterOptions {
+        nodes: 1,
+        shards: 2,
+        config: "[limits]\ncall_cpu_ms = 60000\n".to_owned(),
+        ..ClusterOptions::default()
+    })
+    .await?;
+    let node = cluster.node(1)?;
+    let source = "function wait(key, other) while not kv.get(other) do _sleep(1) end end";
+    node.upload("stuck", source).await?;
+
+    let status = cluster.status().await?;
+    let here = keys_of_shard(&status, 1, "here", 1).remove(0);
+    let there = keys_of_shard(&status, 2, "there", 1).remove(0);
+    node.put(&there, "seen by the second run").await?;
+    let request = call_request("stuck.wait", &here, &[&there]);
+    let dry_run = CallRequest {
+        dry_run: true,
+        ..request.clone()
+    };
+    let with_failure_in_response = CallRequest {
+        failure_in_response: true,
+        ..request.clone()
+    };
+
+    let patient = NodeClient::new(&node.address, Duration::from_secs(50))?;
+    for request in [request, dry_run, with_failure_in_response] {
+        let mut procedures = patient.procedures.clone();
+        let called = tokio::spawn(async move { procedures.call(request).await });
+        let call = eventually("the call is listed", async || {
+            let call = running(&node).await?.pop().context("no call runs")?;
+            ensure!(call.running_us > 100_000, "it has just begun");
+            Ok(call)
+        })
+        .await?;
+        assert!(kill(&node, &call.call_id).await?);
+
+        let killed = called.await?.unwrap_err();
+        assert_eq!(reason(&killed), Some(Reason::CallKilled), "{killed:?}");
     }
     Ok(())
 }

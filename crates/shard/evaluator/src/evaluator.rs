@@ -515,7 +515,10 @@ impl Evaluator for ShardEvaluator {
         let start = transaction.savepoint();
         let mut outcome = self.dispatch(command, transaction, attempt);
         for feature in &mut self.features {
-            if let Err(stopped) = feature.end_run(command, transaction) {
+            let ended = feature.end_run(command, transaction);
+            if let Err(stopped) = ended
+                && !outcome.as_ref().is_err_and(Stopped::is_killed)
+            {
                 outcome = Err(stopped);
             }
         }

@@ -115,8 +115,8 @@ pub trait ShardFeature: Send {
         start: Savepoint,
     ) -> Result<(), Stopped>;
 
-    /// Ends a run, whatever its outcome is. An error replaces that outcome, since a procedure may
-    /// have caught the error with which the feature has deferred the run.
+    /// Ends a run, whatever its outcome is. An error says what a deferred run waits for, and
+    /// replaces that outcome, unless the command was killed.
     fn end_run(
         &mut self,
         _command: &Arc<Command>,

@@ -242,6 +242,7 @@ impl CallRunner {
         );
         let outcome = match outcome {
             Ok(outcome) => Ok(outcome),
+            Err(stopped) if transaction.is_discarded() => return Err(stopped),
             Err(Stopped::Failed(failure)) if is_result_of_dry_run(&failure) => Err(failure),
             Err(stopped) => return Err(stopped),
         };
@@ -367,6 +368,8 @@ impl CallRunner {
 
         let mut response = match outcome {
             Ok(outcome) => call_response(callee.library_version(), outcome),
+            // A discarded run has no response, so a kill would be lost in one.
+            Err(stopped) if transaction.is_discarded() => return Err(stopped),
             Err(Stopped::Failed(failure))
                 if request.failure_in_response && is_of_procedure(&failure) =>
             {

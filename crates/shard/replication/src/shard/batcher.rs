@@ -588,12 +588,7 @@ fn run_command(
 
     // A command that has met a lock or missed another shard's data runs again later, whatever its
     // outcome. But one that an operator has killed must not run again.
-    let was_killed = match &outcome {
-        Err(Stopped::Failed(failure)) => {
-            matches!(failure.reason, Reason::CallKilled | Reason::SqlKilled)
-        }
-        _ => false,
-    };
+    let was_killed = outcome.as_ref().is_err_and(Stopped::is_killed);
     if !was_killed
         && let Some(shard_slots) = shard_slots
         && let Some(isolation) = &isolation

@@ -81,6 +81,17 @@ pub enum Stopped {
     Deferred(Box<Deferral>),
 }
 
+impl Stopped {
+    /// Whether an operator has killed the command. It must not run again, even if its run was also
+    /// deferred.
+    pub fn is_killed(&self) -> bool {
+        let Stopped::Failed(failure) = self else {
+            return false;
+        };
+        matches!(failure.reason, Reason::CallKilled | Reason::SqlKilled)
+    }
+}
+
 impl From<Failure> for Stopped {
     fn from(failure: Failure) -> Self {
         match failure.reason {
