@@ -1,6 +1,4 @@
-//! Decides how many threads a node has, and how the kernel schedules them.
-
-use cirrus_server::Scheduling;
+//! Decides how many threads a node has.
 
 /// Maximum number of processors for which a node has only one thread. On such a machine, one thread
 /// serves more requests than several would: it can poll for events, and never has to wake another
@@ -14,36 +12,6 @@ pub(crate) fn worker_threads(processors: usize) -> usize {
     } else {
         processors
     }
-}
-
-/// Sets the scheduling policy of this thread, and of all threads that it starts later.
-///
-/// With `SCHED_BATCH`, a woken thread does not interrupt a running one. If only Cirrus nodes use
-/// the machine's processors, more work gathers before the thread runs, and each message, fsync and
-/// reply serves more requests. But if another process keeps the processors busy, a node's thread
-/// that wakes up must wait until that process's time slice ends. The policy needs no privilege, and
-/// keeps the nice value.
-#[cfg(target_os = "linux")]
-pub(crate) fn set_policy(scheduling: Scheduling) -> std::io::Result<()> {
-    use nix::libc::{SCHED_BATCH, sched_param, sched_setscheduler};
-    if scheduling == Scheduling::Normal {
-        return Ok(());
-    }
-    let parameter = sched_param { sched_priority: 0 };
-    // SAFETY: the call only reads through the pointer, which points to a value that is still alive.
-    // 0 means the calling thread.
-    #[allow(unsafe_code)]
-    let outcome = unsafe { sched_setscheduler(0, SCHED_BATCH, &raw const parameter) };
-    if outcome == 0 {
-        Ok(())
-    } else {
-        Err(std::io::Error::last_os_error())
-    }
-}
-
-#[cfg(not(target_os = "linux"))]
-pub(crate) fn set_policy(_: Scheduling) -> std::io::Result<()> {
-    Ok(())
 }
 
 #[cfg(test)]

@@ -129,7 +129,7 @@ pub struct ServerConfig {
     /// Number of threads that serve requests and replicate data. 0: depends on the number of
     /// processors that the node may use.
     pub worker_threads: usize,
-    /// How the kernel schedules all threads of the node.
+    /// Has no effect since version 0.4. Remove it from your configuration.
     pub scheduling: Scheduling,
     /// Maximum time for which the worker thread polls for work before it sleeps, in microseconds.
     /// Applies only if the node has a single worker thread. If work usually takes longer than this

@@ -57,6 +57,9 @@ pub async fn run(
     for variable in ServerConfig::unknown_variables() {
         tracing::warn!("ignoring the {variable}");
     }
+    if config.scheduling == crate::Scheduling::Batch {
+        tracing::warn!("ignoring the setting scheduling, which has no effect since version 0.4");
+    }
 
     let mut descriptors = Descriptors::new(&config)?;
 

@@ -73,9 +73,8 @@ pub(crate) struct ServeArgs {
     /// only one if there are two processors. [default: 0]
     #[arg(long, value_name = "N")]
     pub(crate) worker_threads: Option<usize>,
-    /// How the kernel schedules the node's threads. Use batch only if no other program needs the
-    /// processors. [default: normal]
-    #[arg(long, value_enum, value_name = "POLICY")]
+    /// Has no effect. It is accepted so that a node of version 0.3 can keep its command line.
+    #[arg(long, value_enum, hide = true, value_name = "POLICY")]
     pub(crate) scheduling: Option<SchedulingPolicy>,
     /// A TOML file with settings. CIRRUS_* environment variables override it, and flags override
     /// both.
@@ -163,7 +162,7 @@ pub(crate) struct DevTokenArgs {
     pub(crate) data_dir: Option<PathBuf>,
 }
 
-/// How the kernel schedules a node.
+/// How version 0.3 had the kernel schedule a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum SchedulingPolicy {
     /// Like any other process.

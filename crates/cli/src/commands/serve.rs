@@ -18,7 +18,7 @@ use super::signals::StopSignals;
 use crate::arguments::ServeArgs;
 use crate::failure::{CommandError, EXIT_ERROR, Outcome};
 use crate::first_certificates::{self, ADMIN_DIRECTORY, UNATTENDED_LIFETIME_MS};
-use crate::scheduling::{set_policy, worker_threads};
+use crate::scheduling::worker_threads;
 use crate::{idle_polling, output};
 
 /// How long a node that has failed waits for standard error to take the reason.
@@ -37,8 +37,6 @@ pub(crate) fn run(arguments: &ServeArgs) -> Outcome {
     if arguments.auto_tls && !config.insecure {
         create_certificates(&config)?;
     }
-    // Set the policy before any other thread is started, since threads inherit it.
-    set_policy(config.scheduling)?;
 
     let _log = LogGuard::install();
     let runtime = runtime(&config)?;

@@ -116,7 +116,6 @@ impl NodePlan {
             flag("--memory-mib", memory_mib.to_string().into());
         }
         flag("--worker-threads", self.worker_threads.to_string().into());
-        flag("--scheduling", "batch".into());
         arguments
     }
 }
@@ -154,13 +153,11 @@ mod tests {
             line(&nodes[0]),
             "serve --exit-with-parent --node-id 1 --listen 127.0.0.1:7201 --http-listen \
              127.0.0.1:7281 --data-dir /d/node-1/data --expect 3 --join \
-             127.0.0.1:7201,127.0.0.1:7202,127.0.0.1:7203 --shards 4 --worker-threads 5 \
-             --scheduling batch"
+             127.0.0.1:7201,127.0.0.1:7202,127.0.0.1:7203 --shards 4 --worker-threads 5"
         );
         assert!(line(&nodes[2]).ends_with(
             "--data-dir /d/node-3/data --expect 3 --join \
-             127.0.0.1:7201,127.0.0.1:7202,127.0.0.1:7203 --shards 4 --worker-threads 5 \
-             --scheduling batch"
+             127.0.0.1:7201,127.0.0.1:7202,127.0.0.1:7203 --shards 4 --worker-threads 5"
         ));
         assert!(line(&NodePlan::all(&args, 16, Some(3 << 30))[0]).contains(" --memory-mib 1024 "));
         assert_eq!(nodes[2].log, PathBuf::from("/d/node-3/node.log"));
