@@ -93,7 +93,13 @@ fn patch_one_file(patch: &Path, directory: &Path) -> Result<PathBuf> {
 
 /// Compiles the files with the options that `luau0-src` uses for the rest of Luau.
 fn compile(luau: &Path, files: &BTreeSet<PathBuf>) -> Result<()> {
-    cc::Build::new()
+    let mut build = cc::Build::new();
+    // Only the interpreter depends on this. All other files always have their assertions.
+    if env::var_os("CARGO_CFG_DEBUG_ASSERTIONS").is_some() {
+        build.define("LUAU_ENABLE_ASSERT", None);
+    }
+
+    build
         .cpp(true)
         .cpp_link_stdlib(None)
         .std("c++17")

@@ -603,7 +603,7 @@ async fn a_timer_that_waits_for_a_large_command_fires_afterwards() -> TestResult
 
     // The copy makes the script large, and the loop keeps its keys locked while the timer is due.
     let script = "redis.call('COPY', 'k', 'copy') redis.call('INCR', 'runs') \
-                  for i = 1, 2e7 do end return 'done'";
+                  for i = 1, 5e7 do end return 'done'";
     let command = format!("EVAL \"{script}\" 3 k copy runs");
     let before = large_commands(&cluster).await?;
     redis.send(&command).await?;

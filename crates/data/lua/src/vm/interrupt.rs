@@ -1,9 +1,9 @@
 //! Handles Luau's interrupts, which stop code whose time is up, and start the garbage collector.
 //!
-//! Luau calls back at every function call, return and loop iteration, and at every step of a
-//! pattern search. A full check, with mlua's wrapper and a reading of the time, costs many times as
-//! much as the iteration of a small loop. So [`filter`] stands before it, and lets an interrupt
-//! pass only if
+//! Luau calls back at function calls, returns and loop iterations, and at every step of a pattern
+//! search. Our patches skip most of the former while only quick instructions run
+//! (docs/decisions/0155). A full check, with mlua's wrapper and a reading of the time, would still
+//! cost too much. So [`filter`] stands before it, and lets an interrupt pass only if
 //! - the call is known to be over, so that no `pcall` can keep it alive;
 //! - the heap's size has changed noticeably; or
 //! - the time is up. That is checked after [`INTERRUPTS_PER_CHECK`] interrupts and, since any

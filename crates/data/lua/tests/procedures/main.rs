@@ -7,6 +7,7 @@ mod declared;
 mod generated;
 mod hostile;
 mod instances;
+mod interrupts;
 mod isolation;
 mod json;
 mod key_value;

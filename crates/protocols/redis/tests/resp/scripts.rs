@@ -71,7 +71,7 @@ async fn a_script_that_exceeds_a_limit_changes_nothing_even_if_it_catches_the_er
 #[tokio::test]
 async fn a_script_that_computes_between_a_few_commands_becomes_large() -> Result<()> {
     let node = Node::new();
-    let script = "for _ = 1, 8 do for _ = 1, 2e6 do end redis.call('get', 'k') end \
+    let script = "for _ = 1, 8 do for _ = 1, 4e6 do end redis.call('get', 'k') end \
                   return redis.call('incr', 'k')";
     let command = format!("EVAL \"{script}\" 1 k");
     connect(&node).expect(&command, "1").await?;
