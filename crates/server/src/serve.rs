@@ -169,10 +169,7 @@ pub async fn run(
     background.spawn(audit.clone().run());
     background.spawn(running.gateway.clone().follow_identity_provider());
     background.spawn(running.gateway.clone().sample_metrics());
-    background.spawn(memory::sample(
-        node.replication().clone(),
-        running.gateway.clone(),
-    ));
+    background.spawn(memory::sample(node.clone(), running.gateway.clone()));
     ingress.open(running.gateway.clone());
 
     if let Some((listener, redis_address)) = redis_listener.zip(redis_address) {

@@ -18,6 +18,9 @@ use tokio::sync::mpsc;
 use crate::config::NodeConfig;
 use crate::features::Features;
 
+/// The cache of users' keys has the block cache's size divided by this, and so follows the memory.
+const KEY_CACHE_DIVISOR: usize = 8;
+
 /// A node whose storage is open, and whose replicas do not run yet.
 pub(crate) struct Opened {
     pub(crate) replication: Arc<Replication>,
@@ -51,7 +54,7 @@ pub(crate) fn open(config: &mut NodeConfig) -> Result<Opened, Failure> {
 
     let encrypts = config.security.encryption.is_some();
     let keys = if encrypts {
-        Keys::encrypting()
+        Keys::encrypting(config.storage.block_cache_bytes / KEY_CACHE_DIVISOR)
     } else {
         Keys::default()
     };

@@ -5,23 +5,19 @@
 //! the subtree that contains the leaf by the siblings along the path to it: every other leaf can
 //! still be reached, but this one cannot. The user's next key is a hash of the destroyed one.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{RenewedKey, StoredKeyRing};
-use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use ring::hmac;
 
 use crate::SecretKey;
+use crate::key_cache::KeyCache;
 
 const DEPTH: u8 = 64;
 /// The size of a stored subtree: its first leaf, its depth and its key.
 const SUBTREE_BYTES: usize = 8 + 1 + 32;
-/// Maximum number of keys that are kept ready. Deriving one takes some microseconds.
-const CACHED_MAX: usize = 16_384;
-/// They are spread over this many maps, so that shards seldom wait for each other.
-const CACHE_PARTITIONS: usize = 32;
 /// Far more than any user is erased. It limits the work that a damaged record can cause.
 const GENERATION_MAX: u32 = 1 << 20;
 /// What is hashed with a key to get the user's next key. 0 and 1 give the children.
@@ -37,7 +33,7 @@ pub struct KeyRing {
     subtrees: BTreeMap<u64, Subtree>,
     /// The erased users, by their leaves.
     renewed: BTreeMap<u64, Renewed>,
-    cached: [Mutex<HashMap<u64, SecretKey>>; CACHE_PARTITIONS],
+    pub(crate) cache: KeyCache,
 }
 
 /// The root of a subtree.
@@ -121,7 +117,7 @@ impl KeyRing {
             leaves,
             subtrees,
             renewed,
-            cached: Default::default(),
+            cache: KeyCache::new(),
         }
     }
 
@@ -270,16 +266,22 @@ impl KeyRing {
         Some(key)
     }
 
-    /// Returns a leaf's present key. Only a damaged key ring has none.
-    pub(crate) fn key(&self, leaf: u64) -> Option<SecretKey> {
-        if let Some(user) = self.renewed.get(&leaf) {
-            return Some(user.key);
+    /// Returns a leaf's present key, set up for deriving the keys of values. Only a damaged key
+    /// ring has none.
+    pub(crate) fn prepared_key(&self, leaf: u64) -> Option<hmac::Key> {
+        if let Some(cached) = self.cache.get(leaf) {
+            return Some(cached);
         }
 
-        // A leaf is a hash, so its last bits are spread evenly.
-        let partition = &self.cached[leaf as usize % CACHE_PARTITIONS];
-        if let Some(key) = partition.lock().get(&leaf) {
-            return Some(*key);
+        let prepared = hmac::Key::new(hmac::HMAC_SHA256, &self.key(leaf)?);
+        self.cache.insert(leaf, prepared.clone());
+        Some(prepared)
+    }
+
+    /// Derives a leaf's present key.
+    fn key(&self, leaf: u64) -> Option<SecretKey> {
+        if let Some(user) = self.renewed.get(&leaf) {
+            return Some(user.key);
         }
 
         let subtree = self.subtree(leaf)?;
@@ -287,12 +289,6 @@ impl KeyRing {
         for depth in subtree.depth..DEPTH {
             key = derive(&key, side(leaf, depth));
         }
-
-        let mut cached = partition.lock();
-        if cached.len() >= CACHED_MAX / CACHE_PARTITIONS {
-            cached.clear();
-        }
-        cached.insert(leaf, key);
         Some(key)
     }
 }

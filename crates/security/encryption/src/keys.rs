@@ -14,6 +14,7 @@ use cirrus_proto::{Failure, Reason};
 use parking_lot::Mutex;
 
 use crate::KeyRing;
+use crate::key_cache::CACHE_BYTES_MIN;
 
 /// A handle; cheap to clone. The default belongs to a node that does not encrypt.
 #[derive(Clone, Default)]
@@ -26,6 +27,22 @@ pub struct Keys {
 struct Shared {
     known: Mutex<Known>,
     in_force: ArcSwapOption<KeyRing>,
+    /// The size of the cache of the key ring that is in force.
+    cache_bytes: usize,
+}
+
+impl Shared {
+    /// Puts a key ring into force, with an empty cache. The replaced key ring loses its cached
+    /// keys at once: they may be those of erased users, and idle shards may hold it for long.
+    fn enforce(&self, ring: &Arc<KeyRing>) {
+        if let Some(replaced) = self.in_force.swap(Some(ring.clone())) {
+            if Arc::ptr_eq(&replaced, ring) {
+                return;
+            }
+            replaced.cache.reset(CACHE_BYTES_MIN);
+        }
+        ring.cache.reset(self.cache_bytes);
+    }
 }
 
 #[derive(Default)]
@@ -37,11 +54,21 @@ struct Known {
 }
 
 impl Keys {
-    /// Creates the handle of a node that encrypts. It has no key ring yet.
-    pub fn encrypting() -> Keys {
+    /// Creates the handle of a node that encrypts. It has no key ring yet. It caches users' keys
+    /// in up to `cache_bytes` of memory, or 4 MiB if that is more. Each key takes 256 bytes.
+    pub fn encrypting(cache_bytes: usize) -> Keys {
+        let shared = Shared {
+            cache_bytes,
+            ..Shared::default()
+        };
         Keys {
-            shared: Some(Arc::default()),
+            shared: Some(Arc::new(shared)),
         }
+    }
+
+    /// Returns the memory that the cached keys of users take.
+    pub fn cached_bytes(&self) -> usize {
+        self.held().map_or(0, |ring| ring.cache.allocated_bytes())
     }
 
     /// Whether the node encrypts.
@@ -94,7 +121,7 @@ impl Keys {
         if is_outdated {
             *ring = Arc::new(ring.advanced(record.version, generations()));
         }
-        shared.in_force.store(Some(ring.clone()));
+        shared.enforce(ring);
     }
 
     /// Returns the key ring that the node has, even if it is not in force.
@@ -175,5 +202,41 @@ impl Sealer for KeyRing {
             return None;
         }
         Some(UserGeneration { leaf, generation })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_erasure_or_a_rotation_purges_the_cached_keys() {
+        for erases in [false, true] {
+            let keys = Keys::encrypting(8 << 20);
+            keys.hold(KeyRing::generate());
+            let mut record = StoredEncryption {
+                key_ring_id: keys.held().unwrap().id().to_owned(),
+                version: 1,
+                ..Default::default()
+            };
+            keys.follow(record.clone());
+
+            let before = keys.ring().unwrap().unwrap();
+            let leaf = before.leaf(b"ada");
+            let sealed = before.seal(b"ada", Table::Data, b"k", b"v").unwrap();
+            keys.follow(record.clone());
+            assert!(before.cache.get(leaf).is_some(), "nothing has changed");
+
+            record.version += 1;
+            if erases {
+                record.generations.insert(leaf, 1);
+            }
+            keys.follow(record);
+            assert!(before.cache.get(leaf).is_none());
+            assert_eq!(keys.cached_bytes(), 0);
+
+            let opened = keys.open(Table::Data, b"k", &sealed).unwrap();
+            assert_eq!(opened.is_none(), erases);
+        }
     }
 }

@@ -12,6 +12,7 @@
 //! - Key rings with the same id give the same keys after the same erasures, in whatever order these
 //!   came.
 
+mod key_cache;
 mod key_ring;
 mod keys;
 mod sealing;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use cirrus_proto::cipher::{SEALED_MARK, is_sealed};
 use cirrus_proto::internal::v1::Table;
 use cirrus_proto::{Failure, Reason};
-use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
+use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, Tag, UnboundKey};
 use ring::hmac;
 
 use crate::KeyRing;
@@ -34,8 +34,8 @@ pub fn plain_bytes(stored: &[u8]) -> usize {
         .saturating_sub(HEADER_BYTES + SALT_BYTES + TAG_BYTES)
 }
 
-fn cipher(key: &SecretKey, salt: &[u8]) -> (LessSafeKey, Nonce) {
-    let derived = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), salt);
+fn cipher(key: &hmac::Key, salt: &[u8]) -> (LessSafeKey, Nonce) {
+    let derived = hmac::sign(key, salt);
     let key = UnboundKey::new(&CHACHA20_POLY1305, derived.as_ref())
         .expect("an HMAC is as long as the cipher's key");
     // The key is used only once, so the nonce may be constant.
@@ -44,6 +44,11 @@ fn cipher(key: &SecretKey, salt: &[u8]) -> (LessSafeKey, Nonce) {
 
 /// Returns `header`, followed by the encrypted bytes. [`unwrap`] needs the same key and context.
 pub fn wrap(key: &SecretKey, header: &[u8], context: &[u8], plain: &[u8]) -> Vec<u8> {
+    let prepared = hmac::Key::new(hmac::HMAC_SHA256, key);
+    encrypt(&prepared, header, context, plain)
+}
+
+fn encrypt(key: &hmac::Key, header: &[u8], context: &[u8], plain: &[u8]) -> Vec<u8> {
     let salt: [u8; SALT_BYTES] = rand::random();
     let mut sealed = Vec::with_capacity(header.len() + SALT_BYTES + plain.len() + TAG_BYTES);
     sealed.extend_from_slice(header);
@@ -62,15 +67,20 @@ pub fn wrap(key: &SecretKey, header: &[u8], context: &[u8], plain: &[u8]) -> Vec
 /// Decrypts what follows the header in the result of [`wrap`]. Returns `None` if the key is wrong
 /// or anything was changed.
 pub fn unwrap(key: &SecretKey, context: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
-    let (salt, encrypted) = sealed.split_at_checked(SALT_BYTES)?;
+    let prepared = hmac::Key::new(hmac::HMAC_SHA256, key);
+    decrypt(&prepared, context, sealed)
+}
+
+fn decrypt(key: &hmac::Key, context: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
+    let (salt, after_salt) = sealed.split_at_checked(SALT_BYTES)?;
+    let (encrypted, tag) = after_salt.split_last_chunk::<TAG_BYTES>()?;
     let (cipher, nonce) = cipher(key, salt);
 
+    // Without spare capacity, the vector becomes `Bytes` without another allocation.
     let mut plain = encrypted.to_vec();
-    let length_without_tag = cipher
-        .open_in_place(nonce, Aad::from(context), &mut plain)
-        .ok()?
-        .len();
-    plain.truncate(length_without_tag);
+    cipher
+        .open_in_place_separate_tag(nonce, Aad::from(context), Tag::from(*tag), &mut plain, 0..)
+        .ok()?;
     Some(plain)
 }
 
@@ -93,7 +103,7 @@ impl KeyRing {
     ) -> Result<Bytes, Failure> {
         let leaf = self.leaf(user);
         let secret = self
-            .key(leaf)
+            .prepared_key(leaf)
             .ok_or_else(|| Failure::internal("the key ring lacks a user's key"))?;
         let header = [
             SEALED_MARK,
@@ -101,7 +111,7 @@ impl KeyRing {
             &self.generation(leaf).to_be_bytes(),
         ]
         .concat();
-        Ok(wrap(&secret, &header, &context(table, key), plain).into())
+        Ok(encrypt(&secret, &header, &context(table, key), plain).into())
     }
 
     /// Opens a sealed value. Returns `None` if its key was destroyed.
@@ -126,9 +136,9 @@ impl KeyRing {
                 "a value was written after an erasure that this key ring lacks",
             )),
             std::cmp::Ordering::Equal => {
-                let secret = self.key(leaf).ok_or_else(unreadable)?;
+                let secret = self.prepared_key(leaf).ok_or_else(unreadable)?;
                 let plain =
-                    unwrap(&secret, &context(table, key), wrapped).ok_or_else(unreadable)?;
+                    decrypt(&secret, &context(table, key), wrapped).ok_or_else(unreadable)?;
                 Ok(Some(plain.into()))
             }
         }

@@ -5,20 +5,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_gateway::Gateway;
+use cirrus_node::ClusterNode;
 use cirrus_replication::Replication;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Keeps the metric current, until the future is dropped.
-pub(crate) async fn sample(replication: Arc<Replication>, gateway: Arc<Gateway>) {
+pub(crate) async fn sample(node: Arc<ClusterNode>, gateway: Arc<Gateway>) {
     metrics::describe_gauge!("cirrus_memory_bytes", "Memory, by its use");
     metrics::describe_gauge!(
         "cirrus_memory_reserved_bytes",
         "Memory that running work has reserved, by its use"
     );
 
+    let keys = node.evaluators().rights().keys();
     loop {
-        record_storage(&replication);
+        record_storage(node.replication());
+        record("data_keys", keys.cached_bytes() as u64);
         record("lua", cirrus_evaluator::lua_heap_bytes() as u64);
         record("sqlite", cirrus_sql::allocated_bytes());
         record("arriving_requests", gateway.bodies().bytes() as u64);
