@@ -12,7 +12,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::TcpStream;
 
 /// Sends lines, and returns all that the node answers. `|` stands for a line end.
-async fn exchange(address: std::net::SocketAddr, lines: &str) -> Result<String> {
+pub(super) async fn exchange(address: std::net::SocketAddr, lines: &str) -> Result<String> {
     let mut stream = TcpStream::connect(address).await?;
     // After a half-close, a slow machine's delay would discard the remaining lines.
     let input = format!("{lines}quit|").replace('|', "\r\n");

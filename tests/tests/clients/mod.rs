@@ -10,6 +10,7 @@ mod keys_and_procedures_over_http;
 mod large_collections_trap_nobody;
 mod live_queries_stay_current;
 mod memcached_clients_use_the_same_keys;
+mod memcached_pipelines_keep_their_order;
 mod pages_can_use_the_whole_api;
 mod python_client_by_reflection;
 mod redis_answers_are_true;

@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_kv::sessions;
 use cirrus_platform::Connector;
 use cirrus_proto::internal::v1::node_client::NodeClient;
 use cirrus_proto::internal::v1::{
@@ -190,7 +191,10 @@ impl PeerClient {
         let Some(stream) = self.streams.to(to) else {
             return Outcome::NotRun;
         };
-        let envelope = trace_context::envelope();
+        let mut envelope = trace_context::envelope();
+        if let Some(execute_request::Kind::Command(command)) = &message.kind {
+            envelope.begins_in_order = sessions::chained_id(command).is_some();
+        }
         stream.send(message, envelope, deadline).await
     }
 

@@ -12,8 +12,8 @@ use cirrus_kv::{MemoryShard, evaluate, record_of};
 use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
-    Caller, Command, CommandFailure, Effect, Proposal, Reply, StoredReply, StoredSession,
-    SweepExpired, Table, reply,
+    Caller, ChangeItem, Command, CommandFailure, Effect, ItemMode, Proposal, Reply, StoredReply,
+    StoredSession, SweepExpired, Table, reply,
 };
 use cirrus_proto::v1::{
     BatchRequest, CallRequest, IncrementRequest, PutRequest, RequestId, WriteOperation,
@@ -772,5 +772,38 @@ proptest! {
         let retried = run_batch(&mut restored, storing, &commands);
         prop_assert_eq!(retried.answers, original.answers);
         prop_assert_eq!(retried.proposal.commands.len(), commands.len() - restored_count);
+    }
+}
+
+/// Returns a request of a chain that begins with sequence 1. It appends its sequence to a key.
+fn chained_append(sequence: u64) -> Kind {
+    let change = ChangeItem {
+        key: "log".into(),
+        mode: ItemMode::Append.into(),
+        value: sequence.to_string().into(),
+        initial_exptime: Some(0),
+        request_id: request_id("c", sequence, 1),
+        ..Default::default()
+    };
+    change.into()
+}
+
+proptest! {
+    #[test]
+    fn a_prefix_of_a_chain_takes_effect_however_its_requests_arrive(
+        arrivals in prop::collection::vec(1..=5u64, 0..30),
+    ) {
+        let mut shard = Shard::new();
+        let mut done = 0;
+        for sequence in arrivals {
+            let outcome = shard.run(chained_append(sequence));
+            if sequence > done + 1 {
+                prop_assert!(sessions::is_out_of_order(&outcome.unwrap_err()));
+            } else {
+                prop_assert!(outcome.is_ok());
+                done = done.max(sequence);
+            }
+            prop_assert_eq!(shard.text("log").unwrap_or_default(), &"12345"[..done as usize]);
+        }
     }
 }

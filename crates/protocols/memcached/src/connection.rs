@@ -1,24 +1,22 @@
-//! Serves one connection, a command at a time.
+//! Serves one connection. Writes that have arrived together are sent together, and all other
+//! commands run one at a time.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use cirrus_gateway::{Session, Transport};
+use cirrus_limiter::Permit;
 use cirrus_platform::Stream;
 use cirrus_proto::internal::v1::{ChangeItem, ItemMode, ItemOutcome, ItemStatus};
 use cirrus_proto::{Failure, Reason};
-use futures::future::join_all;
 
 use crate::reply;
 use crate::request::{self, Request, Style};
 use crate::service::Service;
-use crate::socket::{End, Socket};
+use crate::socket::{End, Frame, Socket};
 use crate::statistics::VERSION;
-use crate::store::{Access, Store};
-
-/// Number of a get's keys that are read at once.
-const READS_AT_ONCE: usize = 8;
+use crate::store::{Access, Outcome, READ_AHEAD_BYTES_MAX, READ_WINDOW_MIN, Store, WINDOW_MAX};
 
 struct Connection<'s> {
     service: &'s Service,
@@ -27,6 +25,22 @@ struct Connection<'s> {
     is_silent: bool,
     /// Whether the client has asked with `verbosity` that its errors be logged.
     is_verbose: bool,
+    /// How many writes are sent at once, and how many keys a get reads at once. Both shrink when
+    /// requests were sent in vain, so that such requests stay in proportion to the served ones.
+    write_window: usize,
+    read_window: usize,
+}
+
+/// A write that was read before the one ahead of it has run.
+struct ReadAhead {
+    frame: Frame,
+    _permit: Permit,
+}
+
+/// How the client wants a write to be answered.
+struct ReplyFormat<'l> {
+    style: Style<'l>,
+    is_silent: bool,
 }
 
 /// A command as it has arrived.
@@ -52,6 +66,8 @@ pub async fn serve(service: &Service, stream: Box<dyn Stream>, transport: &dyn T
         socket: Socket::new(service, stream),
         is_silent: false,
         is_verbose: false,
+        write_window: WINDOW_MAX,
+        read_window: WINDOW_MAX,
     };
     if let Err(End::With(line)) = connection.run(transport).await {
         connection.socket.push(line);
@@ -111,7 +127,10 @@ impl<'s> Connection<'s> {
         }
 
         let failure = match request::parse(line, Bytes::new()) {
-            Ok(Request::Item(item, _)) => store.refuse(&item, refusal).await,
+            Ok(Request::Item(mut item, _)) => {
+                item.key = store.stored_key(&item.key);
+                store.refuse(&item, refusal).await
+            }
             _ => refusal,
         };
         self.fail(&failure)
@@ -182,13 +201,14 @@ impl<'s> Connection<'s> {
                 with_cas,
                 exptime,
             } => self.get(store, keys, with_cas, exptime).await?,
-            Request::Item(item, style) => {
-                let mode = item.mode();
-                let access = Access::of(&item);
-                self.count_set(mode);
-                match store.run(*item).await {
-                    Ok(outcome) => self.reply_with_item(mode, access, &style, &outcome)?,
-                    Err(failure) => self.fail(&failure)?,
+            Request::Item(mut item, style) => {
+                item.key = store.stored_key(&item.key);
+                let further = self.read_ahead(store, &item);
+                if further.is_empty() {
+                    let outcome = store.run(&item).await;
+                    self.reply_with_item(&item, &style, outcome)?;
+                } else {
+                    Box::pin(self.write_together(store, *item, style, &further)).await?;
                 }
             }
             Request::Flush => match store.flush().await {
@@ -210,13 +230,92 @@ impl<'s> Connection<'s> {
         Ok(())
     }
 
+    /// Takes the writes that have arrived right behind `first`, and can be sent together with it.
+    fn read_ahead(&mut self, store: &Store<'_>, first: &ChangeItem) -> Vec<ReadAhead> {
+        let mut further = Vec::new();
+        if !may_be_chained(first) {
+            return further;
+        }
+
+        while further.len() + 1 < self.write_window
+            && let Some(frame) = self.socket.peek()
+            && frame.value.len() <= self.service.gateway.limits().value_bytes
+            && parse_chained(&frame).is_some()
+            && let Some(_permit) = store.reserve_pipelined(1)
+        {
+            self.socket.consume(&frame);
+            further.push(ReadAhead { frame, _permit });
+        }
+        further
+    }
+
+    /// Runs the current write and further ones in their order, and answers each.
+    async fn write_together(
+        &mut self,
+        store: &Store<'_>,
+        first: ChangeItem,
+        style: Style<'_>,
+        further: &[ReadAhead],
+    ) -> Result<(), End> {
+        let is_silent = self.is_silent;
+        let mut changes = vec![first];
+        let mut formats = vec![ReplyFormat { style, is_silent }];
+        for write in further {
+            let (mut change, format) = parse_chained(&write.frame).expect("it was parsed before");
+            change.key = store.stored_key(&change.key);
+            changes.push(change);
+            formats.push(format);
+        }
+
+        let supports_chains = store.supports_chains().await;
+        let mut answered = 0;
+        while answered < changes.len() {
+            tokio::task::consume_budget().await;
+            self.socket.check_open()?;
+
+            let outcomes = if supports_chains {
+                self.write_some(store, &changes[answered..]).await
+            } else {
+                vec![store.run(&changes[answered]).await]
+            };
+            for outcome in outcomes {
+                let format = &formats[answered];
+                self.is_silent = format.is_silent;
+                self.reply_with_item(&changes[answered], &format.style, outcome)?;
+                self.socket.flush_if_full().await?;
+                answered += 1;
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs the first changes, at least one, and returns their outcomes.
+    async fn write_some(&mut self, store: &Store<'_>, changes: &[ChangeItem]) -> Vec<Outcome> {
+        let in_window = &changes[..changes.len().min(self.write_window)];
+        let chain = store.next_chain(in_window);
+        let outcomes = store.run_chain(chain).await;
+
+        let twice_served = (2 * outcomes.len()).min(WINDOW_MAX);
+        let has_broken = outcomes.len() < chain.len();
+        if has_broken || twice_served > self.write_window {
+            self.write_window = twice_served;
+        }
+        outcomes
+    }
+
     fn reply_with_item(
         &mut self,
-        mode: ItemMode,
-        access: Access,
+        item: &ChangeItem,
         style: &Style<'_>,
-        outcome: &ItemOutcome,
+        outcome: Outcome,
     ) -> Result<(), End> {
+        let mode = item.mode();
+        self.count_set(mode);
+        let outcome = match &outcome {
+            Ok(outcome) => outcome,
+            Err(failure) => return self.fail(failure),
+        };
+
         // Of the commands for one item, only `mg` counts as a get.
         if mode == ItemMode::Touch && matches!(style, Style::Meta { .. }) {
             self.count_hit(outcome);
@@ -226,14 +325,14 @@ impl<'s> Connection<'s> {
         let Some(reply) = reply::of_item(mode, style, outcome, now_ms) else {
             return Ok(());
         };
-        if let Err(no_room) = self.socket.reserve_for_reply(reply.len(), access) {
+        if let Err(no_room) = self.socket.reserve_for_reply(reply.len(), Access::of(item)) {
             return self.fail(&no_room);
         }
         self.reply(reply);
         Ok(())
     }
 
-    /// Answers a get, reading a few of its keys at a time.
+    /// Answers a get, reading some of its keys at a time.
     async fn get(
         &mut self,
         store: &Store<'_>,
@@ -248,33 +347,20 @@ impl<'s> Connection<'s> {
             ..Default::default()
         };
         let mut keys: Box<dyn Iterator<Item = &[u8]> + Send> = Box::new(request::words(keys));
+        let mut next_keys: Vec<&[u8]> = Vec::new();
         loop {
-            let batch: Vec<Bytes> = keys
-                .by_ref()
-                .take(READS_AT_ONCE)
-                .map(Bytes::copy_from_slice)
-                .collect();
-            if batch.is_empty() {
+            let room = WINDOW_MAX - next_keys.len();
+            next_keys.extend(keys.by_ref().take(room));
+            if next_keys.is_empty() {
                 self.reply("END");
                 return Ok(());
             }
 
-            let outcomes = join_all(batch.iter().map(|key| {
-                store.run(ChangeItem {
-                    key: key.clone(),
-                    ..item.clone()
-                })
-            }))
-            .await;
-
-            let value_bytes = outcomes.iter().flatten().map(|item| item.value.len()).sum();
-            if let Err(no_room) = self
-                .socket
-                .reserve_for_reply(value_bytes, Access::of(&item))
-            {
-                return self.fail(&no_room);
-            }
-            for (key, outcome) in batch.iter().zip(outcomes) {
+            let outcomes = match self.get_some(store, &item, &next_keys).await {
+                Ok(outcomes) => outcomes,
+                Err(no_room) => return self.fail(&no_room),
+            };
+            for (key, outcome) in next_keys.drain(..outcomes.len()).zip(outcomes) {
                 let outcome = match outcome {
                     Ok(outcome) => outcome,
                     // An outage must not look like a missing key.
@@ -287,6 +373,57 @@ impl<'s> Connection<'s> {
             }
             self.socket.flush_if_full().await?;
         }
+    }
+
+    /// Runs `item` for the first keys, at least one, and returns their outcomes. Fails if there is
+    /// no room for their reply.
+    async fn get_some(
+        &mut self,
+        store: &Store<'_>,
+        item: &ChangeItem,
+        keys: &[&[u8]],
+    ) -> Result<Vec<Outcome>, Failure> {
+        let access = Access::of(item);
+        let wanted = keys.len().min(self.read_window);
+        let mut permit = None;
+        if access == Access::Read && wanted > READ_WINDOW_MIN {
+            permit = store.reserve_pipelined(wanted - READ_WINDOW_MIN);
+        }
+        let count = match permit {
+            Some(_) => wanted,
+            None => wanted.min(READ_WINDOW_MIN),
+        };
+
+        let mut items = Vec::with_capacity(count);
+        for key in &keys[..count] {
+            let key = store.stored_key(key);
+            items.push(ChangeItem {
+                key,
+                ..item.clone()
+            });
+        }
+        let mut outcomes = store.run_together(&items).await;
+        drop(permit);
+
+        // Fewer values may be small enough to need no room.
+        let mut reserved = self
+            .socket
+            .reserve_for_reply(reply_bytes(keys, &outcomes), access);
+        if reserved.is_err() {
+            outcomes.truncate(READ_WINDOW_MIN);
+            reserved = self
+                .socket
+                .reserve_for_reply(reply_bytes(keys, &outcomes), access);
+        }
+
+        let is_cut_short = outcomes.len() < count;
+        let has_room_to_grow = 2 * reply_bytes(keys, &outcomes) <= READ_AHEAD_BYTES_MAX;
+        if is_cut_short {
+            self.read_window = READ_WINDOW_MIN;
+        } else if count == self.read_window && has_room_to_grow {
+            self.read_window = (2 * count).min(WINDOW_MAX);
+        }
+        reserved.map(|()| outcomes)
     }
 
     fn count_set(&self, mode: ItemMode) {
@@ -338,4 +475,34 @@ impl<'s> Connection<'s> {
         }
         self.reply(error);
     }
+}
+
+/// Whether a command is a write with a small reply. A touch may return a value of any size.
+fn may_be_chained(item: &ChangeItem) -> bool {
+    let returns_item = item.mode() == ItemMode::Touch && item.returns_value;
+    Access::of(item) == Access::Change && !returns_item
+}
+
+/// Parses a command; `None` unless it is well-formed and [`may_be_chained`].
+fn parse_chained(frame: &Frame) -> Option<(ChangeItem, ReplyFormat<'_>)> {
+    match request::parse(&frame.line, frame.value.clone()) {
+        Ok(Request::Item(item, style)) if may_be_chained(&item) => {
+            let is_silent = request::is_silent(&frame.line);
+            Some((*item, ReplyFormat { style, is_silent }))
+        }
+        _ => None,
+    }
+}
+
+/// Returns the size of the keys and values that a get has found.
+fn reply_bytes(keys: &[&[u8]], outcomes: &[Outcome]) -> usize {
+    let mut bytes = 0;
+    for (key, outcome) in keys.iter().zip(outcomes) {
+        if let Ok(item) = outcome
+            && item.status() == ItemStatus::Done
+        {
+            bytes += key.len() + item.value.len();
+        }
+    }
+    bytes
 }

@@ -8,6 +8,8 @@
 //! Invariants:
 //! - A connection's commands take effect in their order, and at most once. If an outcome stays
 //!   unknown, the connection is closed.
+//! - Writes that have arrived together share commits. A connection never waits for input while it
+//!   holds a command that has not run.
 //! - A stopping node closes a connection only between two commands, after all replies.
 //! - The bytes of a value are never read as commands: if its length is in doubt, the connection is
 //!   closed.
@@ -18,6 +20,7 @@
 #![recursion_limit = "256"]
 
 mod connection;
+mod read_buffer;
 mod reply;
 mod request;
 mod service;

@@ -9,6 +9,9 @@ use cirrus_limiter::Limiter;
 
 use crate::statistics::Statistics;
 
+/// A node allows one pipelined request for so many of `limits.answer_bytes`: 2,048 by default.
+const BYTES_PER_PIPELINED_REQUEST: usize = 64 << 10;
+
 /// How a node serves memcached's protocols.
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -26,6 +29,9 @@ pub struct Service {
     pub(crate) transfer_timeout: Duration,
     /// Limits the large requests that are arriving, and the large replies that wait.
     pub(crate) buffers: Limiter,
+    /// Limits the writes that connections read ahead, and the further keys that gets read at once.
+    /// Without a permit, a connection is slower, but nothing is refused.
+    pub(crate) pipelined: Limiter,
     pub(crate) statistics: Statistics,
     pub(crate) sessions: Arc<Sessions>,
     /// When an error was last logged, in Unix seconds.
@@ -41,6 +47,10 @@ impl Service {
             "KiB of memcached buffers",
             limits.answer_bytes >> 10,
         );
+        let pipelined = Limiter::new(
+            "pipelined memcached requests",
+            limits.answer_bytes.div_ceil(BYTES_PER_PIPELINED_REQUEST),
+        );
         Arc::new(Service {
             sessions: Sessions::new(gateway.clone(), "memcached"),
             statistics: Statistics::new(gateway.now_ms()),
@@ -48,6 +58,7 @@ impl Service {
             settings,
             transfer_timeout: Duration::from_millis(limits.answer_idle_ms),
             buffers,
+            pipelined,
             logged_at_s: AtomicU64::new(0),
         })
     }

@@ -13,8 +13,9 @@ use cirrus_gateway::drain::{DrainWatch, Phase, TrackedStream};
 use cirrus_limiter::Permit;
 use cirrus_platform::{Stream, requesters};
 use cirrus_proto::{Failure, Reason};
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _};
 
+use crate::read_buffer::ReadBuffer;
 use crate::request;
 use crate::service::Service;
 use crate::store::Access;
@@ -42,9 +43,40 @@ impl From<Failure> for End {
     }
 }
 
+/// A complete command.
+pub(crate) struct Frame {
+    pub(crate) line: Vec<u8>,
+    /// Empty if the command has none.
+    pub(crate) value: Bytes,
+    /// The length of both, with their line ends.
+    input_bytes: usize,
+}
+
+impl Frame {
+    fn parse(input: &[u8]) -> Option<Frame> {
+        let line_end = input.iter().position(|byte| *byte == b'\n')?;
+        let line = &input[..line_end];
+        let line = line.strip_suffix(b"\r").unwrap_or(line);
+        let after_line = &input[line_end + 1..];
+
+        let (value, rest) = match request::value_bytes(line).ok()? {
+            Some(value_bytes) => {
+                let (value, after_value) = after_line.split_at_checked(value_bytes)?;
+                (value, after_value.strip_prefix(LINE_END)?)
+            }
+            None => (&[][..], after_line),
+        };
+        Some(Frame {
+            line: line.to_vec(),
+            value: Bytes::copy_from_slice(value),
+            input_bytes: input.len() - rest.len(),
+        })
+    }
+}
+
 pub(crate) struct Socket<'s> {
     service: &'s Service,
-    stream: BufReader<TrackedStream<Box<dyn Stream>>>,
+    stream: ReadBuffer<TrackedStream<Box<dyn Stream>>>,
     drain_watch: DrainWatch,
     unsent: Vec<u8>,
     /// For the current request.
@@ -94,7 +126,7 @@ impl<'s> Socket<'s> {
     pub(crate) fn new(service: &'s Service, stream: TrackedStream<Box<dyn Stream>>) -> Self {
         Socket {
             service,
-            stream: BufReader::with_capacity(SMALL_BYTES, stream),
+            stream: ReadBuffer::with_capacity(SMALL_BYTES, stream),
             drain_watch: service.gateway.drain().watch(),
             unsent: Vec::new(),
             permits: Vec::new(),
@@ -105,7 +137,7 @@ impl<'s> Socket<'s> {
     }
 
     pub(crate) fn into_stream(self) -> TrackedStream<Box<dyn Stream>> {
-        self.stream.into_inner()
+        self.stream.inner
     }
 
     /// Takes a permit for a buffer, unless it is small. Only authenticated clients get large ones.
@@ -151,13 +183,35 @@ impl<'s> Socket<'s> {
         Ok(())
     }
 
+    /// Fails if no further command may begin.
+    pub(crate) fn check_open(&self) -> Result<(), End> {
+        if self.drain_watch.has_reached(Phase::Overdue) || requesters::all_have_left() {
+            return Err(End::Closed);
+        }
+        Ok(())
+    }
+
+    /// Returns the next command without consuming it, if it has arrived completely, is framed
+    /// correctly, and fits into the buffer. Never waits.
+    pub(crate) fn peek(&mut self) -> Option<Frame> {
+        loop {
+            let frame = Frame::parse(self.stream.buffer());
+            if frame.is_some() || !self.stream.try_read_more() {
+                return frame;
+            }
+        }
+    }
+
+    /// Consumes the command that [`Socket::peek`] has just returned.
+    pub(crate) fn consume(&mut self, frame: &Frame) {
+        self.stream.consume(frame.input_bytes);
+    }
+
     /// Ends the last request, and returns the next one's line without its end. A get that is too
     /// long is skipped, and the inner error is its refusal.
     pub(crate) async fn line(&mut self) -> Result<Result<Vec<u8>, Failure>, End> {
         self.permits.clear();
-        if self.drain_watch.has_reached(Phase::Overdue) || requesters::all_have_left() {
-            return Err(End::Closed);
-        }
+        self.check_open()?;
 
         // Replies are collected while further commands are buffered, and sent before any wait.
         if !self.stream.buffer().contains(&b'\n') {
@@ -298,8 +352,8 @@ impl<'s> Socket<'s> {
         }
 
         let writing = async {
-            self.stream.write_all(&unsent).await?;
-            self.stream.flush().await
+            self.stream.inner.write_all(&unsent).await?;
+            self.stream.inner.flush().await
         };
         within(timeout, writing).await
     }

@@ -4,16 +4,26 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cirrus_gateway::Session;
+use cirrus_limiter::Permit;
 use cirrus_proto::internal::v1::{ChangeItem, ItemMode, ItemOutcome, ItemStatus};
 use cirrus_proto::routing::key_of_user;
 use cirrus_proto::v1::{GetRequest, GetResponse, KeyValuePair, ScanRequest};
 use cirrus_proto::{Failure, Reason};
-use futures::TryStreamExt as _;
 use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use futures::{StreamExt as _, TryStreamExt as _};
 
 use crate::service::Service;
 
 const DELETIONS_AT_ONCE: usize = 64;
+/// Maximum number of a connection's requests that are under way at once.
+pub(crate) const WINDOW_MAX: usize = 128;
+/// A get may always read this many keys at once, however large their values are.
+pub(crate) const READ_WINDOW_MIN: usize = 8;
+/// A get keeps the values of further keys only while all values together are within this size.
+pub(crate) const READ_AHEAD_BYTES_MAX: usize = 2 << 20;
+
+pub(crate) type Outcome = Result<ItemOutcome, Failure>;
 
 /// What a command does with its item.
 #[derive(Clone, Copy, PartialEq)]
@@ -65,27 +75,101 @@ impl<'s> Store<'s> {
         self.session.admit().await
     }
 
-    /// Reads or changes an item. Unless this fails with OUTCOME_UNKNOWN, a failure has changed
-    /// nothing, except as in [`Store::refuse`].
-    pub(crate) async fn run(&self, item: ChangeItem) -> Result<ItemOutcome, Failure> {
-        let key = self.stored_key(&item.key);
+    /// Takes a permit for further requests at once, unless the node or the client has too many.
+    pub(crate) fn reserve_pipelined(&self, requests: usize) -> Option<Permit> {
+        let tenant = self.session.client().tenant();
+        self.service
+            .pipelined
+            .try_acquire_many(tenant, requests)
+            .ok()
+    }
 
-        if Access::of(&item) == Access::Change {
-            let change = ChangeItem {
-                key,
-                ..item.clone()
-            };
-            return match self.change(change).await {
-                Err(refusal) if lacks_space(&refusal) => Err(self.refuse(&item, refusal).await),
-                outcome => outcome,
-            };
+    /// Reads or changes an item. Here and below, items have their [stored keys](Store::stored_key).
+    /// Unless this fails with OUTCOME_UNKNOWN, a failure has changed nothing, except as in
+    /// [`Store::refuse`].
+    pub(crate) async fn run(&self, item: &ChangeItem) -> Outcome {
+        if Access::of(item) == Access::Read {
+            return self.session.read(get_of(item)).await.map(outcome_of_read);
         }
 
-        let get = GetRequest {
-            key,
-            ..Default::default()
+        match self.change(item).await {
+            Err(refusal) if lacks_space(&refusal) => Err(self.refuse(item, refusal).await),
+            outcome => outcome,
+        }
+    }
+
+    pub(crate) async fn supports_chains(&self) -> bool {
+        self.session.supports_chains().await
+    }
+
+    /// Returns the first changes that can be sent together, at least one.
+    pub(crate) fn next_chain<'c>(&self, changes: &'c [ChangeItem]) -> &'c [ChangeItem] {
+        &changes[..self.session.chain_length(changes).max(1)]
+    }
+
+    /// Like [`Store::run`] for the first changes of a chain, at least one. Returns their outcomes.
+    /// The others have not run, unless the last outcome is unknown.
+    pub(crate) async fn run_chain(&self, chain: &[ChangeItem]) -> Vec<Outcome> {
+        let mut outcomes = Vec::new();
+        if chain.len() > 1 {
+            outcomes = self.session.write_chain(chain).await;
+        }
+
+        let last = match outcomes.pop() {
+            // By itself, the first change is retried until its obstacle has passed.
+            None => self.run(&chain[0]).await,
+            Some(Err(refusal)) if lacks_space(&refusal) => {
+                Err(self.refuse(&chain[outcomes.len()], refusal).await)
+            }
+            Some(outcome) => outcome,
         };
-        Ok(outcome_of_read(self.session.read(get).await?))
+        outcomes.push(last);
+        outcomes
+    }
+
+    /// Runs the items of a get at once, so that they share a read barrier, and returns the outcomes
+    /// of the first ones. The items after [`READ_WINDOW_MIN`] must only read, since they are given
+    /// up if the values are large, or if one would need a retry.
+    pub(crate) async fn run_together(&self, items: &[ChangeItem]) -> Vec<Outcome> {
+        let required = items.len().min(READ_WINDOW_MIN);
+        let mut running = FuturesUnordered::new();
+        for (index, item) in items.iter().enumerate() {
+            running.push(async move {
+                if index < required {
+                    (index, Some(self.run(item).await))
+                } else {
+                    (index, self.read_once(item).await)
+                }
+            });
+        }
+
+        let mut outcomes = vec![None; items.len()];
+        let mut value_bytes = 0;
+        while let Some((index, outcome)) = running.next().await {
+            if let Some(Ok(item)) = &outcome {
+                value_bytes += item.value.len();
+            }
+            let is_full = value_bytes > READ_AHEAD_BYTES_MAX;
+            if index < required || !is_full {
+                outcomes[index] = outcome;
+            }
+            if is_full && outcomes[..required].iter().all(Option::is_some) {
+                break;
+            }
+        }
+        outcomes.into_iter().map_while(|outcome| outcome).collect()
+    }
+
+    /// Returns `None` if the read fails for a reason that may pass.
+    async fn read_once(&self, item: &ChangeItem) -> Option<Outcome> {
+        debug_assert!(
+            Access::of(item) == Access::Read,
+            "a change is never given up"
+        );
+        match self.session.serve(get_of(item)).await {
+            Err(failure) if !failure.is_permanent() => None,
+            outcome => Some(outcome.map(outcome_of_read)),
+        }
     }
 
     /// Handles a command whose value has no room, and returns the failure for its client. A plain
@@ -94,13 +178,14 @@ impl<'s> Store<'s> {
         if item.mode() != ItemMode::Set || item.cas.is_some() {
             return refusal;
         }
-        match Box::pin(self.invalidate(self.stored_key(&item.key))).await {
+        match Box::pin(self.invalidate(item.key.clone())).await {
             Ok(()) => refusal,
             Err(failure) => failure,
         }
     }
 
-    fn stored_key(&self, key: &[u8]) -> Bytes {
+    /// Returns the key under which a client's key is stored.
+    pub(crate) fn stored_key(&self, key: &[u8]) -> Bytes {
         [&self.prefix[..], key].concat().into()
     }
 
@@ -144,11 +229,11 @@ impl<'s> Store<'s> {
             mode: ItemMode::Invalidate.into(),
             ..Default::default()
         };
-        self.change(item).await?;
+        self.change(&item).await?;
         Ok(())
     }
 
-    async fn change(&self, item: ChangeItem) -> Result<ItemOutcome, Failure> {
+    async fn change(&self, item: &ChangeItem) -> Outcome {
         self.session
             .write(|request_id, _| ChangeItem {
                 request_id: Some(request_id),
@@ -167,6 +252,13 @@ fn lacks_space(failure: &Failure) -> bool {
             | Reason::StorageQuotaExceeded
             | Reason::DiskFull
     )
+}
+
+fn get_of(item: &ChangeItem) -> GetRequest {
+    GetRequest {
+        key: item.key.clone(),
+        ..Default::default()
+    }
 }
 
 fn outcome_of_read(response: GetResponse) -> ItemOutcome {

@@ -157,8 +157,15 @@ impl ShardEvaluator {
         transaction: &mut Transaction<'_>,
         thread: ThreadKind,
     ) -> Outcome {
-        if let Admission::Repeat(reply) = sessions::admit(transaction, command)? {
-            return Ok(without_procedure(*reply));
+        match sessions::admit(transaction, command) {
+            Ok(Admission::New) => {}
+            Ok(Admission::Repeat(reply)) => return Ok(without_procedure(*reply)),
+            Err(failure) => {
+                if sessions::is_out_of_order(&failure) {
+                    self.shares.refund(Claim::of_command(command));
+                }
+                return Err(failure.into());
+            }
         }
 
         let before = transaction.savepoint();

@@ -104,7 +104,26 @@ impl<S, H: RequestHandler> RequestReceiver<S, H> {
             return;
         }
 
+        if request.begins_in_order {
+            self.start_in_order(request);
+            return;
+        }
+
         let task = self.tasks.spawn(respond(self.handler.clone(), request));
+        self.running.insert(id, task);
+    }
+
+    /// Runs a request up to its first wait before it gets a task, since tasks start in any order.
+    /// By then, a command is usually in its shard's mailbox.
+    fn start_in_order(&mut self, request: StreamedRequest) {
+        let id = request.id;
+        let mut responding = respond(self.handler.clone(), request).boxed();
+        if let Some(response) = responding.as_mut().now_or_never() {
+            self.unsent.push_back(response);
+            return;
+        }
+
+        let task = self.tasks.spawn(responding);
         self.running.insert(id, task);
     }
 

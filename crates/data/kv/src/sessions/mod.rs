@@ -69,6 +69,7 @@
 //! everything that the transaction read is committed.
 
 mod batch;
+mod chains;
 mod fingerprint;
 mod large_replies;
 mod layout;
@@ -90,6 +91,7 @@ use crate::sweep::{Budget, first_keys};
 use crate::{Transaction, describe};
 
 pub use self::batch::{OpenSessions, Remembered, SmallReplies, effects_after};
+pub use self::chains::{chained_id, is_out_of_order};
 pub use self::layout::is_reply_key;
 pub use self::merge::merge;
 
@@ -125,7 +127,8 @@ pub fn request_id(command: &Command) -> Option<&RequestId> {
 /// Fails with `REQUEST_ID_EXPIRED` if the sequence was already acknowledged, or if the request is
 /// new and its `sent_at_ms` is too far from the shard's clock. Fails with `REQUEST_ID_REUSED` if
 /// the id was used for a request with other contents, `SESSION_FULL` if the client leaves too many
-/// replies unacknowledged, and `INVALID_FIELD` if the id is malformed.
+/// replies unacknowledged, and `INVALID_FIELD` if the id is malformed. Also refuses a request that
+/// [is out of order](is_out_of_order).
 pub fn admit(transaction: &mut Transaction<'_>, command: &Command) -> Result<Admission, Failure> {
     let Some(id) = request_id(command) else {
         return Ok(Admission::New);
@@ -144,6 +147,9 @@ pub fn admit(transaction: &mut Transaction<'_>, command: &Command) -> Result<Adm
         };
         let reply = repeat(stored, id, command)?;
         return Ok(Admission::Repeat(Box::new(reply)));
+    }
+    if chained_id(command).is_some() {
+        chains::check_order(transaction, id, session)?;
     }
     check_room(transaction, id, session)?;
 

@@ -1,6 +1,7 @@
 //! For protocols that log in once and have no request ids. The node attaches its own, and retries
 //! through a change of leader, for as long as the client stays connected.
 
+mod chains;
 mod login;
 
 use std::sync::Arc;
@@ -293,14 +294,18 @@ impl Session {
         let sequence = last.sequence + 1;
         RequestId {
             sequence,
-            // A client id has one request at a time, so no earlier one is repeated.
+            // A client id has one request or chain at a time, so no earlier one is repeated.
             acknowledged_below: sequence,
             sent_at_ms: self.shared.gateway.now_ms(),
             ..last
         }
     }
 
-    async fn serve<O: Operation>(&self, operation: O) -> Result<O::Response, Failure> {
+    /// Makes one attempt at an operation, without retries.
+    ///
+    /// # Errors
+    /// Like [`Gateway::serve`].
+    pub async fn serve<O: Operation>(&self, operation: O) -> Result<O::Response, Failure> {
         let began = Instant::now();
         // Boxed, so that an idle connection stays small.
         let routed = Box::pin(self.shared.gateway.serve(self.head.clone(), operation)).await;

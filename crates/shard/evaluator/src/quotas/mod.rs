@@ -600,6 +600,25 @@ impl Shares {
         })
     }
 
+    /// Gives a request back to its user's quota, because the node will send it again.
+    pub(crate) fn refund(&self, claim: Claim<'_>) {
+        self.refund_request(self.ids(claim));
+    }
+
+    fn refund_request(&self, ids: Ids) {
+        let Some(user) = ids[USERS] else {
+            return;
+        };
+
+        let mut ledger = self.ledgers.lock_one(TenantKey::of_user(user));
+        if let Some(tenant) = ledger.tenants.get_mut(&user)
+            && let Some(requests) = &mut tenant.allowances[REQUESTS]
+        {
+            // Taking a negative amount gives the request back.
+            requests.bucket.take(-1.0, Instant::now());
+        }
+    }
+
     /// Counts the refusal of a request that this tenant holds back, and returns its error.
     fn refuse(&self, claim: Claim<'_>, key: TenantKey) -> Failure {
         let ids = self.ids(claim);
@@ -805,17 +824,7 @@ impl Running {
     /// Ends a request without counting it towards its user's quota, because a command that follows
     /// will count.
     pub fn refund(self) {
-        let Some(user) = self.ids[USERS] else {
-            return;
-        };
-
-        let now = Instant::now();
-        let mut ledger = self.shares.ledgers.lock_one(TenantKey::of_user(user));
-        let tenant = ledger.tenant(user, b"", now);
-        if let Some(requests) = &mut tenant.allowances[REQUESTS] {
-            // Taking a negative amount gives the request back.
-            requests.bucket.take(-1.0, now);
-        }
+        self.shares.refund_request(self.ids);
     }
 }
 

@@ -1,5 +1,6 @@
 //! The mailbox of an executor. It holds a limited number of commands.
 
+use std::hash::{DefaultHasher, Hasher as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,7 +11,7 @@ use cirrus_kv::describe;
 use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Reply};
-use cirrus_proto::v1::SlotRange;
+use cirrus_proto::v1::{RequestId, SlotRange};
 use cirrus_proto::{Failure, Reason};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -49,6 +50,15 @@ impl PipelineId {
     pub fn unique() -> PipelineId {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         PipelineId(NEXT.fetch_add(1, Ordering::Relaxed))
+    }
+
+    /// Returns the id that the requests of one chain share. If two ids collide, their commands only
+    /// wait for each other.
+    pub(crate) fn of_chain(id: &RequestId) -> PipelineId {
+        let mut hasher = DefaultHasher::new();
+        hasher.write(&id.client_id);
+        hasher.write_u64(id.acknowledged_below);
+        PipelineId(hasher.finish())
     }
 }
 

@@ -74,6 +74,8 @@ impl Shard {
     ) -> CommandResult {
         let (mut envelope, submitted) = Envelope::new(self.id, command, deadline);
         envelope.runs.seed = seed;
+        // If a command of a chain is deferred, the later ones wait for it instead of being refused.
+        envelope.pipeline = sessions::chained_id(&envelope.command).map(PipelineId::of_chain);
         self.enqueue(envelope)?;
 
         let result = submitted.outcome_holding(permit).await;

@@ -1,0 +1,69 @@
+//! Keeps requests in order that are sent without waiting for each other (docs/decisions/0159).
+//!
+//! A **chain** is a run of consecutive sequences that all acknowledge the sequences below the
+//! first. Each later request of a chain is evaluated only if the session has a successful reply to
+//! the request before it. So the requests that take effect are always a prefix of the chain,
+//! however they are reordered, lost or repeated on their way.
+
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{Command, Reply, StoredReply, Table, reply};
+use cirrus_proto::v1::RequestId;
+use cirrus_proto::{Failure, Reason};
+use prost::Message as _;
+
+use super::session::{ReplyPlace, Session};
+use super::{damaged_reply, layout};
+use crate::Transaction;
+
+/// Returns a command's request id, if commands of its kind form chains.
+#[inline]
+pub fn chained_id(command: &Command) -> Option<&RequestId> {
+    match &command.kind {
+        Some(Kind::ChangeItem(change)) => change.request_id.as_ref(),
+        _ => None,
+    }
+}
+
+/// Whether a request was refused only because the one before it in its chain had not succeeded.
+/// Commands that form chains use this reason for nothing else.
+pub fn is_out_of_order(failure: &Failure) -> bool {
+    failure.reason == Reason::ConditionFailed
+}
+
+/// Checks that a new request begins its chain, or follows one that has succeeded.
+pub(super) fn check_order(
+    transaction: &Transaction<'_>,
+    id: &RequestId,
+    session: &Session,
+) -> Result<(), Failure> {
+    let begins_chain = id.sequence == id.acknowledged_below;
+    let predecessor = id.sequence - 1;
+    if begins_chain || has_succeeded(transaction, session, predecessor)? {
+        return Ok(());
+    }
+
+    let message = format!("the request follows sequence {predecessor}, which has not succeeded");
+    Err(Failure::new(Reason::ConditionFailed, message))
+}
+
+/// Whether the session still has a reply to this sequence, and that is not a refusal.
+fn has_succeeded(
+    transaction: &Transaction<'_>,
+    session: &Session,
+    sequence: u64,
+) -> Result<bool, Failure> {
+    let encoded = match session.find(sequence) {
+        None => return Ok(false),
+        Some(ReplyPlace::Inline(reply)) => reply.encoded.clone(),
+        Some(ReplyPlace::OwnRecord) => {
+            let key = layout::reply_key(&session.name, sequence);
+            let Some(stored) = transaction.read(Table::Sessions, &key)? else {
+                return Ok(false);
+            };
+            StoredReply::decode(stored).map_err(damaged_reply)?.reply
+        }
+    };
+
+    let reply = Reply::decode(encoded).map_err(damaged_reply)?;
+    Ok(!matches!(reply.kind, Some(reply::Kind::Failure(_))))
+}
