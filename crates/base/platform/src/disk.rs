@@ -87,6 +87,11 @@ pub trait Disk: Send + Sync {
         Duration::ZERO
     }
 
+    /// Like [`Self::simulated_sync_time`], for the read of a block that is not cached.
+    fn simulated_read_time(&self) -> Duration {
+        Duration::ZERO
+    }
+
     /// Whether there is anything at `path`.
     fn exists(&self, path: &Path) -> bool {
         self.kind(path).is_ok()

@@ -24,7 +24,7 @@ const BRIEF_SCAN_BYTES: usize = 128 << 10;
 /// that are applied between two reads.
 pub struct StateView<'a>(pub &'a ShardState);
 
-fn view_error(error: StorageError) -> ViewError {
+pub(crate) fn view_error(error: StorageError) -> ViewError {
     ViewError(error.to_string())
 }
 
@@ -42,7 +42,7 @@ fn open(
 }
 
 /// Passes a plain or missing value on as it is, and opens a sealed one.
-fn open_if_sealed(
+pub(crate) fn open_if_sealed(
     cipher: Option<&dyn Cipher>,
     table: Table,
     key: &[u8],
@@ -55,7 +55,7 @@ fn open_if_sealed(
 }
 
 /// Runs a scan, and passes its values on after opening them.
-fn scan_opened(
+pub(crate) fn scan_opened(
     cipher: Option<&dyn Cipher>,
     table: Table,
     visit: Visit<'_>,

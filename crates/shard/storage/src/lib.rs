@@ -20,8 +20,9 @@
 //!   a power cut, everything that was only in the state's memory is restored from the log.
 //!
 //! This crate does not depend on Raft or the network. It treats an entry as an encoded
-//! `internal.v1.Entry` message with a term and an index. All methods are synchronous, and the
-//! comment on a method says whether it accesses the disk.
+//! `internal.v1.Entry` message with a term and an index. All methods are synchronous, except for
+//! those that use the pool for disk reads. The comment on a method says whether it accesses the
+//! disk.
 //!
 //! This is the last stop on a request's path. Read [`log`](NodeLog) first, and its writer, which
 //! every write passes through. Then read [`state`](ShardState), where writes end and reads begin.
@@ -47,6 +48,7 @@ pub use open_files::STATE_FILES_MIN;
 pub use resources::{ScrubConfig, SharedResources, StorageConfig};
 pub use sealed::{seal, unseal};
 pub use state::{
-    Applied, ApplyBatch, Checkpoint, CheckpointFile, Coverage, InMemory, PinnedState, ScanBudget,
-    Scrub, ShardState, SimulatedDamage, StateHash, StateSnapshot, StateStatistics, Visit,
+    Applied, ApplyBatch, Checkpoint, CheckpointFile, Coverage, InMemory, Miss, PinnedState,
+    ScanBudget, Scrub, ShardState, SimulatedDamage, StateHash, StateSnapshot, StateStatistics,
+    Visit,
 };

@@ -13,7 +13,7 @@ use rocksdb::{
 use crate::StorageError;
 use crate::log::LogConfig;
 use crate::open_files::StateFiles;
-use crate::state::BufferBudget;
+use crate::state::{BufferBudget, DiskPool};
 
 /// The sizes of a node's caches and buffers. Unless stated otherwise, these are totals for all
 /// shards.
@@ -98,6 +98,7 @@ pub struct SharedResources {
     rocksdb: Option<RocksDbResources>,
     pub(crate) cipher: Option<Arc<dyn Cipher>>,
     pub(crate) buffer_budget: BufferBudget,
+    pub(crate) disk_pool: Arc<DiskPool>,
 }
 
 /// The resources that all RocksDB instances share.
@@ -132,6 +133,7 @@ impl SharedResources {
         };
         Ok(Self {
             buffer_budget: BufferBudget::new(&config),
+            disk_pool: Arc::new(DiskPool::new()),
             config,
             disk,
             rocksdb,

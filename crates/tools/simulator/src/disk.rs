@@ -52,6 +52,8 @@ struct State {
     hangs_until: Duration,
     /// How much longer than usual each fsync of the log takes.
     sync_delay: Duration,
+    /// How long it takes to read a block of a state that is not cached.
+    read_time: Duration,
     /// Space that something else uses.
     ballast_bytes: u64,
     sync_us_max: u64,
@@ -170,6 +172,7 @@ impl SimulatedDisk {
             sync_fails: false,
             hangs_until: Duration::ZERO,
             sync_delay: Duration::ZERO,
+            read_time: Duration::ZERO,
             ballast_bytes: 0,
             sync_us_max,
             has_spikes: true,
@@ -189,6 +192,11 @@ impl SimulatedDisk {
     /// From now on, every fsync usually takes the shortest time.
     pub(crate) fn make_regular(&self) {
         self.0.lock().sync_us_max = SYNC_US_MIN;
+    }
+
+    /// From now on, it takes this long to read a block of a state that is not cached.
+    pub(crate) fn set_read_time(&self, read_time: Duration) {
+        self.0.lock().read_time = read_time;
     }
 
     /// Returns the disk for a new process. From now on, all operations of the previous one fail.
@@ -516,6 +524,10 @@ impl Disk for Mounted {
 
     fn is_simulated(&self) -> bool {
         true
+    }
+
+    fn simulated_read_time(&self) -> Duration {
+        self.disk.0.lock().read_time
     }
 
     fn simulated_sync_time(&self) -> Duration {

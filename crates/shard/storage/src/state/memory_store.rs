@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use bytes::Bytes;
 use cirrus_platform::Disk;
@@ -32,6 +32,38 @@ const CHECKSUM_BYTES: usize = 4;
 /// The number of keys in a damaged block, unless its table ends before.
 const BLOCK_KEYS: usize = 4;
 
+/// One of this many keys is cold: only the disk has it, unless it was read lately. So simulations
+/// also run the code that waits for the disk.
+const COLD_ONE_IN: u32 = 8;
+/// Fewer keys stop a scan, so that some scans succeed.
+const COLD_FOR_SCANS_ONE_IN: u32 = 8 * COLD_ONE_IN;
+/// A prime, so that the cold keys use all slots. It is small, so that some keys are evicted before
+/// their readers come back.
+const CACHE_SLOTS: usize = 31;
+
+/// Stands in for the block cache. It has the checksums of the cold keys that were read last.
+#[derive(Default)]
+struct Cache([AtomicU32; CACHE_SLOTS]);
+
+impl Cache {
+    fn slot(&self, checksum: u32) -> &AtomicU32 {
+        &self.0[checksum as usize % CACHE_SLOTS]
+    }
+
+    fn misses(&self, key: &[u8], cold_one_in: u32) -> bool {
+        let checksum = crc32c::crc32c(key);
+        checksum.is_multiple_of(cold_one_in)
+            && self.slot(checksum).load(Ordering::Relaxed) != checksum
+    }
+
+    fn fill(&self, key: &[u8], cold_one_in: u32) {
+        let checksum = crc32c::crc32c(key);
+        if checksum.is_multiple_of(cold_one_in) {
+            self.slot(checksum).store(checksum, Ordering::Relaxed);
+        }
+    }
+}
+
 #[derive(Clone, Default)]
 struct Table {
     values: BTreeMap<Bytes, Bytes>,
@@ -49,9 +81,13 @@ pub(super) struct MemoryStore {
     flushed: RwLock<Arc<Tables>>,
     /// Whether writes fail, as they do in RocksDB after a compaction has met a damaged block.
     refuses_writes: AtomicBool,
+    cache: Cache,
 }
 
-struct Snapshot(Arc<Tables>);
+struct Snapshot<'store> {
+    tables: Arc<Tables>,
+    cache: &'store Cache,
+}
 
 impl MemoryStore {
     pub(super) fn open(disk: Arc<dyn Disk>, directory: &Path) -> Result<Self, StorageError> {
@@ -70,6 +106,7 @@ impl MemoryStore {
             newest,
             flushed,
             refuses_writes: AtomicBool::new(false),
+            cache: Cache::default(),
         })
     }
 
@@ -91,12 +128,10 @@ impl MemoryStore {
 
 impl Store for MemoryStore {
     fn get_in_memory(&self, table: &str, key: &[u8]) -> Result<InMemory, StorageError> {
-        // Some keys count as not cached, so that simulations also run the code that waits for the
-        // disk.
-        if crc32c::crc32c(key).is_multiple_of(8) {
+        if self.cache.misses(key, COLD_ONE_IN) {
             return Ok(InMemory::Unknown);
         }
-        self.get(table, key).map(InMemory::Found)
+        get(&self.newest.read(), table, key).map(InMemory::Found)
     }
 
     fn scan_in_memory(
@@ -116,10 +151,9 @@ impl Store for MemoryStore {
             note_empty: &|_, _, _| {},
         };
 
-        // As for single keys, but fewer count as not cached, so that some scans succeed.
         let mut coverage = Coverage::Complete;
         self.snapshot().scan(&scan, &mut |key, value| {
-            if crc32c::crc32c(key).is_multiple_of(64) {
+            if self.cache.misses(key, COLD_FOR_SCANS_ONE_IN) {
                 coverage = Coverage::GaveUp;
                 return ControlFlow::Break(());
             }
@@ -129,7 +163,9 @@ impl Store for MemoryStore {
     }
 
     fn get(&self, table: &str, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        get(&self.newest.read(), table, key)
+        let value = get(&self.newest.read(), table, key)?;
+        self.cache.fill(key, COLD_ONE_IN);
+        Ok(value)
     }
 
     fn flushed(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
@@ -182,7 +218,10 @@ impl Store for MemoryStore {
     }
 
     fn snapshot(&self) -> Box<dyn StoreSnapshot + '_> {
-        Box::new(Snapshot(self.newest.read().clone()))
+        Box::new(Snapshot {
+            tables: self.newest.read().clone(),
+            cache: &self.cache,
+        })
     }
 
     fn checkpoint(&self, directory: &Path) -> Result<(), StorageError> {
@@ -235,14 +274,15 @@ impl Store for MemoryStore {
     }
 }
 
-impl StoreSnapshot for Snapshot {
+impl StoreSnapshot for Snapshot<'_> {
     fn get(&self, table: &str, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        get(&self.0, table, key)
+        let value = get(&self.tables, table, key)?;
+        self.cache.fill(key, COLD_ONE_IN);
+        Ok(value)
     }
 
     fn scan(&self, scan: &StoreScan<'_>, visit: &mut Visit<'_>) -> Result<(), StorageError> {
-        let Snapshot(tables) = self;
-        let table = &tables[position_of(scan.table)?];
+        let table = &self.tables[position_of(scan.table)?];
         let range = bounds(scan.start, scan.end);
         let direction = scan.direction;
         let first_unreadable = direction
@@ -253,6 +293,9 @@ impl StoreSnapshot for Snapshot {
             if first_unreadable.is_some_and(|unreadable| direction.compare(key, unreadable).is_ge())
             {
                 break;
+            }
+            if scan.fills_cache {
+                self.cache.fill(key, COLD_FOR_SCANS_ONE_IN);
             }
             if visit(key, value).is_break() {
                 return Ok(());

@@ -1,0 +1,233 @@
+//! Reads from the disk for those who must not wait for it, with many reads in flight
+//! ([decision 157](../../../../../docs/decisions/0157-the-executor-does-not-wait-for-the-disk.md)).
+//!
+//! A fetch only fills the block cache, and returns no data. So nothing that was fetched can be out
+//! of date, and it takes no memory of its own. But the next read may miss again.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_limiter::FairSemaphore;
+use cirrus_platform::threads;
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::Table;
+use cirrus_proto::merge::Direction;
+use futures::stream::{FuturesUnordered, StreamExt as _};
+use tokio::time::Instant;
+
+use super::{InMemory, ShardState};
+use crate::StorageError;
+
+/// Maximum number of reads in flight on a node's pool.
+const NODE_READS_MAX: usize = 64;
+/// Maximum number of reads in flight for one fetch.
+const FETCH_READS_MAX: usize = 16;
+/// The fetch of a range ends once its keys and values have reached this size.
+const RANGE_BYTES_TARGET: usize = 1 << 20;
+
+/// A quicker read costs less than handing it to another thread, and repeating its reader's work.
+const SLOW_READ_US: u64 = 100;
+/// No read counts for more than this, so that a preempted thread is soon forgotten.
+const SAMPLE_MAX: Duration = Duration::from_millis(1);
+/// Each read makes up one part in this many of the mean.
+const MEAN_PARTS: u64 = 8;
+
+/// What a reader has not found in memory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Miss {
+    /// A key's value, or the fact that it has none.
+    Key {
+        /// The key's table.
+        table: Table,
+        /// The key.
+        key: Bytes,
+    },
+    /// The pairs with which a scan begins.
+    Range {
+        /// The scanned table.
+        table: Table,
+        /// The scan's direction.
+        direction: Direction,
+        /// The range's lowest key.
+        start: Bytes,
+        /// The first key above the range, if it has an end.
+        end: Option<Bytes>,
+        /// How many pairs to read. Fewer are read if they exceed 1 MiB.
+        pairs: usize,
+    },
+}
+
+impl Miss {
+    /// Returns the miss of a single key.
+    pub fn key(table: Table, key: &[u8]) -> Miss {
+        let key = Bytes::copy_from_slice(key);
+        Miss::Key { table, key }
+    }
+}
+
+/// Limits and times the reads of all states of a node.
+pub(crate) struct DiskPool {
+    permits: FairSemaphore,
+    /// The moving mean of the time for a key that is not in the block cache.
+    mean_read_us: AtomicU64,
+}
+
+impl DiskPool {
+    pub(crate) fn new() -> DiskPool {
+        DiskPool {
+            permits: FairSemaphore::new(NODE_READS_MAX),
+            mean_read_us: AtomicU64::new(0),
+        }
+    }
+
+    /// Adds a read to the mean. Of two that end at the same moment, one may be left out.
+    fn record(&self, took: Duration) {
+        let sample_us = took.min(SAMPLE_MAX).as_micros() as u64;
+        let old_us = self.mean_read_us.load(Ordering::Relaxed);
+        let new_us = (old_us * (MEAN_PARTS - 1) + sample_us) / MEAN_PARTS;
+        self.mean_read_us.store(new_us, Ordering::Relaxed);
+    }
+
+    fn is_slow(&self) -> bool {
+        self.mean_read_us.load(Ordering::Relaxed) >= SLOW_READ_US
+    }
+}
+
+impl ShardState {
+    /// Whether this node's recent misses have waited for a device. False as long as the kernel's
+    /// page cache serves them.
+    pub fn is_disk_slow(&self) -> bool {
+        self.resources.disk_pool.is_slow()
+    }
+
+    /// Like [`Self::get`], for a key that [`Self::get_in_memory`] has missed. Its time counts
+    /// towards [`Self::is_disk_slow`].
+    ///
+    /// # Errors
+    /// Like [`Self::get`].
+    pub fn get_from_disk(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        let started = Instant::now();
+        let value = self.get(table, key)?;
+        let took = started.elapsed() + self.disk().simulated_read_time();
+        self.resources.disk_pool.record(took);
+        Ok(value)
+    }
+
+    /// Runs a read that may wait for the disk, but needs little processor time, on the node's pool.
+    /// The pool runs 64 at once, and about half of these for one `user`. Dropping the future
+    /// cancels a read that has not begun.
+    ///
+    /// # Errors
+    /// INTERNAL if `read` panics.
+    pub async fn read_on_pool<R: Send + 'static>(
+        self: &Arc<Self>,
+        user: &[u8],
+        read: impl FnOnce(&ShardState) -> R + Send + 'static,
+    ) -> Result<R, Failure> {
+        let permit = self.resources.disk_pool.permits.acquire(user).await?;
+        let simulated_time = self.disk().simulated_read_time();
+        if !simulated_time.is_zero() {
+            tokio::time::sleep(simulated_time).await;
+        }
+
+        let state = self.clone();
+        let task = threads::spawn_blocking(move || {
+            // The thread holds the permit, since it goes on if this future is dropped.
+            let _permit = permit;
+            read(&state)
+        });
+        task.await
+            .map_err(|error| Failure::internal(format!("a read from the disk: {error}")))
+    }
+
+    /// Brings what was missed into the block cache, through the node's pool. Dropping the future
+    /// cancels the reads that have not begun.
+    ///
+    /// # Errors
+    /// INTERNAL if a read fails. A damaged block marks the state, as with any other read.
+    pub async fn fetch(self: &Arc<Self>, user: &[u8], misses: Vec<Miss>) -> Result<(), Failure> {
+        let mut left = misses;
+        if !left.is_empty() && !self.is_disk_slow() {
+            let reading = self.read_on_pool(user, move |state| state.load_while_quick(left));
+            left = reading.await?.map_err(Failure::internal)?;
+        }
+
+        let mut in_flight = FuturesUnordered::new();
+        loop {
+            while in_flight.len() < FETCH_READS_MAX
+                && let Some(miss) = left.pop()
+            {
+                in_flight.push(self.read_on_pool(user, move |state| state.load(&miss)));
+            }
+            let Some(loaded) = in_flight.next().await else {
+                return Ok(());
+            };
+            loaded?.map_err(Failure::internal)?;
+        }
+    }
+
+    /// Loads one miss after the other. Returns the rest if the disk turns out to be slow.
+    fn load_while_quick(&self, mut misses: Vec<Miss>) -> Result<Vec<Miss>, StorageError> {
+        while let Some(miss) = misses.pop() {
+            self.load(&miss)?;
+            if self.is_disk_slow() {
+                break;
+            }
+        }
+        Ok(misses)
+    }
+
+    /// Reads what was missed, on this thread.
+    fn load(&self, miss: &Miss) -> Result<(), StorageError> {
+        match miss {
+            Miss::Key { table, key } => {
+                // If another read has brought the key, timing it would make the disk seem quick.
+                if self.get_in_memory(*table, key)? == InMemory::Unknown {
+                    self.get_from_disk(*table, key)?;
+                }
+                Ok(())
+            }
+            Miss::Range {
+                table,
+                direction,
+                start,
+                end,
+                pairs,
+            } => {
+                let mut read_pairs = 0;
+                let mut read_bytes = 0;
+                let mut count = |key: &[u8], value: &[u8]| {
+                    read_pairs += 1;
+                    read_bytes += key.len() + value.len();
+                    if read_pairs >= *pairs || read_bytes >= RANGE_BYTES_TARGET {
+                        return ControlFlow::Break(());
+                    }
+                    ControlFlow::Continue(())
+                };
+                self.scan(*direction, *table, start, end.as_deref(), &mut count)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_long_read_makes_the_disk_slow_and_a_few_short_ones_make_it_quick_again() {
+        let pool = DiskPool::new();
+        assert!(!pool.is_slow());
+
+        pool.record(Duration::from_secs(60));
+        assert!(pool.is_slow());
+
+        for _ in 0..4 {
+            pool.record(Duration::from_micros(20));
+        }
+        assert!(!pool.is_slow());
+    }
+}
