@@ -207,9 +207,9 @@ impl Runtime {
         let run = || self.run(&invocation, transaction, scope, databases);
         let caught = catch_unwind(AssertUnwindSafe(|| cirrus_guarded_stack::run(run)));
         transaction.set_read_only(false);
-        // A run that moves to another thread has ended with an ordinary error. A new machine would
-        // cost as much as hundreds of calls, and each read from the disk can cause such a move.
-        let will_move = caught.is_ok() && transaction.scheduling().needs_own_thread();
+        // A run that needs another thread or the disk has ended with an ordinary error. A new
+        // machine would cost as much as hundreds of calls.
+        let will_repeat = caught.is_ok() && transaction.scheduling().repeats_run();
         let mut outcome = caught.unwrap_or_else(|_| Err(report_panic(&invocation)));
 
         // Once a kill is accepted, the call fails, even if its script has ended by itself.
@@ -223,7 +223,9 @@ impl Runtime {
         self.extensions.end_call();
 
         match &outcome {
-            Err(failure) if spoils_machine(failure.reason) && !will_move => self.discard_machine(),
+            Err(failure) if spoils_machine(failure.reason) && !will_repeat => {
+                self.discard_machine()
+            }
             _ => self.collect_garbage_if_due(),
         }
         outcome
@@ -310,10 +312,11 @@ impl Runtime {
         }
 
         // With `patience`, the call shares its thread with other tasks. If it was stopped so that
-        // they need not wait for it or for the disk, it is repeated on its own thread.
+        // they need not wait for it, it is repeated on its own thread.
         let others_wait = invocation.patience.is_some();
         let was_stopped = is_exhausted || access.fault.is_some();
-        let must_move = others_wait && was_stopped;
+        let must_move =
+            others_wait && was_stopped && !access.transaction.scheduling().needs_fetch();
 
         // A run that is repeated logs the same lines again, so only the last run writes them.
         if was_killed {

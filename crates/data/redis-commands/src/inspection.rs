@@ -27,6 +27,24 @@ pub(crate) fn commands_of(request: &RedisExecute) -> impl Iterator<Item = Parsed
     })
 }
 
+/// Returns the first keys that a request's commands name, as they are stored. Returns none for a
+/// large request, which would take long to parse.
+pub fn stored_keys(request: &RedisExecute, count_max: usize) -> Vec<Bytes> {
+    const REQUEST_BYTES_MAX: usize = 512 << 10;
+    let request_bytes: usize = request.units.iter().map(|unit| unit.commands.len()).sum();
+    if request_bytes > REQUEST_BYTES_MAX {
+        return Vec::new();
+    }
+
+    let prefix = prefix_of(request);
+    let mut keys = Vec::new();
+    for ParsedCommand { spec, words } in commands_of(request).take(count_max) {
+        let named = spec.keys_of(&words).take(count_max - keys.len());
+        keys.extend(named.map(|key| names::stored(&prefix, key)));
+    }
+    keys
+}
+
 /// Passes each command's kind, and its keys as they are stored, to `visit`.
 pub fn visit_commands(request: &RedisExecute, mut visit: impl FnMut(Kind, &[Bytes])) {
     let prefix = prefix_of(request);

@@ -548,6 +548,7 @@ impl Databases {
         now_ms: u64,
     ) -> Result<Evaluated, Failure> {
         let mut entry = before.cloned().unwrap_or_else(|| new_entry(&self.limits));
+        reads.read_ahead(request.database, &entry)?;
         self.found_version = entry.schema_version;
         let schema = request.newer_schema(&entry);
         if let Some(schema) = schema {

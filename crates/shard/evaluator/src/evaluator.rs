@@ -25,6 +25,7 @@ mod write_checks;
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use cirrus_catalog::{CATALOG_SHARD, CatalogEvaluator, CatalogHandle};
 use cirrus_kv::sessions::{self, Admission};
 use cirrus_kv::transactions::forecasts::{CallKind, Forecasts};
@@ -549,6 +550,16 @@ impl Evaluator for ShardEvaluator {
         effect: &'a pb::Effect,
     ) -> Option<Cow<'a, [u8]>> {
         cirrus_kv::tables::sealed_for(command, effect)
+    }
+
+    fn named_keys(&self, command: &Command, count_max: usize) -> Vec<Bytes> {
+        for feature in &self.features {
+            if let Some(keys) = feature.named_keys(command, count_max) {
+                return keys;
+            }
+        }
+        let keys = describe(command).scope().keys();
+        keys.take(count_max).cloned().collect()
     }
 
     fn may_run_long(&self, command: &Command) -> bool {

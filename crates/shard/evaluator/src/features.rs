@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use cirrus_catalog::Found;
 use cirrus_diagnosis::Monitor;
 use cirrus_kv::{Savepoint, Transaction};
@@ -80,6 +81,11 @@ pub trait ShardFeature: Send {
     /// and may begin on a shared thread.
     fn is_quick(&self, _command: &Command) -> bool {
         false
+    }
+
+    /// Returns the first keys that a command names, if only this feature can find them.
+    fn named_keys(&self, _command: &Command, _count_max: usize) -> Option<Vec<Bytes>> {
+        None
     }
 
     /// Prepares for a run of a command. An error fails the command.

@@ -9,7 +9,7 @@ use cirrus_proto::internal::v1::{Command, Lock, RedisCommit, Reply, reply};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::RedisExecuteResponse;
 use cirrus_proto::{Failure, Principal, Reason};
-use cirrus_redis_commands::RunMode;
+use cirrus_redis_commands::{RunMode, inspection};
 use cirrus_replication::{Attempt, Deferral, Stopped, ThreadKind, WaitLimit};
 
 use crate::guard::{self, Runner};
@@ -47,6 +47,13 @@ impl ShardRedis {
 impl ShardFeature for ShardRedis {
     fn is_quick(&self, command: &Command) -> bool {
         matches!(&command.kind, Some(Kind::Redis(request)) if request.scripts.is_empty())
+    }
+
+    fn named_keys(&self, command: &Command, count_max: usize) -> Option<Vec<Bytes>> {
+        match &command.kind {
+            Some(Kind::Redis(request)) => Some(inspection::stored_keys(request, count_max)),
+            _ => None,
+        }
     }
 
     fn begin_run(

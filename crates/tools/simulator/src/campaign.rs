@@ -39,8 +39,9 @@ const COVERING_SEEDS_MIN: u64 = 50;
 /// Counters of rare events. Each should be reached by some seed. `cirrus_proposals_skipped_total`
 /// is not among them: openraft already refuses the proposals of a deposed leader, so that its fence
 /// is only a second barrier.
-const RARE_PATHS: [(&str, &str); 52] = [
+const RARE_PATHS: [(&str, &str); 53] = [
     ("serving_majorities", "majorities that served during faults"),
+    ("cirrus_command_fetches_total", "fetches for commands"),
     ("bank_transfers", "transfers in the bank"),
     ("bank_totals", "readings of the bank's total"),
     (

@@ -156,6 +156,8 @@ pub(crate) struct Settings {
     catch_up_log_bytes: u64,
     segment_bytes: usize,
     state_buffer_bytes: usize,
+    /// How long the disks take for a block that is not cached.
+    read_us: u64,
 }
 
 impl Settings {
@@ -192,6 +194,7 @@ impl Settings {
             // Smaller than the default, since the simulated disk keeps its files in memory.
             segment_bytes: 256 << 10,
             state_buffer_bytes: storage.state_buffer_bytes,
+            read_us: 0,
         }
     }
 
@@ -230,6 +233,7 @@ impl Settings {
             catch_up_log_bytes: dice.one_of(&[4 << 10, 2 << 30]),
             segment_bytes: dice.one_of(&[16 << 10, 64 << 10, 256 << 10]),
             state_buffer_bytes: dice.one_of(&[4 << 10, 64 << 10, 2 << 20]),
+            read_us: Dice::new(seed, "reads").one_of(&[0, 1_000, 1_000, 10_000]),
             archives: dice.once_in(2),
             encrypts: dice.once_in(3),
             has_roles: dice.once_in(3),
@@ -338,9 +342,11 @@ pub(crate) struct NodeHost {
 
 impl NodeHost {
     pub(crate) fn new(id: usize, seed: u64, settings: Settings) -> NodeHost {
+        let disk = SimulatedDisk::new(Dice::new(seed, &format!("disk {id}")));
+        disk.set_read_time(Duration::from_micros(settings.read_us));
         NodeHost {
             id,
-            disk: SimulatedDisk::new(Dice::new(seed, &format!("disk {id}"))),
+            disk,
             process: None,
             starvation: Starvation::default(),
             clock_ahead_ms: Arc::default(),

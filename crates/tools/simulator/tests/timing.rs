@@ -351,6 +351,11 @@ fn a_leader_with_a_lagging_catalog_runs_no_old_library_on_a_migrated_database() 
 }
 
 #[test]
+fn commands_wait_for_a_slow_disk_together_and_let_others_pass() {
+    holds("cold-commands");
+}
+
+#[test]
 fn a_lent_snapshot_of_the_catalog_is_taken_back_a_minute_after_the_next_one() {
     holds("lent-snapshot");
 }

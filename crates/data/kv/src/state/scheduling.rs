@@ -1,5 +1,9 @@
 //! What a running command learns from its shard's scheduler, and asks of it.
 
+use cirrus_proto::internal::v1::Table;
+
+use crate::ViewError;
+
 /// The scheduler's side of one evaluation. Code that is deep inside a command reaches it through
 /// the command's [`Transaction`](crate::Transaction), so that no error has to carry the request
 /// through Lua or SQLite.
@@ -11,8 +15,36 @@ pub trait Scheduling {
     /// this on a shared thread.
     fn request_own_thread(&self);
 
-    /// Whether that was requested, or a read has needed the disk.
+    /// Whether that was requested, or a read needs that thread.
     fn needs_own_thread(&self) -> bool;
+
+    /// Whether a read has failed because its data is not in memory. The command is evaluated again
+    /// once that has been fetched from the disk.
+    fn needs_fetch(&self) -> bool {
+        false
+    }
+
+    /// Whether this run is discarded for one of these two reasons.
+    fn repeats_run(&self) -> bool {
+        self.needs_own_thread() || self.needs_fetch()
+    }
+
+    /// Whether a read that misses the cache now would end this run for a fetch.
+    fn may_fetch(&self) -> bool {
+        false
+    }
+
+    /// Keeps the rest of this run from ending for a fetch, since it should not be repeated. Its
+    /// reads then wait for the disk, on the shard's own thread.
+    fn forbid_fetches(&self) {}
+
+    /// Announces that the run will read the key `start`, and probably others below `end`.
+    ///
+    /// # Errors
+    /// If the run ends, so that all these are fetched first, or if the state is unreadable.
+    fn read_ahead(&self, _table: Table, _start: &[u8], _end: &[u8]) -> Result<(), ViewError> {
+        Ok(())
+    }
 
     /// Whether somebody holds the lock with this key in the leader's memory.
     fn is_locked(&self, key: &[u8]) -> bool;

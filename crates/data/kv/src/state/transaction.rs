@@ -130,7 +130,7 @@ impl<'v> Transaction<'v> {
     pub fn is_discarded(&self) -> bool {
         self.is_deferred
             || self.isolation.is_some_and(IsolatedView::is_discarded)
-            || self.scheduling.needs_own_thread()
+            || self.scheduling.repeats_run()
     }
 
     /// Discards this run, since the command must wait, and returns the error that unwinds it. The

@@ -12,12 +12,17 @@ use bytes::Bytes;
 use cirrus_kv::{Transaction, View, Visit};
 use cirrus_platform::chance::{Generator, Source};
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::Table;
+use cirrus_proto::internal::v1::{StoredDatabase, Table};
 
+use crate::DatabaseId;
 use crate::limits::budget::Budget;
 use crate::limits::spent::Spent;
 use crate::sqlite::authorizer::Authorizer;
 use crate::sqlite::file::File;
+use crate::storage::keys::{page_key, page_prefix};
+
+/// How many pages of a database that is only on a slow disk are fetched before SQLite runs.
+const READ_AHEAD_PAGES: u32 = 32;
 
 /// A source of stored databases.
 pub(crate) trait Reads {
@@ -33,6 +38,12 @@ pub(crate) trait Reads {
 
     /// Notes that a statement has read the time. That only matters to a request across shards.
     fn note_time_read(&self) {}
+
+    /// Must be called before SQLite reads a database. Fails if the command is deferred until the
+    /// first pages are in memory.
+    fn read_ahead(&self, _: &DatabaseId, _: &StoredDatabase) -> Result<(), Failure> {
+        Ok(())
+    }
 
     /// Whether the running command has lacked something, and so will run again.
     fn will_run_again(&self) -> bool {
@@ -60,6 +71,23 @@ impl Reads for Transaction<'_> {
 
     fn note_time_read(&self) {
         Transaction::note_time_read(self);
+    }
+
+    fn read_ahead(&self, id: &DatabaseId, entry: &StoredDatabase) -> Result<(), Failure> {
+        let scheduling = self.scheduling();
+        if !scheduling.may_fetch() {
+            return Ok(());
+        }
+
+        if entry.page_count > 0 {
+            let prefix = page_prefix(id, entry.page_set);
+            let start = page_key(&prefix, 1);
+            let end = page_key(&prefix, 1 + READ_AHEAD_PAGES);
+            scheduling.read_ahead(Table::Objects, &start, &end)?;
+        }
+        // A read that fails within SQLite would cost the connection.
+        scheduling.forbid_fetches();
+        Ok(())
     }
 
     fn will_run_again(&self) -> bool {

@@ -464,10 +464,14 @@ impl CallRunner {
                 && failure.reason == Reason::CallKilled
             {
                 self.count_call(request, callee, &outcome, took, transaction);
+            } else if transaction.scheduling().needs_fetch() {
+                return Err(Deferral::Noted.into());
             }
             return Ok(outcome?);
         }
 
+        // The call has logged, and is counted now, so a quota's reads should not repeat it.
+        transaction.scheduling().forbid_fetches();
         permit.end(&outcome, cpu, began + took);
         if databases.was_used() {
             self.quick.record_sql(&request.procedure);

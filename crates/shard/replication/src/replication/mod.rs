@@ -499,6 +499,10 @@ fn describe_metrics() {
         "Reads that one round of messages confirmed"
     );
     metrics::describe_counter!(
+        "cirrus_command_fetches_total",
+        "Times that a command let others pass while its data was read from the disk"
+    );
+    metrics::describe_counter!(
         "cirrus_commands_yielded_total",
         "Slow commands that let others pass"
     );

@@ -29,7 +29,7 @@ use std::time::Duration;
 use cirrus_kv::sessions::{OpenSessions, Remembered, SmallReplies};
 use cirrus_kv::transactions::{Blocked, Footprint, Interruption, Isolation, locks};
 use cirrus_kv::users::tag_index;
-use cirrus_kv::{Scheduling, ShardHead, Transaction, View, describe, record_of, split};
+use cirrus_kv::{Scheduling, ShardHead, Transaction, View, ViewError, describe, record_of, split};
 use cirrus_platform::threads;
 use cirrus_proto::cipher::Sealer;
 use cirrus_proto::internal::v1 as pb;
@@ -44,13 +44,15 @@ use tokio::time::Instant;
 
 use crate::health::clock::ShardClock;
 use crate::shard::batch_time::BatchTime;
+use crate::shard::command_view::{CommandView, Obstacle};
 use crate::shard::evaluator::{Attempt, Deferral, Evaluated, Evaluator, Stopped, ThreadKind};
+use crate::shard::fetches;
 use crate::shard::mailbox::{CommandResult, Envelope};
 use crate::shard::scheduler::{LocalLocks, Scheduler, TIME_SLICE};
 use crate::shard::sealing::{Sealed, seal};
 use crate::shard::term::Leadership;
 use crate::shard::transactions::run::OpenIds;
-use crate::state_view::{MemoryView, StateView};
+use crate::state_view::StateView;
 use crate::transport::peers::Peers;
 
 /// Maximum number of commands in one proposal.
@@ -120,6 +122,8 @@ pub(super) struct Batcher {
     pub(super) open: OpenIds,
     /// Whether the last batch ended at a command that needs the shard's thread.
     pub(super) needs_own_thread: bool,
+    /// How long a simulated disk has made the last batch wait.
+    pub(super) simulated_wait: Cell<Duration>,
 }
 
 /// A command that is done, before it joins its batch.
@@ -136,8 +140,7 @@ struct Change {
 /// What one evaluation learns from the scheduler, and asks of it.
 struct CommandScheduling<'a> {
     thread: ThreadKind,
-    /// The state, as a shared thread reads it.
-    memory: MemoryView<'a>,
+    applied: CommandView<'a>,
     has_requested_thread: Cell<bool>,
     local_locks: &'a LocalLocks,
     clock: &'a ShardClock,
@@ -153,7 +156,24 @@ impl Scheduling for CommandScheduling<'_> {
     }
 
     fn needs_own_thread(&self) -> bool {
-        self.has_requested_thread.get() || self.memory.needs_disk()
+        self.has_requested_thread.get()
+            || matches!(self.applied.obstacle(), Some(Obstacle::SharedThread))
+    }
+
+    fn needs_fetch(&self) -> bool {
+        matches!(self.applied.obstacle(), Some(Obstacle::Miss(_)))
+    }
+
+    fn may_fetch(&self) -> bool {
+        self.applied.may_fetch()
+    }
+
+    fn forbid_fetches(&self) {
+        self.applied.forbid_fetches();
+    }
+
+    fn read_ahead(&self, table: pb::Table, start: &[u8], end: &[u8]) -> Result<(), ViewError> {
+        self.applied.read_ahead(table, start, end)
     }
 
     fn is_locked(&self, key: &[u8]) -> bool {
@@ -268,9 +288,8 @@ impl Batcher {
                 break;
             };
             let outcome = catch_panic(|| {
-                let local_locks = scheduler.local_locks();
                 let change =
-                    self.evaluate(leading, &mut envelope, &mut batch, local_locks, thread)?;
+                    self.evaluate(leading, &mut envelope, &mut batch, scheduler, thread, now)?;
                 let mut reply = self.add_to_batch(leading, &envelope, &mut batch, change)?;
                 leading.report_last_write(&envelope.command, &mut reply);
                 Ok(reply)
@@ -367,8 +386,9 @@ impl Batcher {
         leading: &Leadership,
         envelope: &mut Envelope,
         batch: &mut Batch,
-        local_locks: &LocalLocks,
+        scheduler: &Scheduler,
         thread: ThreadKind,
+        started: Instant,
     ) -> Result<Change, Stopped> {
         let evaluator = self
             .evaluator
@@ -386,25 +406,33 @@ impl Batcher {
             return Err(Deferral::NewTransaction.into());
         }
 
+        let fetches_until = if self.state.is_disk_slow() {
+            fetches::time_left(envelope).map(|left| started + left)
+        } else {
+            None
+        };
         let scheduling = CommandScheduling {
             thread,
-            memory: MemoryView::new(&self.state),
+            applied: CommandView::new(&self.state, thread, fetches_until, &self.simulated_wait),
             has_requested_thread: Cell::new(false),
-            local_locks,
+            local_locks: scheduler.local_locks(),
             clock: &self.clock,
         };
-        let state = StateView(&self.state);
-        let applied: &dyn View = match thread {
-            // A runtime thread must not wait for the disk, which may hang.
-            ThreadKind::Shared => &scheduling.memory,
-            ThreadKind::Own => &state,
-        };
-        let view = leading.overlay.over(applied);
+        let view = leading.overlay.over(&scheduling.applied);
         let outcome = run_command(evaluator, envelope, &view, leading.head, &scheduling, batch);
 
         // A read may have failed only because it needed the disk, or a newer key ring. The
         // command's outcome is then meaningless, so it is discarded, and the command is evaluated
         // again.
+        if let Some(Obstacle::Miss(miss)) = scheduling.applied.obstacle() {
+            if outcome.as_ref().is_err_and(Stopped::is_killed) {
+                return outcome;
+            }
+            let took = started.elapsed();
+            let deferral =
+                fetches::deferral(miss, took, envelope, evaluator, scheduler, &self.state);
+            return Err(deferral.into());
+        }
         if scheduling.needs_own_thread() {
             assert_eq!(
                 thread,

@@ -5,8 +5,8 @@
 //! executor's thread belongs to the runtime, whose threads also carry heartbeats and must not wait
 //! for users' code. A batch with a command that may run long is therefore evaluated on the shard's
 //! own thread: it moves there with everything that evaluation needs, and returns afterwards. If a
-//! command turns out to be slow on the executor's thread, or needs the disk, which may hang, it is
-//! stopped and evaluated again on the shard's thread.
+//! command turns out to be slow on the executor's thread, it is stopped and evaluated again on the
+//! shard's thread. `command_view` says what happens if it needs the disk, which may hang.
 //!
 //! If a command panics, its client gets a final error, so that the command is not sent again to the
 //! next leader. The evaluator is dropped, and the next batch gets a new one. If the evaluator
@@ -108,6 +108,7 @@ impl Evaluation {
             peers,
             open,
             needs_own_thread: false,
+            simulated_wait: Default::default(),
         };
         Evaluation {
             shard_id,
@@ -184,6 +185,10 @@ impl Evaluation {
             match threads::simulated_command_time() {
                 Some(_) => tokio::time::sleep(batch.evaluated_in).await,
                 None => threads::simulated_delay().await,
+            }
+            let disk_wait = batcher.simulated_wait.take();
+            if !disk_wait.is_zero() {
+                tokio::time::sleep(disk_wait).await;
             }
             self.batcher = Some(batcher);
             return Ok((input, batch));

@@ -27,6 +27,12 @@ pub trait Evaluator: Send + 'static {
     /// therefore needs the shard's own thread.
     fn may_run_long(&self, command: &Command) -> bool;
 
+    /// Returns up to `count_max` keys whose values the command is likely to read. If one of its
+    /// values must be fetched from the disk, these are fetched at the same time.
+    fn named_keys(&self, _command: &Command, _count_max: usize) -> Vec<Bytes> {
+        Vec::new()
+    }
+
     /// Returns the shard's slots. Data outside them needs a transaction across shards.
     fn shard_slots(&self, _head: &ShardHead) -> Result<SlotRange, Failure> {
         Ok(SlotRange::ALL)
@@ -54,8 +60,8 @@ pub struct Attempt {
 /// The thread on which a command is evaluated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ThreadKind {
-    /// A runtime thread. A command that needs the disk or more than a few milliseconds is deferred
-    /// with [`Deferral::OwnThread`].
+    /// A runtime thread. A command that must wait for the disk, or needs more than a few
+    /// milliseconds, is deferred with [`Deferral::OwnThread`].
     Shared,
     /// The shard's own thread.
     Own,
@@ -114,6 +120,8 @@ pub enum Deferral {
     Noted,
     /// The shard's own thread.
     OwnThread,
+    /// Data from the disk, which this task brings into memory. It is dropped if the command fails.
+    Fetch(BoxFuture<'static, ()>),
     /// The node's new key ring, which the next batch has.
     KeyRing,
     /// This slow work, on another thread.

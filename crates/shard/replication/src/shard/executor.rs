@@ -377,6 +377,8 @@ impl Executor {
             leading = input.leading;
             scheduler = input.scheduler;
             self.steps.fetch_add(1, Ordering::Relaxed);
+            // Fetches must not wait for the batches that follow.
+            start_tasks(&mut scheduler);
 
             // There is nothing to propose if each command was deferred, or has its answer already.
             let Some(first_command) = &batch.first_command else {
@@ -402,7 +404,7 @@ impl Executor {
         if let Some(due_at) = scheduler.due_at() {
             self.wake_no_later_than(due_at);
         }
-        self.start_background_work(&leading, &mut scheduler);
+        self.start_preparations(&leading, &mut scheduler);
         Ok(BatchInput { leading, scheduler })
     }
 
@@ -421,11 +423,8 @@ impl Executor {
         }
     }
 
-    /// Starts the tasks and preparations for which deferred commands wait.
-    fn start_background_work(&self, leading: &Leadership, scheduler: &mut Scheduler) {
-        while let Some(task) = scheduler.take_task() {
-            tokio::spawn(task);
-        }
+    /// Starts the preparations for which deferred commands wait.
+    fn start_preparations(&self, leading: &Leadership, scheduler: &mut Scheduler) {
         while let Some(job) = scheduler.take_preparation() {
             self.evaluation.prepare(leading, job, self.mailbox.clone());
         }
@@ -501,6 +500,13 @@ impl Executor {
                 took: proposed_at.elapsed(),
             });
         })
+    }
+}
+
+/// Starts the tasks for which deferred commands wait.
+fn start_tasks(scheduler: &mut Scheduler) {
+    while let Some(task) = scheduler.take_task() {
+        tokio::spawn(task);
     }
 }
 

@@ -8,11 +8,13 @@
 pub(crate) mod batch_time;
 pub(crate) mod batcher;
 mod catch_up;
+mod command_view;
 mod damage;
 mod divergence;
 pub(crate) mod evaluation;
 pub(crate) mod evaluator;
 pub(crate) mod executor;
+mod fetches;
 mod history;
 mod leader_contact;
 mod leader_view;

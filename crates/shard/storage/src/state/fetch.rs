@@ -25,6 +25,8 @@ use crate::StorageError;
 const NODE_READS_MAX: usize = 64;
 /// Maximum number of reads in flight for one fetch.
 const FETCH_READS_MAX: usize = 16;
+/// A fetch begins no further read once it has loaded this much. More might evict its first blocks.
+const FETCH_BYTES_TARGET: usize = 16 << 20;
 /// The fetch of a range ends once its keys and values have reached this size.
 const RANGE_BYTES_TARGET: usize = 1 << 20;
 
@@ -127,8 +129,17 @@ impl ShardState {
         user: &[u8],
         read: impl FnOnce(&ShardState) -> R + Send + 'static,
     ) -> Result<R, Failure> {
-        let permit = self.resources.disk_pool.permits.acquire(user).await?;
         let simulated_time = self.disk().simulated_read_time();
+        self.run_on_pool(user, simulated_time, read).await
+    }
+
+    async fn run_on_pool<R: Send + 'static>(
+        self: &Arc<Self>,
+        user: &[u8],
+        simulated_time: Duration,
+        read: impl FnOnce(&ShardState) -> R + Send + 'static,
+    ) -> Result<R, Failure> {
+        let permit = self.resources.disk_pool.permits.acquire(user).await?;
         if !simulated_time.is_zero() {
             tokio::time::sleep(simulated_time).await;
         }
@@ -143,52 +154,67 @@ impl ShardState {
             .map_err(|error| Failure::internal(format!("a read from the disk: {error}")))
     }
 
-    /// Brings what was missed into the block cache, through the node's pool. Dropping the future
-    /// cancels the reads that have not begun.
+    /// Brings what was missed into the block cache, through the node's pool. Begins with the first
+    /// miss, and leaves out the rest after 16 MiB of values. Dropping the future cancels the reads
+    /// that have not begun.
     ///
     /// # Errors
     /// INTERNAL if a read fails. A damaged block marks the state, as with any other read.
     pub async fn fetch(self: &Arc<Self>, user: &[u8], misses: Vec<Miss>) -> Result<(), Failure> {
         let mut left = misses;
-        if !left.is_empty() && !self.is_disk_slow() {
-            let reading = self.read_on_pool(user, move |state| state.load_while_quick(left));
-            left = reading.await?.map_err(Failure::internal)?;
+        if left.len() > 1 {
+            let loading = self.run_on_pool(user, Duration::ZERO, |state| state.load_quick(left));
+            left = loading.await?.map_err(Failure::internal)?;
         }
 
+        let mut left = left.into_iter();
+        let mut loaded_bytes = 0;
         let mut in_flight = FuturesUnordered::new();
         loop {
             while in_flight.len() < FETCH_READS_MAX
-                && let Some(miss) = left.pop()
+                && loaded_bytes < FETCH_BYTES_TARGET
+                && let Some(miss) = left.next()
             {
                 in_flight.push(self.read_on_pool(user, move |state| state.load(&miss)));
             }
             let Some(loaded) = in_flight.next().await else {
                 return Ok(());
             };
-            loaded?.map_err(Failure::internal)?;
+            loaded_bytes += loaded?.map_err(Failure::internal)?;
         }
     }
 
-    /// Loads one miss after the other. Returns the rest if the disk turns out to be slow.
-    fn load_while_quick(&self, mut misses: Vec<Miss>) -> Result<Vec<Miss>, StorageError> {
-        while let Some(miss) = misses.pop() {
-            self.load(&miss)?;
-            if self.is_disk_slow() {
+    /// Loads the misses that are not worth a thread of their own, and returns the others.
+    fn load_quick(&self, misses: Vec<Miss>) -> Result<Vec<Miss>, StorageError> {
+        let mut slow = Vec::new();
+        let mut loaded_bytes = 0;
+        for miss in misses {
+            if loaded_bytes >= FETCH_BYTES_TARGET {
                 break;
             }
+            if !self.is_disk_slow() {
+                loaded_bytes += self.load(&miss)?;
+            } else if let Miss::Key { table, key } = &miss
+                && let InMemory::Found(value) = self.get_in_memory(*table, key)?
+            {
+                loaded_bytes += value.map_or(0, |value| value.len());
+            } else {
+                slow.push(miss);
+            }
         }
-        Ok(misses)
+        Ok(slow)
     }
 
-    /// Reads what was missed, on this thread.
-    fn load(&self, miss: &Miss) -> Result<(), StorageError> {
+    /// Reads what was missed, on this thread. Returns its size in bytes.
+    fn load(&self, miss: &Miss) -> Result<usize, StorageError> {
         match miss {
             Miss::Key { table, key } => {
                 // If another read has brought the key, timing it would make the disk seem quick.
-                if self.get_in_memory(*table, key)? == InMemory::Unknown {
-                    self.get_from_disk(*table, key)?;
-                }
-                Ok(())
+                let value = match self.get_in_memory(*table, key)? {
+                    InMemory::Found(value) => value,
+                    InMemory::Unknown => self.get_from_disk(*table, key)?,
+                };
+                Ok(value.map_or(0, |value| value.len()))
             }
             Miss::Range {
                 table,
@@ -207,7 +233,8 @@ impl ShardState {
                     }
                     ControlFlow::Continue(())
                 };
-                self.scan(*direction, *table, start, end.as_deref(), &mut count)
+                self.scan(*direction, *table, start, end.as_deref(), &mut count)?;
+                Ok(read_bytes)
             }
         }
     }

@@ -6,7 +6,7 @@ use std::path::Path;
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{Effect, MemberNode, Membership, StoredMembership, Table};
 use cirrus_proto::merge::Direction;
-use cirrus_storage::{ApplyBatch, Checkpoint, InMemory, ShardState, StorageError};
+use cirrus_storage::{ApplyBatch, Checkpoint, InMemory, Miss, ShardState, StorageError};
 
 use crate::fixture::*;
 
@@ -512,6 +512,36 @@ fn a_broken_checkpoint_is_refused_and_changes_nothing() {
     refused("with a write-ahead log");
     good.restore(&broken);
     state.install(&broken).unwrap();
+}
+
+#[tokio::test]
+async fn a_fetch_brings_keys_and_ranges_into_memory_and_leaves_the_others() {
+    let directory = scratch();
+    let state = std::sync::Arc::new(ShardState::open(directory.path(), &resources()).unwrap());
+    // Without an older snapshot, RocksDB rewrites the file after a scan, and its blocks turn cold.
+    let pinned = state.pin();
+    let _snapshot = pinned.snapshot();
+
+    // Each value fills a block.
+    let keys = ["a", "b", "c", "d", "e"];
+    let effects = keys.map(|key| put(Table::Data, key, key.repeat(10_000)));
+    state.apply(&batch(1, effects.to_vec())).unwrap();
+    state.flush().unwrap();
+
+    let range = Miss::Range {
+        table: Table::Data,
+        direction: Direction::Ascending,
+        start: "c".into(),
+        end: None,
+        pairs: 2,
+    };
+    let misses = vec![Miss::key(Table::Data, b"a"), range];
+    state.fetch(b"ada", misses).await.unwrap();
+
+    let in_memory = keys.into_iter().filter(|key| {
+        state.get_in_memory(Table::Data, key.as_bytes()).unwrap() != InMemory::Unknown
+    });
+    assert_eq!(Vec::from_iter(in_memory), ["a", "c", "d"]);
 }
 
 #[test]

@@ -7,6 +7,7 @@
 mod across_shards;
 mod backstop;
 mod cluster;
+mod cold_commands;
 mod contention;
 pub(crate) mod cost;
 mod damage;
@@ -197,6 +198,8 @@ pub(crate) enum Scenario {
     InterruptedDeploys,
     /// A new leader's catalog lacks the release that has migrated one of its databases.
     LaggingCatalog,
+    /// Commands need keys that only a slow disk has.
+    ColdCommands,
     /// A reader never gives its snapshot of the catalog back.
     LentSnapshot,
     /// Large Redis scripts and replies meet crashes of their leader, hand-overs and a split.
@@ -215,6 +218,7 @@ impl Scenario {
             Scenario::SameAnswers
                 | Scenario::OtherSeeds
                 | Scenario::LaggingCatalog
+                | Scenario::ColdCommands
                 | Scenario::SortedMap
                 | Scenario::Users
                 | Scenario::Disconnects
@@ -337,6 +341,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::ReadsAcrossShards => lock_free_reads::run(cluster),
             Scenario::InterruptedDeploys => deploys::run(cluster),
             Scenario::LaggingCatalog => lagging_catalog::run(cluster),
+            Scenario::ColdCommands => cold_commands::run(cluster),
             Scenario::LentSnapshot => lent_snapshots::run(cluster),
             Scenario::LargeUnits => large_units::run(cluster, seed),
         }

@@ -10,6 +10,7 @@ use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{Failure, Reason};
 use futures::future::BoxFuture;
 use tokio::sync::mpsc::error::SendError;
+use tokio::sync::oneshot;
 
 use super::locking::holds_user_locks;
 use super::waiters::{TaskState, Wait};
@@ -54,6 +55,7 @@ impl Scheduler {
         }
         match deferral {
             Deferral::OwnThread | Deferral::KeyRing => self.put_back(envelope),
+            Deferral::Fetch(fetch) => self.begin_fetch(envelope, fetch),
             Deferral::Preparation(preparation) => self.begin_preparation(envelope, preparation),
             Deferral::UserLocks(blocked) => self.wait_for_user_locks(envelope, blocked),
             Deferral::LocalLock { key, limit } => self.wait_for_local_lock(envelope, key, limit),
@@ -82,6 +84,35 @@ impl Scheduler {
                 self.waiters.get_mut(place).envelope = Some(envelope);
                 self.waiters.wake(place);
             }
+        }
+    }
+
+    /// Parks a command until its data is in memory. It keeps its room in the mailbox, so that a
+    /// disk which cannot keep up slows the clients down.
+    fn begin_fetch(&mut self, mut envelope: Box<Envelope>, fetch: BoxFuture<'static, ()>) {
+        self.fetches_total.increment(1);
+        let place = self.waiters.enlist(&mut envelope);
+        let (mut to_waiter, at_waiter) = oneshot::channel();
+        self.waiters.get_mut(place).fetch = Some(at_waiter);
+
+        let mailbox = self.mailbox.clone();
+        self.tasks.push(Box::pin(async move {
+            tokio::select! {
+                biased;
+                () = to_waiter.closed() => {}
+                () = fetch => mailbox.notify(Event::Fetched(place)),
+            }
+        }));
+
+        let deadline = envelope.deadline;
+        self.waiters.park(envelope, Wait::Fetch, Some(deadline));
+    }
+
+    pub(super) fn end_fetch(&mut self, place: Place) {
+        // The command may have failed meanwhile.
+        if self.waiters.contains(place) {
+            debug_assert_eq!(self.waiters.get(place).wait, Wait::Fetch);
+            self.waiters.wake(place);
         }
     }
 

@@ -18,6 +18,7 @@ use crate::shard::evaluator::Preparation;
 /// Something that has happened outside the executor, and may let waiters go on.
 pub(crate) enum Event {
     Prepared(Place, Prepared),
+    Fetched(Place),
     TaskEnded(Place, Result<(), Failure>),
     /// A command that had left the executor has its answer.
     Answered(Place),

@@ -5,7 +5,7 @@
 //! mailbox ─► arrivals ─► next ─► evaluation ─► done or failed ─► finish
 //!                        ▲  │         │
 //!          oldest first  │  ▼         ▼ deferred
-//!                        waiters ◄── defer ─► a preparation, a task, the coordinator
+//!                        waiters ◄── defer ─► a fetch, a preparation, a task, the coordinator
 //! ```
 //!
 //! A command that never waits only passes through `arrivals`. Any other gets a [`Place`] among the
@@ -65,6 +65,8 @@ use crate::shard::transactions::{ContentionMeter, Handover};
 /// A new command gets its turn after this many steps of transactions. That is several times as
 /// many as a transaction has, so transactions end faster than they begin.
 const CONTINUATIONS_IN_A_ROW_MAX: usize = 16;
+/// How many commands are searched for the next ones of a pipeline.
+const LOOK_AHEAD_MAX: usize = 128;
 
 /// An entry of the first-in, first-out queue.
 enum Arrival {
@@ -131,6 +133,7 @@ pub(crate) struct Scheduler {
     /// How long it takes to evaluate and commit a batch.
     service_time: ServiceTime,
     last_evaluation: Duration,
+    fetches_total: metrics::Counter,
 }
 
 impl Scheduler {
@@ -164,6 +167,7 @@ impl Scheduler {
             contention,
             service_time: ServiceTime::default(),
             last_evaluation: Duration::ZERO,
+            fetches_total: metrics::counter!("cirrus_command_fetches_total"),
         })
     }
 
@@ -188,6 +192,7 @@ impl Scheduler {
     pub(crate) fn handle(&mut self, event: Event) {
         match event {
             Event::Prepared(place, prepared) => self.end_preparation(place, prepared),
+            Event::Fetched(place) => self.end_fetch(place),
             Event::TaskEnded(place, result) => self.end_task(place, result),
             Event::Answered(place) => self.vacate(place),
             Event::Unlocked(request) => self.unlock(&request),
@@ -251,16 +256,36 @@ impl Scheduler {
         woken + self.continuations.len() + self.arrivals.len()
     }
 
-    /// Returns the commands that are likely to be next.
-    pub(crate) fn upcoming(&self) -> impl Iterator<Item = &Command> {
-        let arrived = self.arrivals.iter().filter_map(|arrival| match arrival {
+    fn arrived(&self) -> impl Iterator<Item = &Envelope> {
+        self.arrivals.iter().filter_map(|arrival| match arrival {
             Arrival::Command(envelope) => Some(&**envelope),
             Arrival::Prepared(_) | Arrival::NextSlice(_) | Arrival::WaitersNextSlice => None,
-        });
+        })
+    }
+
+    /// Returns the first commands behind a claimed one in its pipeline.
+    pub(crate) fn next_in_pipeline(&self, envelope: &Envelope) -> Vec<&Command> {
+        if envelope.pipeline.is_none() {
+            return Vec::new();
+        }
+        let waiting = envelope
+            .place
+            .into_iter()
+            .flat_map(|place| self.waiters.successors(place));
+        waiting
+            .chain(self.arrived())
+            .take(LOOK_AHEAD_MAX)
+            .filter(|next| next.pipeline == envelope.pipeline)
+            .map(|next| &*next.command)
+            .collect()
+    }
+
+    /// Returns the commands that are likely to be next.
+    pub(crate) fn upcoming(&self) -> impl Iterator<Item = &Command> {
         self.waiters
             .woken()
             .chain(self.continuations.iter().map(|envelope| &**envelope))
-            .chain(arrived)
+            .chain(self.arrived())
             .map(|envelope| &*envelope.command)
     }
 

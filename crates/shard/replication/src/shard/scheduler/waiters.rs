@@ -10,6 +10,7 @@ use cirrus_limiter::Permit;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Age;
 use cirrus_proto::internal::v1::command::Kind;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::Place;
@@ -29,6 +30,7 @@ pub(super) enum Wait {
     /// Its user's next time slice, or the end of its user's slow command.
     User,
     Preparation,
+    Fetch,
     Task,
     /// The unlocks of these transactions across shards.
     UserLocks {
@@ -76,6 +78,8 @@ pub(super) struct Waiter {
     pub(super) grace_until: Instant,
     pub(super) reservation: Reservation,
     pub(super) task: Option<TaskState>,
+    /// Cancels its fetch when it is dropped.
+    pub(super) fetch: Option<oneshot::Receiver<()>>,
     pub(super) lock_timeout: Option<LockTimeout>,
     /// Its room among the blocked commands. Without this, its envelope still has room in the
     /// mailbox.
@@ -139,6 +143,7 @@ impl Waiters {
             grace_until: Instant::now(),
             reservation: Reservation::default(),
             task: None,
+            fetch: None,
             lock_timeout: None,
             permit: None,
             ticket: envelope.ticket.clone(),
@@ -196,6 +201,13 @@ impl Waiters {
 
     pub(super) fn has_pipeline(&self, pipeline: PipelineId) -> bool {
         self.pipeline_tails.contains_key(&pipeline)
+    }
+
+    /// Returns the commands that wait behind this place in its pipeline, in order.
+    pub(super) fn successors(&self, place: Place) -> impl Iterator<Item = &Envelope> {
+        let next = |place: &Place| self.get(*place).successor;
+        std::iter::successors(next(&place), next)
+            .filter_map(|place| self.get(place).envelope.as_deref())
     }
 
     /// Keeps a command until something wakes it, or until `due_at`.

@@ -1,0 +1,144 @@
+//! Decides which commands may wait while the node's pool reads for them, and what is read.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_kv::{Cost, describe};
+use cirrus_proto::internal::v1::Table;
+use cirrus_storage::{Miss, ShardState};
+
+use crate::shard::evaluator::{Deferral, Evaluator};
+use crate::shard::mailbox::Envelope;
+use crate::shard::scheduler::Scheduler;
+
+/// A command that has missed this often holds its shard up instead, so that it does not starve.
+const FETCHES_MAX: u8 = 16;
+/// The same once its runs have taken this long, since each fetch makes it repeat its work.
+const DISCARDED_TIME_MAX: Duration = Duration::from_millis(4);
+/// Maximum number of keys that are fetched before a run has missed them.
+const NAMED_KEYS_MAX: usize = 512;
+
+/// The fetches for which one command has waited.
+#[derive(Default)]
+pub(crate) struct Fetches {
+    count: u8,
+    /// The time of the runs that have ended with a miss.
+    discarded_time: Duration,
+    last_miss: Option<Miss>,
+    /// Whether a fetch has not helped: the cache has not kept the data, or the read has failed.
+    was_futile: bool,
+    has_named_keys: bool,
+}
+
+impl Fetches {
+    fn record(&mut self, miss: &Miss, run_time: Duration) {
+        self.count += 1;
+        self.discarded_time += run_time;
+        self.was_futile = self.last_miss.as_ref() == Some(miss);
+        self.last_miss = Some(miss.clone());
+    }
+
+    fn time_left(&self) -> Option<Duration> {
+        if self.was_futile || self.count >= FETCHES_MAX {
+            return None;
+        }
+        DISCARDED_TIME_MAX.checked_sub(self.discarded_time)
+    }
+}
+
+/// Returns for how long after its start a command's next run may end for a fetch; `None` if it
+/// may not.
+pub(super) fn time_left(envelope: &Envelope) -> Option<Duration> {
+    // Others must not overtake the cluster's own work, such as a user's timers, nor the steps of
+    // transactions. And the result of a preparation only serves one run.
+    let properties = describe(&envelope.command).properties();
+    let is_clients_request = properties.isolated && properties.cost != Cost::Long;
+    let is_step = properties.uses_local_lock || envelope.continues_transaction();
+    if !is_clients_request || is_step || envelope.preparation.is_some() {
+        return None;
+    }
+
+    match &envelope.fetches {
+        Some(fetches) => fetches.time_left(),
+        None => Some(DISCARDED_TIME_MAX),
+    }
+}
+
+/// Returns what a command needs whose run has ended with a miss, after `run_time`.
+#[cold]
+pub(super) fn deferral(
+    miss: &Miss,
+    run_time: Duration,
+    envelope: &mut Envelope,
+    evaluator: &dyn Evaluator,
+    scheduler: &Scheduler,
+    state: &Arc<ShardState>,
+) -> Deferral {
+    let fetches = envelope.fetches.get_or_insert_default();
+    fetches.record(miss, run_time);
+    if fetches.was_futile {
+        return Deferral::OwnThread;
+    }
+
+    // Only a missed value suggests that the command reads its other keys. Most puts do not.
+    let mut misses = vec![miss.clone()];
+    let table = Table::Data;
+    if matches!(
+        miss,
+        Miss::Key {
+            table: Table::Data,
+            ..
+        }
+    ) && !fetches.has_named_keys
+    {
+        fetches.has_named_keys = true;
+        let keys = named_keys(envelope, evaluator, scheduler);
+        let named = keys.into_iter().map(|key| Miss::Key { table, key });
+        misses.extend(named.filter(|named| named != miss));
+    }
+
+    let state = state.clone();
+    let user = envelope.payer().to_vec();
+    Deferral::Fetch(Box::pin(async move {
+        // If the error concerns the command, the command's own read reports it.
+        if let Err(failure) = state.fetch(&user, misses).await {
+            tracing::debug!(%failure, "a fetch has failed");
+        }
+    }))
+}
+
+/// Returns the keys that a command names, and those of the commands behind it in its pipeline,
+/// which would otherwise miss one after the other.
+fn named_keys(envelope: &Envelope, evaluator: &dyn Evaluator, scheduler: &Scheduler) -> Vec<Bytes> {
+    let mut keys = evaluator.named_keys(&envelope.command, NAMED_KEYS_MAX);
+    for command in scheduler.next_in_pipeline(envelope) {
+        let room = NAMED_KEYS_MAX.saturating_sub(keys.len());
+        keys.extend(evaluator.named_keys(command, room));
+    }
+    keys.sort_unstable();
+    keys.dedup();
+    keys
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns how many runs end with a miss, until one must read for itself.
+    fn discarded_runs(key_of_run: impl Fn(u8) -> u8, run_time: Duration) -> u8 {
+        let mut fetches = Fetches::default();
+        while fetches.time_left().is_some() {
+            let miss = Miss::key(Table::Data, &[key_of_run(fetches.count)]);
+            fetches.record(&miss, run_time);
+        }
+        fetches.count
+    }
+
+    #[test]
+    fn fetches_end_if_they_do_not_help_are_many_or_waste_much_work() {
+        assert_eq!(discarded_runs(|_| 0, Duration::ZERO), 2);
+        assert_eq!(discarded_runs(|run| run % 2, Duration::ZERO), FETCHES_MAX);
+        assert_eq!(discarded_runs(|run| run, DISCARDED_TIME_MAX * 2 / 5), 3);
+    }
+}
