@@ -1,7 +1,7 @@
 //! Converts the arguments and the reply of `redis.call`, for scripts and procedures alike.
 
 use bytes::Bytes;
-use cirrus_lua::extension::unprotected;
+use cirrus_lua::extension::create_string;
 use cirrus_redis_commands::number::format_double;
 use cirrus_redis_commands::{Context, Reply, fail};
 use mlua::{IntoLua as _, Lua, Value};
@@ -98,6 +98,6 @@ fn tagged(lua: &Lua, tag: &str, value: Value) -> mlua::Result<Value> {
 }
 
 fn lua_string(lua: &Lua, bytes: &[u8]) -> mlua::Result<Value> {
-    let string = unprotected(lua, bytes.len(), || lua.create_string(bytes))?;
+    let string = create_string(lua, bytes)?;
     Ok(Value::String(string))
 }

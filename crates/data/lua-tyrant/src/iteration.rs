@@ -6,7 +6,7 @@
 //! and read it again if the call's own writes made it stale (`pages.rs`).
 
 use bytes::Bytes;
-use cirrus_lua::extension::{Access, Answer, Operation, Raised, one, string, unprotected};
+use cirrus_lua::extension::{Access, Answer, Operation, Raised, flat_pairs, one, string};
 use mlua::{Lua, Value};
 
 use super::pages::{PageRequest, Space};
@@ -98,14 +98,7 @@ fn page(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
         Ok(request.has_room(found.len(), bytes))
     })?;
 
-    let pairs = unprotected(lua, bytes, || {
-        let pairs = lua.create_table_with_capacity(2 * found.len(), 0)?;
-        for (key, value) in &found {
-            pairs.raw_push(lua.create_string(key)?)?;
-            pairs.raw_push(lua.create_string(value)?)?;
-        }
-        Ok(pairs)
-    })?;
+    let pairs = flat_pairs(lua, &found)?;
 
     let last_key = found.pop().map(|(key, _)| key).unwrap_or_default();
     let pages = &mut access.state::<State>()?.pages;

@@ -96,14 +96,14 @@ pub mod extension {
     pub use crate::api::pure::list;
     pub use crate::api::{
         Access, Answer, MANY, Operation, PIECE_BYTES, Raised, Run, check_budget, expect_text,
-        hex_value, in_pieces, one, prefix_end, string,
+        flat_pairs, hex_value, in_pieces, one, prefix_end, string,
     };
     pub use crate::compiling::{Levels, Safepoints, bytecode};
     pub use crate::errors::call_memory;
     pub use crate::text::{integer, text, type_name};
     pub use crate::vm::budget::CpuBudget;
     pub use crate::vm::machine::run_prelude;
-    pub use crate::vm::unprotected::unprotected;
+    pub use crate::vm::value_stack::create_string;
 }
 
 /// Reads Luau's bytecode.

@@ -525,7 +525,7 @@ fn run_script(
 
     let bytes_max = limits.call_reply_bytes;
     let result = if invocation.typed_result {
-        let mut typed = from_lua(machine.context(), &value, bytes_max)?;
+        let mut typed = from_lua(machine.context(), machine.lua(), &value, bytes_max)?;
         if let Some(declaration) = invocation.declaration {
             convert_declared_lists(&mut typed, &declaration.returns);
         }

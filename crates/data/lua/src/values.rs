@@ -12,20 +12,25 @@
 //! In the other direction, a whole number becomes an int64, and a table becomes a list or a map by
 //! the same rules as in `json.encode`.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use cirrus_proto::v1::lua_value::Kind;
 use cirrus_proto::v1::{LuaList, LuaMap, LuaMapEntry, LuaNil, LuaValue};
 use cirrus_proto::value::VALUE_DEPTH_MAX;
 use cirrus_proto::{Failure, Reason};
-use mlua::{Lua, Table, Value};
+use mlua::{Lua, Value};
 
 use crate::api::pure::{Context, Returned};
 use crate::errors::ScriptError;
-use crate::path::{Step, shortened};
-use crate::text::type_name;
-use crate::walk::{Shape, Ticks, Walk, is_list_position};
+use crate::vm::value_stack::{self, Builder, Item, Reader, Slot, TableRef};
+use crate::walk::{Format, Shape, Ticks, Walk, WalkError, WalkResult, for_each_element};
+
+const RESULT: Format = Format {
+    depth_max: VALUE_DEPTH_MAX,
+    a_list: "a list",
+    the_list: "the list",
+    a_map: "a map",
+    shows_fractions: false,
+};
 
 /// Number of bytes that each value adds to the size of a result, in addition to the contents of
 /// strings.
@@ -33,69 +38,71 @@ const VALUE_BYTES: usize = 8;
 
 /// Converts an argument to Lua. Fails if the call's time or memory runs out.
 pub fn to_lua(context: &Context, lua: &Lua, value: &LuaValue) -> mlua::Result<Returned> {
-    Writer::new(context, lua).value(value)
+    value_stack::build(lua, |builder| {
+        Writer::new(context, builder).push(value)?;
+        builder.pop_exact()
+    })
 }
 
 /// Converts values to Lua, and checks the CPU time regularly.
-pub(crate) struct Writer<'a> {
+pub(crate) struct Writer<'a, 'l> {
     context: &'a Context,
-    lua: &'a Lua,
+    builder: &'a mut Builder<'l>,
     ticks: Ticks,
 }
 
-impl<'a> Writer<'a> {
-    pub(crate) fn new(context: &'a Context, lua: &'a Lua) -> Self {
+impl<'a, 'l> Writer<'a, 'l> {
+    pub(crate) fn new(context: &'a Context, builder: &'a mut Builder<'l>) -> Self {
         Writer {
             context,
-            lua,
+            builder,
             ticks: Ticks::default(),
         }
     }
 
-    pub(crate) fn value(&mut self, value: &LuaValue) -> mlua::Result<Returned> {
-        self.ticks.tick(self.context)?;
-        let converted = match &value.kind {
-            None | Some(Kind::Nil(_)) => Value::Nil,
-            Some(Kind::Boolean(boolean)) => Value::Boolean(*boolean),
-            Some(Kind::Int64(integer)) => return Ok(Returned::from_integer(*integer)),
-            Some(Kind::Double(number)) => Value::Number(*number),
-            Some(Kind::Bytes(bytes)) => Value::String(self.lua.create_string(bytes)?),
-            Some(Kind::List(list)) => Value::Table(self.list(list)?),
-            Some(Kind::Map(map)) => Value::Table(self.map(map)?),
-        };
-        Ok(Returned::Value(converted))
-    }
-
-    fn list(&mut self, list: &LuaList) -> mlua::Result<Table> {
-        let table = self.lua.create_table_with_capacity(list.values.len(), 0)?;
-        for (index, value) in list.values.iter().enumerate() {
-            let element = self.element(value)?;
-            self.context.set(&table, index + 1, element)?;
+    pub(crate) fn push(&mut self, value: &LuaValue) -> mlua::Result<Slot> {
+        match &value.kind {
+            None | Some(Kind::Nil(_)) => Ok(self.builder.push_nil()),
+            Some(_) => self.push_element(value),
         }
-
-        // The mark keeps the table a list even if it is empty.
-        table.set_metatable(Some(self.context.array.clone()))?;
-        Ok(table)
-    }
-
-    fn map(&mut self, map: &LuaMap) -> mlua::Result<Table> {
-        let nil = LuaValue::default();
-        let table = self.lua.create_table_with_capacity(0, map.entries.len())?;
-        for entry in &map.entries {
-            let key = self.lua.create_string(&entry.key)?;
-            let element = self.element(entry.value.as_ref().unwrap_or(&nil))?;
-            self.context.set(&table, key, element)?;
-        }
-        Ok(table)
     }
 
     /// Converts a value inside a list or a map. Nil becomes `json.null`, since Lua tables cannot
     /// contain nil.
-    fn element(&mut self, value: &LuaValue) -> mlua::Result<Returned> {
-        match self.value(value)? {
-            Returned::Value(Value::Nil) => Ok(Returned::Value(Value::NULL)),
-            other => Ok(other),
+    fn push_element(&mut self, value: &LuaValue) -> mlua::Result<Slot> {
+        self.ticks.tick(self.context)?;
+        Ok(match &value.kind {
+            None | Some(Kind::Nil(_)) => self.builder.push_null(),
+            Some(Kind::Boolean(boolean)) => self.builder.push_boolean(*boolean),
+            Some(Kind::Int64(integer)) => self.builder.push_integer(*integer),
+            Some(Kind::Double(number)) => self.builder.push_number(*number),
+            Some(Kind::Bytes(bytes)) => self.builder.push_string(bytes),
+            Some(Kind::List(list)) => self.push_list(list)?,
+            Some(Kind::Map(map)) => self.push_map(map)?,
+        })
+    }
+
+    fn push_list(&mut self, list: &LuaList) -> mlua::Result<Slot> {
+        let table = self.builder.push_list(list.values.len());
+        for (index, value) in list.values.iter().enumerate() {
+            self.push_element(value)?;
+            self.builder.set_element(table, index + 1);
         }
+
+        // The mark keeps the table a list even if it is empty.
+        self.builder.set_metatable(table, &self.context.array)?;
+        Ok(table)
+    }
+
+    fn push_map(&mut self, map: &LuaMap) -> mlua::Result<Slot> {
+        let nil = LuaValue::default();
+        let table = self.builder.push_map(map.entries.len());
+        for entry in &map.entries {
+            self.builder.push_string(&entry.key);
+            self.push_element(entry.value.as_ref().unwrap_or(&nil))?;
+            self.builder.set_field(table);
+        }
+        Ok(table)
     }
 }
 
@@ -106,153 +113,121 @@ impl<'a> Writer<'a> {
 /// cannot be converted, such as functions.
 pub fn from_lua(
     context: &Context,
+    lua: &Lua,
     value: &Value,
     bytes_max: usize,
 ) -> Result<LuaValue, ScriptError> {
-    let mut reader = Reader {
-        walk: Walk::new(context, VALUE_DEPTH_MAX),
-        bytes: 0,
-        bytes_max,
+    let mut encoder = Encoder {
+        walk: Walk::new(context, &RESULT),
+        size: Size {
+            bytes: 0,
+            bytes_max,
+        },
     };
-    reader.value(value)
+    let converted = value_stack::read(lua, value, |reader, item| encoder.value(reader, item));
+    converted.map_err(|error| match *error {
+        WalkError::Lua(error) => error.into(),
+        WalkError::Failure(failure) => failure.into(),
+        WalkError::Refused { path, problem } => {
+            let message = format!("the procedure's result has no form: {path}: {problem}");
+            Failure::new(Reason::ProcedureFailed, message).into()
+        }
+    })
 }
 
 /// Converts a Lua value, and adds up its size.
-struct Reader<'a> {
+struct Encoder<'a> {
     walk: Walk<'a>,
-    bytes: usize,
-    bytes_max: usize,
+    size: Size,
 }
 
-impl Reader<'_> {
-    fn value(&mut self, value: &Value) -> Result<LuaValue, ScriptError> {
-        self.count(VALUE_BYTES)?;
-        let kind = match value {
-            Value::Nil => Kind::Nil(LuaNil {}),
-            value if value.is_null() => Kind::Nil(LuaNil {}),
-            Value::Boolean(boolean) => Kind::Boolean(*boolean),
-            Value::Integer(integer) => Kind::Int64(*integer),
-            Value::Number(number) => Kind::Double(*number),
-            Value::String(string) => Kind::Bytes(self.bytes(&string.as_bytes())?),
-            Value::Table(table) => self.table(table)?,
-            other => {
-                return Err(self.refused(format!("a {} cannot be converted", type_name(other))));
+impl Encoder<'_> {
+    fn value(&mut self, reader: &mut Reader<'_, '_>, item: Item<'_>) -> WalkResult<LuaValue> {
+        self.walk.tick()?;
+        self.size.add(VALUE_BYTES)?;
+        let kind = match item {
+            Item::Nil | Item::Null => Kind::Nil(LuaNil {}),
+            Item::Boolean(boolean) => Kind::Boolean(boolean),
+            Item::Integer(integer) => Kind::Int64(integer),
+            Item::Number(number) => Kind::Double(number),
+            Item::String(bytes) => {
+                self.size.add(bytes.len())?;
+                Kind::Bytes(Bytes::copy_from_slice(bytes))
+            }
+            Item::Table(table) => self.table(reader, table)?,
+            Item::Other(name) => {
+                return Err(WalkError::refused(format!("a {name} cannot be converted")));
             }
         };
         Ok(LuaValue { kind: Some(kind) })
     }
 
-    fn table(&mut self, table: &Table) -> Result<Kind, ScriptError> {
-        let kind = match self.walk.enter(table) {
-            Ok(Shape::Map) => self.map(table)?,
-            Ok(Shape::List(length)) => self.list(table, length)?,
-            Err(problem) => return Err(self.refused(problem)),
+    fn table(&mut self, reader: &mut Reader<'_, '_>, table: TableRef<'_>) -> WalkResult<Kind> {
+        let kind = match self.walk.enter(reader, table)? {
+            Shape::Map => reader.scope(|reader| self.map(reader, table))?,
+            Shape::List(length) => self.list(reader, table, length)?,
         };
         self.walk.leave();
         Ok(kind)
     }
 
-    fn list(&mut self, table: &Table, length: usize) -> Result<Kind, ScriptError> {
-        self.check_list_keys(table, length)?;
+    fn list(
+        &mut self,
+        reader: &mut Reader<'_, '_>,
+        table: TableRef<'_>,
+        length: usize,
+    ) -> WalkResult<Kind> {
         // Check the size before memory is reserved. Each element is counted when it is converted.
-        self.check_room(length.saturating_mul(VALUE_BYTES))?;
+        self.size.check_room(length.saturating_mul(VALUE_BYTES))?;
 
         let mut values = Vec::with_capacity(length);
-        for position in 1..=length {
-            self.walk.path.push(Step::Element(position));
-            let element: Value = table.raw_get(position)?;
-            values.push(self.value(&element)?);
-            self.walk.path.pop();
-        }
+        for_each_element(reader, table, length, |reader, element| {
+            values.push(self.value(reader, element)?);
+            Ok(())
+        })?;
         Ok(Kind::List(LuaList { values }))
     }
 
-    /// Fails unless the table's keys are exactly the numbers from 1 to `length`.
-    fn check_list_keys(&mut self, table: &Table, length: usize) -> Result<(), ScriptError> {
-        let mut key_count = 0;
-        for pair in table.pairs::<Value, Value>() {
-            self.walk.tick()?;
-            let (key, _) = pair?;
-            if !is_list_position(&key, length) {
-                return Err(self.unexpected_key(&key, "a list"));
-            }
-            key_count += 1;
-        }
-
-        if key_count != length {
-            return Err(self.refused("the list has a hole: json.null can fill it"));
-        }
-        Ok(())
-    }
-
     /// Converts a table whose keys must be strings. The entries are sorted by key.
-    fn map(&mut self, table: &Table) -> Result<Kind, ScriptError> {
-        let mut sorted = BTreeMap::new();
-        for pair in table.pairs::<Value, Value>() {
-            self.walk.tick()?;
-            let (key, value) = pair?;
-            let Value::String(key) = key else {
-                return Err(self.unexpected_key(&key, "a map"));
-            };
-            sorted.insert(self.bytes(&key.as_bytes())?, value);
-        }
+    fn map(&mut self, reader: &mut Reader<'_, '_>, table: TableRef<'_>) -> WalkResult<Kind> {
+        let fields = self
+            .walk
+            .fields(reader, table, |name| self.size.add(name.len()))?;
 
-        let mut entries = Vec::with_capacity(sorted.len());
-        for (key, value) in sorted {
-            self.walk.path.push(Step::Field(key.to_vec()));
+        let mut entries = Vec::with_capacity(fields.count());
+        fields.for_each(reader, |reader, name, value| {
             entries.push(LuaMapEntry {
-                key,
-                value: Some(self.value(&value)?),
+                key: Bytes::copy_from_slice(name),
+                value: Some(self.value(reader, value)?),
             });
-            self.walk.path.pop();
-        }
+            Ok(())
+        })?;
         Ok(Kind::Map(LuaMap { entries }))
     }
+}
 
-    fn bytes(&mut self, bytes: &[u8]) -> Result<Bytes, ScriptError> {
-        self.count(bytes.len())?;
-        Ok(Bytes::copy_from_slice(bytes))
-    }
+/// The size of a result so far.
+struct Size {
+    bytes: usize,
+    bytes_max: usize,
+}
 
-    /// Adds a value to the result's size. Fails if the result is too large, or the time is up.
-    fn count(&mut self, bytes: usize) -> Result<(), ScriptError> {
-        self.walk.tick()?;
+impl Size {
+    /// Fails if the result becomes too large.
+    fn add(&mut self, bytes: usize) -> WalkResult<()> {
         self.check_room(bytes)?;
         self.bytes += bytes;
         Ok(())
     }
 
     /// Fails if this many more bytes would make the result too large.
-    fn check_room(&self, more_bytes: usize) -> Result<(), ScriptError> {
+    fn check_room(&self, more_bytes: usize) -> WalkResult<()> {
         let bytes = self.bytes.saturating_add(more_bytes);
         if bytes > self.bytes_max {
-            return Err(Failure::too_large(
-                Reason::ResultTooLarge,
-                "result",
-                bytes,
-                self.bytes_max,
-            )
-            .into());
+            let failure =
+                Failure::too_large(Reason::ResultTooLarge, "result", bytes, self.bytes_max);
+            return Err(Box::new(WalkError::Failure(failure)));
         }
         Ok(())
-    }
-
-    /// Returns the error for a key that is not allowed in this kind of table.
-    fn unexpected_key(&self, key: &Value, kind: &str) -> ScriptError {
-        let key = match key {
-            Value::String(name) => format!("the key {:?}", shortened(&name.as_bytes())),
-            Value::Integer(number) => format!("the key {number}"),
-            other => format!("a key that is a {}", type_name(other)),
-        };
-        self.refused(format!("the table would be {kind}, but has {key}"))
-    }
-
-    /// Returns the error for a value that cannot be converted, with the path to that value.
-    fn refused(&self, problem: impl std::fmt::Display) -> ScriptError {
-        let message = format!(
-            "the procedure's result has no form: {}: {problem}",
-            self.walk.path
-        );
-        Failure::new(Reason::ProcedureFailed, message).into()
     }
 }

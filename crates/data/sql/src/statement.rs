@@ -26,7 +26,11 @@ impl Cell {
             ValueRef::Null => Cell::Null,
             ValueRef::Integer(integer) => Cell::Integer(integer),
             ValueRef::Real(real) => Cell::Real(real),
-            ValueRef::Text(text) => Cell::Text(String::from_utf8_lossy(text).into_owned()),
+            // The strict check is faster than the lossy conversion.
+            ValueRef::Text(bytes) => match std::str::from_utf8(bytes) {
+                Ok(text) => Cell::Text(text.to_owned()),
+                Err(_) => Cell::Text(String::from_utf8_lossy(bytes).into_owned()),
+            },
             ValueRef::Blob(blob) => Cell::Blob(Bytes::copy_from_slice(blob)),
         }
     }

@@ -9,6 +9,8 @@
 // The targets only look for crashes, so they ignore what the decoders return.
 #![allow(unused_must_use)]
 
+#[path = "../../../data/lua/tests/procedures/differential/mod.rs"]
+mod differential;
 mod execution;
 
 use std::sync::LazyLock;
@@ -27,8 +29,9 @@ use prost::Message as _;
 
 type Target = fn(&[u8]);
 
-const TARGETS: [(&str, Target); 27] = [
+const TARGETS: [(&str, Target); 28] = [
     ("call", execution::call),
+    ("conversions", differential::compare_conversions),
     ("commands", execution::redis_commands),
     ("sql", execution::sql),
     ("parameters", execution::sql_parameters),

@@ -12,8 +12,9 @@ use cirrus_proto::Principal;
 use cirrus_proto::internal::v1::{Caller, CallerKind};
 use mlua::{Lua, Value};
 
-use super::pure::{Context, Returned};
+use super::pure::Context;
 use super::{Access, Answer, Operation, Raised, json, one, string};
+use crate::vm::value_stack;
 
 pub(super) const OPERATIONS: &[Operation] = &[Operation::global("caller", 0..=0, describe)];
 
@@ -40,19 +41,22 @@ fn describe(access: &mut Access<'_, '_>, lua: &Lua, _: &[Value]) -> Answer {
     }
     match caller.kind() {
         CallerKind::Account => table.raw_set("account", string(lua, &caller.name)?)?,
-        CallerKind::Jwt => context.set(&table, "claims", claims(caller, context, lua)?)?,
+        CallerKind::Jwt => table.raw_set("claims", claims(caller, context, lua)?)?,
         CallerKind::Unspecified | CallerKind::Node => {}
     }
     one(Value::Table(table))
 }
 
 /// Decodes a JWT's claims. Fails if they are missing, since one of them might have denied access.
-fn claims(caller: &Caller, context: &Context, lua: &Lua) -> Result<Returned, Raised> {
+fn claims(caller: &Caller, context: &Context, lua: &Lua) -> Result<Value, Raised> {
     if caller.claims.is_empty() {
         return Err(Raised::Misuse(format!(
             "the JWT's claims are not available: they are above the limit of {} bytes",
             Caller::CLAIMS_BYTES_MAX
         )));
     }
-    json::decode_text(context, lua, &caller.claims)
+    value_stack::build(lua, |builder| {
+        json::push_decoded(context, builder, &caller.claims)?;
+        Ok(builder.pop()?)
+    })
 }

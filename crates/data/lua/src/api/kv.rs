@@ -32,6 +32,7 @@ use super::{
     pure, string,
 };
 use crate::text::{exact_integer, integer, type_name};
+use crate::vm::value_stack;
 
 /// The version of a key that has no value.
 const NO_VERSION: u64 = 0;
@@ -578,10 +579,17 @@ impl Selection {
 }
 
 fn push_pair(lua: &Lua, pairs: &Table, key: &[u8], value: &[u8]) -> mlua::Result<()> {
-    let pair = lua.create_table_with_capacity(0, 2)?;
-    pair.raw_set("key", lua.create_string(key)?)?;
-    pair.raw_set("value", lua.create_string(value)?)?;
-    pairs.raw_push(pair)
+    let position = pairs.raw_len() + 1;
+    value_stack::build(lua, |builder| {
+        let list = builder.push_handle(pairs)?;
+        builder.push_string(b"key");
+        builder.push_string(key);
+        builder.push_string(b"value");
+        builder.push_string(value);
+        builder.collect_map(2);
+        builder.set_element(list, position);
+        Ok(())
+    })
 }
 
 /// `now()`: returns the request's time, in Unix milliseconds.

@@ -37,7 +37,7 @@ use crate::platform::Platform;
 use crate::text::{text, type_name};
 use crate::trace::{self, StepDescription, Trace};
 use crate::vm::budget::CpuBudget;
-use crate::vm::unprotected::unprotected;
+use crate::vm::value_stack;
 
 /// The running call's access to its shard.
 pub struct Access<'a, 'v> {
@@ -508,8 +508,20 @@ pub fn expect_text(lua: &Lua, name: &str, value: &Value) -> Result<Bytes, Raised
 
 /// Creates a Lua string.
 pub fn string(lua: &Lua, bytes: &[u8]) -> Result<Value, Raised> {
-    let string = unprotected(lua, bytes.len(), || lua.create_string(bytes))?;
-    Ok(Value::String(string))
+    Ok(Value::String(value_stack::create_string(lua, bytes)?))
+}
+
+/// Creates a list in which each key is followed by its value.
+pub fn flat_pairs(lua: &Lua, pairs: &[(Bytes, Bytes)]) -> mlua::Result<Table> {
+    value_stack::build(lua, |builder| {
+        let list = builder.push_list(2 * pairs.len());
+        let strings = pairs.iter().flat_map(|(key, value)| [key, value]);
+        for (bytes, position) in strings.zip(1..) {
+            builder.push_string(bytes);
+            builder.set_element(list, position);
+        }
+        builder.pop()
+    })
 }
 
 /// Returns the first key after all keys that begin with `prefix`; `None` if there is none.

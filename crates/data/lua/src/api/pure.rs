@@ -8,11 +8,10 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use mlua::{Function, IntoLua, Lua, MultiValue, Table, Value};
+use mlua::{Function, Lua, MultiValue, Table, Value};
 
 use super::{Raised, check_argument_count, check_budget, define};
 use crate::errors::OUT_OF_MEMORY;
-use crate::text::EXACT_INTEGER_MAX;
 use crate::vm::budget::CpuBudget;
 use crate::vm::inputs::Inputs;
 
@@ -32,9 +31,8 @@ pub struct Context {
     bounds: Arc<Bounds>,
     /// The metatable that marks a table as a JSON array.
     pub(crate) array: Table,
-    /// `place(table, key, digits)`: stores a 64-bit integer. mlua itself would convert it to a
-    /// double.
-    place: Function,
+    /// That table's address.
+    pub(crate) array_address: usize,
 }
 
 impl Context {
@@ -52,25 +50,12 @@ impl Context {
 
     /// If `bytes` exceeds the call's memory limit, fails with the same error as an allocation in
     /// Luau.
+    #[inline(always)]
     pub(super) fn check_memory(&self, bytes: usize) -> mlua::Result<()> {
         if bytes > self.bounds.memory_bytes.load(Relaxed) {
             return Err(mlua::Error::MemoryError(OUT_OF_MEMORY.to_owned()));
         }
         Ok(())
-    }
-
-    /// Stores a value in a table.
-    pub(crate) fn set<K: IntoLua>(
-        &self,
-        table: &Table,
-        key: K,
-        value: Returned,
-    ) -> mlua::Result<()> {
-        match value {
-            Returned::Value(value) => table.raw_set(key, value),
-            // mlua would convert the integer to a double, so Lua code creates it from its digits.
-            Returned::Integer(integer) => self.place.call((table, key, integer.to_string())),
-        }
     }
 
     /// Runs a function for the script. Returns three values, of which at most one is not nil: the
@@ -143,17 +128,6 @@ pub enum Returned {
     Integer(i64),
 }
 
-impl Returned {
-    /// Converts an integer without losing digits: to an ordinary number if a double holds it.
-    pub(crate) fn from_integer(integer: i64) -> Self {
-        if (-EXACT_INTEGER_MAX..=EXACT_INTEGER_MAX).contains(&integer) {
-            Returned::Value(Value::Integer(integer))
-        } else {
-            Returned::Integer(integer)
-        }
-    }
-}
-
 /// Defines these functions and `json.null`, and returns the context that the functions share.
 /// [`Context::enter`] runs them, and returns errors as values. `wrap` creates the functions that
 /// scripts call, which raise these errors.
@@ -161,7 +135,6 @@ pub(crate) fn install(
     lua: &Lua,
     globals: &Table,
     wrap: &Function,
-    place: &Function,
     bounds: &Arc<Bounds>,
     functions: impl Iterator<Item = &'static PureFunction>,
 ) -> mlua::Result<Arc<Context>> {
@@ -170,8 +143,8 @@ pub(crate) fn install(
     lua.set_named_registry_value(ARRAY, &array)?;
     let context = Arc::new(Context {
         bounds: Arc::clone(bounds),
+        array_address: array.to_pointer().addr(),
         array,
-        place: place.clone(),
     });
 
     for function in functions {

@@ -136,7 +136,7 @@ fn handler_call(
     caller.handlers.check(trigger, &procedure, &key)?;
 
     let argument = arguments.get(1).unwrap_or(&Value::Nil);
-    let value = from_lua(caller.context, argument, VALUE_BYTES_MAX).map_err(refused_value)?;
+    let value = from_lua(caller.context, lua, argument, VALUE_BYTES_MAX).map_err(refused_value)?;
     Ok(HandlerCall {
         procedure,
         key,

@@ -26,7 +26,7 @@ use crate::errors::PRELUDE;
 use crate::stack::note_interrupt;
 use crate::vm::budget::CpuBudget;
 use crate::vm::heap::Heap;
-use crate::vm::unprotected::is_protected;
+use crate::vm::machine::is_protected;
 
 /// The time is read at least once in this many interrupts.
 const INTERRUPTS_PER_CHECK: u32 = 64;

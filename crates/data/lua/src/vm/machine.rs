@@ -23,10 +23,10 @@ use mlua::state::{GcIncParams, GcMode};
 use mlua::{FromLuaMulti, Function, IntoLuaMulti, Lua, LuaString, MultiValue, Table, Value};
 
 use crate::api::extension::Extension;
-use crate::api::pure::{Bounds, Context, Returned};
+use crate::api::pure::{Bounds, Context};
 use crate::api::registry::{operations, pure_functions};
 use crate::api::{Access, INTERNAL, define, pure};
-use crate::errors::{PRELUDE, ScriptError, library_invalid, returned_nothing};
+use crate::errors::{OUT_OF_MEMORY, PRELUDE, ScriptError, library_invalid, returned_nothing};
 use crate::invocation::Arguments;
 use crate::library::{LibrarySource, Requirement};
 use crate::platform::Platform;
@@ -38,7 +38,7 @@ use crate::vm::heap::Heap;
 use crate::vm::inputs::Inputs;
 use crate::vm::interrupt;
 use crate::vm::modules::Modules;
-use crate::vm::unprotected::{NO_LIMIT, unprotected};
+use crate::vm::value_stack::{self, Builder};
 
 /// Once the garbage collector is on, it starts a cycle whenever the heap has grown to this
 /// percentage of what the last cycle left. With Luau's default of 200, a call that uses half of its
@@ -53,8 +53,14 @@ const RESULT_DEPTH_MAX: usize = 16;
 /// `require` instead, since Luau would resolve shared ones only once, when it loads a library.
 const REMOVED_GLOBALS: [&str; 5] = ["getfenv", "setfenv", "loadstring", "require", "_G"];
 
-/// The size to declare to [`unprotected`] for a few small objects, which its margin covers.
-const FEW_BYTES: usize = 0;
+/// The memory limit that mlua takes for none.
+const NO_LIMIT: usize = 0;
+
+/// Luau's heap grows by up to this many bytes for a small object.
+const PAGE_BYTES_MAX: usize = 32 * 1024;
+
+/// A new environment has room for this many variables.
+const USUAL_GLOBALS: usize = 8;
 
 /// The functions and variables that one run of a library's top level has created.
 pub struct Defined {
@@ -87,9 +93,6 @@ pub struct VirtualMachine {
     budget: Arc<CpuBudget>,
     bounds: Arc<Bounds>,
     context: Arc<Context>,
-    /// `apply(function, arguments, count)`: calls a function with arguments that mlua would
-    /// otherwise convert to other types.
-    apply: Function,
 }
 
 /// Names that every call looks up. They are stored as Lua strings, so that calls need not create
@@ -118,8 +121,6 @@ struct Prelude {
     bind: Function,
     require_from: Function,
     wrap: Function,
-    place: Function,
-    apply: Function,
     finish: Function,
 }
 
@@ -133,8 +134,6 @@ impl Prelude {
             bind: functions.raw_get("bind")?,
             require_from: functions.raw_get("require_from")?,
             wrap: functions.raw_get("wrap")?,
-            place: functions.raw_get("place")?,
-            apply: functions.raw_get("apply")?,
             finish: functions.raw_get("finish")?,
         })
     }
@@ -168,14 +167,6 @@ impl Prelude {
     }
 }
 
-/// A procedure's keys and arguments, converted to Lua.
-struct LuaArguments {
-    values: MultiValue,
-    /// Set if there is an integer that mlua would convert to a double. This table then has all
-    /// arguments exactly, while `values` has nil in place of such integers.
-    exact: Option<Table>,
-}
-
 /// The parameters with which a procedure is called.
 #[derive(Clone, Copy)]
 pub(crate) struct Parameters<'a> {
@@ -184,15 +175,28 @@ pub(crate) struct Parameters<'a> {
     pub(crate) arguments: Arguments<'a>,
 }
 
-impl<'a> Parameters<'a> {
-    /// Returns the parameters that are plain strings: the keys, and any arguments without types.
-    fn strings(self) -> impl Iterator<Item = &'a Bytes> {
-        let untyped: &[Bytes] = match self.arguments {
-            Arguments::Strings(strings) => strings,
-            Arguments::Values(_) => &[],
-        };
-        let keys = std::iter::once(self.key).chain(self.more_keys);
-        keys.chain(untyped)
+impl Parameters<'_> {
+    /// Pushes the keys, and then the arguments.
+    fn push(self, context: &Context, builder: &mut Builder<'_>) -> mlua::Result<()> {
+        builder.push_string(self.key);
+        for key in self.more_keys {
+            builder.push_string(key);
+        }
+
+        match self.arguments {
+            Arguments::Strings(strings) => {
+                for bytes in strings {
+                    builder.push_string(bytes);
+                }
+            }
+            Arguments::Values(typed) => {
+                let mut writer = values::Writer::new(context, builder);
+                for value in typed {
+                    writer.push(value)?;
+                }
+            }
+        }
+        Ok(())
     }
 }
 
@@ -228,14 +232,7 @@ impl VirtualMachine {
             memory_bytes: AtomicUsize::new(0),
             inputs: Inputs::install(&lua, &globals, platform)?,
         });
-        let context = pure::install(
-            &lua,
-            &globals,
-            &prelude.wrap,
-            &prelude.place,
-            &bounds,
-            pure_functions(),
-        )?;
+        let context = pure::install(&lua, &globals, &prelude.wrap, &bounds, pure_functions())?;
 
         prelude.finish.call::<()>(&internal)?;
         for extension in extensions {
@@ -273,7 +270,6 @@ impl VirtualMachine {
             budget,
             bounds,
             context,
-            apply: prelude.apply,
             lua,
         })
     }
@@ -397,7 +393,7 @@ impl VirtualMachine {
             .load(bytecode)
             .set_mode(ChunkMode::Binary)
             .set_name(format!("={library}"))
-            .set_environment(self.environment_without_itself()?)
+            .set_environment(self.to_environment(self.lua.create_table()?)?)
             .into_function()
     }
 
@@ -448,12 +444,8 @@ impl VirtualMachine {
             Some(require) => &require.function,
             None => &self.requires_nothing,
         };
-        let environment = unprotected(&self.lua, FEW_BYTES, || {
-            let environment = self.environment()?;
-            environment.raw_set(&self.names.require, require_function)?;
-            main.set_environment(environment.clone())?;
-            Ok(environment)
-        })?;
+        let environment = self.environment_with(Some(require_function))?;
+        main.set_environment(environment.clone())?;
 
         // All instances share the main function, and can get hold of it with `debug.info`. So it
         // must not lead one of them to another's variables.
@@ -487,19 +479,27 @@ impl VirtualMachine {
         parameters: Parameters<'_>,
         access: &mut Access<'_, '_>,
     ) -> mlua::Result<MultiValue> {
-        // The faster way needs the size in advance, which is only known for strings.
-        let arguments = match parameters.arguments {
-            Arguments::Strings(_) => {
-                let bytes = parameters.strings().map(Bytes::len).sum();
-                unprotected(&self.lua, bytes, || self.lua_arguments(parameters))?
-            }
-            Arguments::Values(_) => self.lua_arguments(parameters)?,
-        };
-
         access.set_environment(environment.clone());
-        self.gate.lend(access, || {
-            self.call_between_hooks(function, environment, arguments)
-        })
+        let outcome = self.gate.lend(access, || {
+            call_if_defined(environment, &self.names.begin)?;
+            let results =
+                value_stack::call(function, |builder| parameters.push(&self.context, builder))?;
+            call_if_defined(environment, &self.names.end)?;
+            Ok(results)
+        });
+        outcome.or_else(|error| Err(self.unmask_memory_error(error)?))
+    }
+
+    /// mlua's handler of errors needs memory for a traceback. If the heap is too full for that, Luau
+    /// only reports that the handler has failed.
+    #[cold]
+    fn unmask_memory_error(&self, error: mlua::Error) -> mlua::Result<mlua::Error> {
+        let has_handler_failed =
+            matches!(&error, mlua::Error::RuntimeError(text) if text == "error in error handling");
+        if has_handler_failed && self.used_bytes() + PAGE_BYTES_MAX > memory_limit(&self.lua)? {
+            return Ok(mlua::Error::MemoryError(OUT_OF_MEMORY.to_owned()));
+        }
+        Ok(error)
     }
 
     /// Returns the values of the variables whose functions [`Self::call`] calls as hooks.
@@ -507,67 +507,6 @@ impl VirtualMachine {
         let begin = environment.raw_get(&self.names.begin)?;
         let end = environment.raw_get(&self.names.end)?;
         Ok([begin, end])
-    }
-
-    fn call_between_hooks(
-        &self,
-        function: &Function,
-        environment: &Table,
-        arguments: LuaArguments,
-    ) -> mlua::Result<MultiValue> {
-        let LuaArguments { values, exact } = arguments;
-
-        call_if_defined(environment, &self.names.begin)?;
-        let result = match exact {
-            None => function.call(values)?,
-            Some(table) => self.apply.call((function, table, values.len()))?,
-        };
-        call_if_defined(environment, &self.names.end)?;
-        Ok(result)
-    }
-
-    /// Converts a call's keys and arguments to Lua.
-    fn lua_arguments(&self, parameters: Parameters<'_>) -> mlua::Result<LuaArguments> {
-        let count = 1 + parameters.more_keys.len() + parameters.arguments.count();
-        let mut values = MultiValue::with_capacity(count);
-        for bytes in parameters.strings() {
-            values.push_back(Value::String(self.lua.create_string(bytes)?));
-        }
-
-        // mlua cannot pass large integers exactly, so nil keeps their positions for now.
-        let mut large_integers = Vec::new();
-        if let Arguments::Values(typed) = parameters.arguments {
-            let mut writer = values::Writer::new(&self.context, &self.lua);
-            for value in typed {
-                match writer.value(value)? {
-                    Returned::Value(value) => values.push_back(value),
-                    Returned::Integer(integer) => {
-                        values.push_back(Value::Nil);
-                        let position = values.len();
-                        large_integers.push((position, integer));
-                    }
-                }
-            }
-        }
-        if large_integers.is_empty() {
-            return Ok(LuaArguments {
-                values,
-                exact: None,
-            });
-        }
-
-        let table = self.lua.create_table_with_capacity(values.len(), 0)?;
-        for (index, value) in values.iter().enumerate() {
-            table.raw_set(index + 1, value)?;
-        }
-        for (position, integer) in large_integers {
-            self.context
-                .set(&table, position, Returned::Integer(integer))?;
-        }
-        Ok(LuaArguments {
-            values,
-            exact: Some(table),
-        })
     }
 
     /// Converts a result to bytes as Tokyo Tyrant does: numbers and strings are unchanged, true
@@ -631,14 +570,29 @@ impl VirtualMachine {
     /// Creates the table of a call's global variables. It contains the call's own assignments, and
     /// forwards other reads to the shared, read-only globals.
     pub fn environment(&self) -> mlua::Result<Table> {
-        let environment = self.environment_without_itself()?;
-        environment.raw_set(&self.names.global, &environment)?;
-        Ok(environment)
+        self.environment_with(None)
     }
 
-    /// Like [`environment`](Self::environment), but without the variable `_G`.
-    fn environment_without_itself(&self) -> mlua::Result<Table> {
-        let environment = self.lua.create_table_with_capacity(0, 8)?;
+    /// Creates an environment with the variables `_G` and, if it is given, `require`.
+    fn environment_with(&self, require: Option<&Function>) -> mlua::Result<Table> {
+        let variables = value_stack::build(&self.lua, |builder| {
+            let variables = builder.push_map(USUAL_GLOBALS);
+            builder.push_handle(&self.names.global)?;
+            builder.push_copy(variables);
+            builder.set_field(variables);
+
+            if let Some(require) = require {
+                builder.push_handle(&self.names.require)?;
+                builder.push_handle(require)?;
+                builder.set_field(variables);
+            }
+            builder.pop()
+        })?;
+        self.to_environment(variables)
+    }
+
+    /// Makes a table forward the reads of variables that it lacks to the shared globals.
+    fn to_environment(&self, environment: Table) -> mlua::Result<Table> {
         environment.set_metatable(Some(self.environment_metatable.clone()))?;
         // This lets Luau resolve names such as `string.format` once, when it loads the library.
         environment.set_safeenv(true);
@@ -658,6 +612,19 @@ impl Require {
     pub(crate) fn missing(&self) -> mlua::Result<Option<String>> {
         self.note.raw_get("missing")
     }
+}
+
+/// Whether mlua expects that an allocation can fail. That is not so without a memory limit, as
+/// within [`VirtualMachine::without_charge`].
+pub(super) fn is_protected(lua: &Lua) -> mlua::Result<bool> {
+    Ok(memory_limit(lua)? != NO_LIMIT)
+}
+
+/// Returns the heap's limit, which mlua only reports when it is replaced.
+fn memory_limit(lua: &Lua) -> mlua::Result<usize> {
+    let limit = lua.set_memory_limit(NO_LIMIT)?;
+    lua.set_memory_limit(limit)?;
+    Ok(limit)
 }
 
 /// Creates a metatable that forwards reads to `globals`. Scripts can neither get nor change it.

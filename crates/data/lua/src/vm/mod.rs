@@ -7,4 +7,4 @@ pub(crate) mod inputs;
 mod interrupt;
 pub(crate) mod machine;
 pub(crate) mod modules;
-pub(crate) mod unprotected;
+pub(crate) mod value_stack;

@@ -8,7 +8,6 @@
 local gate, UNAVAILABLE, globals = ...
 
 local error, type, tonumber, gcinfo = error, type, tonumber, gcinfo
-local unpack = table.unpack
 
 -- Luau's own function returns nil for an `integer`, so that `tonumber(id) or 0` would be 0. One that a double might not hold exactly
 -- stays as it is, because a rounded id would be somebody else's.
@@ -90,14 +89,6 @@ local function wrap(run)
     end
 end
 
-local function place(table, key, digits)
-    table[key] = fromstring(digits)
-end
-
-local function apply(run, arguments, count)
-    return run(unpack(arguments, 1, count))
-end
-
 -- Runs after all functions are bound. `internal` contains the functions that scripts cannot use.
 local function finish(internal)
     setmetatable(globals.log, table.freeze({
@@ -130,7 +121,5 @@ return {
     bind = bind,
     require_from = require_from,
     wrap = wrap,
-    place = place,
-    apply = apply,
     finish = finish,
 }

@@ -2,8 +2,10 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod conversions;
 mod crypto;
 mod declared;
+mod differential;
 mod generated;
 mod hostile;
 mod instances;

@@ -1,16 +1,23 @@
 //! Encodes a Lua value as JSON text.
 
-use std::collections::BTreeSet;
-use std::io::Write as _;
-
-use mlua::{Lua, Table, Value};
+use mlua::{Lua, Value};
 
 use super::DEPTH_MAX;
 use crate::api::pure::{Context, Returned};
 use crate::api::{Raised, hex_digits, string};
-use crate::path::{Step, shortened};
-use crate::text::type_name;
-use crate::walk::{Shape, Walk, is_list_position};
+use crate::vm::value_stack::{self, Item, Reader, TableRef};
+use crate::walk::{Format, Shape, Walk, WalkError, WalkResult, for_each_element};
+
+const JSON: Format = Format {
+    depth_max: DEPTH_MAX,
+    a_list: "an array",
+    the_list: "the array",
+    a_map: "an object",
+    shows_fractions: true,
+};
+
+/// The output begins with this capacity, in bytes.
+const USUAL_TEXT_BYTES: usize = 1024;
 
 /// Strings are escaped in pieces of this size, with a check of time and memory between them.
 const PIECE_BYTES: usize = 64 * 1024;
@@ -22,148 +29,156 @@ pub(super) fn encode(
     arguments: &[Value],
 ) -> Result<Returned, Raised> {
     let mut encoder = Encoder {
-        walk: Walk::new(context, DEPTH_MAX),
-        output: Vec::new(),
+        walk: Walk::new(context, &JSON),
+        output: Vec::with_capacity(USUAL_TEXT_BYTES),
+        name_bytes: 0,
     };
-    encoder.value(&arguments[0])?;
+    let encoded = value_stack::read(lua, &arguments[0], |reader, item| {
+        encoder.value(reader, item)
+    });
+    encoded.map_err(|error| match *error {
+        WalkError::Lua(error) => Raised::Lua(error),
+        WalkError::Failure(failure) => Raised::Failure(failure),
+        WalkError::Refused { path, problem } => Raised::Misuse(format!("{path}: {problem}")),
+    })?;
     Ok(Returned::Value(string(lua, &encoder.output)?))
 }
 
 struct Encoder<'a> {
     walk: Walk<'a>,
     output: Vec<u8>,
+    /// The size of all fields' names so far. A sort may copy them long before they are written.
+    name_bytes: usize,
 }
 
 impl Encoder<'_> {
-    fn value(&mut self, value: &Value) -> Result<(), Raised> {
+    fn value(&mut self, reader: &mut Reader<'_, '_>, item: Item<'_>) -> WalkResult<()> {
         self.walk.tick()?;
         self.walk.context.check_memory(self.output.len())?;
-        match value {
-            Value::Nil => self.output.extend(b"null"),
-            value if value.is_null() => self.output.extend(b"null"),
-            Value::Boolean(true) => self.output.extend(b"true"),
-            Value::Boolean(false) => self.output.extend(b"false"),
-            Value::Integer(integer) => {
-                write!(self.output, "{integer}").map_err(mlua::Error::external)?
-            }
+        match item {
+            Item::Nil | Item::Null => self.output.extend_from_slice(b"null"),
+            Item::Boolean(true) => self.output.extend_from_slice(b"true"),
+            Item::Boolean(false) => self.output.extend_from_slice(b"false"),
+            Item::Integer(integer) => self.number(integer),
             // Write negative zero as 0, not as -0, just as `kv.put` does.
-            Value::Number(0.0) => self.output.push(b'0'),
-            Value::Number(number) if number.is_finite() => {
-                serde_json::to_writer(&mut self.output, number).map_err(mlua::Error::external)?;
+            Item::Number(0.0) => self.output.push(b'0'),
+            Item::Number(number) if number.is_finite() => self.number(number),
+            Item::Number(number) => {
+                return Err(WalkError::refused(format!("{number} has no JSON form")));
             }
-            Value::Number(number) => return Err(self.refused(format!("{number} has no JSON form"))),
-            Value::String(text) => self.string(&text.as_bytes())?,
-            Value::Table(table) => self.table(table)?,
-            other => return Err(self.refused(format!("a {} has no JSON form", type_name(other)))),
+            Item::String(text) => self.string(text)?,
+            Item::Table(table) => self.table(reader, table)?,
+            Item::Other(name) => {
+                return Err(WalkError::refused(format!("a {name} has no JSON form")));
+            }
         }
         Ok(())
     }
 
-    fn table(&mut self, table: &Table) -> Result<(), Raised> {
-        match self.walk.enter(table) {
-            Ok(Shape::Map) => self.object(table)?,
-            Ok(Shape::List(length)) => self.array(table, length)?,
-            Err(problem) => return Err(self.refused(problem)),
+    #[inline]
+    fn number(&mut self, number: impl serde::Serialize) {
+        serde_json::to_writer(&mut self.output, &number).expect("a vector takes any number");
+    }
+
+    fn table(&mut self, reader: &mut Reader<'_, '_>, table: TableRef<'_>) -> WalkResult<()> {
+        match self.walk.enter(reader, table)? {
+            Shape::Map => reader.scope(|reader| self.object(reader, table))?,
+            Shape::List(length) => self.array(reader, table, length)?,
         }
         self.walk.leave();
         Ok(())
     }
 
-    fn array(&mut self, table: &Table, length: usize) -> Result<(), Raised> {
-        self.check_array_keys(table, length)?;
-
+    fn array(
+        &mut self,
+        reader: &mut Reader<'_, '_>,
+        table: TableRef<'_>,
+        length: usize,
+    ) -> WalkResult<()> {
         self.output.push(b'[');
-        for position in 1..=length {
-            if position > 1 {
+        let start = self.output.len();
+        for_each_element(reader, table, length, |reader, element| {
+            if self.output.len() > start {
                 self.output.push(b',');
             }
-            self.walk.path.push(Step::Element(position));
-            self.value(&table.raw_get(position)?)?;
-            self.walk.path.pop();
-        }
+            self.value(reader, element)
+        })?;
         self.output.push(b']');
         Ok(())
     }
 
-    /// Fails unless the table's keys are exactly the numbers from 1 to `length`.
-    fn check_array_keys(&mut self, table: &Table, length: usize) -> Result<(), Raised> {
-        let mut key_count = 0;
-        for pair in table.pairs::<Value, Value>() {
-            self.walk.tick()?;
-            let (key, _) = pair?;
-            if !is_list_position(&key, length) {
-                return Err(self.unexpected_key(&key, "an array"));
-            }
-            key_count += 1;
-        }
-
-        if key_count != length {
-            return Err(self.refused("the array has a hole: json.null can fill it"));
-        }
-        Ok(())
-    }
-
     /// Writes a table whose keys must be strings, with its fields in byte order.
-    fn object(&mut self, table: &Table) -> Result<(), Raised> {
-        let mut names = BTreeSet::new();
-        for pair in table.pairs::<Value, Value>() {
-            self.walk.tick()?;
-            let (key, _) = pair?;
-            let Value::String(name) = &key else {
-                return Err(self.unexpected_key(&key, "an object"));
-            };
-            names.insert(name.as_bytes().to_vec());
-        }
+    fn object(&mut self, reader: &mut Reader<'_, '_>, table: TableRef<'_>) -> WalkResult<()> {
+        let context = self.walk.context;
+        let fields = self.walk.fields(reader, table, |name| {
+            self.name_bytes += name.len();
+            Ok(context.check_memory(self.name_bytes)?)
+        })?;
 
         self.output.push(b'{');
-        for (index, name) in names.into_iter().enumerate() {
-            if index > 0 {
+        let start = self.output.len();
+        fields.for_each(reader, |reader, name, value| {
+            if self.output.len() > start {
                 self.output.push(b',');
             }
-            let value: Value = table.raw_get(mlua::BString::from(&*name))?;
-            self.walk.path.push(Step::Field(name.clone()));
-            self.string(&name)?;
+            self.string(name)?;
             self.output.push(b':');
-            self.value(&value)?;
-            self.walk.path.pop();
-        }
+            self.value(reader, value)
+        })?;
         self.output.push(b'}');
         Ok(())
     }
 
-    fn string(&mut self, bytes: &[u8]) -> Result<(), Raised> {
-        if let Err(error) = std::str::from_utf8(bytes) {
-            let position = error.valid_up_to() + 1;
-            return Err(self.refused(format!("the string is not UTF-8 at byte {position}")));
-        }
-
+    fn string(&mut self, bytes: &[u8]) -> WalkResult<()> {
         self.output.push(b'"');
-        for piece in bytes.chunks(PIECE_BYTES) {
-            self.walk.context.check_budget()?;
-            self.walk
-                .context
-                .check_memory(self.output.len() + piece.len())?;
-            escape(piece, &mut self.output);
+        if bytes.len() <= PIECE_BYTES && is_plain(bytes) {
+            self.check_limits(bytes)?;
+            self.output.extend_from_slice(bytes);
+        } else {
+            self.escaped(bytes)?;
         }
         self.output.push(b'"');
         Ok(())
     }
 
-    /// Returns the error for a key that is not allowed in this kind of table.
-    fn unexpected_key(&self, key: &Value, kind: &str) -> Raised {
-        let key = match key {
-            Value::String(name) => format!("the key {:?}", shortened(&name.as_bytes())),
-            Value::Integer(number) => format!("the key {number}"),
-            Value::Number(number) => format!("the key {number}"),
-            other => format!("a key that is a {}", type_name(other)),
-        };
-        self.refused(format!("the table would be {kind}, but has {key}"))
+    /// Writes the contents of any string.
+    #[inline(never)]
+    fn escaped(&mut self, bytes: &[u8]) -> WalkResult<()> {
+        if let Err(error) = std::str::from_utf8(bytes) {
+            let position = error.valid_up_to() + 1;
+            let problem = format!("the string is not UTF-8 at byte {position}");
+            return Err(WalkError::refused(problem));
+        }
+
+        for piece in bytes.chunks(PIECE_BYTES) {
+            self.check_limits(piece)?;
+            escape(piece, &mut self.output);
+        }
+        Ok(())
     }
 
-    /// Returns the error for a value that cannot be encoded, with the path to that value.
-    fn refused(&self, problem: impl std::fmt::Display) -> Raised {
-        Raised::Misuse(format!("{}: {problem}", self.walk.path))
+    /// Fails unless the call has time and memory for a piece of a string.
+    #[inline(always)]
+    fn check_limits(&mut self, piece: &[u8]) -> WalkResult<()> {
+        self.walk.tick_string(piece)?;
+        let output_bytes = self.output.len() + piece.len();
+        Ok(self.walk.context.check_memory(output_bytes)?)
     }
+}
+
+/// Whether a string is ASCII, and needs no escape.
+#[inline]
+fn is_plain(bytes: &[u8]) -> bool {
+    static IS_PLAIN: [bool; 256] = {
+        let mut table = [false; 256];
+        let mut byte: u8 = 0;
+        while byte.is_ascii() {
+            table[byte as usize] = escape_letter(byte).is_none();
+            byte += 1;
+        }
+        table
+    };
+    bytes.iter().all(|&byte| IS_PLAIN[usize::from(byte)])
 }
 
 /// Appends a piece of a string, with JSON's escapes. The piece may end inside a character.
@@ -188,7 +203,7 @@ fn escape(piece: &[u8], output: &mut Vec<u8>) {
 
 /// Returns what follows the backslash in a byte's escape; `None` if the byte needs none.
 #[inline]
-fn escape_letter(byte: u8) -> Option<u8> {
+const fn escape_letter(byte: u8) -> Option<u8> {
     const BACKSPACE: u8 = 0x08;
     const FORM_FEED: u8 = 0x0c;
 

@@ -31,7 +31,7 @@ mod encode;
 
 use mlua::{Lua, Value};
 
-pub(super) use self::decode::decode_text;
+pub(super) use self::decode::push_decoded;
 use super::Raised;
 use super::pure::{Context, PureFunction, Returned};
 use crate::text::type_name;

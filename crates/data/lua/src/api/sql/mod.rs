@@ -29,6 +29,7 @@ use super::pure::{Context, PureFunction, Returned};
 use super::{Access, Answer, MANY, Operation, Raised, expect_text, one};
 use crate::databases::{SqlDatabases, SqlRequest};
 use crate::vm::budget::CpuBudget;
+use crate::vm::value_stack;
 
 pub(crate) const OPERATIONS: &[Operation] = &[
     Operation {
@@ -111,12 +112,17 @@ fn run(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value], mode: Mode) 
     }
 
     let results = run_statements(sql, access.transaction, access.budget, &parsed, mode)?;
-    let mut tables = rows::Tables::new(lua, sql.context, mode);
-    if parsed.is_list {
-        one(tables.all_results(results)?)
-    } else {
-        one(tables.single_result(results)?)
-    }
+    let context = sql.context;
+    let converted: Value = value_stack::build(lua, |builder| {
+        let mut tables = rows::Tables::new(builder, context, mode);
+        if parsed.is_list {
+            tables.push_all_results(results)?;
+        } else {
+            tables.push_single_result(results)?;
+        }
+        builder.pop()
+    })?;
+    one(converted)
 }
 
 /// Runs a request's statements within the call's remaining CPU time. Returns a result for each.

@@ -23,7 +23,7 @@ use super::super::pure::Context;
 use super::super::{Raised, expect_text};
 use crate::text::type_name;
 use crate::trace::StepDescription;
-use crate::walk::{Ticks, is_list_position};
+use crate::walk::Ticks;
 
 /// Number of bytes that each statement and each parameter adds to the size of a request, in
 /// addition to its own length.
@@ -159,7 +159,7 @@ impl Reader<'_> {
         for pair in table.pairs::<Value, Value>() {
             self.count_empty_value()?;
             let (key, _) = pair?;
-            if !is_list_position(&key, length) {
+            if !matches!(key, Value::Integer(position) if (1..=length as i64).contains(&position)) {
                 let problem = format!("{label} is no list, or has a hole: json.null can fill it");
                 return Err(Raised::Misuse(problem));
             }

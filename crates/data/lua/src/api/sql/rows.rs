@@ -9,104 +9,109 @@
 //!
 //! Lists are marked as JSON arrays, so that `json.encode` writes an empty one as `[]`.
 
-use cirrus_proto::v1::{SqlCell, SqlResult, sql_cell};
-use mlua::{Lua, LuaString, Table, Value};
+use cirrus_proto::v1::sql_cell::Kind;
+use cirrus_proto::v1::{SqlCell, SqlResult};
 
-use super::super::pure::{Context, Returned};
+use super::super::pure::Context;
 use super::Mode;
+use crate::vm::value_stack::{Builder, Slot};
 use crate::walk::Ticks;
 
-pub(super) struct Tables<'a> {
-    lua: &'a Lua,
+pub(super) struct Tables<'a, 'l> {
+    builder: &'a mut Builder<'l>,
     context: &'a Context,
     mode: Mode,
     ticks: Ticks,
 }
 
-impl<'a> Tables<'a> {
-    pub(super) fn new(lua: &'a Lua, context: &'a Context, mode: Mode) -> Self {
+impl<'a, 'l> Tables<'a, 'l> {
+    pub(super) fn new(builder: &'a mut Builder<'l>, context: &'a Context, mode: Mode) -> Self {
         Tables {
-            lua,
+            builder,
             context,
             mode,
             ticks: Ticks::default(),
         }
     }
 
-    /// Converts the results of a list of statements to a list.
-    pub(super) fn all_results(&mut self, results: Vec<SqlResult>) -> mlua::Result<Value> {
-        let list = self.list(results.len())?;
+    /// Pushes the results of a list of statements, as a list.
+    pub(super) fn push_all_results(&mut self, results: Vec<SqlResult>) -> mlua::Result<Slot> {
+        let list = self.push_list(results.len())?;
         for (result, position) in results.into_iter().zip(1..) {
-            list.raw_set(position, self.result(result)?)?;
+            self.push_result(result)?;
+            self.builder.set_element(list, position);
         }
-        Ok(Value::Table(list))
+        Ok(list)
     }
 
-    /// Converts the result of a request with a single statement.
-    pub(super) fn single_result(&mut self, results: Vec<SqlResult>) -> mlua::Result<Value> {
+    /// Pushes the result of a request with a single statement.
+    pub(super) fn push_single_result(&mut self, results: Vec<SqlResult>) -> mlua::Result<Slot> {
         match results.into_iter().next() {
-            Some(result) => Ok(Value::Table(self.result(result)?)),
-            None => Ok(Value::Nil),
+            Some(result) => self.push_result(result),
+            None => Ok(self.builder.push_nil()),
         }
     }
 
-    fn result(&mut self, result: SqlResult) -> mlua::Result<Table> {
+    fn push_result(&mut self, result: SqlResult) -> mlua::Result<Slot> {
         match self.mode {
-            Mode::Execute => self.changes(result),
-            Mode::Query => self.rows(result),
+            Mode::Execute => self.push_changes(result),
+            Mode::Query => self.push_rows(result),
         }
     }
 
-    /// Converts a result to `{affected_rows=, last_insert_rowid=, rows=}`.
-    fn changes(&mut self, result: SqlResult) -> mlua::Result<Table> {
-        let row_count = i64::try_from(result.affected_rows).unwrap_or(i64::MAX);
-        let affected_rows = Returned::from_integer(row_count);
-        let rowid = Returned::from_integer(result.last_insert_rowid);
+    /// Pushes `{affected_rows=, last_insert_rowid=, rows=}`.
+    fn push_changes(&mut self, result: SqlResult) -> mlua::Result<Slot> {
+        let affected_rows = i64::try_from(result.affected_rows).unwrap_or(i64::MAX);
 
-        let table = self.lua.create_table_with_capacity(0, 3)?;
-        self.context.set(&table, "affected_rows", affected_rows)?;
-        self.context.set(&table, "last_insert_rowid", rowid)?;
-        table.raw_set("rows", self.rows(result)?)?;
-        Ok(table)
+        self.builder.push_string(b"affected_rows");
+        self.builder.push_integer(affected_rows);
+        self.builder.push_string(b"last_insert_rowid");
+        self.builder.push_integer(result.last_insert_rowid);
+        self.builder.push_string(b"rows");
+        self.push_rows(result)?;
+        Ok(self.builder.collect_map(3))
     }
 
-    /// Converts a result's rows to a list of tables, whose fields are named after the columns.
-    fn rows(&mut self, result: SqlResult) -> mlua::Result<Table> {
-        let mut names: Vec<LuaString> = Vec::with_capacity(result.columns.len());
+    /// Pushes a result's rows as a list of tables, whose fields are named after the columns.
+    fn push_rows(&mut self, result: SqlResult) -> mlua::Result<Slot> {
+        let rows = self.push_list(result.rows.len())?;
+        if result.rows.is_empty() {
+            return Ok(rows);
+        }
+
         for column in &result.columns {
-            names.push(self.lua.create_string(&column.name)?);
+            self.builder.push_string(column.name.as_bytes());
         }
+        let template = self.builder.push_template(result.columns.len());
 
-        let rows = self.list(result.rows.len())?;
         for (row, position) in result.rows.into_iter().zip(1..) {
-            let table = self.lua.create_table_with_capacity(0, names.len())?;
-            for (name, cell) in names.iter().zip(row.cells) {
+            assert_eq!(row.cells.len(), result.columns.len());
+            for cell in &row.cells {
                 self.ticks.tick(self.context)?;
-                if let Some(value) = self.cell(cell)? {
-                    self.context.set(&table, name, value)?;
-                }
+                self.push_cell(cell);
             }
-            rows.raw_set(position, table)?;
+            self.builder.collect_like(template);
+            self.builder.set_element(rows, position);
         }
+        self.builder.pop_above(rows);
         Ok(rows)
     }
 
-    /// Converts a cell. Returns `None` for NULL.
-    fn cell(&self, cell: SqlCell) -> mlua::Result<Option<Returned>> {
-        let value = match cell.kind {
-            None | Some(sql_cell::Kind::Null(_)) => return Ok(None),
-            Some(sql_cell::Kind::Int64(number)) => return Ok(Some(Returned::from_integer(number))),
-            Some(sql_cell::Kind::Double(number)) => Value::Number(number),
-            Some(sql_cell::Kind::Text(text)) => Value::String(self.lua.create_string(text)?),
-            Some(sql_cell::Kind::Blob(blob)) => Value::String(self.lua.create_string(blob)?),
-        };
-        Ok(Some(Returned::Value(value)))
+    #[inline]
+    fn push_cell(&mut self, cell: &SqlCell) -> Slot {
+        match &cell.kind {
+            None | Some(Kind::Null(_)) => self.builder.push_nil(),
+            Some(Kind::Int64(integer)) => self.builder.push_integer(*integer),
+            Some(Kind::Double(number)) => self.builder.push_number(*number),
+            Some(Kind::Text(text)) => self.builder.push_string(text.as_bytes()),
+            Some(Kind::Blob(blob)) => self.builder.push_string(blob),
+        }
     }
 
-    /// Creates an empty table that is marked as a JSON array, with room for `length` elements.
-    fn list(&self, length: usize) -> mlua::Result<Table> {
-        let table = self.lua.create_table_with_capacity(length, 0)?;
-        table.set_metatable(Some(self.context.array.clone()))?;
+    /// Pushes an empty table that is marked as a JSON array, with room for `length` elements.
+    fn push_list(&mut self, length: usize) -> mlua::Result<Slot> {
+        let table = self.builder.push_list(length);
+        self.builder.set_metatable(table, &self.context.array)?;
         Ok(table)
     }
 }

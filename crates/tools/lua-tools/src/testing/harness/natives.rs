@@ -126,7 +126,12 @@ impl Harness<'_> {
     /// Converts an argument of `call`. `number` is its position for messages.
     fn typed_argument(&self, number: usize, argument: &Value) -> Result<LuaValue, RequestError> {
         let bytes_max = self.settings.limits.write_set_bytes;
-        let failure = match from_lua(self.machine.context(), argument, bytes_max) {
+        let failure = match from_lua(
+            self.machine.context(),
+            self.machine.lua(),
+            argument,
+            bytes_max,
+        ) {
             Ok(value) => return Ok(value),
             Err(ScriptError::Lua(error)) => return Err(error.into()),
             Err(ScriptError::Failure(failure)) => failure,
