@@ -488,7 +488,7 @@ fn describe_metrics() {
     );
     metrics::describe_histogram!(
         "cirrus_evaluate_seconds",
-        "Time for evaluating the commands of a proposal"
+        "Time for evaluating the commands of a batch"
     );
     metrics::describe_histogram!(
         "cirrus_lock_wait_seconds",

@@ -78,6 +78,8 @@ pub(crate) struct Batch {
     /// command was a split.
     pub(crate) own_slots: Option<pb::OwnSlots>,
     pub(crate) new_shard_head: Option<pb::Effect>,
+    /// Whether one of its commands needs a log entry even without effects.
+    needs_entry: bool,
     /// The limits of all its commands.
     limits: Limits,
     /// The sessions that the batch writes at its end.
@@ -724,6 +726,11 @@ impl Batch {
         self.evaluated_in * self.cut_by_split as u32 / commands as u32
     }
 
+    /// Whether the batch has only read, and so can be answered without a log entry.
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.effects.is_empty() && self.commands.is_empty() && !self.needs_entry
+    }
+
     fn has_room(&self) -> bool {
         let session_bytes = self.sessions.bytes_max();
         self.replies.len() < BATCH_COMMANDS_MAX
@@ -747,6 +754,9 @@ impl Batch {
     }
 
     fn add_reply(&mut self, envelope: Envelope, result: Result<Reply, Failure>) {
+        if self.effects.is_empty() && envelope.needs_entry() {
+            self.needs_entry = true;
+        }
         if self.first_command.is_none() {
             self.first_command = Some(envelope.command);
         }

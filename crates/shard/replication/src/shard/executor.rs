@@ -12,10 +12,10 @@
 //! [`Window`] limits the proposals in flight. While it is full, new commands wait, so batches grow
 //! with the load. Without load, a command is proposed immediately.
 //!
-//! Every reply waits for a commit, even if its command has no effects: the command may have read
-//! effects in flight, and only a commit proves that this node was still the leader when it
-//! evaluated the command. Replies that do not depend on the state, for example the error for a
-//! killed call, are sent immediately.
+//! A reply waits for its batch's commit, even if its own command has no effects: the command may
+//! have read effects in flight, and this node may no longer be the leader. A batch that has only
+//! read is not proposed, and `unlogged` rules out both in another way. Replies that do not depend
+//! on the state, for example the error for a killed call, are sent immediately.
 //!
 //! When leadership is lost, the overlay is dropped, and every waiting client gets an error. If a
 //! proposal is rejected or its outcome is unknown, all proposals that were evaluated on top of it
@@ -51,7 +51,7 @@ use bytes::Bytes;
 use cirrus_kv::{Overlay, ShardHead, revisions};
 use cirrus_proto::cipher::Cipher;
 use cirrus_proto::internal::v1 as pb;
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
 use cirrus_storage::ShardState;
 use openraft::errors::ClientWriteError;
 use prost::Message as _;
@@ -71,6 +71,7 @@ use crate::shard::mailbox::{Executed, Inbox, Mailbox, Message, Settlement};
 use crate::shard::scheduler::Scheduler;
 use crate::shard::sleep::Sleep;
 use crate::shard::term::Leadership;
+use crate::shard::unlogged::{Confirmer, Predecessors, UnloggedBatch};
 use crate::shard::window::{Departure, Window};
 use crate::state_view::StateView;
 
@@ -91,6 +92,7 @@ pub(crate) struct Executor {
     pub(crate) mailbox: Mailbox,
     pub(crate) inbox: Inbox,
     pub(crate) window: Window,
+    pub(crate) confirmer: Arc<Confirmer>,
     /// When the window opens or a waiter is due, whichever comes first.
     pub(crate) wakes_at: Option<Instant>,
     pub(crate) timer_notice: Arc<tokio::sync::Notify>,
@@ -119,8 +121,7 @@ impl ExecutorMetrics {
         }
     }
 
-    fn record_batch(&self, batch: &Batch) {
-        self.batch_commands.record(batch.replies.len() as f64);
+    fn record_evaluation(&self, batch: &Batch) {
         self.evaluate_seconds
             .record(batch.evaluated_in.as_secs_f64());
     }
@@ -213,6 +214,7 @@ impl Executor {
                     self.window.note_commit(took);
                     self.settle(leadership, term, sequence, outcome);
                 }
+                Message::Answered { term } => self.leave_window(leadership, term),
                 Message::Event(event) => scheduler.handle(*event),
                 // This only wakes the executor.
                 Message::Due => {}
@@ -252,14 +254,16 @@ impl Executor {
     fn load_leadership(&self, term: u64) -> Result<Leadership, Failure> {
         let head = revisions::head_for_leader(&StateView(&self.state))?;
         let fence = read_fence(&self.state).map_err(Failure::internal)?;
+        let sequence = last_sequence_in_term(&fence, term);
 
         Ok(Leadership {
             term,
             head,
             stored_clock_ms: head.clock_ms,
             overlay: Overlay::new(),
-            sequence: last_sequence_in_term(&fence, term),
+            sequence,
             in_flight: 0,
+            predecessors: Predecessors::after(sequence),
             split_sequence: None,
             broken: false,
             sealer: None,
@@ -297,7 +301,7 @@ impl Executor {
             "only a proposal in flight is settled"
         );
 
-        leading.in_flight -= 1;
+        leading.predecessors.settle(sequence, outcome);
         match outcome {
             Settlement::Applied => leading.overlay.settle(sequence),
             Settlement::Rejected | Settlement::Unknown => leading.broken = true,
@@ -312,6 +316,20 @@ impl Executor {
             self.splits.set_proposed_in(None);
         }
 
+        self.leave_window(leadership, term);
+    }
+
+    /// Frees the place of a batch that has ended. After a failed proposal, the last such batch lets
+    /// the leadership begin again.
+    fn leave_window(&mut self, leadership: &mut Option<Leadership>, term: u64) {
+        let Some(leading) = leadership else {
+            return;
+        };
+        if leading.term != term {
+            return;
+        }
+
+        leading.in_flight -= 1;
         if leading.broken && leading.in_flight == 0 {
             self.evaluation.drop_evaluator();
             *leadership = self.begin_leading(term);
@@ -391,14 +409,22 @@ impl Executor {
                 break;
             };
             scheduler.note_evaluation(batch.evaluated_in);
-            self.metrics.record_batch(&batch);
+            self.metrics.record_evaluation(&batch);
             self.load
                 .record(first_command, batch.evaluated_in, batch.time_cut_by_split());
-
-            self.sleep.wake().await;
             self.window
                 .note_proposed(batch.replies.len(), batch.evaluated_in);
-            self.propose(&mut leading, batch).await;
+
+            // The senders of the catalog's commands use the indexes of their entries.
+            if batch.is_read_only() && self.shard_id != CATALOG_SHARD {
+                self.answer_unlogged(&mut leading, batch.replies);
+            } else {
+                self.metrics
+                    .batch_commands
+                    .record(batch.replies.len() as f64);
+                self.sleep.wake().await;
+                self.propose(&mut leading, batch).await;
+            }
         }
 
         if let Some(due_at) = scheduler.due_at() {
@@ -406,6 +432,20 @@ impl Executor {
         }
         self.start_preparations(&leading, &mut scheduler);
         Ok(BatchInput { leading, scheduler })
+    }
+
+    /// Has a batch without effects answered, and does not wait for that. The batch takes a place in
+    /// the window like a proposal, which bounds the memory of its replies.
+    fn answer_unlogged(&self, leading: &mut Leadership, replies: Vec<PendingReply>) {
+        let predecessor = leading.predecessors.wait_for(leading.sequence);
+        leading.in_flight += 1;
+
+        let batch = UnloggedBatch {
+            term: leading.term,
+            predecessor,
+            replies,
+        };
+        tokio::spawn(self.confirmer.clone().answer(batch));
     }
 
     /// Seals all further effects with the node's present key ring.

@@ -12,7 +12,7 @@ use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Reply};
 use cirrus_proto::v1::{RequestId, SlotRange};
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Principal, Reason};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -38,7 +38,8 @@ pub type CommandResult = Result<Executed, Failure>;
 pub struct Executed {
     /// The reply for the client.
     pub reply: Reply,
-    /// The log index of the entry that carried its effects.
+    /// The log index of the entry that carried its effects. If it needed no entry, all that it has
+    /// read was applied by this index.
     pub applied_index: u64,
 }
 
@@ -209,6 +210,17 @@ impl Envelope {
         }
     }
 
+    /// Whether the command needs a log entry even if it has no effects. The cluster's own commands
+    /// and the steps of transactions rely on their places in the log. So does a pipeline's command:
+    /// if it could fail while a later one commits, its repetition would come out of order.
+    #[inline]
+    pub(crate) fn needs_entry(&self) -> bool {
+        matches!(self.command.principal(), Principal::Cluster)
+            || self.pipeline.is_some()
+            || self.acquires.is_some()
+            || self.continues_transaction()
+    }
+
     /// Whether the command is of no use any more, since its sender has left. An Unlock always is of
     /// use: without it, the locks would stay until they are found to be overdue.
     #[inline]
@@ -241,6 +253,10 @@ pub(crate) enum Message {
         outcome: Settlement,
         /// The time since it was proposed.
         took: Duration,
+    },
+    /// A batch without a log entry has been answered.
+    Answered {
+        term: u64,
     },
     Event(Box<Event>),
     /// The window lets the next proposal leave, or the scheduler has something to do.

@@ -36,6 +36,7 @@ pub(crate) mod sleep;
 mod submitted;
 mod term;
 pub(crate) mod transactions;
+mod unlogged;
 pub(crate) mod waves;
 pub(crate) mod window;
 mod writes;
@@ -82,6 +83,7 @@ use crate::shard::scheduler::Scheduler;
 use crate::shard::sleep::Sleep;
 use crate::shard::transactions::run::OpenIds;
 use crate::shard::transactions::{ContentionMeter, Handover};
+use crate::shard::unlogged::Confirmer;
 use crate::shard::waves::Waves;
 use crate::shard::window::Window;
 use crate::snapshot::followers::Followers;
@@ -290,6 +292,13 @@ impl Shard {
                 context.links.clone(),
                 context.waves.clone(),
             ),
+            confirmer: Arc::new(Confirmer {
+                shard_id,
+                reads: context.reads.clone(),
+                followers: followers.clone(),
+                applied: applied.clone(),
+                mailbox: mailbox.clone(),
+            }),
             wakes_at: None,
             timer_notice: context.timer_notice.clone(),
             metrics: ExecutorMetrics::new(shard_id),

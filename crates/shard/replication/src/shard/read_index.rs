@@ -85,18 +85,24 @@ impl ReadIndex {
     }
 
     /// Returns once a quorum has confirmed that this node led the shard after the call began.
-    pub(crate) async fn barrier(&self, shard_id: u32) -> Answer {
+    pub(crate) fn barrier(&self, shard_id: u32) -> impl Future<Output = Answer> {
+        self.wait_for_round(shard_id, self.bound)
+    }
+
+    /// Like [`Self::barrier`], however many reads wait. The caller must limit its own calls.
+    pub(crate) fn barrier_beyond_bound(&self, shard_id: u32) -> impl Future<Output = Answer> {
+        self.wait_for_round(shard_id, usize::MAX)
+    }
+
+    async fn wait_for_round(&self, shard_id: u32, bound: usize) -> Answer {
         let (sender, receiver) = oneshot::channel();
         {
             let mut waiting = self.waiting.lock();
             let reads = waiting.entry(shard_id).or_default();
-            if reads.len() >= self.bound {
-                let text = format!(
-                    "{} reads wait for the shard, which is the limit",
-                    self.bound
-                );
+            if reads.len() >= bound {
+                let text = format!("{bound} reads wait for the shard, which is the limit");
                 return Err(Failure::new(Reason::MailboxFull, text)
-                    .with("limit", self.bound)
+                    .with("limit", bound)
                     .retry_after(RETRY_DELAY));
             }
             reads.push(sender);

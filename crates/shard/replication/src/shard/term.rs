@@ -9,6 +9,8 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Effect, Reply, reply};
 use cirrus_storage::ShardState;
 
+use crate::shard::unlogged::Predecessors;
+
 /// The executor's state for a term in which this replica leads.
 pub(crate) struct Leadership {
     pub(crate) term: u64,
@@ -18,8 +20,9 @@ pub(crate) struct Leadership {
     pub(crate) overlay: Overlay,
     /// The sequence number of the last proposal that was passed to Raft.
     pub(crate) sequence: u64,
-    /// Number of proposals in flight.
+    /// Number of proposals in flight, and of unlogged batches that are not answered yet.
     pub(crate) in_flight: usize,
+    pub(crate) predecessors: Predecessors,
     /// The sequence number of the last proposal that splits the shard.
     pub(crate) split_sequence: Option<u64>,
     /// Whether a proposal has failed to take effect. If so, no command is evaluated until all other
@@ -89,6 +92,7 @@ mod tests {
             overlay: Overlay::new(),
             sequence: 0,
             in_flight: 0,
+            predecessors: Predecessors::after(0),
             split_sequence: None,
             broken: false,
             sealer: None,

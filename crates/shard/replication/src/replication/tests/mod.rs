@@ -17,6 +17,7 @@ mod replaced_replicas;
 mod service;
 mod slow_followers;
 mod splits;
+mod unlogged;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
