@@ -5,6 +5,7 @@
 //! not taken effect.
 
 mod large;
+mod read_ahead;
 
 use std::time::Duration;
 
@@ -91,7 +92,7 @@ impl Scope for cirrus_kv::AnyKey {}
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RunMode {
     /// Like `SharedThread`, but outside the executor, with a runner that is then dropped. Any
-    /// failure means that the executor must run it.
+    /// failure means that the executor must run it, unless it has missed keys in memory.
     Read,
     /// Other tasks wait for its thread. If it has a script or much work, it asks the scheduler for
     /// the shard's own thread.
@@ -197,6 +198,9 @@ impl<S: Scripts> Runner<S> {
             let result = match self.run_unit(&mut run, job, unit, transaction) {
                 Ok(result) => result,
                 Err(Error::Failure(failure)) if run.is_ended_by(&failure, transaction) => {
+                    if mode == RunMode::Read && transaction.scheduling().needs_fetch() {
+                        self.read_ahead(&run, &request.units[results.len()..], transaction);
+                    }
                     return Err(*failure);
                 }
                 // Earlier units must not make it fail, so it begins the next request.

@@ -59,7 +59,7 @@ impl Evaluators {
             attachments: attachments.clone(),
             rights: context.rights.clone(),
             shares: context.shares.clone(),
-            disk: ReadPool::new("read"),
+            pool: ReadPool::new("read"),
             scan_pages: ScanPageCounters::new(),
         };
 
@@ -234,7 +234,7 @@ impl Evaluators {
     pub fn try_as_read<'a>(
         &'a self,
         shard: &'a Shard,
-        command: &'a Command,
+        command: &'a Arc<Command>,
         seed: Seed,
         limits: Limits,
         deadline: Instant,

@@ -11,8 +11,8 @@ use cirrus_replication::{Shard, SnapshotView};
 use cirrus_storage::ShardState;
 use parking_lot::Mutex;
 
-/// Number of concurrent reads for each core. With two, another read can use the core while one
-/// waits for the disk.
+/// Number of concurrent reads for each core. With two, another read can use the core while a scan
+/// or a query waits for the disk.
 const READS_PER_CORE: usize = 2;
 
 /// Limits the concurrent reads of one kind. Keeps the objects that they need (`T`), for example

@@ -33,6 +33,7 @@
 //! `cirrus-storage`.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
+mod cold_reads;
 mod errors;
 mod health;
 mod node;
@@ -44,6 +45,7 @@ mod state_view;
 mod timing;
 mod transport;
 
+pub use cold_reads::{ImpatientView, MissedKeys};
 pub use errors::Malformed;
 pub use health::clock::{NodeClock, ShardClock, wall_clock};
 pub use health::connectivity::Connectivity;

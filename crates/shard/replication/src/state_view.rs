@@ -14,6 +14,8 @@ use cirrus_storage::{
     Coverage, InMemory, PinnedState, ScanBudget, ShardState, StateSnapshot, StorageError,
 };
 
+use crate::cold_reads::MissedKeys;
+
 /// What the scans of one [`BriefView`] may visit. Beyond that, the hop to another thread is a
 /// small part of their cost.
 const BRIEF_SCAN_PAIRS: usize = 256;
@@ -168,16 +170,19 @@ impl View for MemoryView<'_> {
 /// see the same state, without the cost of a snapshot.
 ///
 /// It gives up if a read would need the disk, if its scans become long, or once another entry has
-/// been applied. That read fails, and so do all later ones. The reader must then drop whatever it
-/// has found, and begin again on a [`SnapshotView`] and another thread. Reads of single keys are
-/// not counted, so a reader that makes many must limit its own time.
+/// been applied. That read fails. The reader must then drop whatever it has found, and begin again:
+/// on a [`SnapshotView`] and another thread, or after it has fetched what it has
+/// [missed](Self::missed). Reads go on after a missed key, so that one run can find many of those.
+/// Reads of single keys are not counted, so a reader that makes many must limit its own time.
 pub struct BriefView<'a> {
     state: &'a ShardState,
     /// The state's last entry when the view was made.
     applied: Option<LogId>,
     /// `None` if it gives up at any scan.
     budget: Option<ScanBudget>,
-    has_given_up: Cell<bool>,
+    /// Whether all further reads fail.
+    has_stopped: Cell<bool>,
+    missed: MissedKeys,
 }
 
 impl<'a> BriefView<'a> {
@@ -195,23 +200,29 @@ impl<'a> BriefView<'a> {
             state,
             applied: state.applied_log_id(),
             budget: None,
-            has_given_up: Cell::new(false),
+            has_stopped: Cell::new(false),
+            missed: MissedKeys::default(),
         }
     }
 
     /// Whether a read has failed that a snapshot could answer.
     pub fn has_given_up(&self) -> bool {
-        self.has_given_up.get()
+        self.has_stopped.get() || !self.missed.is_empty()
+    }
+
+    /// Returns the single keys that were not in memory.
+    pub fn missed(&self) -> &MissedKeys {
+        &self.missed
     }
 
     fn give_up<T>(&self) -> Result<T, ViewError> {
-        self.has_given_up.set(true);
+        self.has_stopped.set(true);
         Err(ViewError("the read is not brief".to_owned()))
     }
 
     /// Called after each read, to find out whether its result may be used.
     fn check_unchanged(&self) -> Result<(), ViewError> {
-        if self.has_given_up() || self.state.applied_log_id() != self.applied {
+        if self.has_stopped.get() || self.state.applied_log_id() != self.applied {
             return self.give_up();
         }
         Ok(())
@@ -222,7 +233,7 @@ impl View for BriefView<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
         let found = self.state.get_in_memory(table, key).map_err(view_error)?;
         let InMemory::Found(stored) = found else {
-            return self.give_up();
+            return Err(self.missed.add(table, key));
         };
         self.check_unchanged()?;
         open_if_sealed(self.state.cipher(), table, key, stored)

@@ -83,7 +83,7 @@ impl Reader {
         }
         let attachments = self.attachments.clone();
         let work = move |(): &mut (), _: &ShardState| job.run_without_lua(&attachments);
-        self.disk
+        self.pool
             .run_without_snapshot(shard, user, deadline, || Ok(()), work)
             .await
     }
@@ -122,6 +122,7 @@ impl SnapshotJob {
             shard_id: self.shard_id,
             clock: &self.clock,
             view,
+            missed: None,
             head: ShardHead::load(view)?,
             remote: Some(&self.read.remote),
             remote_clock_ms: self.read.remote_clock_ms,
@@ -130,7 +131,7 @@ impl SnapshotJob {
 }
 
 /// A view for a feature's command. A scan may leave a cursor, which only the executor can keep.
-struct WithoutScans<'v>(&'v dyn View);
+pub(super) struct WithoutScans<'v>(pub(super) &'v dyn View);
 
 impl View for WithoutScans<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {

@@ -4,27 +4,33 @@
 //! Moving to another thread costs more than most calls do. So a call whose procedure has been quick
 //! lately first tries to stay on its thread, and to read only what is in memory. If it cannot, that
 //! run is dropped, and the call begins again on a snapshot and another thread, with the same seed.
+//! Runtimes are few, so a call also begins again instead of keeping one while a slow disk reads.
 
 use std::cell::Cell;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 
 use cirrus_catalog::CatalogHandle;
 use cirrus_kv::transactions::{Interruption, Isolation};
 use cirrus_kv::{Scheduling, Scope, ShardHead, Transaction, View};
 use cirrus_platform::chance::Seed;
-use cirrus_proto::internal::v1::{CallWithReads, Query, ReadSet, command, query_result, reply};
+use cirrus_proto::internal::v1::{
+    CallWithReads, Query, ReadSet, Table, command, query_result, reply,
+};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{CallRequest, CallResponse, ReadConsistency};
 use cirrus_proto::{Failure, OwnedPrincipal, Reason};
 use cirrus_quarantine::{Code, Leak, Quarantine};
-use cirrus_replication::{BriefView, Shard, ShardClock, SnapshotView, Stopped, is_final};
-use cirrus_storage::ShardState;
+use cirrus_replication::{
+    BriefView, ImpatientView, Shard, ShardClock, SnapshotView, Stopped, is_final,
+};
+use cirrus_storage::{Miss, ShardState};
 use tokio::time::Instant;
 
 use super::across_shards::SnapshotJob;
 use super::command::ReadRun;
+use super::disk::{CachedRun, Fetcher};
 use super::outcome::ReadOutcome;
 use super::timed::{ReadTime, Timed};
 use crate::calls::{CallControls, CallRunner, RuntimeId};
@@ -32,6 +38,10 @@ use crate::context::NodeContext;
 use crate::features::{Attachments, DatabaseEngine};
 use crate::pool::ReadPool;
 use crate::quotas::{Claim, Shares};
+
+/// The inner `Result` is a call's own outcome. The outer error means that the call could not start,
+/// or was aborted by the quarantine.
+type CallRun = Result<Timed<Result<ReadOutcome, Failure>>, Failure>;
 
 /// Runs this node's read-only calls.
 pub(crate) struct ReadCalls {
@@ -130,7 +140,7 @@ impl ReadCalls {
         time: ReadTime,
         seed: Seed,
         deadline: Instant,
-    ) -> Result<Timed<Result<ReadOutcome, Failure>>, Failure> {
+    ) -> CallRun {
         // With the stored time, the call runs for the second time, and has been admitted before.
         if time == ReadTime::Now {
             self.context.governor.admit_arriving(
@@ -141,8 +151,6 @@ impl ReadCalls {
             )?;
         }
 
-        let key = request.key.clone();
-        let payer = query.principal().payer(routing_key(&key));
         let call = ReadCall {
             shard_id: shard.id(),
             request,
@@ -150,6 +158,7 @@ impl ReadCalls {
             reports_reads: query.reports_reads,
             time,
             seed,
+            has_missed: AtomicBool::new(false),
             limits: self.context.settings.limits,
             clock: shard.clock().clone(),
             catalog: self.context.catalog.clone(),
@@ -163,7 +172,40 @@ impl ReadCalls {
             return outcome;
         }
 
+        // Boxed, since each quick call would otherwise need the memory for this future.
+        Box::pin(self.run_on_pool(shard, Arc::new(call), deadline)).await
+    }
+
+    /// Runs a call on a snapshot and another thread, and again after each fetch.
+    async fn run_on_pool(&self, shard: &Shard, call: Arc<ReadCall>, deadline: Instant) -> CallRun {
+        let claim = call.claim();
+        let payer = claim.user();
         let make = || Ok(self.new_reader());
+
+        let mut fetcher = Fetcher::new(shard, &self.context.shares, claim, deadline);
+        while fetcher.may_fetch() {
+            let shared = call.clone();
+            let read = move |reader: &mut Reader, state: &ShardState| {
+                Ok(shared.run_impatiently(reader, state))
+            };
+            let running = self
+                .pool
+                .run_without_snapshot(shard, payer, deadline, make, read);
+            let mut misses = match running.await? {
+                CachedRun::Ended(outcome) => return outcome,
+                CachedRun::Missed(misses) => misses,
+            };
+
+            // The call probably reads the other keys that it names, too.
+            if !call.has_missed.load(Relaxed) {
+                let named = call.request.more_keys.iter();
+                misses.extend(named.map(|key| Miss::key(Table::Data, key)));
+                call.has_missed.store(true, Relaxed);
+            }
+            fetcher.fetch(misses).await?;
+        }
+
+        let call = call.clone();
         let read = move |reader: &mut Reader, view: &SnapshotView<'_>| call.run(reader, view, None);
         self.pool.run(shard, payer, deadline, make, read).await
     }
@@ -206,6 +248,8 @@ struct ReadCall {
     reports_reads: bool,
     time: ReadTime,
     seed: Seed,
+    /// Whether a run was dropped for a fetch. The later ones are not refused for what that cost.
+    has_missed: AtomicBool,
     limits: Limits,
     clock: Arc<ShardClock>,
     catalog: Arc<CatalogHandle>,
@@ -238,12 +282,32 @@ impl Scheduling for BriefRun<'_> {
 }
 
 impl ReadCall {
+    fn claim(&self) -> Claim<'_> {
+        Claim::new(
+            self.principal.as_principal(),
+            routing_key(&self.request.key),
+        )
+    }
+
+    /// Like [`Self::run`], on a snapshot, but without waiting for a slow disk.
+    fn run_impatiently(&self, reader: &mut Reader, state: &ShardState) -> CachedRun<CallRun> {
+        let pinned = state.pin();
+        let snapshot = SnapshotView(pinned.snapshot(), state.cipher());
+        let view = ImpatientView::new(state, &snapshot);
+        let outcome = self.run(reader, &view, Some(view.missed()));
+
+        // A run that has missed a key is deferred, unless it was aborted or killed.
+        let is_deferred = outcome
+            .as_ref()
+            .is_ok_and(|timed| matches!(timed.answer, Ok(ReadOutcome::Deferred { .. })));
+        if is_deferred && !view.missed().is_empty() {
+            return CachedRun::Missed(view.missed().take());
+        }
+        CachedRun::Ended(outcome)
+    }
+
     /// Like [`Self::run`], on this thread. Returns `None` if the call needs another one.
-    fn run_briefly(
-        &self,
-        reader: &mut Reader,
-        shard: &Shard,
-    ) -> Option<Result<Timed<Result<ReadOutcome, Failure>>, Failure>> {
+    fn run_briefly(&self, reader: &mut Reader, shard: &Shard) -> Option<CallRun> {
         let brief = BriefRun {
             view: BriefView::new(shard.state()),
             has_requested_thread: Cell::new(false),
@@ -257,15 +321,13 @@ impl ReadCall {
         Some(outcome)
     }
 
-    /// Runs the call on a view that does not change. `brief` is set if the thread is shared. The
-    /// inner `Result` is the call's own outcome. The outer error means that the call could not
-    /// start, or was aborted by the quarantine.
+    /// Runs the call on a view that does not change. `scheduling` is set if the view may give up.
     fn run(
         &self,
         reader: &mut Reader,
         view: &dyn View,
-        brief: Option<&BriefRun<'_>>,
-    ) -> Result<Timed<Result<ReadOutcome, Failure>>, Failure> {
+        scheduling: Option<&dyn Scheduling>,
+    ) -> CallRun {
         let request = &self.request;
         reader.runner.serve(self.shard_id);
 
@@ -289,15 +351,16 @@ impl ReadCall {
         if !is_stale {
             transaction.set_durable_clock(stored_clock_ms);
         }
-        if let Some(brief) = brief {
-            transaction.set_scheduling(brief);
+        if let Some(scheduling) = scheduling {
+            transaction.set_scheduling(scheduling);
         }
 
         let principal = self.principal.as_principal();
-        let claim = Claim::new(principal, routing_key(&request.key));
-        match self.time {
-            ReadTime::Now => self.shares.check_debt(claim)?,
-            ReadTime::Stored => transaction.mark_repeated(),
+        let claim = self.claim();
+        if self.time == ReadTime::Stored || self.has_missed.load(Relaxed) {
+            transaction.mark_repeated();
+        } else {
+            self.shares.check_debt(claim)?;
         }
 
         let reports_reads = self.reports_reads;
@@ -315,10 +378,11 @@ impl ReadCall {
         let supervised = || self.quarantine.run_with(&suspect, reader, call);
         let outcome = self.shares.measure(claim, supervised)?;
 
-        if let Some(brief) = brief
+        if let Some(scheduling) = scheduling
+            && scheduling.is_thread_shared()
             && matches!(outcome, Err(Stopped::Deferred(_)))
         {
-            brief.request_own_thread();
+            scheduling.request_own_thread();
         }
 
         let answer = query_answer(outcome);

@@ -8,7 +8,7 @@ use cirrus_proto::internal::v1::{Command, reply};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::ReadConsistency;
 use cirrus_proto::{Failure, Principal, Reason};
-use cirrus_replication::{Shard, ShardClock, is_final};
+use cirrus_replication::{MissedKeys, Shard, ShardClock, is_final};
 use tokio::time::Instant;
 
 use crate::context::NodeContext;
@@ -39,6 +39,8 @@ pub struct CommandRead<'a> {
     pub(super) clock: &'a ShardClock,
     /// The home shard's state.
     pub(super) view: &'a dyn View,
+    /// What the view has not found in memory; `None` if it waits for the disk.
+    pub(super) missed: Option<&'a MissedKeys>,
     /// The head that is stored in the home shard's state.
     pub head: ShardHead,
     /// What was fetched from other shards; `None` in a first run, which only sees its own.
@@ -98,6 +100,9 @@ impl CommandRead<'_> {
         let mut transaction = Transaction::isolated(&isolation, head, self.limits);
         transaction.set_read_only(true);
         transaction.set_seed(self.seed);
+        if let Some(missed) = self.missed {
+            transaction.set_scheduling(missed);
+        }
         let remote_clock_ms = self.remote_clock_ms.unwrap_or(u64::MAX);
         transaction.set_durable_clock(self.head.clock_ms.min(remote_clock_ms));
         if self.remote.is_some() {

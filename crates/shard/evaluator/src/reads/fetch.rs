@@ -6,18 +6,31 @@ use std::sync::Arc;
 use cirrus_encryption::KeyRing;
 use cirrus_kv::transactions::participant;
 use cirrus_kv::{ShardHead, Transaction, View};
-use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Fetch, Fetched, Locked, query_result};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::ReadConsistency;
+use cirrus_proto::{Failure, Principal};
 use cirrus_replication::{BriefView, Shard, StateView};
-use cirrus_storage::ShardState;
+use cirrus_storage::{Miss, ShardState};
 use tokio::time::Instant;
 
+use super::disk::Fetcher;
 use super::query::Reader;
+use crate::quotas::Claim;
 
 /// A Fetch with more reads than this leaves the runtime's thread.
 const BRIEF_READS_MAX: usize = 512;
+/// The cluster's own reads take their turns together.
+const NO_USER: &[u8] = &[];
+
+/// How a Fetch has ended on the runtime's thread.
+enum BriefFetch {
+    Done(Result<Locked, Failure>),
+    /// One of its keys is not in memory, so others probably are not either.
+    Cold,
+    /// It needs another thread.
+    Long,
+}
 
 impl Reader {
     /// Reads what a Fetch asks for. That needs no snapshot: if the data changes meanwhile, the
@@ -38,8 +51,14 @@ impl Reader {
         let applied = shard.state().applied_log_id();
 
         let mut data = match self.fetch_briefly(shard, fetch) {
-            Some(read) => read?,
-            None => self.fetch_on_pool(shard, fetch.clone(), deadline).await?,
+            BriefFetch::Done(read) => read?,
+            BriefFetch::Long => self.fetch_on_pool(shard, fetch.clone(), deadline).await?,
+            BriefFetch::Cold => {
+                let claim = Claim::new(Principal::Cluster, NO_USER);
+                let mut fetcher = Fetcher::new(shard, &self.shares, claim, deadline);
+                fetcher.fetch(single_keys(fetch)).await?;
+                self.fetch_on_pool(shard, fetch.clone(), deadline).await?
+            }
         };
         add_generations(&mut data, ring);
         Ok(query_result::Kind::Fetched(Box::new(Fetched {
@@ -48,14 +67,21 @@ impl Reader {
         })))
     }
 
-    /// Reads on this thread. Returns `None` if that takes too long, or needs the disk.
-    fn fetch_briefly(&self, shard: &Shard, fetch: &Fetch) -> Option<Result<Locked, Failure>> {
+    /// Tries to read on this thread.
+    fn fetch_briefly(&self, shard: &Shard, fetch: &Fetch) -> BriefFetch {
         if fetch.reads.len() > BRIEF_READS_MAX {
-            return None;
+            return BriefFetch::Long;
         }
+
         let view = BriefView::new(shard.state());
         let outcome = read(&view, fetch, &self.limits);
-        (!view.has_given_up()).then_some(outcome)
+        if !view.missed().is_empty() {
+            BriefFetch::Cold
+        } else if view.has_given_up() {
+            BriefFetch::Long
+        } else {
+            BriefFetch::Done(outcome)
+        }
     }
 
     async fn fetch_on_pool(
@@ -64,15 +90,20 @@ impl Reader {
         fetch: Fetch,
         deadline: Instant,
     ) -> Result<Locked, Failure> {
-        // The cluster's own reads take their turns together.
-        const NO_USER: &[u8] = &[];
-
         let limits = self.limits;
         let work = move |(): &mut (), state: &ShardState| read(&StateView(state), &fetch, &limits);
-        self.disk
+        self.pool
             .run_without_snapshot(shard, NO_USER, deadline, || Ok(()), work)
             .await
     }
+}
+
+/// Returns what a Fetch reads apart from ranges.
+fn single_keys(fetch: &Fetch) -> Vec<Miss> {
+    let reads = fetch.reads.iter().filter(|read| read.end.is_none());
+    reads
+        .map(|read| Miss::key(read.table(), &read.key))
+        .collect()
 }
 
 fn read(view: &dyn View, fetch: &Fetch, limits: &Limits) -> Result<Locked, Failure> {

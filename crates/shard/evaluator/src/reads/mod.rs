@@ -6,6 +6,8 @@
 //! any other query ───► query ───► a feature
 //! ```
 //!
+//! Single keys that are not in memory are read through `disk`, many at a time.
+//!
 //! A read that needs several shards runs in `across_shards`, with what the others' `fetch` answers.
 //! Like the reads in `brief`, it arrives as a command, and `command` runs it.
 
@@ -13,6 +15,7 @@ mod across_shards;
 mod brief;
 mod calls;
 mod command;
+mod disk;
 mod fetch;
 mod kill_on_drop;
 mod outcome;

@@ -20,6 +20,7 @@ use prost::Message as _;
 use tokio::time::Instant;
 
 use super::calls::ReadCalls;
+use super::disk::read_on_pool;
 use super::outcome::ReadOutcome;
 use super::timed::{ReadTime, Timed};
 use crate::features::{Attachments, not_attached};
@@ -32,8 +33,8 @@ pub(crate) struct Reader {
     pub(crate) limits: Limits,
     pub(crate) calls: ReadCalls,
     pub(crate) attachments: Arc<Attachments>,
-    /// Reads that need the disk, and long scans.
-    pub(crate) disk: ReadPool<()>,
+    /// Scans that are not brief, and other reads that may need much processor time.
+    pub(crate) pool: ReadPool<()>,
     pub(crate) scan_pages: ScanPageCounters,
     pub(crate) rights: Arc<Rights>,
     pub(crate) shares: Arc<Shares>,
@@ -244,14 +245,9 @@ impl Reader {
 
         // A get needs no snapshot, and taking one slows down the shard's writes.
         if matches!(query.kind, Some(Kind::Get(_))) {
-            let get = move |(): &mut (), state: &ShardState| {
-                Ok(read_timed(shard_id, &StateView(state), &query, &limits))
-            };
-            return Box::pin(
-                self.disk
-                    .run_without_snapshot(shard, user, deadline, || Ok(()), get),
-            )
-            .await;
+            let get =
+                move |state: &ShardState| read_timed(shard_id, &StateView(state), &query, &limits);
+            return Box::pin(read_on_pool(shard, user, deadline, get)).await;
         }
 
         let is_scan = matches!(query.kind, Some(Kind::Scan(_) | Kind::ListUsers(_)));
@@ -263,7 +259,7 @@ impl Reader {
                 None => read(),
             })
         };
-        Box::pin(self.disk.run(shard, user, deadline, || Ok(()), on_snapshot)).await
+        Box::pin(self.pool.run(shard, user, deadline, || Ok(()), on_snapshot)).await
     }
 }
 

@@ -24,9 +24,9 @@ use crate::StorageError;
 /// Maximum number of reads in flight on a node's pool.
 const NODE_READS_MAX: usize = 64;
 /// Maximum number of reads in flight for one fetch.
-const FETCH_READS_MAX: usize = 16;
+const FETCH_READS_MAX: usize = NODE_READS_MAX / 2;
 /// A fetch begins no further read once it has loaded this much. More might evict its first blocks.
-const FETCH_BYTES_TARGET: usize = 16 << 20;
+pub const FETCH_BYTES_TARGET: usize = 16 << 20;
 /// The fetch of a range ends once its keys and values have reached this size.
 const RANGE_BYTES_TARGET: usize = 1 << 20;
 
@@ -68,6 +68,13 @@ impl Miss {
         let key = Bytes::copy_from_slice(key);
         Miss::Key { table, key }
     }
+}
+
+/// What a fetch has done on its first thread.
+struct QuickLoad {
+    loaded_bytes: usize,
+    /// The misses that are left.
+    slow: Vec<Miss>,
 }
 
 /// Limits and times the reads of all states of a node.
@@ -156,36 +163,39 @@ impl ShardState {
 
     /// Brings what was missed into the block cache, through the node's pool. Begins with the first
     /// miss, and leaves out the rest after 16 MiB of values. Dropping the future cancels the reads
-    /// that have not begun.
+    /// that have not begun. Returns the size of the values, in bytes.
     ///
     /// # Errors
     /// INTERNAL if a read fails. A damaged block marks the state, as with any other read.
-    pub async fn fetch(self: &Arc<Self>, user: &[u8], misses: Vec<Miss>) -> Result<(), Failure> {
+    pub async fn fetch(self: &Arc<Self>, user: &[u8], misses: Vec<Miss>) -> Result<usize, Failure> {
         let mut left = misses;
+        let mut loaded_bytes = 0;
         if left.len() > 1 {
             let loading = self.run_on_pool(user, Duration::ZERO, |state| state.load_quick(left));
-            left = loading.await?.map_err(Failure::internal)?;
+            let quick = loading.await?.map_err(Failure::internal)?;
+            left = quick.slow;
+            loaded_bytes = quick.loaded_bytes;
         }
 
         let mut left = left.into_iter();
-        let mut loaded_bytes = 0;
+        let bytes_target = loaded_bytes + FETCH_BYTES_TARGET;
         let mut in_flight = FuturesUnordered::new();
         loop {
             while in_flight.len() < FETCH_READS_MAX
-                && loaded_bytes < FETCH_BYTES_TARGET
+                && loaded_bytes < bytes_target
                 && let Some(miss) = left.next()
             {
                 in_flight.push(self.read_on_pool(user, move |state| state.load(&miss)));
             }
             let Some(loaded) = in_flight.next().await else {
-                return Ok(());
+                return Ok(loaded_bytes);
             };
             loaded_bytes += loaded?.map_err(Failure::internal)?;
         }
     }
 
     /// Loads the misses that are not worth a thread of their own, and returns the others.
-    fn load_quick(&self, misses: Vec<Miss>) -> Result<Vec<Miss>, StorageError> {
+    fn load_quick(&self, misses: Vec<Miss>) -> Result<QuickLoad, StorageError> {
         let mut slow = Vec::new();
         let mut loaded_bytes = 0;
         for miss in misses {
@@ -202,7 +212,7 @@ impl ShardState {
                 slow.push(miss);
             }
         }
-        Ok(slow)
+        Ok(QuickLoad { loaded_bytes, slow })
     }
 
     /// Reads what was missed, on this thread. Returns its size in bytes.

@@ -281,6 +281,13 @@ impl StoreSnapshot for Snapshot<'_> {
         Ok(value)
     }
 
+    fn get_in_memory(&self, table: &str, key: &[u8]) -> Result<InMemory, StorageError> {
+        if self.cache.misses(key, COLD_ONE_IN) {
+            return Ok(InMemory::Unknown);
+        }
+        get(&self.tables, table, key).map(InMemory::Found)
+    }
+
     fn scan(&self, scan: &StoreScan<'_>, visit: &mut Visit<'_>) -> Result<(), StorageError> {
         let table = &self.tables[position_of(scan.table)?];
         let range = bounds(scan.start, scan.end);

@@ -64,7 +64,7 @@ use tokio::time::Instant;
 pub use brief_scan::ScanBudget;
 pub use checkpoint::{Checkpoint, CheckpointFile};
 pub use damage::SimulatedDamage;
-pub use fetch::Miss;
+pub use fetch::{FETCH_BYTES_TARGET, Miss};
 pub use hash::StateHash;
 pub use read::{PinnedState, StateSnapshot, Visit};
 pub use scrub::Scrub;

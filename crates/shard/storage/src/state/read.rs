@@ -153,6 +153,19 @@ impl StateSnapshot<'_> {
         }
     }
 
+    /// Like [`ShardState::get_in_memory`].
+    ///
+    /// # Errors
+    /// The same as for [`ShardState::get`].
+    pub fn get_in_memory(&self, table: Table, key: &[u8]) -> Result<InMemory, StorageError> {
+        match self.table(table)?.buffered.get(key) {
+            Some(value) => Ok(InMemory::Found(value.map(Bytes::copy_from_slice))),
+            None => self
+                .live
+                .watch(self.stored.get_in_memory(table_name(table)?, key)),
+        }
+    }
+
     /// Like [`ShardState::scan`].
     ///
     /// # Errors

@@ -219,17 +219,7 @@ impl Store for RocksDbStore {
     }
 
     fn get_in_memory(&self, table: &str, key: &[u8]) -> Result<InMemory, StorageError> {
-        let mut options = ReadOptions::default();
-        options.set_read_tier(ReadTier::BlockCache);
-
-        let family = column_family(&self.db, table)?;
-        match self.db.get_pinned_cf_opt(family, key, &options) {
-            Ok(value) => Ok(InMemory::Found(
-                value.map(|value| Bytes::copy_from_slice(&value)),
-            )),
-            Err(error) if error.kind() == ErrorKind::Incomplete => Ok(InMemory::Unknown),
-            Err(error) => Err(StorageError::blocks("read the state")(error)),
-        }
+        get_in_memory(&self.db, table, key, ReadOptions::default())
     }
 
     fn scan_in_memory(
@@ -362,6 +352,10 @@ impl StoreSnapshot for Snapshot<'_> {
         get(&self.store.db, table, key, &self.options())
     }
 
+    fn get_in_memory(&self, table: &str, key: &[u8]) -> Result<InMemory, StorageError> {
+        get_in_memory(&self.store.db, table, key, self.options())
+    }
+
     fn scan(&self, scan: &StoreScan<'_>, visit: &mut Visit<'_>) -> Result<(), StorageError> {
         if self.store.files_pile_up.load(Ordering::Relaxed) {
             self.store.borrow_for_scan(scan.table)?;
@@ -450,6 +444,23 @@ fn get(
         .get_pinned_cf_opt(column_family(db, table)?, key, options)
         .map_err(StorageError::blocks("read the state"))?;
     Ok(value.map(|value| Bytes::copy_from_slice(&value)))
+}
+
+#[inline]
+fn get_in_memory(
+    db: &DB,
+    table: &str,
+    key: &[u8],
+    mut options: ReadOptions,
+) -> Result<InMemory, StorageError> {
+    options.set_read_tier(ReadTier::BlockCache);
+    match db.get_pinned_cf_opt(column_family(db, table)?, key, &options) {
+        Ok(value) => Ok(InMemory::Found(
+            value.map(|value| Bytes::copy_from_slice(&value)),
+        )),
+        Err(error) if error.kind() == ErrorKind::Incomplete => Ok(InMemory::Unknown),
+        Err(error) => Err(StorageError::blocks("read the state")(error)),
+    }
 }
 
 /// Returns an iterator at the first key that a scan of `start <= key < end` visits.

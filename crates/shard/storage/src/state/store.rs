@@ -85,7 +85,7 @@ pub(super) enum Compactions {
 /// The result of a read that does not access the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InMemory {
-    /// The newest value, or `None` if there is none.
+    /// The value, or `None` if there is none.
     Found(Option<Bytes>),
     /// Only the disk knows.
     Unknown,
@@ -104,6 +104,9 @@ pub enum Coverage {
 /// A consistent snapshot of a store. Any thread can use it.
 pub(super) trait StoreSnapshot: Send + Sync {
     fn get(&self, table: &str, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
+
+    /// Returns the value of a key if that needs no access to the disk.
+    fn get_in_memory(&self, table: &str, key: &[u8]) -> Result<InMemory, StorageError>;
 
     /// Visits keys and values in order, until `visit` returns `Break`.
     fn scan(&self, scan: &StoreScan<'_>, visit: &mut Visit<'_>) -> Result<(), StorageError>;
