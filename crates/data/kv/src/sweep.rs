@@ -3,8 +3,10 @@
 //! Reads hide expired values immediately; a sweep frees their space. The shard's leader proposes a
 //! sweep from time to time, and another one immediately if the previous one left something to
 //! remove. A sweep removes expired values first, then idle sessions, and then marks. It removes at
-//! most `limit` entries, and no more bytes than fit into one write set.
+//! most `limit` entries, and no more bytes than fit into one write set. In an executor, it also
+//! ends when its time is up.
 
+use std::cell::OnceCell;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -15,10 +17,15 @@ use crate::state::encoding::decode_expiry_key;
 use crate::timers::import_marks;
 use crate::{Transaction, sessions};
 
+/// A sweep begins no further removal after this time, which includes its waits for the disk.
+const TIME_TARGET_US: u64 = 5_000;
+
 /// Limits how much a sweep removes.
 pub(crate) struct Budget {
     limit: usize,
     removed: usize,
+    /// The node's time when the first removal began.
+    began_us: OnceCell<u64>,
 }
 
 impl Budget {
@@ -26,7 +33,17 @@ impl Budget {
     pub(crate) fn allows(&self, transaction: &Transaction<'_>) -> bool {
         let is_write_set_full =
             transaction.write_set_bytes() >= transaction.limits().write_set_bytes;
-        self.removed < self.limit && !is_write_set_full
+        self.removed < self.limit && !is_write_set_full && !self.is_time_up(transaction)
+    }
+
+    /// The time begins with the first removal. So each sweep makes progress, however long the scan
+    /// for its candidates has taken.
+    fn is_time_up(&self, transaction: &Transaction<'_>) -> bool {
+        let Some(now_us) = transaction.scheduling().node_time_us() else {
+            return false;
+        };
+        let began_us = self.began_us.get_or_init(|| now_us);
+        self.removed > 0 && now_us.abs_diff(*began_us) >= TIME_TARGET_US
     }
 
     pub(crate) fn spend(&mut self) {
@@ -48,6 +65,7 @@ pub(crate) fn sweep(
     let mut budget = Budget {
         limit: request.limit as usize,
         removed: 0,
+        began_us: OnceCell::new(),
     };
 
     let mut more = sweep_values(transaction, &mut budget)?;
@@ -109,4 +127,65 @@ pub(crate) fn first_keys(
         }
     })?;
     Ok(keys)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+    use crate::{MemoryShard, Scheduling};
+
+    /// An executor whose clock advances at each reading.
+    struct SlowExecutor {
+        now_us: Cell<u64>,
+        step_us: u64,
+    }
+
+    impl Scheduling for SlowExecutor {
+        fn is_thread_shared(&self) -> bool {
+            false
+        }
+
+        fn request_own_thread(&self) {}
+
+        fn needs_own_thread(&self) -> bool {
+            false
+        }
+
+        fn is_locked(&self, _key: &[u8]) -> bool {
+            false
+        }
+
+        fn node_time_us(&self) -> Option<u64> {
+            self.now_us.set(self.now_us.get() + self.step_us);
+            Some(self.now_us.get())
+        }
+    }
+
+    #[test]
+    fn a_sweep_ends_when_its_time_is_up_but_always_removes_something() {
+        let mut shard = MemoryShard::default();
+        let expires_at_ms = shard.begin().now_ms() + 1;
+        for number in 0..100 {
+            let key = Bytes::from(number.to_string());
+            shard
+                .try_run(|transaction| transaction.put(key, Bytes::new(), expires_at_ms, 0))
+                .unwrap();
+        }
+        shard.advance_to(expires_at_ms);
+
+        for (step_us, removed) in [(1, 100), (TIME_TARGET_US / 5, 5), (TIME_TARGET_US * 9, 1)] {
+            let executor = SlowExecutor {
+                now_us: Cell::new(0),
+                step_us,
+            };
+            let mut transaction = shard.begin();
+            transaction.set_scheduling(&executor);
+
+            let outcome = sweep(&SweepExpired { limit: 1000 }, &mut transaction).unwrap();
+            assert_eq!(outcome.removed, removed);
+            assert_eq!(outcome.more, removed < 100);
+        }
+    }
 }

@@ -183,7 +183,9 @@ impl Scheduling for CommandScheduling<'_> {
     }
 
     fn node_time_us(&self) -> Option<u64> {
-        Some(self.clock.node_time_us())
+        // A simulated disk only takes its time after the batch, but a sweep must see it pass.
+        let waited_us = self.applied.simulated_wait().as_micros() as u64;
+        Some(self.clock.node_time_us().saturating_add(waited_us))
     }
 }
 

@@ -72,6 +72,16 @@ impl<'a> CommandView<'a> {
         self.obstacle.get()
     }
 
+    /// Returns the processor time of a run that may end for a fetch.
+    pub(super) fn run_time(&self) -> Duration {
+        self.timer.as_ref().map_or(Duration::ZERO, CpuTimer::used)
+    }
+
+    /// Returns how long the batch has waited for a simulated disk; zero on a real one.
+    pub(super) fn simulated_wait(&self) -> Duration {
+        self.simulated_wait.get()
+    }
+
     pub(super) fn forbid_fetches(&self) {
         self.fetches_until.set(None);
     }
