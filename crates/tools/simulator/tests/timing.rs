@@ -356,6 +356,11 @@ fn commands_wait_for_a_slow_disk_together_and_let_others_pass() {
 }
 
 #[test]
+fn reads_wait_for_a_slow_disk_together_and_write_no_entries() {
+    holds("cold-reads");
+}
+
+#[test]
 fn a_lent_snapshot_of_the_catalog_is_taken_back_a_minute_after_the_next_one() {
     holds("lent-snapshot");
 }

@@ -87,7 +87,7 @@ pub(super) fn run(cluster: &mut Cluster) -> Result<()> {
 
 /// Returns keys of one user that the leader does not have in memory, and that fit into its cache
 /// together.
-fn cold_keys(cluster: &Cluster, user: &str, count: usize) -> Result<Vec<String>> {
+pub(super) fn cold_keys(cluster: &Cluster, user: &str, count: usize) -> Result<Vec<String>> {
     let leader = cluster.leader_of(SHARD_ID)?;
     let node = cluster.node(leader).context("the leader is off")?;
     let shard = node.replication().shard(SHARD_ID).context("no replica")?;

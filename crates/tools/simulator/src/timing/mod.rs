@@ -8,6 +8,7 @@ mod across_shards;
 mod backstop;
 mod cluster;
 mod cold_commands;
+mod cold_reads;
 mod contention;
 pub(crate) mod cost;
 mod damage;
@@ -200,6 +201,8 @@ pub(crate) enum Scenario {
     LaggingCatalog,
     /// Commands need keys that only a slow disk has.
     ColdCommands,
+    /// Reads and a sweep for expiry need keys that only a slow disk has.
+    ColdReads,
     /// A reader never gives its snapshot of the catalog back.
     LentSnapshot,
     /// Large Redis scripts and replies meet crashes of their leader, hand-overs and a split.
@@ -219,6 +222,7 @@ impl Scenario {
                 | Scenario::OtherSeeds
                 | Scenario::LaggingCatalog
                 | Scenario::ColdCommands
+                | Scenario::ColdReads
                 | Scenario::SortedMap
                 | Scenario::Users
                 | Scenario::Disconnects
@@ -342,6 +346,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::InterruptedDeploys => deploys::run(cluster),
             Scenario::LaggingCatalog => lagging_catalog::run(cluster),
             Scenario::ColdCommands => cold_commands::run(cluster),
+            Scenario::ColdReads => cold_reads::run(cluster),
             Scenario::LentSnapshot => lent_snapshots::run(cluster),
             Scenario::LargeUnits => large_units::run(cluster, seed),
         }
