@@ -37,5 +37,7 @@ export class Entry {
 }
 
 export function entryOf(key: Uint8Array, answer: GetResponse): Entry | undefined {
-  return answer.found ? new Entry({ ...answer, key }) : undefined;
+  // Spreading the answer into an object with one more field is slow in V8.
+  const { found, value, version, expiresAtMs, flags } = answer;
+  return found ? new Entry({ key, value, version, expiresAtMs, flags }) : undefined;
 }

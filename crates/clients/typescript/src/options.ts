@@ -11,7 +11,10 @@ export interface CirrusOptions {
   timeoutMs?: number | undefined;
   /** How long a node may be silent before the client tries another one. A slow request on a healthy node is not cut off. Default: 2,000. */
   attemptTimeoutMs?: number | undefined;
-  /** Replaces the global `fetch`, for example to trust another certificate authority. */
+  /**
+   * Sends the requests, for example through a proxy, or with another certificate authority or a client certificate.
+   * Default: `node:http` on Node.js, which is much cheaper, and the global `fetch` elsewhere.
+   */
   fetch?: ((url: string, init: RequestInit) => Promise<Response>) | undefined;
 }
 

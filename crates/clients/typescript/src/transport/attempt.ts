@@ -1,13 +1,11 @@
 import { type DescMessage, type DescMethod, fromBinary, type MessageShape } from "@bufbuild/protobuf";
 import { CirrusError, malformedAnswer } from "../error.js";
-import { encodeFrame, FrameReader } from "./frames.js";
+import { encodeFrame, FrameDecoder } from "./frames.js";
+import { type HeaderFields, type HttpCall, type HttpResponse, sourceOf } from "./http.js";
 import type { Nodes } from "./nodes.js";
-import { FailedAttempt } from "./policy.js";
+import { type Advice, FailedAttempt } from "./policy.js";
 import { errorOfForeignAnswer, errorOfStatus } from "./status.js";
-import { onAbort, startTimer, untilAborted } from "./waiting.js";
-
-/** Node.js says with these codes that there never was a connection. Browsers do not tell. */
-const NEVER_SENT = new Set<unknown>(["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN", "UND_ERR_CONNECT_TIMEOUT"]);
+import { onAbort, startTimer } from "./waiting.js";
 
 export type Method<Output extends DescMessage> = Pick<DescMethod, "name" | "parent"> & { output: Output };
 
@@ -20,17 +18,21 @@ export class Attempt<Output extends DescMessage> {
   readonly endpoint: string;
   readonly #nodes: Nodes;
   readonly #method: Method<Output>;
-  readonly #controller = new AbortController();
   readonly #forgetSignal: () => void;
-  #frames: FrameReader | undefined;
-  #isSent = false;
+  readonly #frames = new FrameDecoder();
+  #call: HttpCall | undefined;
+  /** The response, once its headers have shown that frames follow. */
+  #response: HttpResponse | undefined;
+  /** Set once the attempt has been cut short. An `AbortController` for each request would be costly on Node.js. */
+  #aborted: { reason: unknown } | undefined;
+  #rejectWait: ((reason: unknown) => void) | undefined;
   #isComplete = false;
 
   constructor(nodes: Nodes, method: Method<Output>, signal: AbortSignal | undefined, endpoint = nodes.current) {
     this.endpoint = endpoint;
     this.#nodes = nodes;
     this.#method = method;
-    this.#forgetSignal = onAbort(signal, () => this.#controller.abort(signal?.reason));
+    this.#forgetSignal = onAbort(signal, () => this.#abort(signal?.reason));
   }
 
   /** Sends a request that has one answer. */
@@ -55,39 +57,39 @@ export class Attempt<Output extends DescMessage> {
 
   close(): void {
     this.#forgetSignal();
-    if (!this.#isComplete) this.#controller.abort();
+    if (!this.#isComplete) this.#abort(new Error("the attempt is closed"));
+  }
+
+  #abort(reason: unknown): void {
+    if (this.#aborted !== undefined) return;
+    this.#aborted = { reason };
+    this.#rejectWait?.(reason);
+    this.#call?.cancel();
+  }
+
+  #throwIfAborted(): void {
+    if (this.#aborted !== undefined) throw this.#aborted.reason;
   }
 
   async #within<T>(limitMs: number, patienceMs: number, work: () => Promise<T>): Promise<T> {
-    const { signal } = this.#controller;
-    signal.throwIfAborted();
-    const timer = startTimer(limitMs, () => this.#controller.abort(this.#timedOut(limitMs)));
-    const watching = patienceMs < limitMs ? this.#watchNode(patienceMs) : undefined;
+    this.#throwIfAborted();
+    const giveUp = (waitedMs: number) => this.#abort(this.#timedOut(waitedMs));
+    const timer = startTimer(limitMs, () => giveUp(limitMs));
+    const endWatch = patienceMs < limitMs ? this.#nodes.liveness.watch(this.endpoint, patienceMs, giveUp) : undefined;
     try {
-      return await untilAborted(work(), signal);
+      // The work may not notice an abort, for example while it waits for a token.
+      return await new Promise<T>((resolve, reject) => {
+        this.#rejectWait = reject;
+        work().then(resolve, reject);
+      });
     } catch (error) {
-      signal.throwIfAborted();
+      this.#throwIfAborted();
       if (error instanceof FailedAttempt) throw error;
       throw error instanceof CirrusError ? new FailedAttempt(error) : this.#broken(error);
     } finally {
       clearTimeout(timer);
-      // Without a reason, each request would pay for the stack trace of a new error.
-      watching?.abort("ended");
+      endWatch?.();
     }
-  }
-
-  /** Ends the attempt if its node is lost, until the returned controller is aborted. */
-  #watchNode(patienceMs: number): AbortController {
-    const watching = new AbortController();
-    const beganMs = performance.now();
-    this.#nodes.liveness.untilLost(this.endpoint, patienceMs, watching.signal).then(
-      () => {
-        if (!watching.signal.aborted) this.#controller.abort(this.#timedOut(performance.now() - beganMs));
-      },
-      // The wait has ended first.
-      () => {},
-    );
-    return watching;
   }
 
   async #send(request: Uint8Array, endsAtMs: number | undefined): Promise<void> {
@@ -97,52 +99,69 @@ export class Attempt<Output extends DescMessage> {
     });
     if (authorization !== undefined) headers["authorization"] = authorization;
     if (endsAtMs !== undefined) headers["grpc-timeout"] = deadlineHeader(endsAtMs - performance.now());
-    const { signal } = this.#controller;
-    signal.throwIfAborted();
-    this.#isSent = true;
-    const url = `${this.endpoint}/${this.#method.parent.typeName}/${this.#method.name}`;
-    const response = await this.#nodes.fetch(url, { method: "POST", headers, body: encodeFrame(request), signal });
-    if (response.headers.has("grpc-status")) {
-      await response.arrayBuffer();
+    this.#throwIfAborted();
+
+    const path = `/${this.#method.parent.typeName}/${this.#method.name}`;
+    this.#call = this.#nodes.post({ endpoint: this.endpoint, path, headers, body: encodeFrame(request) });
+    const response = await this.#call.response;
+    if (response.headers.get("grpc-status")) {
+      await skipRest(response);
       this.#complete(response.headers);
-    } else if (response.ok && response.body && response.headers.get("content-type")?.startsWith("application/grpc-web")) {
-      this.#frames = new FrameReader(response.body);
+    } else if (response.status === 200 && response.headers.get("content-type")?.startsWith("application/grpc-web")) {
+      this.#response = response;
     } else {
       throw await errorOfForeignAnswer(this.endpoint, response);
     }
   }
 
   async #receive(): Promise<MessageShape<Output> | undefined> {
-    if (this.#frames === undefined || this.#isComplete) return undefined;
-    const frame = await this.#frames.next();
-    if (frame === undefined) throw new Error("the answer is incomplete");
+    if (this.#response === undefined || this.#isComplete) return undefined;
+    let frame = this.#frames.next();
+    while (frame === undefined) {
+      const chunk = await this.#response.read();
+      if (chunk === undefined) throw new Error("the answer is incomplete");
+      this.#frames.push(chunk);
+      frame = this.#frames.next();
+    }
     if ("message" in frame) return fromBinary(this.#method.output, frame.message);
-    // A connection is only used again if its body has been read to the end.
-    if ((await this.#frames.next()) !== undefined) throw malformedAnswer("goes on after its trailers");
+
+    if (this.#frames.hasUnreadBytes || (await skipRest(this.#response)) > 0) throw malformedAnswer("goes on after its trailers");
     this.#complete(frame.trailers);
     return undefined;
   }
 
-  #complete(status: Headers): void {
+  #complete(status: HeaderFields): void {
     this.#isComplete = true;
     const error = errorOfStatus(status);
     if (error !== undefined) throw error;
   }
 
   #timedOut(limitMs: number): FailedAttempt {
-    const silent = this.#isSent ? this.endpoint : "the function for the token";
+    const silent = this.#call === undefined ? "the function for the token" : this.endpoint;
     const error = new CirrusError("DEADLINE_EXCEEDED", `${silent} did not answer within ${Math.round(limitMs)} ms`);
-    return new FailedAttempt(error, this.#isSent ? "outcome unknown" : "retry");
+    return new FailedAttempt(error, this.#call === undefined ? "retry" : this.#adviceWithoutAnswer());
   }
 
   #broken(cause: unknown): FailedAttempt {
-    const source = cause instanceof Error && cause.cause instanceof Error ? cause.cause : cause;
-    const wasNeverSent = source instanceof Error && "code" in source && NEVER_SENT.has(source.code);
     // A page cannot tell a refusal by CORS from a node that is down.
-    const mayBeCors = "origin" in globalThis && origin !== new URL(this.endpoint).origin && this.#frames === undefined;
+    const mayBeCors = "origin" in globalThis && origin !== new URL(this.endpoint).origin && this.#response === undefined;
     const hint = mayBeCors ? `. If the node is up, is ${origin} in its http_origins?` : "";
-    const error = new CirrusError("UNAVAILABLE", `the connection to ${this.endpoint} failed: ${describe(source)}${hint}`, { cause });
-    return new FailedAttempt(error, wasNeverSent ? "retry elsewhere" : "outcome unknown");
+    const error = new CirrusError("UNAVAILABLE", `the connection to ${this.endpoint} failed: ${describe(sourceOf(cause))}${hint}`, { cause });
+    return new FailedAttempt(error, this.#adviceWithoutAnswer());
+  }
+
+  #adviceWithoutAnswer(): Advice {
+    return this.#call?.mayHaveArrived ? "outcome unknown" : "retry elsewhere";
+  }
+}
+
+/** Reads a body to its end, since its connection is only used again after that. Returns how many bytes were left. */
+async function skipRest(response: HttpResponse): Promise<number> {
+  let bytes = 0;
+  for (;;) {
+    const chunk = await response.read();
+    if (chunk === undefined) return bytes;
+    bytes += chunk.length;
   }
 }
 

@@ -1,12 +1,16 @@
 // The body of gRPC-Web: frames with a byte of flags, a length of four bytes, and that many bytes.
 import { malformedAnswer } from "../error.js";
+import type { HeaderFields } from "./http.js";
 
 const HEADER_BYTES = 5;
 const TRAILERS_FLAG = 0x80;
 /** A call's result alone may take 4 MiB by default, and more if configured. */
 const ANSWER_BYTES_MAX = 64 * 1024 * 1024;
 
-export type Frame = { message: Uint8Array } | { trailers: Headers };
+const NO_BYTES = new Uint8Array();
+const decoder = new TextDecoder();
+
+export type Frame = { message: Uint8Array } | { trailers: HeaderFields };
 
 export function encodeFrame(message: Uint8Array): Uint8Array<ArrayBuffer> {
   const frame = new Uint8Array(HEADER_BYTES + message.length);
@@ -15,48 +19,64 @@ export function encodeFrame(message: Uint8Array): Uint8Array<ArrayBuffer> {
   return frame;
 }
 
-export class FrameReader {
-  readonly #body: ReadableStreamDefaultReader<Uint8Array>;
-  #unread: Uint8Array = new Uint8Array();
+/** Finds the frames in a body that arrives in chunks of any size. */
+export class FrameDecoder {
+  #chunk: Uint8Array = NO_BYTES;
+  #offset = 0;
+  /** The bytes of the current frame's header, as far as they have arrived. */
+  #header: number[] = [];
+  /** A copy, since the values that callers get are views of it. A chunk may share its memory with other answers. */
+  #payload: Uint8Array | undefined;
+  #filled = 0;
 
-  constructor(body: ReadableStream<Uint8Array>) {
-    this.#body = body.getReader();
+  get hasUnreadBytes(): boolean {
+    return this.#offset < this.#chunk.length;
   }
 
-  /** Returns nothing once the body has ended, even within a frame. The missing trailers then show that it is incomplete. */
-  async next(): Promise<Frame | undefined> {
-    const header = await this.#read(HEADER_BYTES);
-    if (header === undefined) return undefined;
-    const [flags, length] = [header[0], new DataView(header.buffer).getUint32(1)];
-    if (flags !== 0 && flags !== TRAILERS_FLAG) throw malformedAnswer(`has a frame with the unknown flags ${flags}`);
-    if (length > ANSWER_BYTES_MAX) throw malformedAnswer(`has a message of ${length} bytes`);
-    const payload = await this.#read(length);
-    if (payload === undefined) return undefined;
-    return flags === TRAILERS_FLAG ? { trailers: parseTrailers(payload) } : { message: payload };
+  /** Takes the next chunk, after `next` has returned nothing. */
+  push(chunk: Uint8Array): void {
+    this.#chunk = chunk;
+    this.#offset = 0;
   }
 
-  async #read(length: number): Promise<Uint8Array | undefined> {
-    const bytes = new Uint8Array(length);
-    for (let filled = 0; filled < length; ) {
-      if (this.#unread.length === 0) {
-        const chunk = await this.#body.read();
-        if (chunk.done) return undefined;
-        this.#unread = chunk.value;
-      }
-      const part = this.#unread.subarray(0, length - filled);
-      bytes.set(part, filled);
-      filled += part.length;
-      this.#unread = this.#unread.subarray(part.length);
+  /** Returns the next frame, or nothing if that needs another chunk. */
+  next(): Frame | undefined {
+    while (this.#header.length < HEADER_BYTES) {
+      if (!this.hasUnreadBytes) return undefined;
+      this.#header.push(this.#chunk[this.#offset]!);
+      this.#offset += 1;
     }
-    return bytes;
+
+    this.#payload ??= new Uint8Array(payloadLength(this.#header));
+    const payload = this.#payload;
+    const part = this.#chunk.subarray(this.#offset, this.#offset + payload.length - this.#filled);
+    payload.set(part, this.#filled);
+    this.#offset += part.length;
+    this.#filled += part.length;
+    if (this.#filled < payload.length) return undefined;
+
+    const hasTrailers = this.#header[0] === TRAILERS_FLAG;
+    this.#header = [];
+    this.#payload = undefined;
+    this.#filled = 0;
+    return hasTrailers ? { trailers: parseTrailers(payload) } : { message: payload };
   }
 }
 
-function parseTrailers(payload: Uint8Array): Headers {
-  const trailers = new Headers();
-  for (const line of new TextDecoder().decode(payload).split("\r\n")) {
+/** Throws unless the header is valid. */
+function payloadLength(header: number[]): number {
+  const flags = header[0];
+  if (flags !== 0 && flags !== TRAILERS_FLAG) throw malformedAnswer(`has a frame with the unknown flags ${flags}`);
+  const length = header.slice(1).reduce((higher, byte) => higher * 256 + byte);
+  if (length > ANSWER_BYTES_MAX) throw malformedAnswer(`has a message of ${length} bytes`);
+  return length;
+}
+
+function parseTrailers(payload: Uint8Array): HeaderFields {
+  const trailers = new Map<string, string>();
+  for (const line of decoder.decode(payload).split("\r\n")) {
     const colon = line.indexOf(":");
-    if (colon > 0) trailers.append(line.slice(0, colon), line.slice(colon + 1));
+    if (colon > 0) trailers.set(line.slice(0, colon).toLowerCase(), line.slice(colon + 1).trim());
   }
   return trailers;
 }

@@ -1,4 +1,4 @@
-// Tells a slow request from a silent node. `fetch` has no pings, so a request that takes long asks its node for its status.
+// Tells a slow request from a silent node. HTTP/1.1 has no pings, so a request that takes long asks its node for its status.
 import { Cluster, NodeState, type StatusResponse } from "../generated/status/cirrus/v1/cluster_pb.js";
 import { Attempt } from "./attempt.js";
 import type { Nodes } from "./nodes.js";
@@ -19,11 +19,32 @@ export class Liveness {
     this.#intervalMs = nodes.attemptTimeoutMs / QUESTIONS_PER_TIMEOUT;
   }
 
-  /** Returns once the node has been silent for `patienceMs`, or is not healthy after that time. Throws if the signal is aborted. */
-  async untilLost(endpoint: string, patienceMs: number, signal: AbortSignal): Promise<void> {
+  /**
+   * Calls `onLost` once the node has been silent for `patienceMs`, or is not healthy after that time. Returns a function that ends the
+   * watch. A request that is answered within half that time only pays for a timer.
+   */
+  watch(endpoint: string, patienceMs: number, onLost: (waitedMs: number) => void): () => void {
     const beganMs = performance.now();
+    let asking: AbortController | undefined;
+    const timer = startTimer(patienceMs / 2, () => {
+      asking = new AbortController();
+      const { signal } = asking;
+      this.#untilLost(endpoint, beganMs, patienceMs, signal).then(
+        () => {
+          if (!signal.aborted) onLost(performance.now() - beganMs);
+        },
+        // The watch has ended first.
+        () => {},
+      );
+    });
+    return () => {
+      clearTimeout(timer);
+      asking?.abort();
+    };
+  }
+
+  async #untilLost(endpoint: string, beganMs: number, patienceMs: number, signal: AbortSignal): Promise<void> {
     let heardAtMs = beganMs;
-    await sleep(patienceMs / 2, signal);
     for (;;) {
       const isHealthy = await within(heardAtMs + patienceMs - performance.now(), this.#isHealthy(endpoint), signal);
       if (isHealthy === undefined) return;

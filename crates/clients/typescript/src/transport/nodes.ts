@@ -1,7 +1,9 @@
 import { base64Encode } from "@bufbuild/protobuf/wire";
+import { createTransport } from "#http";
 import { toBytes } from "../bytes.js";
 import type { CirrusOptions } from "../options.js";
 import { RetryBudget } from "./budget.js";
+import type { Transport } from "./http.js";
 import { Liveness } from "./liveness.js";
 
 /** How a client reaches the cluster, and which node it uses. Any node serves any request, so the client stays with one until it fails. */
@@ -10,6 +12,7 @@ export class Nodes {
   readonly attemptTimeoutMs: number;
   readonly retryBudget = new RetryBudget();
   readonly liveness: Liveness;
+  readonly post: Transport;
   readonly #options: CirrusOptions;
   readonly #endpoints: string[];
   #index: number;
@@ -21,6 +24,7 @@ export class Nodes {
     this.attemptTimeoutMs = options.attemptTimeoutMs ?? 2000;
     if (!(this.timeoutMs > 0 && this.attemptTimeoutMs > 0)) throw new RangeError("a timeout must be above 0");
     this.liveness = new Liveness(this);
+    this.post = createTransport(options.fetch);
     this.#options = { ...options };
     this.#endpoints = [...new Set(options.endpoints.map(normalize))];
     // Otherwise all clients with the same list would use its first node.
@@ -48,12 +52,6 @@ export class Nodes {
     // The error of `fetch` for such a header would quote the token.
     if (!/^[!-~]+$/.test(text)) throw new TypeError("the token is empty, or has characters that a token cannot have");
     return `Bearer ${text}`;
-  }
-
-  fetch(url: string, init: RequestInit): Promise<Response> {
-    // A browser refuses to run its `fetch` as the method of another object.
-    const send = this.#options.fetch ?? fetch;
-    return send(url, init);
   }
 }
 

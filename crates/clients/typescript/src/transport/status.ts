@@ -4,6 +4,7 @@ import { base64Decode } from "@bufbuild/protobuf/wire";
 import { CirrusError, type Code, codeOf, type ErrorDetails } from "../error.js";
 import { ErrorInfoSchema, RetryInfoSchema } from "../generated/google/rpc/error_details_pb.js";
 import { StatusSchema } from "../generated/google/rpc/status_pb.js";
+import type { HeaderFields, HttpResponse } from "./http.js";
 
 const QUOTED_CHARS_MAX = 300;
 
@@ -19,17 +20,28 @@ const HTTP_CODES: Record<number, Code> = {
 };
 
 /** Returns the error in headers or trailers that have a `grpc-status`, or nothing if that is OK. */
-export function errorOfStatus(fields: Headers): CirrusError | undefined {
+export function errorOfStatus(fields: HeaderFields): CirrusError | undefined {
   const code = codeOf(Number.parseInt(fields.get("grpc-status") ?? "", 10));
   if (code === "OK") return undefined;
   const message = decodePercents(fields.get("grpc-message") ?? "") || `the request failed with ${code}`;
   return new CirrusError(code, message, decodeDetails(fields.get("grpc-status-details-bin") ?? ""));
 }
 
-export async function errorOfForeignAnswer(endpoint: string, response: Response): Promise<CirrusError> {
-  const quoted = (await response.text()).slice(0, QUOTED_CHARS_MAX);
+export async function errorOfForeignAnswer(endpoint: string, response: HttpResponse): Promise<CirrusError> {
+  const quoted = await readBeginning(response);
   const message = `${endpoint} answered with HTTP status ${response.status}, and not with gRPC-Web${quoted && `: ${quoted}`}`;
   return new CirrusError(HTTP_CODES[response.status] ?? "UNKNOWN", message);
+}
+
+async function readBeginning(response: HttpResponse): Promise<string> {
+  const decoder = new TextDecoder();
+  let text = "";
+  while (text.length < QUOTED_CHARS_MAX) {
+    const chunk = await response.read();
+    if (chunk === undefined) break;
+    text += decoder.decode(chunk, { stream: true });
+  }
+  return text.slice(0, QUOTED_CHARS_MAX);
 }
 
 /** Unlike `decodeURIComponent`, this accepts a lone "%", which gRPC asks of a client. */

@@ -35,6 +35,14 @@ test("installed from its file into an empty folder", async (context) => {
     await compile(directory, "--strict", "--noEmit", "--target", "es2022", "--module", "nodenext", "calls.ts", "generated-calls.ts");
   });
 
+  await context.test("only Node.js gets node:http, and not the runtimes that imitate it", async () => {
+    const stdin = { contents: 'export * from "cirrus-db";', resolveDir: directory };
+    for (const runtime of ["node", "bun", "deno", "workerd", "edge-light"]) {
+      const bundle = await build({ stdin, bundle: true, platform: "node", conditions: [runtime], format: "esm", write: false });
+      assert.equal(bundle.outputFiles[0]!.text.includes('from "node:http"'), runtime === "node", runtime);
+    }
+  });
+
   await context.test("all of it takes less than 50 KB in a browser", async (inner) => {
     const stdin = { contents: 'export * from "cirrus-db"; export * from "cirrus-db/react";', resolveDir: directory };
     const bundle = await build({ stdin, bundle: true, minify: true, format: "esm", external: ["react"], write: false });
