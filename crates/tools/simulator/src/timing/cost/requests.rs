@@ -15,6 +15,7 @@ use cirrus_redis_commands::Reply;
 use cirrus_tests::redis::RedisClient;
 use cirrus_tests::sql::{database, execute_request, statement};
 use futures::future::try_join_all;
+use serde_json::json;
 
 use crate::randomness::Dice;
 
@@ -32,7 +33,7 @@ const MEMBERS_PER_COMMAND: usize = 500;
 /// The user who owns the keys of Redis's database 0.
 const REDIS_USER: &[u8] = b"db0";
 
-/// The user whose database all clients update.
+/// The user whose database all clients update or query.
 const SHARED_USER: &str = "shared";
 const CREATE_TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, n INTEGER)";
 const INSERT: &str = "INSERT INTO t (n) VALUES (7)";
@@ -65,6 +66,34 @@ function lookup(key) return kv.get(key) end
 function read_only_lookup(key) return kv.get(key) end
 ";
 
+/// The number of keys that have a cart, and of articles in each. A cart has about 2 KB of JSON.
+const STORED_CARTS: u64 = 128;
+const CART_ARTICLES: u64 = 20;
+const CART_LIBRARY: &str = "
+function add_to_cart(key)
+    local cart = json.decode(kv.get(key))
+    cart.items[7].count = cart.items[7].count + 1
+    cart.total = 0
+    for _, item in ipairs(cart.items) do
+        cart.total = cart.total + item.price * item.count
+    end
+    kv.put(key, json.encode(cart))
+    return #cart.items
+end
+";
+
+/// The number of rows that a query returns.
+const STORED_ORDERS: u64 = 50;
+const CREATE_ORDERS: &str = "
+CREATE TABLE orders (
+    id INTEGER PRIMARY KEY, title TEXT, state TEXT, note TEXT, amount REAL, created_at INTEGER
+)";
+const ORDERS_LIBRARY: &str = "
+function list_orders(user)
+    return #sql.query('d', 'SELECT * FROM orders')
+end
+";
+
 /// What every client repeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Request {
@@ -84,6 +113,10 @@ pub(super) enum Request {
     ReadOnlyLookup,
     /// Calls a procedure that reads and changes the keys of two users.
     Transfer,
+    /// Calls a procedure that decodes 2 KB of JSON, changes the document, and stores it.
+    JsonCall,
+    /// Calls a procedure that gets 50 rows of six columns from `sql.query`.
+    QueryCall,
     /// Inserts a row into the client's own database, with `Sql.Execute`.
     Insert,
     /// Updates a row of the database that all clients share, with `Sql.Execute`.
@@ -109,7 +142,7 @@ impl Request {
     /// counting them takes longer.
     pub(super) fn requests_each(self) -> usize {
         match self {
-            Request::Scan => 2,
+            Request::Scan | Request::JsonCall | Request::QueryCall => 2,
             Request::LargeLibraryCall | Request::Transfer | Request::Insert | Request::Zadd => 8,
             _ => 16,
         }
@@ -129,6 +162,14 @@ impl Request {
             Request::Lookup | Request::ReadOnlyLookup => {
                 store_keys(client).await?;
                 upload(client, LIBRARY.to_owned()).await
+            }
+            Request::JsonCall => {
+                store_carts(client).await?;
+                upload(client, CART_LIBRARY.to_owned()).await
+            }
+            Request::QueryCall => {
+                store_orders(client).await?;
+                upload(client, ORDERS_LIBRARY.to_owned()).await
             }
             Request::Update | Request::OrmUpdate => create_database(client, SHARED_USER).await,
             Request::Zadd => store_members(&mut connect_redis(client, connector).await?).await,
@@ -187,6 +228,14 @@ impl Sender {
             Request::Lookup => self.look_up("cost.lookup").await,
             Request::ReadOnlyLookup => self.look_up("cost.read_only_lookup").await,
             Request::Transfer => self.transfer().await,
+            Request::JsonCall => {
+                let key = stored_key(self.draw(STORED_CARTS));
+                expect_count(&self.client, "cost.add_to_cart", key, CART_ARTICLES).await
+            }
+            Request::QueryCall => {
+                let key = Bytes::from(SHARED_USER);
+                expect_count(&self.client, "cost.list_orders", key, STORED_ORDERS).await
+            }
             Request::Insert => execute(&self.client, &self.user, INSERT).await,
             Request::Update => execute(&self.client, SHARED_USER, UPDATE).await,
             Request::OrmUpdate => self.update_as_orm().await,
@@ -310,6 +359,57 @@ async fn put(client: &Client, key: Bytes) -> Result<()> {
 async fn store_keys(client: &Client) -> Result<()> {
     let puts = (0..STORED_KEYS).map(|number| put(client, stored_key(number)));
     try_join_all(puts).await?;
+    Ok(())
+}
+
+async fn store_carts(client: &Client) -> Result<()> {
+    let article = |number: u64| {
+        json!({
+            "sku": format!("sku-{number:05}"),
+            "title": format!("An article with the number {number}"),
+            "price": 100 + number,
+            "count": 1,
+            "gift": false,
+        })
+    };
+    let items: Vec<_> = (0..CART_ARTICLES).map(article).collect();
+    let cart = json!({"owner": "ada@example.org", "currency": "EUR", "total": 0, "items": items});
+
+    let puts = (0..STORED_CARTS).map(|number| {
+        client.raw().send(PutRequest {
+            key: stored_key(number),
+            value: cart.to_string().into(),
+            ..Default::default()
+        })
+    });
+    try_join_all(puts).await?;
+    Ok(())
+}
+
+async fn store_orders(client: &Client) -> Result<()> {
+    let rows: Vec<String> = (0..STORED_ORDERS)
+        .map(|id| {
+            format!("({id}, 'Order {id}', 'open', 'Leave it at door {id}', {id}.5, 17{id:08})")
+        })
+        .collect();
+    let insert = format!("INSERT INTO orders VALUES {}", rows.join(", "));
+
+    execute(client, SHARED_USER, CREATE_ORDERS).await?;
+    execute(client, SHARED_USER, &insert).await
+}
+
+/// Calls a procedure, which must return this number.
+async fn expect_count(client: &Client, procedure: &str, key: Bytes, count: u64) -> Result<()> {
+    let request = CallRequest {
+        procedure: procedure.to_owned(),
+        key,
+        ..Default::default()
+    };
+    let answer = client.raw().send(request).await?;
+    ensure!(
+        answer.result == count.to_string(),
+        "{procedure} has returned {answer:?}"
+    );
     Ok(())
 }
 
