@@ -17,6 +17,7 @@ SAMPLE_INTERVAL_SECONDS = 0.1
 START_SECONDS_MAX = 60
 STOP_SECONDS_MAX = 10
 RUN_SECONDS_MAX = 3600
+IDLE_PROCESSORS_MAX = 0.2
 
 
 class Failure(Exception):
@@ -156,15 +157,27 @@ class Servers:
             raise Failure("a server has ended")
         return summarize(text, samples)
 
+    def wait_until_idle(self):
+        """Waits for the work that follows the storing of much data, such as compactions."""
+
+        def is_idle():
+            before = self._processor_seconds()
+            time.sleep(1)
+            return self._processor_seconds() - before < IDLE_PROCESSORS_MAX
+
+        wait_until("the servers are idle", is_idle)
+
+    def _processor_seconds(self):
+        pids = [pid for process in self.processes for pid in [process.pid, *children(process.pid)]]
+        return sum(processor_seconds(pid) for pid in pids)
+
     def _watch(self, generator):
         deadline = time.monotonic() + RUN_SECONDS_MAX
         samples = []
         while generator.poll() is None:
             if time.monotonic() > deadline:
                 raise Failure(f"a load generator has not ended within {RUN_SECONDS_MAX} s")
-            pids = [pid for process in self.processes for pid in [process.pid, *children(process.pid)]]
-            servers_seconds = sum(processor_seconds(pid) for pid in pids)
-            samples.append(Sample(time.monotonic(), servers_seconds, processor_seconds(generator.pid)))
+            samples.append(Sample(time.monotonic(), self._processor_seconds(), processor_seconds(generator.pid)))
             time.sleep(SAMPLE_INTERVAL_SECONDS)
         return samples
 

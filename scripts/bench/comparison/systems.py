@@ -13,7 +13,7 @@ import os
 import pwd
 import re
 import subprocess
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from .processes import HOST, Failure, free_ports, run, wait_until
@@ -25,6 +25,14 @@ KEYS = 10_000
 # The number of keys for SET, and of members and scores for ZADD.
 REDIS_NAMES = 100_000
 WARMUP_SECONDS = 1
+# The cart of `cirrus bench kv --op cart`, and the Lua that changes it.
+CART_FILES = HERE.parents[2] / "crates/tools/bench/cart"
+
+# Cold data is this many values, and as many carts: about 200 MB of each. A server has a small cache, and slow reads.
+COLD_KEYS = 100_000
+COLD_VALUE_BYTES = 2000
+COLD_CACHE_MIB = 32
+COLD_READ_US = 1000
 
 
 @dataclass
@@ -68,19 +76,33 @@ def version_of(path):
     return re.search(r"\d+\.\d+(\.\d+)?", run(path, "--version"))[0]
 
 
+def slow_disk_environment(servers):
+    """Returns the environment for a server whose reads are slow."""
+    library = servers.directory / "slow_reads.so"
+    run("cc", "-O2", "-shared", "-fPIC", f"-DREAD_DELAY_US={COLD_READ_US}", "-o", library, HERE / "slow_reads.c")
+    return {**os.environ, "LD_PRELOAD": str(library)}
+
+
+def require_cold(result):
+    if result.p50_us < COLD_READ_US:
+        raise Failure(f"the data is not cold: the median request took {result.p50_us:.0f} µs, and a read takes {COLD_READ_US}")
+    return result
+
+
 class BenchTarget:
     """Measures a system with `cirrus bench kv`."""
 
-    def __init__(self, servers, settings, url):
+    def __init__(self, servers, settings, url, keys=KEYS):
         self.servers = servers
         self.settings = settings
         self.command = [
-            settings.binary, "bench", "kv", "--target", url, "--keys", KEYS, "--value-bytes", settings.value_bytes,
-            "--connect-seconds", 60, "--skip-baseline", "-o", "json",
+            settings.binary, "bench", "kv", "--target", url, "--keys", keys, "--value-bytes", settings.value_bytes,
+            "--connect-seconds", 60, "--skip-baseline", "--separate-connections", "-o", "json",
         ]
 
-    def store_keys(self):
-        run(*self.command, "--op", "get", "--warmup-seconds", 0, "--seconds", WARMUP_SECONDS)
+    def store_keys(self, operation):
+        """Stores what this operation reads."""
+        run(*self.command, "--op", operation, "--warmup-seconds", 0, "--seconds", WARMUP_SECONDS)
 
     def measure(self, operation, clients):
         times = ["--warmup-seconds", WARMUP_SECONDS, "--seconds", self.settings.seconds]
@@ -123,12 +145,12 @@ class CirrusCluster:
     REDIS_PORTS = 60
     HTTP_PORTS = 80
 
-    def __init__(self, servers, settings, nodes, shards):
+    def __init__(self, servers, settings, nodes, shards, environment=None):
         self.base_port = free_ports(self.HTTP_PORTS + nodes + 1)
         self.endpoints = ",".join(f"{HOST}:{self.base_port + node}" for node in range(1, nodes + 1))
         self.command = [settings.binary, "--endpoints", self.endpoints]
         shape = ["--nodes", nodes, "--shards", shards]
-        servers.launch(settings.binary, "dev", "--unlisted", *shape, "--base-port", self.base_port, "--data-dir", "data")
+        servers.launch(settings.binary, "dev", "--unlisted", *shape, "--base-port", self.base_port, "--data-dir", "data", env=environment)
 
         # The catalog has a leader, too.
         leaders_each_max = math.ceil((shards + 1) / nodes)
@@ -169,7 +191,8 @@ class Cirrus:
         self.settings = settings
         self.cluster = CirrusCluster(servers, settings, len(NODES), shards)
         self.target = BenchTarget(servers, settings, f"cirrus://{self.cluster.endpoints}")
-        self.target.store_keys()
+        self.target.store_keys("get")
+        self.target.store_keys("cart")
 
     def measure(self, work, clients):
         if work == "orm-update":
@@ -186,18 +209,47 @@ class Cirrus:
         return Result.of(generated, **json.loads(generated.output.splitlines()[-1]))
 
 
-class CirrusNode:
-    """One node, as a server of Redis's protocol."""
+class ColdCirrus:
+    """Three nodes with cold data. The block cache and the write buffers share the memory that PostgreSQL has for its buffers."""
+
+    def __init__(self, servers, settings, shards):
+        environment = slow_disk_environment(servers)
+        environment["CIRRUS_STORAGE_BLOCK_CACHE_MIB"] = str(COLD_CACHE_MIB // 2)
+        environment["CIRRUS_STORAGE_WRITE_BUFFER_MIB"] = str(COLD_CACHE_MIB // 2)
+        cluster = CirrusCluster(servers, settings, len(NODES), shards, environment)
+
+        self.target = BenchTarget(servers, replace(settings, value_bytes=COLD_VALUE_BYTES), f"cirrus://{cluster.endpoints}", COLD_KEYS)
+        self.target.store_keys("cart")
+        self.target.store_keys("get")
+        servers.wait_until_idle()
+
+    def measure(self, work, clients):
+        return require_cold(self.target.measure(work.removeprefix("cold-"), clients))
+
+
+class SingleNode:
+    """A server of Redis's protocol. Carts are changed at `carts_url`, by the server's own kind of procedure."""
+
+    def __init__(self, servers, settings, redis_port, carts_url):
+        self.commands = RedisTarget(servers, settings, redis_port)
+        self.carts = BenchTarget(servers, settings, carts_url)
+        self.carts.store_keys("cart")
+
+    def measure(self, work, clients):
+        if work == "node-cart":
+            return self.carts.measure("cart", clients)
+        return self.commands.measure(work, clients)
+
+
+class CirrusNode(SingleNode):
+    """One node."""
 
     def __init__(self, servers, settings, shards):
         cluster = CirrusCluster(servers, settings, 1, shards)
-        self.target = RedisTarget(servers, settings, cluster.base_port + CirrusCluster.REDIS_PORTS + 1)
-
-    def measure(self, work, clients):
-        return self.target.measure(work, clients)
+        super().__init__(servers, settings, cluster.base_port + CirrusCluster.REDIS_PORTS + 1, f"cirrus://{cluster.endpoints}")
 
 
-class Valkey:
+class Valkey(SingleNode):
     """One node that fsyncs every write before it answers."""
 
     def __init__(self, servers, settings):
@@ -205,10 +257,7 @@ class Valkey:
         durability = ["--appendonly", "yes", "--appendfsync", "always", "--save", ""]
         servers.launch(program("valkey-server"), "--bind", HOST, "--port", port, *durability)
         wait_until("Valkey is ready", lambda: "Ready to accept" in servers.log.read_text())
-        self.target = RedisTarget(servers, settings, port)
-
-    def measure(self, work, clients):
-        return self.target.measure(work, clients)
+        super().__init__(servers, settings, port, f"redis://{HOST}:{port}")
 
 
 class Etcd:
@@ -231,7 +280,7 @@ class Etcd:
             )
 
         self.target = BenchTarget(servers, settings, "etcd://" + ",".join(addresses.values()))
-        self.target.store_keys()
+        self.target.store_keys("get")
 
     def measure(self, work, clients):
         return self.target.measure(work, clients)
@@ -249,7 +298,7 @@ class Tarantool:
             directory = servers.directory / f"node{node}"
             directory.mkdir()
             ports = [acknowledgements_port + node, self.leaders_port, acknowledgements_port]
-            servers.launch(program("tarantool"), HERE / "tarantool_node.lua", *ports, cwd=directory)
+            servers.launch(program("tarantool"), HERE / "tarantool_node.lua", *ports, CART_FILES, KEYS, cwd=directory)
             wait_until(f"Tarantool's node {node} is ready", (directory / "ready").exists)
 
     def measure(self, work, clients):
@@ -265,7 +314,7 @@ class Postgres:
         listen_addresses = '{HOST}'
         unix_socket_directories = ''
         max_connections = 1100
-        shared_buffers = 256MB
+        max_wal_size = 8GB
         fsync = on
         synchronous_commit = on
         synchronous_standby_names = 'ANY 1 (node2, node3)'
@@ -274,11 +323,14 @@ class Postgres:
         "call": f"\\set owner random(0, {KEYS - 1})\nSELECT incr(:owner, 1);\n",
         "transfer": f"\\set payer random(0, {KEYS - 1})\n\\set payee (:payer + random(1, {KEYS - 1})) % {KEYS}\n"
         "SELECT transfer(:payer, :payee, 1);\n",
+        "cart": "\\set owner random(0, :keys - 1)\nUPDATE carts SET cart = add_item(cart) WHERE key = :owner RETURNING cart -> 'total';\n",
+        "get": "\\set owner random(0, :keys - 1)\nSELECT value FROM blobs WHERE key = :owner;\n",
     }
     # Each client gets a new process, which must start and fill its caches first.
     WARMUP_SECONDS = 3
 
-    def __init__(self, servers, settings):
+    def __init__(self, servers, settings, keys=KEYS, cache_mib=256, environment=None):
+        self.keys = keys
         self.servers = servers
         self.settings = settings
         self.programs = program("postgres").parent
@@ -287,7 +339,7 @@ class Postgres:
         self.connection = f"host={HOST} port={primary_port} user=bench dbname=postgres"
 
         # PostgreSQL refuses to run as root.
-        options = {"cwd": servers.directory}
+        options = {"cwd": servers.directory, "env": environment}
         if os.geteuid() == 0:
             nobody = pwd.getpwnam("nobody")
             os.chown(servers.directory, nobody.pw_uid, nobody.pw_gid)
@@ -295,7 +347,7 @@ class Postgres:
 
         run(self.programs / "initdb", "--pgdata", "node1", "--username", "bench", "--auth", "trust", "--locale", "C", **options)
         with (servers.directory / "node1/postgresql.conf").open("a") as file:
-            file.write(self.CONFIGURATION)
+            file.write(f"{self.CONFIGURATION}\nshared_buffers = {cache_mib}MB\n")
         servers.launch(self.programs / "postgres", "-D", "node1", "-p", primary_port, **options)
         wait_until("the primary is ready", lambda: self.psql("--command", "SELECT 1"))
 
@@ -306,7 +358,10 @@ class Postgres:
         standbys = "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming' AND sync_state = 'quorum'"
         wait_until("both standbys follow", lambda: self.psql("--command", standbys).strip() == "2")
 
-        self.psql("--set", f"keys={KEYS}", "--file", HERE / "postgres_schema.sql")
+        cart = (CART_FILES / "cart.json").read_text()
+        variables = [f"--set=keys={keys}", f"--set=cart={cart}", f"--set=blob_bytes={COLD_VALUE_BYTES}"]
+        self.psql(*variables, "--file", HERE / "postgres_schema.sql")
+        servers.wait_until_idle()
 
     def psql(self, *arguments):
         return run(self.programs / "psql", "--no-psqlrc", "--no-align", "--tuples-only", "--set", "ON_ERROR_STOP=1", *arguments, self.connection)
@@ -314,7 +369,7 @@ class Postgres:
     def measure(self, work, clients):
         script = self.servers.directory / "script.sql"
         script.write_text(self.SCRIPTS[work])
-        options = ["--no-vacuum", "--protocol", "prepared", "--client", clients, "--file", script, "--log"]
+        options = ["--no-vacuum", "--protocol", "prepared", "--client", clients, "--file", script, "--define", f"keys={self.keys}", "--log"]
         generated = self.servers.generate(
             self.programs / "pgbench", *options, "--time", self.WARMUP_SECONDS + self.settings.seconds, self.connection
         )
@@ -341,3 +396,13 @@ class Postgres:
             raise Failure("pgbench's clients have spent the measured time on connecting")
         starts_at = max(ends) - self.settings.seconds
         return [latency_us for latency_us, end in zip(latencies_us, ends) if end > starts_at]
+
+
+class ColdPostgres(Postgres):
+    """The same with cold data."""
+
+    def __init__(self, servers, settings):
+        super().__init__(servers, settings, COLD_KEYS, COLD_CACHE_MIB, slow_disk_environment(servers))
+
+    def measure(self, work, clients):
+        return require_cold(super().measure(work.removeprefix("cold-"), clients))

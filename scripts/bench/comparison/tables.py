@@ -10,8 +10,12 @@ WORK_TITLES = {
     "scan": "scan of 100 keys",
     "call": "call",
     "transfer": "transfer between two users",
+    "cart": "call that changes 2 KB of JSON",
+    "cold-get": "cold data: get",
+    "cold-cart": "cold data: call that changes 2 KB of JSON",
     "SET": "one node: SET",
     "ZADD": "one node: ZADD of random members",
+    "node-cart": "one node: call that changes 2 KB of JSON",
     "sql-update": "update, by `Sql.Execute`",
     "orm-update": "update, by libSQL's protocol",
 }
@@ -54,12 +58,16 @@ def time_cell(rounds):
     return duration(median(rounds, "servers_us")) if rounds else ""
 
 
-def ratio_cell(dividend_rounds, divisor_rounds, field="rate"):
+def divide(dividend_rounds, divisor_rounds, field="rate"):
     """Divides within each round, since the machine's speed changes from one round to the next."""
+    pairs = zip(dividend_rounds, divisor_rounds, strict=True)
+    return [getattr(dividend, field) / getattr(divisor, field) for dividend, divisor in pairs]
+
+
+def ratio_cell(dividend_rounds, divisor_rounds, field="rate"):
     if not dividend_rounds or not divisor_rounds:
         return ""
-    pairs = zip(dividend_rounds, divisor_rounds, strict=True)
-    ratios = [getattr(dividend, field) / getattr(divisor, field) for dividend, divisor in pairs]
+    ratios = divide(dividend_rounds, divisor_rounds, field)
     return f"**{statistics.median(ratios):.2f}** ({min(ratios):.2f} to {max(ratios):.2f})"
 
 
@@ -86,6 +94,17 @@ def compare(results, rivals, clients):
 
 def clients_title(clients):
     return "1 client" if clients == 1 else f"{clients} clients"
+
+
+def summary(results, titles, rivals, clients):
+    """Shows only the median ratios of the rates."""
+    rows = []
+    for comparison in compare(results, rivals, clients):
+        row = [WORK_TITLES[comparison.work], titles[comparison.peer]]
+        for rounds in comparison.own_rounds:
+            row.append(f"{statistics.median(divide(rounds, comparison.peers_rounds)):.2f}" if rounds else "")
+        rows.append(row)
+    return table([clients_title(clients), "peer", "one shard (the default)", "eight shards"], rows) if rows else None
 
 
 def rates(results, titles, rivals, clients):

@@ -1,5 +1,5 @@
 -- Calls the functions of tarantool_node.lua through Tarantool's own client, and prints the result as JSON. A failed call ends the run.
--- Usage: tarantool tarantool_clients.lua PORT call|transfer CLIENTS KEYS WARMUP_SECONDS SECONDS
+-- Usage: tarantool tarantool_clients.lua PORT call|transfer|cart CLIENTS KEYS WARMUP_SECONDS SECONDS
 
 local clock = require('clock')
 local fiber = require('fiber')
@@ -13,8 +13,6 @@ local keys = tonumber(arg[4])
 local warmup_seconds = tonumber(arg[5])
 local seconds = tonumber(arg[6])
 
--- All clients share one connection, as those of Cirrus and etcd do. Tarantool then reads and answers many calls at once.
-local connection = net_box.connect('127.0.0.1:' .. port)
 local OPTIONS = {timeout = 10}
 
 local function key(prefix, index)
@@ -23,15 +21,20 @@ end
 
 local requests = {}
 
-function requests.call()
+function requests.call(connection)
     local sum = connection:call('incr', {key('bench/number/', math.random(keys)), 1}, OPTIONS)
     assert(sum >= 1)
 end
 
-function requests.transfer()
+function requests.transfer(connection)
     local payer = math.random(keys)
     local payee = payer + math.random(keys - 1)
     connection:call('transfer', {key('bench/account/', payer), key('bench/account/', payee), 1}, OPTIONS)
+end
+
+function requests.cart(connection)
+    local total = connection:call('add_to_cart', {key('bench/cart/', math.random(keys))}, OPTIONS)
+    assert(total > 0)
 end
 
 local send = requests[work]
@@ -40,9 +43,10 @@ local ends_at = starts_at + seconds
 local latencies_us = {}
 
 local function run_client()
+    local connection = net_box.connect('127.0.0.1:' .. port)
     local began = clock.monotonic()
     while began < ends_at do
-        send()
+        send(connection)
         local ended = clock.monotonic()
         if starts_at <= ended and ended < ends_at then
             table.insert(latencies_us, (ended - began) * 1e6)

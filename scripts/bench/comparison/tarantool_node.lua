@@ -1,4 +1,4 @@
--- One of Tarantool's three nodes. Usage: tarantool tarantool_node.lua PORT LEADERS_PORT ACKNOWLEDGEMENTS_PORT
+-- One of Tarantool's three nodes. Usage: tarantool tarantool_node.lua PORT LEADERS_PORT ACKNOWLEDGEMENTS_PORT CART_FILES CARTS
 --
 -- A call must be answered only after two nodes have fsynced it. Tarantool's synchronous spaces do that, but those of version 2.6 stall under
 -- load. So each replica tells the leader what it has written, and the leader's functions wait for that. This spares Tarantool the records
@@ -6,12 +6,21 @@
 
 local ffi = require('ffi')
 local fiber = require('fiber')
+local json = require('json')
 local socket = require('socket')
 
 local HOST = '127.0.0.1'
 local port = tonumber(arg[1])
 local leaders_port = tonumber(arg[2])
 local acknowledgements_port = tonumber(arg[3])
+local cart_files = arg[4]
+local cart_count = tonumber(arg[5])
+
+local function read_cart_file(name)
+    return assert(io.open(cart_files .. '/' .. name)):read('*a')
+end
+
+local add_item = assert(loadstring(read_cart_file('add_item.lua') .. 'return add_item'))()
 
 local function announce_ready()
     io.open('ready', 'w'):close()
@@ -33,9 +42,11 @@ local function run_replica()
     local function signal()
         committed:signal()
     end
-    box.space.numbers:on_replace(function()
-        box.on_commit(signal)
-    end)
+    for _, space in ipairs({box.space.numbers, box.space.carts}) do
+        space:on_replace(function()
+            box.on_commit(signal)
+        end)
+    end
     announce_ready()
 
     local reported = 0
@@ -50,10 +61,25 @@ local function run_replica()
     end
 end
 
+-- A cart is JSON text. As a map in Tarantool's own format, it costs as much on its way to Lua and back.
+local function store_carts()
+    local carts = box.schema.space.create('carts')
+    carts:create_index('key', {parts = {1, 'string'}})
+
+    local cart = read_cart_file('cart.json')
+    box.begin()
+    for index = 0, cart_count - 1 do
+        carts:insert({string.format('bench/cart/%012d', index), cart})
+    end
+    box.commit()
+    return carts
+end
+
 local function run_leader()
     box.schema.user.grant('guest', 'super')
     local numbers = box.schema.space.create('numbers')
     numbers:create_index('key', {parts = {1, 'string'}})
+    local carts = store_carts()
 
     local replicated = 0
     local progressed = fiber.cond()
@@ -100,6 +126,15 @@ local function run_leader()
         add(to, amount)
         commit_on_quorum()
         return 1
+    end
+
+    function _G.add_to_cart(key)
+        box.begin()
+        local cart = json.decode(carts:get(key)[2])
+        local total = add_item(cart)
+        carts:replace({key, json.encode(cart)})
+        commit_on_quorum()
+        return total
     end
 
     announce_ready()

@@ -90,6 +90,23 @@ async fn and_transfers_are_compared_with_calls_within_one_shard() -> TestResult 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn and_separate_clients_change_their_cart() -> TestResult {
+    let cluster = TestCluster::with_shape(1, 1).await?.0;
+    let load = ["--clients", "4", "--keys", "1", "--separate-connections"];
+    let brief = ["--seconds", "4", "--warmup-seconds", "0"];
+    let arguments = [&["bench", "kv", "--op", "cart"][..], &load, &brief].concat();
+    let report = cluster.command_line().json(&arguments).await?;
+    assert_eq!(report["errors"], serde_json::json!({}));
+
+    let client = cluster.client(true).await?;
+    let carts = client.scan_prefix("bench/cart/").collect().await?;
+    let cart: serde_json::Value = serde_json::from_slice(&carts[0].value)?;
+    let pieces = cart["items"][6]["count"].as_u64();
+    assert!(pieces > report["operations"].as_u64(), "{cart} {report}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn and_at_a_fixed_rate_every_arrival_is_accounted_for() -> TestResult {
     let cluster = TestCluster::with_shape(1, 4).await?.0;
     for operation in ["put", "call", "transfer"] {

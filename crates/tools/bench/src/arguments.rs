@@ -54,7 +54,7 @@ pub struct KvArgs {
     /// How long to run before measuring starts, in seconds.
     #[arg(long, default_value_t = 1.0, value_parser = seconds)]
     pub warmup_seconds: f64,
-    /// Size of each value, in bytes.
+    /// Size of each value, in bytes. A cart has a fixed size.
     #[arg(long, default_value_t = 256)]
     pub value_bytes: usize,
     /// Number of different keys. All are used equally often, except by YCSB's workloads.
@@ -96,6 +96,10 @@ pub struct KvArgs {
     #[arg(long, default_value_t = 1,
         value_parser = RangedU64ValueParser::<usize>::new().range(1..=10_000))]
     pub connections: usize,
+    /// Give each client connections of its own, as if it were a separate process. The clients of
+    /// Redis and memcached always have their own.
+    #[arg(long, conflicts_with_all = ["connections", "mode", "rate"])]
+    pub separate_connections: bool,
     /// Number of threads of the load generator. If it shares a machine with the measured system,
     /// one thread disturbs that system least.
     #[arg(long, default_value_t = 1,

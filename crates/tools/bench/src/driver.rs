@@ -15,6 +15,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bytes::Bytes;
 
+use crate::cart;
 use crate::recorder::OperationError;
 use crate::workload::{Operation, Request};
 
@@ -82,6 +83,19 @@ pub(crate) trait Session: Send + 'static {
             Err(OperationError::new(
                 "UNSUPPORTED",
                 "the bench has no transfers for this system",
+            ))
+        }
+    }
+
+    /// Calls a procedure that adds an article to the cart under the key, and returns its total.
+    fn add_to_cart(
+        &mut self,
+        _key: Bytes,
+    ) -> impl Future<Output = Result<i64, OperationError>> + Send {
+        async {
+            Err(OperationError::new(
+                "UNSUPPORTED",
+                "this system does not run procedures",
             ))
         }
     }
@@ -197,6 +211,7 @@ pub(crate) async fn perform<S: Session>(
         Request::Get { key } => Answer::Value(session.get(key).await?).check(value_bytes),
         Request::Call { key } => session.call(key).await,
         Request::Transfer { from, to } => session.transfer(from, to).await,
+        Request::AddToCart { key } => cart::check_total(session.add_to_cart(key).await?),
         Request::Modify { key, value } => {
             Answer::Value(session.get(key.clone()).await?).check(value_bytes)?;
             session.put(key, value).await

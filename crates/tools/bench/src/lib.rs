@@ -12,6 +12,8 @@
 //! | `redis://` | RESP | one for each client, as is usual for Redis |
 //! | `memcached://` | text | one for each client |
 //!
+//! With `--separate-connections`, the clients of Cirrus and etcd share nothing either.
+//!
 //! Reads are linearizable, and writes are as durable as the target is configured to make them.
 //!
 //! Invariants:
@@ -34,6 +36,7 @@
 //! `recorder` records how long it took, and `report` prints the results of all clients.
 
 mod arguments;
+mod cart;
 mod driver;
 mod format;
 mod load;
@@ -175,18 +178,25 @@ async fn measure_target(args: &KvArgs, target: Target) -> anyhow::Result<Report>
     let plan = load::Plan::new(args)?;
     let measurement = match target.system {
         System::Cirrus => {
-            let driver = CirrusDriver::connect(
+            let mut driver = CirrusDriver::connect(
                 &target.endpoints,
                 &args.credentials,
                 args.connections,
                 plan.patience,
             )
             .await?;
+            if args.separate_connections {
+                driver.separate_sessions();
+            }
             load::run_on_cirrus(&driver, &plan, args).await?
         }
         System::Etcd => {
-            let driver =
-                EtcdDriver::connect(&target.endpoints, args.connections, plan.patience).await?;
+            let connections = if args.separate_connections {
+                args.clients
+            } else {
+                args.connections
+            };
+            let driver = EtcdDriver::connect(&target.endpoints, connections, plan.patience).await?;
             load::run(&driver, &plan).await?
         }
         System::Redis => {

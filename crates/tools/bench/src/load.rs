@@ -45,6 +45,10 @@ impl Plan {
             "--keys must be at least 2 for --op transfer, not {}",
             args.keys
         );
+        anyhow::ensure!(
+            args.operation != Operation::Watch || !args.separate_connections,
+            "--separate-connections: the watchers of --op watch always share their connections"
+        );
         Ok(Plan {
             operation: args.operation,
             get_percent: args.get_percent,

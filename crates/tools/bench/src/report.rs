@@ -10,6 +10,7 @@ use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
 use crate::arguments::{KvArgs, Mode};
+use crate::cart;
 use crate::format::{latency, thousands};
 use crate::load::Measurement;
 use crate::recorder::ErrorTally;
@@ -103,11 +104,13 @@ impl Report {
         // Without a successful operation, there is no time per operation.
         let server_time = measurement.server_time.filter(|_| !latencies.is_empty());
         let script_time = server_time.filter(|_| args.operation.runs_scripts());
+        let shares_connections = target.system.shares_connections() && !args.separate_connections;
+        let value_bytes = match args.operation {
+            Operation::Cart => cart::DOCUMENT.len(),
+            _ => args.value_bytes,
+        };
         Report {
-            connections: target
-                .system
-                .shares_connections()
-                .then_some(args.connections),
+            connections: shares_connections.then_some(args.connections),
             system: target.system,
             endpoints: target.endpoints,
             operation: args.operation,
@@ -121,7 +124,7 @@ impl Report {
             idle_watchers: args.idle_watchers,
             idle_live_queries: args.idle_live_queries,
             keys: args.keys,
-            value_bytes: args.value_bytes,
+            value_bytes,
             seconds,
             operations: latencies.len(),
             throughput_per_second: latencies.len() as f64 / seconds,

@@ -100,10 +100,11 @@ impl System {
                 "--op scan: {self} has no ranges of keys (only Cirrus and etcd do)"
             );
         }
-        if operation == Operation::Call {
+        if matches!(operation, Operation::Call | Operation::Cart) {
             anyhow::ensure!(
                 matches!(self, System::Cirrus | System::Redis),
-                "--op call: {self} does not run procedures (only Cirrus and Redis do)"
+                "--op {}: {self} does not run procedures (only Cirrus and Redis do)",
+                operation.name()
             );
         }
         Ok(())

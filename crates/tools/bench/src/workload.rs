@@ -6,6 +6,8 @@ use rand::{Rng as _, RngCore as _, SeedableRng as _};
 use rand_distr::Zipf;
 use serde::{Deserialize, Serialize};
 
+use crate::cart;
+
 /// The operation that every client repeats.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum,
@@ -26,6 +28,9 @@ pub enum Operation {
     /// Calls a procedure that moves an amount between two random users, of any shards. `call` is
     /// measured next, for comparison (Cirrus).
     Transfer,
+    /// Calls a procedure that decodes a shopping cart of 2 KB of JSON, changes it and stores it.
+    /// All carts are stored first (Cirrus and Redis).
+    Cart,
     /// Calls a procedure that takes the first job of a queue, and appends a new one (Cirrus).
     Queue,
     /// Updates a row of one database that all clients share, with `Sql.Execute` (Cirrus).
@@ -57,6 +62,7 @@ impl Operation {
             Operation::Scan => "scan",
             Operation::Call => "call",
             Operation::Transfer => "transfer",
+            Operation::Cart => "cart",
             Operation::Queue => "queue",
             Operation::SqlUpdate => "sql-update",
             Operation::Watch => "watch",
@@ -71,18 +77,22 @@ impl Operation {
 
     /// Whether the operation reads values. If so, they must be stored before the measurement.
     pub(crate) fn reads_values(self) -> bool {
-        let only_writes = matches!(
+        !matches!(
             self,
-            Operation::Put | Operation::SqlUpdate | Operation::Watch
-        );
-        !self.runs_scripts() && !only_writes
+            Operation::Put
+                | Operation::Call
+                | Operation::Transfer
+                | Operation::Queue
+                | Operation::SqlUpdate
+                | Operation::Watch
+        )
     }
 
     /// Whether the operation calls a procedure.
     pub(crate) fn runs_scripts(self) -> bool {
         matches!(
             self,
-            Operation::Call | Operation::Transfer | Operation::Queue
+            Operation::Call | Operation::Transfer | Operation::Cart | Operation::Queue
         )
     }
 }
@@ -104,6 +114,10 @@ pub(crate) enum Request {
     Transfer {
         from: Bytes,
         to: Bytes,
+    },
+    /// Adds an article to a cart.
+    AddToCart {
+        key: Bytes,
     },
     /// A get, and then a put.
     Modify {
@@ -149,6 +163,7 @@ impl KeySpace {
         let prefix = match operation {
             Operation::Call => "bench/number/",
             Operation::Transfer => "bench/account/",
+            Operation::Cart => "bench/cart/",
             _ => "bench/value/",
         };
         KeySpace {
@@ -277,6 +292,7 @@ impl RequestSource {
                 let to = self.keys.key((index + distance) % self.keys.count);
                 Request::Transfer { from: key, to }
             }
+            Operation::Cart => Request::AddToCart { key },
             Operation::Queue => Request::Cycle { value },
             Operation::SqlUpdate => Request::SqlUpdate,
             Operation::Scan => {
@@ -305,6 +321,7 @@ impl RequestSource {
             Operation::Put
             | Operation::Call
             | Operation::Transfer
+            | Operation::Cart
             | Operation::Queue
             | Operation::SqlUpdate
             | Operation::Watch => false,
@@ -319,6 +336,7 @@ impl RequestSource {
             | Operation::Mixed
             | Operation::Call
             | Operation::Transfer
+            | Operation::Cart
             | Operation::Queue
             | Operation::SqlUpdate
             | Operation::Watch => self.uniform_index(),
@@ -380,10 +398,12 @@ impl RequestSource {
     /// Returns the `nth` key to store before any is read, and a value for it. The keys come in no
     /// order, as an application's would.
     pub(crate) fn put_of(&mut self, nth: u64) -> (Bytes, Bytes) {
-        (
-            self.keys.key(self.keys.shuffled(nth)),
-            self.values.value(&mut self.random),
-        )
+        let key = self.keys.key(self.keys.shuffled(nth));
+        let value = match self.operation {
+            Operation::Cart => Bytes::from_static(cart::DOCUMENT.as_bytes()),
+            _ => self.values.value(&mut self.random),
+        };
+        (key, value)
     }
 }
 

@@ -5,6 +5,8 @@
 //! defaults, so each write has a request id, although other systems pay for nothing like that. If
 //! the client repeats a request, for example because the leader has changed, the extra time counts
 //! towards the latency. Pipelines have no request ids, as in the client.
+//!
+//! With `--separate-connections`, each of the bench's clients has a `cirrus-client` of its own.
 
 mod pipeline;
 #[cfg(test)]
@@ -28,6 +30,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 
 use super::{Driver, ServerTime, Session, grpc, patiently};
+use crate::cart;
 use crate::recorder::OperationError;
 use crate::workload::Operation;
 use pipeline::Pipeline;
@@ -71,6 +74,18 @@ const PROCEDURE: &str = "bench.incr";
 /// `--op transfer` calls this. It reads and writes as many keys as [`PROCEDURE`].
 const TRANSFER_PROCEDURE: &str = "bench.transfer";
 
+/// The library of `--op cart`. Its source follows [`cart::ADD_ITEM`].
+const CART_LIBRARY: &str = "bench_cart";
+const CART_SOURCE: &str = "
+function add(key)
+    local cart = json.decode(kv.get(key))
+    local total = add_item(cart)
+    kv.put(key, json.encode(cart))
+    return total
+end
+";
+const CART_PROCEDURE: &str = "bench_cart.add";
+
 /// The user and the name of the database of `--op sql-update`.
 const DATABASE_USER: &[u8] = b"bench";
 const DATABASE_NAME: &str = "counter";
@@ -96,6 +111,8 @@ pub(crate) struct CirrusDriver {
     reaches_all: bool,
     /// For further connections.
     config: ClientConfig,
+    /// Whether each session connects by itself, instead of sharing `client`.
+    has_separate_sessions: bool,
     refresher: JoinHandle<()>,
     /// Total CPU time of all calls, as reported in their answers, in microseconds.
     script_us: Arc<AtomicU64>,
@@ -137,12 +154,24 @@ impl CirrusDriver {
             channels,
             reaches_all,
             config,
+            has_separate_sessions: false,
             refresher,
             script_us: Arc::default(),
         })
     }
 
-    /// Returns a clone of the client that all sessions share.
+    /// Gives each further session connections and request ids of its own.
+    pub(crate) fn separate_sessions(&mut self) {
+        self.has_separate_sessions = true;
+    }
+
+    async fn upload(&self, library: &str, source: String) -> anyhow::Result<()> {
+        let uploaded = self.client.admin().upload_library(library, source).await;
+        uploaded.with_context(|| format!("uploading library {library:?}"))?;
+        Ok(())
+    }
+
+    /// Returns a clone of the client that sessions share, unless they are separate.
     pub(crate) fn client(&self) -> Client {
         self.client.clone()
     }
@@ -198,11 +227,11 @@ impl Driver for CirrusDriver {
     type Session = CirrusSession;
 
     async fn prepare(&self, operation: Operation) -> anyhow::Result<()> {
-        if operation.runs_scripts() {
-            let upload = self.client.admin().upload_library(LIBRARY, LIBRARY_SOURCE);
-            upload
-                .await
-                .with_context(|| format!("uploading library {LIBRARY:?}"))?;
+        if operation == Operation::Cart {
+            let source = [cart::ADD_ITEM, CART_SOURCE].concat();
+            self.upload(CART_LIBRARY, source).await?;
+        } else if operation.runs_scripts() {
+            self.upload(LIBRARY, LIBRARY_SOURCE.to_owned()).await?;
         }
         if operation == Operation::SqlUpdate {
             let creating = self.client.raw().send(execute_request(&CREATE_COUNTER));
@@ -212,8 +241,13 @@ impl Driver for CirrusDriver {
     }
 
     async fn session(&self, _: usize) -> anyhow::Result<CirrusSession> {
+        let client = if self.has_separate_sessions {
+            Client::connect(self.config.clone()).await?
+        } else {
+            self.client.clone()
+        };
         Ok(CirrusSession {
-            client: self.client.clone(),
+            client,
             script_us: self.script_us.clone(),
         })
     }
@@ -308,6 +342,21 @@ impl Session for CirrusSession {
         let answer = self.client.raw().send(call).await?;
         self.script_us.fetch_add(answer.cpu_us, Relaxed);
         Ok(())
+    }
+
+    async fn add_to_cart(&mut self, key: Bytes) -> Result<i64, OperationError> {
+        let call = CallRequest {
+            procedure: CART_PROCEDURE.to_owned(),
+            key,
+            ..Default::default()
+        };
+        let answer = self.client.raw().send(call).await?;
+        self.script_us.fetch_add(answer.cpu_us, Relaxed);
+
+        let total = String::from_utf8_lossy(&answer.result);
+        total.parse().map_err(|_| {
+            OperationError::new("WRONG_RESULT", format!("a cart's total is {total:?}"))
+        })
     }
 
     async fn scan(&mut self, start: Bytes, end: Bytes, limit: u64) -> Result<u64, OperationError> {

@@ -8,6 +8,7 @@ use cirrus_platform::{Connector, Socket};
 use cirrus_redis_client::{Connection, Error, Reply};
 
 use super::{Driver, Session, patiently, unexpected};
+use crate::cart;
 use crate::recorder::OperationError;
 use crate::workload::Operation;
 
@@ -18,6 +19,14 @@ redis.call('SET', KEYS[1], sum)
 local total = '{' .. KEYS[1] .. '}/total'
 redis.call('SET', total, tonumber(redis.call('GET', total) or '0') + tonumber(ARGV[1]))
 return sum
+";
+
+/// The script of `--op cart`. It follows [`cart::ADD_ITEM`].
+const CART_SCRIPT: &str = "
+local cart = cjson.decode(redis.call('GET', KEYS[1]))
+local total = add_item(cart)
+redis.call('SET', KEYS[1], cjson.encode(cart))
+return total
 ";
 
 /// A Redis server.
@@ -53,17 +62,17 @@ impl Driver for RedisDriver {
     type Session = RedisSession;
 
     async fn prepare(&self, operation: Operation) -> anyhow::Result<()> {
-        if operation == Operation::Call {
-            let mut connection = open(&self.address).await?;
-            let loaded = query(
-                &mut connection,
-                &[b"SCRIPT", b"LOAD", INCREMENT_SCRIPT.as_bytes()],
-            )
-            .await;
-            match loaded.map_err(|error| anyhow::anyhow!(error.message))? {
-                Reply::Bulk(sha1) => *self.script_sha1.lock() = sha1,
-                other => anyhow::bail!("SCRIPT LOAD answered {other:?}"),
-            }
+        let script = match operation {
+            Operation::Call => INCREMENT_SCRIPT.to_owned(),
+            Operation::Cart => [cart::ADD_ITEM, CART_SCRIPT].concat(),
+            _ => return Ok(()),
+        };
+
+        let mut connection = open(&self.address).await?;
+        let loaded = query(&mut connection, &[b"SCRIPT", b"LOAD", script.as_bytes()]).await;
+        match loaded.map_err(|error| anyhow::anyhow!(error.message))? {
+            Reply::Bulk(sha1) => *self.script_sha1.lock() = sha1,
+            other => anyhow::bail!("SCRIPT LOAD answered {other:?}"),
         }
         Ok(())
     }
@@ -120,6 +129,14 @@ impl Session for RedisSession {
         // EVALSHA <hash> <number of keys> <key> <amount>
         match self.query(&[b"EVALSHA", &sha1, b"1", &key, b"1"]).await? {
             Reply::Integer(1..) => Ok(()),
+            other => Err(wrong_result(&other)),
+        }
+    }
+
+    async fn add_to_cart(&mut self, key: Bytes) -> Result<i64, OperationError> {
+        let sha1 = self.script_sha1.clone();
+        match self.query(&[b"EVALSHA", &sha1, b"1", &key]).await? {
+            Reply::Integer(total) => Ok(total),
             other => Err(wrong_result(&other)),
         }
     }

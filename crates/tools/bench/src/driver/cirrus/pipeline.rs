@@ -164,6 +164,7 @@ impl PipelinedSession for Pipeline {
             ),
             Request::Call { .. }
             | Request::Transfer { .. }
+            | Request::AddToCart { .. }
             | Request::Modify { .. }
             | Request::Scan { .. }
             | Request::Cycle { .. }

@@ -417,6 +417,7 @@ async fn measure(world: &World, operation: Operation, mode: Mode) -> Report {
         mode,
         window: 16,
         connections: 1,
+        separate_connections: false,
         threads: 1,
         connect_seconds: 10.0,
     };

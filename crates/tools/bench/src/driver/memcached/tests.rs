@@ -161,6 +161,7 @@ fn arguments(operation: Operation, address: &str) -> KvArgs {
         mode: Mode::Unary,
         window: 1,
         connections: 1,
+        separate_connections: false,
         threads: 1,
         connect_seconds: 5.0,
     }
