@@ -14,6 +14,7 @@ pub(crate) mod double_quotes_name_columns;
 mod every_user_has_databases;
 mod large_results_stream;
 mod moving_in_takes_one_command;
+mod open_databases_fit_the_memory;
 mod requests_to_databases_are_counted;
 mod schemas_reach_every_database;
 mod sphivedb_answers_by_the_byte;

@@ -114,7 +114,7 @@ async fn by_kind() -> TestResult {
         (r#"cirrus_sql_upgrades_total{outcome="upgraded"}"#, 3.0),
         (r#"cirrus_sql_upgrades_total{outcome="failed"}"#, 1.0),
         // The removal has closed Eve's database.
-        (r#"cirrus_sql_open_databases{shard="1"}"#, 2.0),
+        ("cirrus_sql_open_databases", 2.0),
     ] {
         assert_eq!(value(series)?, expected, "{series} in\n{text}");
     }
@@ -130,8 +130,7 @@ async fn by_kind() -> TestResult {
     at_least(r#"cirrus_sql_opens_total{database="found_open"}"#, 3.0)?;
     at_least("cirrus_sql_pages_written_total", 7.0)?;
     at_least(r#"cirrus_sql_write_bytes_total{request="execute"}"#, 500.0)?;
-    at_least(r#"cirrus_sql_open_bytes{shard="1"}"#, 10_000.0)?;
-    at_least(r#"cirrus_sql_open_databases{shard="queries"}"#, 1.0)?;
+    at_least("cirrus_sql_open_bytes", 10_000.0)?;
     assert!(
         !text.contains("book") && !text.contains("ada"),
         "what clients choose is no label"

@@ -227,12 +227,10 @@ pub struct SqlLimits {
     pub reply_bytes: usize,
     /// Maximum number of databases in one page of a list.
     pub list_databases: usize,
-    /// Maximum number of databases that stay open. This limit applies to each shard, to each slot
-    /// for running queries, and to all clients' connections together. There are two such slots per
-    /// processor.
+    /// Maximum number of databases that stay open on a node. `open_bytes` usually allows fewer.
     pub open_databases: usize,
-    /// Maximum memory for the open databases of each shard, of each slot for running queries, and
-    /// of all clients' connections together, in bytes.
+    /// Maximum memory for the databases that stay open on a node, in bytes. All shards, queries and
+    /// clients' connections share it. By default, it is a sixteenth of the node's memory.
     pub open_bytes: usize,
     /// How long a transaction that spans requests may go without one while another writer waits for
     /// it, in milliseconds.
@@ -277,8 +275,8 @@ impl SqlLimits {
         reply_rows: 100_000,
         reply_bytes: 4 * 1024 * 1024,
         list_databases: 1000,
-        open_databases: 1000,
-        open_bytes: 32 * 1024 * 1024,
+        open_databases: 1_000_000,
+        open_bytes: 128 * 1024 * 1024,
         transaction_idle_ms: 5000,
         transaction_ms: 300_000,
         transactions: 4096,

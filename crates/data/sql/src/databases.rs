@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_kv::{Transaction, View};
@@ -13,12 +14,14 @@ use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
 use crate::DatabaseId;
-use crate::cache::{Lineage, Open, OpenDatabases};
 use crate::execution::{Access, run_statements};
 use crate::limits::budget::{Budget, Stop};
 use crate::limits::memory::Allowance;
 use crate::limits::spent::Spent;
 use crate::one_shot::{OneShotOutcome, allows_one_shot, is_one_shot};
+use crate::pool::{
+    Checkout, ConnectionPool, IdleConnection, Lineage, Opening, SchemaPages, Visibility,
+};
 use crate::prepared::{Basis, Outcome, Output, Preparation, Prepared};
 use crate::request::{Request, Staging};
 use crate::schema::{Schema, failure};
@@ -33,6 +36,9 @@ use crate::storage::stored::{
     Stored, is_page_size, live_entry, new_entry, new_generation, not_found, size_bytes, store,
 };
 
+/// Maximum memory of a pool that is not the node's, in bytes. It serves one piece of work.
+const PRIVATE_POOL_BYTES: usize = 32 * 1024 * 1024;
+
 /// The outcome of [`Databases::execute`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct Executed {
@@ -44,10 +50,11 @@ pub struct Executed {
     pub upgraded: bool,
 }
 
-/// The databases of one shard, some of which are open. Only one thread uses them at a time.
+/// Runs the requests of one executor or reader. Only one thread uses it at a time.
 pub struct Databases {
     limits: SqlLimits,
-    open: OpenDatabases,
+    pool: Arc<ConnectionPool>,
+    visibility: Visibility,
     spent: Spent,
     /// The schema version that the last request has found in its database.
     found_version: u64,
@@ -76,16 +83,30 @@ struct Evaluated {
     entry: StoredDatabase,
     written: Written,
     /// The connection, unless it is unfit for the next request.
-    open: Option<Open>,
+    open: Option<IdleConnection>,
     upgraded: bool,
     /// The database's next generation, if it is already chosen.
     generation: Option<u64>,
 }
 
 impl Databases {
-    /// Creates the databases of a shard, none of which is open yet. Fails with `INTERNAL` if the
-    /// process used SQLite before [`crate::initialize`].
+    /// Creates databases with a small pool of their own. Fails like [`Databases::with_pool`].
     pub fn new(limits: SqlLimits) -> Result<Databases, Failure> {
+        let pool = ConnectionPool::new(&SqlLimits {
+            open_bytes: limits.open_bytes.min(PRIVATE_POOL_BYTES),
+            ..limits
+        });
+        Databases::with_pool(limits, Arc::new(pool), Visibility::Newest)
+    }
+
+    /// Creates databases that stay open in `pool`, all of whose users must have the same limits.
+    /// Fails with `INVALID_FIELD` for an impossible page size, and with `INTERNAL` if the process
+    /// used SQLite before [`crate::initialize`].
+    pub fn with_pool(
+        limits: SqlLimits,
+        pool: Arc<ConnectionPool>,
+        visibility: Visibility,
+    ) -> Result<Databases, Failure> {
         crate::initialize()?;
         if !is_page_size(limits.page_bytes) {
             let problem = format!(
@@ -95,10 +116,10 @@ impl Databases {
             return Err(Failure::invalid_field("page_bytes", problem));
         }
 
-        let open = OpenDatabases::new(limits.open_databases, limits.open_bytes);
         Ok(Databases {
             limits,
-            open,
+            pool,
+            visibility,
             spent: Spent::default(),
             found_version: 0,
             counted: Statistics::default(),
@@ -175,27 +196,28 @@ impl Databases {
 
     /// Returns the databases' statistics.
     pub fn statistics(&self) -> Statistics {
+        let usage = self.pool.usage();
         Statistics {
-            open: self.open.count(),
-            open_bytes: self.open.held_bytes(),
+            open: usage.connections,
+            open_bytes: usage.bytes,
             ..self.counted
         }
     }
 
     /// Closes a database whose stored pages are about to be replaced.
     pub(crate) fn close(&mut self, id: &DatabaseId) {
-        self.open.close(id);
+        self.pool.close(id);
     }
 
     /// Keeps a database's connection usable beyond a change that was made on a private copy.
     /// `before` is the entry that an earlier command has left.
     pub(crate) fn keep_open_across_change(&mut self, id: &DatabaseId, before: &StoredDatabase) {
-        self.open.note_stored(id, before);
+        self.pool.note_stored(id, before);
     }
 
-    /// Closes all databases, to free their memory.
+    /// Closes all databases in the pool.
     pub fn close_all(&mut self) {
-        self.open.clear();
+        self.pool.clear();
     }
 
     /// Runs the statements as one transaction. Writes the changed pages and the database's entry,
@@ -337,10 +359,9 @@ impl Databases {
         if let Some(mut open) = evaluated.open {
             // The command may still fail, and these pages be abandoned.
             if generation != open.generation {
-                open.generation = generation;
-                open.lineage = None;
+                open.note_unstored(generation);
             }
-            self.open.put(id, open);
+            self.pool.keep(open);
         }
 
         Ok(Executed {
@@ -458,11 +479,12 @@ impl Databases {
             outcome => outcome?,
         };
 
-        // A query's upgrade is not stored, so its connection has pages that the database lacks.
+        // A query's upgrade is not stored, so its connection has pages that the database lacks. That
+        // of a missing database is kept for its schema, which the first write will need.
         if let Some(open) = evaluated.open
-            && !evaluated.upgraded
+            && (!evaluated.upgraded || before.is_none())
         {
-            self.open.put(request.database, open);
+            self.pool.keep(open);
         }
         Ok(evaluated.results)
     }
@@ -646,7 +668,7 @@ impl Databases {
         access: Access<'_, '_>,
         now_ms: u64,
         generator: Generator,
-    ) -> Result<(Output, Option<Open>), Failure> {
+    ) -> Result<(Output, Option<IdleConnection>), Failure> {
         let id = request.database;
         let schema = request.newer_schema(entry);
         let upgrades_for_query = schema.is_some() && matches!(access, Access::Query { .. });
@@ -665,17 +687,31 @@ impl Databases {
             authorizer: Authorizer::new(),
             now_ms,
             generator: generator.into(),
+            is_deterministic: Cell::new(true),
             spent: Cell::default(),
         };
-        let cached = self.take_connection(id, entry);
-        let held_before = cached.as_ref().map_or(0, |open| open.held_bytes);
+
+        let template = schema.and_then(|schema| schema.template_for(entry, &limits));
+        if let Some(template) = template {
+            template.copy_to(&mut running.file.borrow_mut());
+            if template.may_have_strings {
+                running.authorizer.note_double_quoted_strings();
+            }
+        }
+        let upgrade = schema.filter(|_| template.is_none());
+
+        let Checkout {
+            source,
+            mut assignment,
+            held_bytes: held_before,
+        } = self.check_out(&request, entry, &running);
         let allowance = Allowance::begin(limits.memory_bytes);
 
         // A lot of code processes input from clients and imported files, which may be hostile. A
         // panic there must only fail the request, not stop the shard.
         let outcome = catch_unwind(AssertUnwindSafe(|| {
             run(&running, || {
-                run_statements(cached, &running, request, access, schema, entry, &limits)
+                run_statements(source, &running, request, access, upgrade, entry, &limits)
             })
         }));
         let (results, connection) = outcome.unwrap_or_else(|_| {
@@ -690,12 +726,24 @@ impl Databases {
         } else {
             Lineage::of(entry)
         };
-        let open = connection.map(|connection| Open {
+        let facts = running.authorizer.facts();
+        if facts.changes_schema {
+            assignment.schema = None;
+        }
+        let mut open = connection.map(|connection| IdleConnection {
             connection,
+            assignment,
             generation: entry.generation,
             lineage,
             held_bytes,
         });
+        // The pages of an upgrade stay in the connection, even if the statements were rolled back.
+        if let Some(open) = &mut open
+            && schema.is_some()
+            && running.file.borrow().written_bytes() > 0
+        {
+            open.note_unstored(new_generation());
+        }
 
         if running.budget.stopped() == Some(Stop::Yielded) {
             self.has_yielded = true;
@@ -707,13 +755,12 @@ impl Databases {
             // state.
             Err(failure) => {
                 if let Some(open) = open {
-                    self.open.put(id, open);
+                    self.pool.keep(open);
                 }
                 return Err(failure);
             }
         };
 
-        let facts = running.authorizer.facts();
         let File::Pages(pages) = running.file.into_inner() else {
             return Err(Failure::internal("a request's file became an image"));
         };
@@ -753,14 +800,38 @@ impl Databases {
         Budget::new(limit, request.killed).with_slice(slice)
     }
 
-    /// Takes a database's connection out of the cache, if it suits this entry.
-    fn take_connection(&mut self, id: &DatabaseId, entry: &StoredDatabase) -> Option<Open> {
-        let Some(open) = self.open.take(id, entry) else {
-            self.counted.opened += 1;
-            return None;
+    /// Takes the best connection for a request out of the pool.
+    fn check_out(
+        &mut self,
+        request: &Request<'_>,
+        entry: &StoredDatabase,
+        running: &Running<'_>,
+    ) -> Checkout {
+        let id = request.database;
+        let assign = |visibility| {
+            let file = &mut running.file.borrow_mut();
+            let schema = SchemaPages::read(file, running.reads, entry.page_bytes as usize);
+            self.pool.assign(id, schema, visibility)
         };
-        self.counted.found_open += 1;
-        Some(open)
+
+        // A creation must not get a connection to the empty database: that has the wrong pages for
+        // a template, and its state could end up in a new one. No reader needs the database's
+        // earlier connections either, so they all count as outdated.
+        let is_creation = entry.page_count == 0 && request.newer_schema(entry).is_some();
+        let checkout = if is_creation {
+            assign(Visibility::Newest)
+        } else {
+            self.pool
+                .take(id, entry)
+                .unwrap_or_else(|| assign(self.visibility))
+        };
+
+        match checkout.source.opening() {
+            Opening::FoundOpen => self.counted.found_open += 1,
+            Opening::Reassigned => self.counted.reassigned += 1,
+            Opening::Opened => self.counted.opened += 1,
+        }
+        checkout
     }
 
     /// Notes what a request has used, and takes its time from the command's slice.
@@ -782,7 +853,7 @@ mod tests {
 
     use crate::sqlite::running::Committed;
     use crate::storage::stored;
-    use crate::{Cell, DatabaseId, Databases, Executed, Request, Statement};
+    use crate::{Cell, DatabaseId, Databases, Executed, IdleConnection, Request, Statement};
 
     fn id() -> DatabaseId {
         DatabaseId::new(0, "ada", "notes")
@@ -821,11 +892,19 @@ mod tests {
         execute(&mut shard, &mut databases, "CREATE TABLE t AS SELECT 1 x").unwrap();
 
         let entry = stored::entry(&Committed(&shard.view), &id()).unwrap();
-        let open = databases.open.take(&id(), &entry.unwrap()).unwrap();
-        open.connection
+        let entry = entry.unwrap();
+        let checkout = databases.pool.take(&id(), &entry).unwrap();
+        let connection = checkout.source.connect(&entry, &limits).unwrap();
+        connection
             .create_scalar_function(c"planted", 0, FunctionFlags::SQLITE_UTF8, allocate_for_ever)
             .unwrap();
-        databases.open.put(&id(), open);
+        databases.pool.keep(IdleConnection {
+            connection,
+            assignment: checkout.assignment,
+            generation: entry.generation,
+            lineage: None,
+            held_bytes: checkout.held_bytes,
+        });
 
         let endless = "UPDATE t SET x = 2; SELECT planted()";
         let failure = execute(&mut shard, &mut databases, endless).unwrap_err();

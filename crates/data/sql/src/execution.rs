@@ -8,10 +8,10 @@ use cirrus_proto::v1::SqlConnection;
 use cirrus_proto::{Failure, Reason};
 
 use crate::DatabaseId;
-use crate::cache::{self, Open};
 use crate::change_counts::ChangeCounts;
 use crate::limits::spent::Spent;
 use crate::one_shot;
+use crate::pool::Source;
 use crate::request::Request;
 use crate::schema::Schema;
 use crate::sqlite::authorizer::Mode;
@@ -34,11 +34,10 @@ pub(crate) enum Access<'a, 'p> {
     },
 }
 
-/// If `schema` is set, upgrades the database to it, and then runs the statements. Opens a
-/// connection unless there is a `cached` one. Also returns the connection, if the next request may
-/// use it.
+/// If `schema` is set, upgrades the database to it, and then runs the statements. Also returns the
+/// connection, if the next request may use it.
 pub(crate) fn run_statements(
-    cached: Option<Open>,
+    source: Source,
     running: &Running<'_>,
     request: Request<'_>,
     access: Access<'_, '_>,
@@ -46,16 +45,25 @@ pub(crate) fn run_statements(
     entry: &StoredDatabase,
     limits: &SqlLimits,
 ) -> (Result<Vec<ResultSet>, Failure>, Option<OwnedConnection>) {
-    let connection = match cache::connect(cached, entry, limits) {
+    let connection = match source.connect(entry, limits) {
         Ok(connection) => connection,
         Err(error) => return (Err(errors::failure(&error, running, limits)), None),
     };
 
-    if let Err(error) = DoubleQuotes::of_database(entry).apply_to_stored_sql(&connection) {
+    // The entry does not know yet what a template has brought.
+    let stored_quotes = if running.authorizer.facts().double_quoted_strings {
+        DoubleQuotes::NamesOrStrings
+    } else {
+        DoubleQuotes::of_database(entry)
+    };
+    if let Err(error) = stored_quotes.apply_to_stored_sql(&connection) {
         return (Err(errors::failure(&error, running, limits)), None);
     }
 
+    // A request sees nothing of the connection's last one.
     request.change_counts().apply_to(&connection);
+    connection::set_last_insert_rowid(&connection, 0);
+
     let mut session = Session::new(&connection, running, limits).with_options_of(&request);
     let has_foreign_keys = request
         .schema
@@ -102,7 +110,6 @@ pub(crate) fn run_statements(
 
     // A request leaves nothing on its connection for the next one.
     running.authorizer.enter(Mode::Internal);
-    connection::set_last_insert_rowid(&connection, 0);
     let is_clean = connection.is_autocommit() && !running.authorizer.facts().temporary;
 
     // If a statement fails after SQLite has committed the upgrade, the connection contains pages
@@ -137,7 +144,7 @@ fn upgrade_within(
     let statements_limit = running.budget.limit();
     running.budget.restart(time_left);
 
-    let outcome = schema.upgrade(session, id, entry);
+    let outcome = schema.upgrade(session, id, entry, session.limits());
     running.spent.set(Spent {
         upgrade: running.budget.used(),
         ..running.spent.get()

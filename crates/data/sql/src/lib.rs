@@ -2,14 +2,14 @@
 //! which is replicated together with the user's keys.
 //!
 //! This crate owns everything about SQLite: its setup, the file system that it sees, the actions
-//! and resources that statements are allowed, the cache of open databases, and the format in which
+//! and resources that statements are allowed, the pool of open databases, and the format in which
 //! they are stored (`storage/`). It also owns the schemas for all databases of a dbname
 //! ([`Schema`]), and the part of SPHiveDB's protocol that needs no I/O ([`json_rpc`],
 //! [`SphivedbConfig`]). It accesses a shard through a [`Transaction`](cirrus_kv::Transaction) or a
 //! [`View`](cirrus_kv::View), and does not depend on Raft or gRPC.
 //!
 //! ```text
-//! Request ─► entry in TABLE_OBJECTS ─► connection, kept or opened             databases.rs, cache.rs, sqlite/connection.rs
+//! Request ─► entry in TABLE_OBJECTS ─► connection, kept or opened             databases.rs, pool/, sqlite/connection.rs
 //!   the request is lent to SQLite's callbacks:                            sqlite/running.rs
 //!   pages, current time │ may it go on? │ may it do this?               sqlite/vfs.rs │ limits/ │
 //!   sqlite/authorizer.rs PRAGMA foreign_keys, schema upgrade, BEGIN, statements, COMMIT
@@ -26,7 +26,7 @@
 //!   differ from the stored ones, and the database's entry, which records its size and versions. A
 //!   failed request writes nothing.
 //! - A connection's pages are only used if the stored database has their generation, and its schema
-//!   only if nothing but rows has changed (`cache.rs`).
+//!   only if nothing but rows has changed, or if it was parsed from the same bytes (`pool/`).
 //!   Every change to a page creates a new random generation. After an abandoned transaction, a lost
 //!   proposal, another leader's writes or an import, the stored database therefore has a generation
 //!   that no connection has. After a failed request, the connection is only kept if SQLite has
@@ -52,7 +52,6 @@
 //! Next stop on a request's path: the executor proposes the transaction's effects to Raft
 //! (`cirrus-replication`).
 
-mod cache;
 mod change_counts;
 mod comparison;
 mod copy;
@@ -64,6 +63,7 @@ mod limits;
 mod listing;
 mod migration_folder;
 mod one_shot;
+mod pool;
 mod prepared;
 mod removal;
 mod request;
@@ -83,10 +83,7 @@ pub use cirrus_kv::tables::database_keys::{
     database_of_entry, database_of_page, entry_key, page_key, page_prefix, prefixes_of, slot_of_key,
 };
 pub use comparison::Rowids;
-pub use copy::{
-    ConnectionPool, Described, IdleConnection, PendingChange, PoolUsage, PrivateCopy,
-    TemporaryTables,
-};
+pub use copy::{Described, PendingChange, PrivateCopy, TemporaryTables};
 pub use databases::{Databases, Executed};
 pub use limits::memory::allocated_bytes;
 pub use limits::spent::Spent;
@@ -95,6 +92,7 @@ pub use listing::{
 };
 pub use migration_folder::{FolderFiles, FolderRole, MigrationFolder, plain_migration};
 pub use one_shot::{OneShotOutcome, allows_one_shot};
+pub use pool::{ConnectionPool, IdleConnection, Opening, PoolUsage, Visibility};
 pub use prepared::Prepared;
 pub use removal::Removal;
 pub use request::{Request, Staging};

@@ -11,7 +11,6 @@ use cirrus_proto::Failure;
 use cirrus_proto::v1::SqlConnection;
 
 use crate::copy::{ConnectionState, has_default_pragmas};
-use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::session::Session;
 use crate::statement::{ResultSet, Statement};
 use crate::text::{StatementKind, only_uses_rows};
@@ -66,8 +65,6 @@ pub(crate) fn run(
     connection: &mut SqlConnection,
     default_foreign_keys: bool,
 ) -> Result<Vec<ResultSet>, Failure> {
-    // The connection's last request may have allowed double-quoted strings.
-    session.set_double_quotes(DoubleQuotes::Names)?;
     let has_temporary = false;
     let mut state =
         ConnectionState::restore(session, connection, default_foreign_keys, has_temporary)?;

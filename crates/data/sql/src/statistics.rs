@@ -5,14 +5,16 @@
 /// committed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Statistics {
-    /// Number of open databases.
+    /// Number of open databases in the pool, which others may share.
     pub open: usize,
-    /// Memory that SQLite uses for open databases, in bytes.
+    /// Their memory, in bytes.
     pub open_bytes: usize,
     /// Number of requests that had to open their database, because it was closed or outdated.
     pub opened: u64,
     /// Number of requests whose database was already open.
     pub found_open: u64,
+    /// Number of requests that got a connection with the same schema, instead of opening one.
+    pub reassigned: u64,
     /// Number of pages that statements and upgrades wrote or removed.
     pub pages_written: u64,
     /// Number of successful upgrades to a schema's version, except those for queries.

@@ -5,6 +5,7 @@
 //! | `storage.block_cache_mib` | 64 | 256 | 2,048 | 16,384 |
 //! | `storage.write_buffer_mib` | 64 | 256 | 512 | 4,096 |
 //! | `storage.log_cache_mib` | 24 | 96 | 96 | 96 |
+//! | `sql.open_bytes` | 32 | 128 | 1,024 | 8,192 |
 //! | `limits.answer_bytes` | 32 | 128 | 128 | 128 |
 //!
 //! The rest is for the program, running requests, and the kernel's cache of files, which counts
@@ -95,8 +96,10 @@ fn shrink_to_memory(config: &mut ServerConfig, memory_mib: usize) {
     limits.request_bytes = limits.request_bytes.max(MESSAGE_BYTES_MAX);
 }
 
-/// Only what saves reads and writes of the disk grows. What clients can make a node hold does not.
+/// Only caches and write buffers grow. What clients can make a node hold does not.
 fn grow_with_memory(config: &mut ServerConfig, memory_mib: usize) {
+    config.sql.open_bytes = config.sql.open_bytes / USUAL_MIB * memory_mib;
+
     let storage = &mut config.storage;
     storage.block_cache_mib = (storage.block_cache_mib * memory_mib).div_ceil(USUAL_MIB);
     storage.write_buffer_mib = storage

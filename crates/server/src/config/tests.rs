@@ -56,6 +56,8 @@ fn defaults_follow_the_containers_limits_and_settings_win() {
     };
     assert_eq!(sizes(within(512, "")), (64, 64));
     assert_eq!(sizes(within(16_384, "")), (2048, 512));
+    assert_eq!(within(512, "").sql.open_bytes, 32 << 20);
+    assert_eq!(within(16_384, "").sql.open_bytes, 1024 << 20);
     assert_eq!(sizes(within(512, "memory_mib = 1024")), (128, 128));
     assert_eq!(
         sizes(within(

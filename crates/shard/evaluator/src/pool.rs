@@ -47,7 +47,7 @@ impl<T: Send + 'static> ReadPool<T> {
     /// reads.
     pub fn discard_all(&self) {
         let old = std::mem::take(&mut *self.idle.lock());
-        // Closing thousands of databases takes a while.
+        // Freeing their memory takes a while.
         drop(threads::spawn_blocking(move || drop(old)));
     }
 

@@ -15,9 +15,11 @@ use cirrus_proto::v1::sql_run_request::Action;
 use cirrus_proto::v1::{SqlQueryStreamRequest, SqlQueryStreamResponse};
 use cirrus_replication::Shard;
 use cirrus_sql::text::is_query;
+use cirrus_sql::{ConnectionPool, Visibility};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::databases::{self, Owner, Schemas, SqlCommands};
+use crate::databases::{self, Schemas, SharedPool, SqlCommands};
 use crate::reads::{QueryStream, SqlReads};
 use crate::shard::ShardSql;
 use crate::transactions::{CopyContext, Gate, LargeChanges, SqlConnections};
@@ -27,6 +29,8 @@ use crate::yielding::Yielding;
 pub struct SqlFeature {
     node: NodeContext,
     limits: SqlLimits,
+    pool: Arc<ConnectionPool>,
+    erasure_ended: Arc<Notify>,
     reads: SqlReads,
     large_changes: Arc<LargeChanges>,
     connections: Arc<SqlConnections>,
@@ -43,11 +47,18 @@ impl SqlFeature {
         cirrus_sql::Databases::new(limits)?;
         databases::describe();
 
-        let large_changes = LargeChanges::new(CopyContext::new(limits, node));
+        let pool = Arc::new(ConnectionPool::new(&limits));
+        let large_changes = LargeChanges::new(CopyContext::new(limits, node, pool.clone()));
+        let readers_pool = SharedPool {
+            pool: pool.clone(),
+            visibility: Visibility::Snapshot,
+        };
         Ok(Arc::new(SqlFeature {
             node: node.clone(),
             limits,
-            reads: SqlReads::new(limits, node, large_changes.clone()),
+            pool,
+            erasure_ended: Arc::default(),
+            reads: SqlReads::new(limits, node, readers_pool, large_changes.clone()),
             connections: SqlConnections::new(&large_changes),
             large_changes,
         }))
@@ -58,15 +69,24 @@ impl SqlFeature {
         &self.limits
     }
 
-    /// After each erasure, closes the readers' databases and the erased users' connections, which
+    /// After each erasure, closes the open databases and the erased users' connections, which
     /// may hold their data unencrypted. Never returns.
     pub async fn forget_erased_users(self: Arc<Self>) {
         let mut erasures = self.node.erasures();
-        loop {
-            erasures.changed().await;
-            self.reads.discard_caches();
-            self.connections.forget_erased(&erasures).await;
-        }
+        let at_each_start = async {
+            loop {
+                erasures.changed().await;
+                self.connections.forget_erased(&erasures).await;
+            }
+        };
+        // Requests that were under way may have opened the user's databases again.
+        let at_each_end = async {
+            loop {
+                self.erasure_ended.notified().await;
+                self.connections.close_idle();
+            }
+        };
+        tokio::join!(at_each_start, at_each_end);
     }
 
     /// Runs a query on this node's current replica, and passes the results to `visit` until it
@@ -92,6 +112,7 @@ impl SqlFeature {
         let stream = QueryStream {
             catalog: &self.node.catalog,
             limits: &self.limits,
+            pool: &self.shared_pool(Visibility::Snapshot),
             large_changes: &self.large_changes,
             shard,
             caller,
@@ -101,9 +122,16 @@ impl SqlFeature {
         stream.run(visit)
     }
 
-    fn new_databases(&self, owner: Owner) -> SqlCommands {
+    fn shared_pool(&self, visibility: Visibility) -> SharedPool {
+        SharedPool {
+            pool: self.pool.clone(),
+            visibility,
+        }
+    }
+
+    fn new_databases(&self, visibility: Visibility) -> SqlCommands {
         let schemas = Schemas::Catalog(self.node.catalog.clone());
-        SqlCommands::new(owner, self.limits, schemas)
+        SqlCommands::new(self.shared_pool(visibility), self.limits, schemas)
     }
 }
 
@@ -112,13 +140,14 @@ impl Feature for SqlFeature {
         let gate = Gate::new(shard_id, &self.large_changes);
         Box::new(ShardSql {
             node: self.node.clone(),
-            sql: self.new_databases(Owner::Shard(shard_id)).with_gate(gate),
+            sql: self.new_databases(Visibility::Newest).with_gate(gate),
             yielding: Yielding::default(),
+            erasure_ended: self.erasure_ended.clone(),
         })
     }
 
     fn databases_for_reads(&self) -> Option<Box<dyn DatabaseEngine>> {
-        Some(Box::new(self.new_databases(Owner::Queries)))
+        Some(Box::new(self.new_databases(Visibility::Snapshot)))
     }
 
     fn answer<'a>(

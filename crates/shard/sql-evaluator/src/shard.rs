@@ -12,15 +12,18 @@ use cirrus_proto::internal::v1::{Command, Lock, Reply, Table, reply};
 use cirrus_quarantine::{Code, Suspect};
 use cirrus_replication::{Attempt, Stopped, ThreadKind, WaitLimit};
 use cirrus_sql::{DatabaseId, database_of_entry};
+use tokio::sync::Notify;
 
 use crate::databases::{SqlCommands, one_shot};
 use crate::yielding::Yielding;
 
-/// One shard's open databases.
+/// One shard's databases.
 pub(crate) struct ShardSql {
     pub(crate) node: NodeContext,
     pub(crate) sql: SqlCommands,
     pub(crate) yielding: Yielding,
+    /// Has the node's open databases closed, which would hold up an executor for too long.
+    pub(crate) erasure_ended: Arc<Notify>,
 }
 
 impl ShardFeature for ShardSql {
@@ -112,7 +115,8 @@ impl ShardFeature for ShardSql {
     }
 
     fn forget_erased(&mut self) {
-        self.sql.close_all();
+        self.sql.forget_last_call();
+        self.erasure_ended.notify_one();
     }
 
     fn databases(&mut self) -> AttachedDatabases<'_> {

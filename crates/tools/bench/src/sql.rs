@@ -14,8 +14,8 @@
 //! | where | over gRPC, on three nodes | in the bench's process, on one disk |
 //! | a write is durable | on a quorum of the nodes | with `synchronous=FULL`: first with a rollback journal, then with a write-ahead log |
 //! | creating the databases | durable, like any other write | not synced one by one, but once at the end |
-//! | first read | linearizable, of a database that no node has open | opens the file, reads, closes it; the kernel's cache is kept |
-//! | open databases | as many as each shard keeps open by default | as many in total, unless the system allows fewer open files |
+//! | first read | linearizable; with `--dev`, of a database that no node has open | opens the file, reads, closes it; the kernel's cache is kept |
+//! | open databases | as many as fit into `sql.open_bytes` | 20,000, unless the system allows fewer open files |
 
 mod address_book;
 mod cirrus;
@@ -29,7 +29,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use cirrus_proto::limits::SqlLimits;
 use tempfile::TempDir;
 
 use self::cirrus::CirrusDatabases;
@@ -96,7 +95,7 @@ async fn measure_all(
 ) -> anyhow::Result<SqlReport> {
     let mut report = measure_cirrus(args, endpoints, scratch).await?;
     if let (Some(Peer::Sqlite), Some(scratch)) = (args.compare, scratch) {
-        let plain = measure_plain(args, &scratch.join("sqlite"), report.shards).await?;
+        let plain = measure_plain(args, &scratch.join("sqlite")).await?;
         report.systems.extend(plain);
     }
     Ok(report)
@@ -251,17 +250,14 @@ async fn measure_writes<D: Databases>(
 }
 
 /// Measures plain SQLite with files below `root`, once with each kind of journal.
-async fn measure_plain(
-    args: &SqlArgs,
-    root: &Path,
-    shards: usize,
-) -> anyhow::Result<[SystemReport; 2]> {
-    // SQLite may keep as many databases open as the cluster does.
-    let connections_max = SqlLimits::DEFAULT.open_databases * shards;
-    let journal = measure_plain_with_journal(args, root, connections_max).await?;
-    let wal = measure_plain_with_wal(args, root, connections_max).await?;
+async fn measure_plain(args: &SqlArgs, root: &Path) -> anyhow::Result<[SystemReport; 2]> {
+    let journal = measure_plain_with_journal(args, root, OPEN_FILES_MAX).await?;
+    let wal = measure_plain_with_wal(args, root, OPEN_FILES_MAX).await?;
     Ok([journal, wal])
 }
+
+/// About as many small databases as a node with 16 GiB keeps open.
+const OPEN_FILES_MAX: usize = 20_000;
 
 /// The `connections_max` with which each request opens its file, and closes it again.
 const NO_OPEN_FILES: usize = 0;

@@ -11,7 +11,6 @@
 
 mod change;
 mod plan;
-mod pool;
 mod state;
 mod table_drop;
 
@@ -30,14 +29,15 @@ use cirrus_proto::{Failure, Reason};
 use rusqlite::Connection;
 
 pub use self::change::PendingChange;
-pub use self::pool::{ConnectionPool, IdleConnection, PoolUsage};
 pub use self::state::TemporaryTables;
 use self::state::is_non_constraint_failure;
 pub(crate) use self::state::{ConnectionState, has_default_pragmas};
 use crate::DatabaseId;
-use crate::cache::{self, Lineage, Open};
 use crate::limits::budget::Budget;
 use crate::limits::memory::Allowance;
+use crate::pool::{
+    Assignment, ConnectionPool, IdleConnection, Lineage, Opening, SchemaPages, Source, Visibility,
+};
 use crate::request::{NEVER_KILLED, Request};
 use crate::schema::{Schema, failure};
 use crate::sqlite::authorizer::{Authorizer, Mode};
@@ -65,10 +65,10 @@ pub struct PrivateCopy {
     file: File,
     /// Opened by the first statement.
     connection: Option<OwnedConnection>,
-    /// A connection from a pool, until it becomes `connection`.
-    borrowed: Option<Open>,
-    /// Set as long as the connection is fit for the pool: its epoch when the copy began.
-    pool_epoch: Option<u64>,
+    /// Where `connection` will come from.
+    source: Source,
+    /// Set as long as the connection is fit for the pool.
+    assignment: Option<Assignment>,
     /// Whether a statement has run that was allowed to write.
     may_have_written: bool,
     /// Memory that SQLite holds, in bytes.
@@ -115,8 +115,8 @@ impl PrivateCopy {
             entry,
             file,
             connection: None,
-            borrowed: None,
-            pool_epoch: None,
+            source: Source::New,
+            assignment: None,
             may_have_written: false,
             held_bytes: 0,
             state: ConnectionState::default(),
@@ -176,11 +176,19 @@ impl PrivateCopy {
             return Err(recent_failure);
         }
 
-        let mut limits = self.limits.scaled_to(size_bytes(&entry));
+        let node_limits = self.limits;
+        if let Some(template) = schema.template_for(&entry, &node_limits) {
+            template.copy_to(&mut self.file);
+            self.entry.strict_quotes = !template.may_have_strings;
+            schema.stamp(&mut self.entry);
+            return Ok(true);
+        }
+
+        let mut limits = node_limits.scaled_to(size_bytes(&entry));
         limits.cpu_ms = limits.upgrade_cpu_ms;
         let outcome = self.with_connection(&limits, &NEVER_KILLED, |connection, running, _| {
             let session = Session::new(connection, running, &limits);
-            schema.upgrade(&session, &id, &entry)
+            schema.upgrade(&session, &id, &entry, &node_limits)
         });
 
         if let Err(cause) = outcome {
@@ -207,8 +215,7 @@ impl PrivateCopy {
 
     /// Takes a connection from the pool, and lets [`Self::take_idle_connection`] return one for it.
     /// Call this between `upgrade` and `resume`, and not for a client with temporary tables.
-    /// Returns whether the pool had one.
-    pub fn borrow_connection(&mut self, pool: &ConnectionPool) -> bool {
+    pub fn borrow_connection(&mut self, pool: &ConnectionPool) -> Opening {
         debug_assert!(
             self.connection.is_none(),
             "a connection is borrowed before any statement"
@@ -216,20 +223,24 @@ impl PrivateCopy {
 
         // No other copy has the pages of an upgrade, and a missing database has no generation.
         if self.stored_entry.as_ref() != Some(&self.entry) {
-            return false;
+            return Opening::Opened;
         }
 
-        let loan = pool.lend(&self.id, &self.entry);
-        self.pool_epoch = Some(loan.epoch);
-        self.held_bytes += loan.open.as_ref().map_or(0, |open| open.held_bytes);
-        self.borrowed = loan.open;
-        self.borrowed.is_some()
+        let checkout = pool.take(&self.id, &self.entry).unwrap_or_else(|| {
+            let reads = Committed(&*self.snapshot);
+            let schema = SchemaPages::read(&mut self.file, &reads, self.entry.page_bytes as usize);
+            pool.assign(&self.id, schema, Visibility::Snapshot)
+        });
+        self.assignment = Some(checkout.assignment);
+        self.held_bytes += checkout.held_bytes;
+        self.source = checkout.source;
+        self.source.opening()
     }
 
-    /// Takes the connection out of a copy that will run nothing more, if another copy can use it.
+    /// Takes the connection out of a copy that will run nothing more, if others can use it.
     /// If the copy [has written](Self::has_written), pass it to the pool only once that is stored.
     pub fn take_idle_connection(&mut self) -> Option<IdleConnection> {
-        let epoch = self.pool_epoch.take()?;
+        let assignment = self.assignment.take()?;
         let is_clean = !self.is_broken
             && !self.in_transaction()
             && !self.state.has_temporary
@@ -239,22 +250,18 @@ impl PrivateCopy {
         }
 
         // The generation of a change is only chosen when it is stored. With one that no database
-        // has, the next copy drops the pages.
+        // has, the next request drops the pages.
         let generation = if self.may_have_written {
             new_generation()
         } else {
             self.entry.generation
         };
-        let open = Open {
+        Some(IdleConnection {
             connection: self.connection.take()?,
+            assignment,
             generation,
             lineage: Lineage::of(&self.entry),
             held_bytes: std::mem::take(&mut self.held_bytes),
-        };
-        Some(IdleConnection {
-            database: self.id.clone(),
-            open,
-            epoch,
         })
     }
 
@@ -275,7 +282,7 @@ impl PrivateCopy {
                 | StatementKind::Rollback
         );
         if !controls_transaction && !only_uses_rows(sql) {
-            self.pool_epoch = None;
+            self.assignment = None;
         }
     }
 
@@ -387,7 +394,7 @@ impl PrivateCopy {
 
     /// Runs a whole request, like [`Databases::execute`](crate::Databases::execute).
     pub fn execute(&mut self, request: Request<'_>) -> Result<Vec<ResultSet>, Failure> {
-        self.pool_epoch = None;
+        self.assignment = None;
         let foreign_keys = self.has_foreign_keys(request.schema);
         let limits = self.limits.scaled_to(self.size_bytes());
 
@@ -455,6 +462,7 @@ impl PrivateCopy {
             authorizer: Authorizer::new(),
             now_ms: self.now_ms,
             generator: std::mem::take(&mut self.generator).into(),
+            is_deterministic: Cell::new(true),
             spent: Cell::default(),
         };
         // What SQLite still holds from earlier statements counts towards the limit.
@@ -463,7 +471,8 @@ impl PrivateCopy {
         let connect_and_work = || {
             let connection = match self.connection.take() {
                 Some(connection) => connection,
-                None => cache::connect(self.borrowed.take(), &self.entry, limits)
+                None => std::mem::take(&mut self.source)
+                    .connect(&self.entry, limits)
                     .map_err(|error| errors::failure(&error, &running, limits))?,
             };
             let connection = self.connection.insert(connection);
@@ -484,7 +493,7 @@ impl PrivateCopy {
         }
         // A text such as `SELECT 1; PRAGMA query_only = 1` fails, but its pragma is compiled.
         if facts.changes_schema || (facts.pragma && outcome.is_err()) {
-            self.pool_epoch = None;
+            self.assignment = None;
         }
         self.held_bytes += allowance.held();
         self.file = running.file.into_inner();

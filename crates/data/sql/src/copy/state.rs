@@ -12,6 +12,7 @@ use super::plan::{Plan, StatementOutcome};
 use crate::limits::size::{Intent, SizeLimit};
 use crate::sqlite::authorizer::CONNECTION_PRAGMAS;
 use crate::sqlite::connection::{OwnedConnection, set_change_counts, set_last_insert_rowid};
+use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::session::Session;
 use crate::statement::Statement;
 use crate::text::StatementKind;
@@ -78,6 +79,8 @@ impl ConnectionState {
         default_foreign_keys: bool,
         has_temporary: bool,
     ) -> Result<Self, Failure> {
+        // The connection's last request may have allowed double-quoted strings.
+        session.set_double_quotes(DoubleQuotes::Names)?;
         restore_pragmas(session, remembered, default_foreign_keys)?;
         set_last_insert_rowid(session.connection(), remembered.last_insert_rowid);
 

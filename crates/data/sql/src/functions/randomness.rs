@@ -39,7 +39,7 @@ unsafe extern "C" fn draw(length: c_int, buffer: *mut u8) {
         std::slice::from_raw_parts_mut(buffer, length)
     };
 
-    let has_request = ask(|running| running.generator.borrow_mut().fill_bytes(bytes)).is_some();
+    let has_request = ask(|running| running.draw(bytes)).is_some();
     if !has_request {
         Generator::default().fill_bytes(bytes);
     }

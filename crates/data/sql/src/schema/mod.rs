@@ -4,6 +4,7 @@
 //! A schema consists of DDL, numbered migrations, or both. When a version is stored, `planning`
 //! derives the step that leads to it, and checks that the result equals a new database. `upgrade`
 //! runs the steps. `versions` keeps the latest versions, so that one can be withdrawn.
+//! `template` spares most new databases the statements.
 //!
 //! ```text
 //! a new database:       the DDL, and the migrations for new databases; or without DDL, all migrations
@@ -18,6 +19,7 @@ mod misreading;
 mod planning;
 mod search;
 mod seeds;
+mod template;
 mod upgrade;
 mod versions;
 
@@ -31,6 +33,7 @@ use cirrus_proto::v1::{SqlMigration, SqlPutSchemaRequest};
 
 pub(crate) use self::migration::DRIZZLE_BREAKPOINT;
 pub use self::planning::{in_stored_order, next_version};
+use self::template::CachedTemplate;
 use self::upgrade::Upgrade;
 pub use self::versions::{NewVersion, SchemaVersions};
 use crate::DatabaseId;
@@ -48,6 +51,7 @@ pub struct Schema {
     stored: StoredSchema,
     /// A later version, to which only its rollout upgrades databases.
     rolling_out: Option<Arc<Schema>>,
+    template: CachedTemplate,
 }
 
 impl Schema {
@@ -72,6 +76,7 @@ impl Schema {
         Ok(Schema {
             stored: planning::with_plan(stored, limits)?,
             rolling_out: None,
+            template: CachedTemplate::default(),
         })
     }
 
@@ -163,9 +168,8 @@ impl Schema {
         self.stored.foreign_keys
     }
 
-    /// Upgrades the session's database. If this fails with `SCHEMA_UPGRADE_FAILED`, the written
-    /// pages must be dropped.
-    pub(crate) fn upgrade(
+    /// Runs the statements that take the session's database to this version.
+    fn run_upgrade(
         &self,
         session: &Session<'_>,
         id: &DatabaseId,

@@ -248,7 +248,12 @@ impl Authorizer {
     pub(crate) fn decide(&self, context: &AuthContext<'_>) -> Authorization {
         let action = &context.action;
         // `CREATE TABLE temp.t` is announced like any other table, except for the database's name.
-        if context.database_name == Some("temp") && matches!(action, AuthAction::Insert { .. }) {
+        // So is `PRAGMA temp.user_version = 1`.
+        let may_write = matches!(
+            action,
+            AuthAction::Insert { .. } | AuthAction::Pragma { .. }
+        );
+        if may_write && context.database_name == Some("temp") {
             self.facts.set(StatementFacts {
                 temporary: true,
                 ..self.facts.get()

@@ -127,6 +127,38 @@ pub(crate) fn drop_pages(connection: &Connection) -> Result<()> {
     }
 }
 
+/// Makes a connection forget all but its schema, so that it can serve another user's file with the
+/// same one. Fails if it has ever used its temporary database. After an error, it must be closed.
+#[allow(unsafe_code)]
+pub(crate) fn keep_only_schema(
+    connection: &Connection,
+    page_bytes: usize,
+    limits: &SqlLimits,
+) -> Result<()> {
+    unsafe extern "C" {
+        /// One of our patches adds this.
+        fn cirrus_forget_file(handle: *mut ffi::sqlite3, pages_max: u32) -> c_int;
+    }
+
+    // Texts may have a user's values, and a quick answer would reveal that a text is cached.
+    connection.flush_prepared_statement_cache();
+    drop_pages(connection)?;
+
+    let pages_max = pages_max(limits.file_bytes(), page_bytes);
+    // SAFETY: the handle belongs to an open connection, which nobody else uses.
+    match unsafe { cirrus_forget_file(connection.handle(), pages_max) } {
+        ffi::SQLITE_OK => Ok(()),
+        code => Err(Error::SqliteFailure(ffi::Error::new(code), None)),
+    }
+}
+
+/// Returns the maximum number of pages in a file. It is never 0, which SQLite would ignore.
+fn pages_max(bytes_max: usize, page_bytes: usize) -> u32 {
+    u32::try_from(bytes_max / page_bytes)
+        .unwrap_or(u32::MAX)
+        .max(1)
+}
+
 /// Opens an empty database in memory, with the same limits.
 pub(crate) fn open_empty(limits: &SqlLimits) -> Result<Connection> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE
@@ -175,8 +207,7 @@ fn configure(
 
 /// Sets how SQLite uses its file.
 fn configure_storage(connection: &Connection, page_bytes: usize, bytes_max: usize) -> Result<()> {
-    // SQLite ignores a maximum of 0.
-    let pages_max = (bytes_max / page_bytes).max(1);
+    let pages_max = pages_max(bytes_max, page_bytes);
 
     // - `locking_mode`: only one connection uses the file at a time, so SQLite need not check
     //   whether another one has changed it, nor count changes in its first page.

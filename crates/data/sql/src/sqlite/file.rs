@@ -118,6 +118,15 @@ impl File {
         }
     }
 
+    /// Returns all pages in their stored form, if the request has written each of them.
+    pub(crate) fn encode_if_new(&self) -> Option<Vec<Bytes>> {
+        let File::Pages(pages) = self else {
+            return None;
+        };
+        let encode = |number| Some(page::encode(pages.written.get(&number)?));
+        (1..=pages.page_count).map(encode).collect()
+    }
+
     /// Fills `buffer` with the file's contents from `offset` on. Returns the number of bytes read,
     /// which is smaller than the buffer at the end of the file.
     pub(crate) fn read(

@@ -13,6 +13,7 @@ use cirrus_kv::{Transaction, View, Visit};
 use cirrus_platform::chance::{Generator, Source};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{StoredDatabase, Table};
+use rand::RngCore as _;
 
 use crate::DatabaseId;
 use crate::limits::budget::Budget;
@@ -122,6 +123,8 @@ pub(crate) struct Running<'a> {
     pub(crate) now_ms: u64,
     /// What `random()`, `randomblob()` and random rowids draw from.
     pub(crate) generator: RefCell<Generator>,
+    /// True until a statement reads the time, or draws a random number.
+    pub(crate) is_deterministic: Cell<bool>,
     /// Resources used so far. They count even if the request fails.
     pub(crate) spent: Cell<Spent>,
 }
@@ -136,6 +139,7 @@ impl<'a> Running<'a> {
             authorizer: Authorizer::new(),
             now_ms: 0,
             generator: RefCell::default(),
+            is_deterministic: Cell::new(true),
             spent: Cell::default(),
         }
     }
@@ -143,7 +147,14 @@ impl<'a> Running<'a> {
     /// Returns the time for a statement that asks for it, in Unix milliseconds.
     pub(crate) fn read_time_ms(&self) -> u64 {
         self.reads.note_time_read();
+        self.is_deterministic.set(false);
         self.now_ms
+    }
+
+    /// Fills `bytes` for a statement that asks for random ones.
+    pub(crate) fn draw(&self, bytes: &mut [u8]) {
+        self.is_deterministic.set(false);
+        self.generator.borrow_mut().fill_bytes(bytes);
     }
 }
 

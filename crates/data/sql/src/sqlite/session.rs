@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::time::Instant;
 
+use bytes::Bytes;
 use cirrus_platform::chance::{Generator, Seed, Source};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::{Failure, Reason, counted};
@@ -122,6 +123,16 @@ impl<'s> Session<'s> {
     /// to it yet.
     pub(crate) fn file_bytes(&self) -> usize {
         self.running.file.borrow().bytes()
+    }
+
+    /// Returns all pages in their stored form, if this request has written each of them.
+    pub(crate) fn encode_new_file(&self) -> Option<Vec<Bytes>> {
+        self.running.file.borrow().encode_if_new()
+    }
+
+    /// Whether the statements so far have used neither the time nor random numbers.
+    pub(crate) fn is_deterministic(&self) -> bool {
+        self.running.is_deterministic.get()
     }
 
     /// Returns what is known about the statements so far.

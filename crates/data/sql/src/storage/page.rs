@@ -59,7 +59,7 @@ fn longest_run_of_zeros(page: &[u8]) -> Range<usize> {
             break;
         }
 
-        let length = page[start..].iter().take_while(|byte| **byte == 0).count();
+        let length = leading_zeros(&page[start..]);
         if length > longest_length {
             longest_start = start;
             longest_length = length;
@@ -72,6 +72,21 @@ fn longest_run_of_zeros(page: &[u8]) -> Range<usize> {
         }
     }
     longest_start..longest_start + longest_length
+}
+
+/// Counts the zeros at the beginning, a word at a time: a new database consists mostly of them.
+fn leading_zeros(bytes: &[u8]) -> usize {
+    const WORD_BYTES: usize = 8;
+    let (words, _) = bytes.as_chunks::<WORD_BYTES>();
+    let zero_words = words
+        .iter()
+        .take_while(|word| u64::from_ne_bytes(**word) == 0);
+    let in_words = zero_words.count() * WORD_BYTES;
+    in_words
+        + bytes[in_words..]
+            .iter()
+            .take_while(|byte| **byte == 0)
+            .count()
 }
 
 /// A fuzz target (crates/tools/fuzz).

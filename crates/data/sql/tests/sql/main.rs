@@ -24,6 +24,7 @@ mod schemas;
 mod search_indexes;
 mod seed_rows;
 mod shard;
+mod shared_connections;
 mod streams;
 mod versioned;
 mod whole;

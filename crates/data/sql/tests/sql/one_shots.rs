@@ -9,8 +9,8 @@ use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{SqlConnection, SqlMigration};
 use cirrus_proto::{Failure, Reason};
 use cirrus_sql::{
-    Cell, ConnectionPool, DatabaseId, OneShotOutcome, PoolUsage, PrivateCopy, Request, ResultSet,
-    Schema, Statement,
+    Cell, ConnectionPool, DatabaseId, OneShotOutcome, Opening, PoolUsage, PrivateCopy, Request,
+    ResultSet, Schema, Statement,
 };
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -401,7 +401,7 @@ fn use_copy(
     texts: &[&str],
 ) -> (PrivateCopy, bool) {
     let mut copy = server.copy(id);
-    let was_open = copy.borrow_connection(pool);
+    let was_open = copy.borrow_connection(pool) != Opening::Opened;
     copy.resume(&libsql_stream(), None, None).unwrap();
     for statement in statements(texts) {
         run_statement(&mut copy, &statement).unwrap();
@@ -410,7 +410,7 @@ fn use_copy(
 }
 
 #[test]
-fn a_connection_outlives_changes_of_rows_and_only_serves_its_own_database() {
+fn a_connection_outlives_changes_of_rows_and_stays_with_its_database_while_there_is_room() {
     let mut server = Server::new(None);
     let pool = ConnectionPool::new(&AMPLE);
     let neighbour = DatabaseId::new(0, "neighbour", "addrbook");

@@ -120,7 +120,7 @@ impl ReadCalls {
         }
     }
 
-    /// Drops all runtimes, and their open databases.
+    /// Drops all runtimes.
     pub(crate) fn discard_caches(&self) {
         self.pool.discard_all();
     }

@@ -13,7 +13,7 @@ use cirrus_sql::{CommandChanges, DoubleQuotes, Spent};
 
 use super::SqlCommands;
 use super::commands::{RunOptions, Schemas, SchemasByDbname};
-use super::metrics::{Owner, RequestKind};
+use super::metrics::RequestKind;
 
 /// What a call's earlier requests have used.
 #[derive(Default)]
@@ -110,8 +110,7 @@ pub fn databases_in_memory(schemas: SchemasByDbname) -> Box<dyn SqlStore> {
             Box::new(TestCall::begin(&mut self.0, DoubleQuotes::Names))
         }
     }
-    Box::new(InMemory(SqlCommands::new(
-        Owner::Queries,
+    Box::new(InMemory(SqlCommands::for_preparation(
         SqlLimits::DEFAULT,
         Schemas::Fixed(schemas),
     )))

@@ -17,15 +17,15 @@ use cirrus_proto::{Failure, Reason};
 use cirrus_quarantine::Leak;
 use cirrus_replication::WaitLimit;
 use cirrus_sql::{
-    CommandChanges, DatabaseId, Databases, DoubleQuotes, OneShotOutcome, Prepared, Removal,
-    Request, ResultSet, Schema, Spent, Staging, blame_upgrade,
+    CommandChanges, ConnectionPool, DatabaseId, Databases, DoubleQuotes, OneShotOutcome, Prepared,
+    Removal, Request, ResultSet, Schema, Spent, Staging, Visibility, blame_upgrade,
 };
 use prost::Message as _;
 use tokio::time::Instant;
 
 use super::calls::CallUsage;
 use super::messages::{self, database_id, import_part, results};
-use super::metrics::{Owner, RequestKind, SqlMeters};
+use super::metrics::{RequestKind, SqlMeters};
 use super::schema_of;
 use crate::transactions::Gate;
 
@@ -85,11 +85,29 @@ impl CallUpgrades {
     }
 }
 
+/// The node's pool of connections, as an executor or a reader uses it.
+#[derive(Clone)]
+pub(crate) struct SharedPool {
+    pub(crate) pool: Arc<ConnectionPool>,
+    pub(crate) visibility: Visibility,
+}
+
+impl SharedPool {
+    pub(crate) fn databases(&self, limits: SqlLimits) -> Result<Databases, Failure> {
+        Databases::with_pool(limits, self.pool.clone(), self.visibility)
+    }
+}
+
 /// Returns the databases, which are created at their first use.
-fn open(databases: &mut Option<Databases>, limits: SqlLimits) -> Result<&mut Databases, Failure> {
-    match databases {
-        Some(databases) => Ok(databases),
-        none => Ok(none.insert(Databases::new(limits)?)),
+fn open<'d>(
+    databases: &'d mut Option<Databases>,
+    pool: Option<&SharedPool>,
+    limits: SqlLimits,
+) -> Result<&'d mut Databases, Failure> {
+    match (databases, pool) {
+        (Some(databases), _) => Ok(databases),
+        (none, Some(pool)) => Ok(none.insert(pool.databases(limits)?)),
+        (none, None) => Ok(none.insert(Databases::new(limits)?)),
     }
 }
 
@@ -113,10 +131,12 @@ fn query_old_version(
     outcome.map_err(|failure| blame_upgrade(upgrade_failure, failure))
 }
 
-/// One shard's databases. On a replica that has never led the shard, no database is open.
+/// One shard's databases.
 pub(crate) struct SqlCommands {
     limits: SqlLimits,
     schemas: Schemas,
+    /// `None` if the databases have a pool of their own.
+    pool: Option<SharedPool>,
     databases: Option<Databases>,
     /// The database whose upgrade just failed, until the failure is stored with the database.
     pub(super) failed_upgrade: Option<DatabaseId>,
@@ -142,31 +162,26 @@ impl Leak for SqlCommands {
 }
 
 impl SqlCommands {
-    pub(crate) fn new(owner: Owner, limits: SqlLimits, schemas: Schemas) -> Self {
+    pub(crate) fn new(pool: SharedPool, limits: SqlLimits, schemas: Schemas) -> Self {
         SqlCommands {
-            meters: Some(SqlMeters::new(owner)),
+            pool: Some(pool),
+            meters: Some(SqlMeters::new()),
             ..SqlCommands::for_preparation(limits, schemas)
         }
     }
 
-    /// Closes the open databases, whose caches hold unencrypted pages.
-    pub(crate) fn close_all(&mut self) {
+    /// Forgets which databases the last call has used.
+    pub(crate) fn forget_last_call(&mut self) {
         self.call_usage = CallUsage::default();
-        let Some(databases) = &mut self.databases else {
-            return;
-        };
-        databases.close_all();
-        if let Some(meters) = &mut self.meters {
-            meters.follow(databases);
-        }
     }
 
-    /// Creates databases for one run that does not count: the preparation of a slow command, or a
-    /// shadow's.
+    /// Creates databases for one run that does not count: the preparation of a slow command, a
+    /// shadow's, or a test's.
     pub(crate) fn for_preparation(limits: SqlLimits, schemas: Schemas) -> Self {
         SqlCommands {
             limits,
             schemas,
+            pool: None,
             databases: None,
             failed_upgrade: None,
             spent: Spent::default(),
@@ -305,7 +320,7 @@ impl SqlCommands {
     }
 
     pub(crate) fn databases(&mut self) -> Result<&mut Databases, Failure> {
-        open(&mut self.databases, self.limits)
+        open(&mut self.databases, self.pool.as_ref(), self.limits)
     }
 
     pub(crate) fn execute(
@@ -402,7 +417,7 @@ impl SqlCommands {
             ..request
         };
 
-        let databases = open(&mut self.databases, self.limits)?;
+        let databases = open(&mut self.databases, self.pool.as_ref(), self.limits)?;
         // An earlier request may have left one.
         databases.take_found_version();
         // Only a database with a schema can have an upgrade that makes a call yield.

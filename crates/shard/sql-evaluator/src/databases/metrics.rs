@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use cirrus_proto::Failure;
-use cirrus_sql::{Databases, Statistics};
+use cirrus_sql::{Databases, PoolUsage, Statistics};
 use metrics::{Counter, Gauge, Histogram, Unit};
 
 /// Kinds of requests.
@@ -94,16 +94,13 @@ pub(crate) fn describe() {
     );
     metrics::describe_counter!(
         "cirrus_sql_opens_total",
-        "Requests that opened their database, or found it open"
+        "Requests that opened their database, found it open, or were reassigned a connection"
     );
     metrics::describe_counter!(
         "cirrus_sql_upgrades_total",
         "Upgrades to a schema's version, by outcome"
     );
-    metrics::describe_gauge!(
-        "cirrus_sql_open_databases",
-        "Databases that are kept open, by shard, and for queries"
-    );
+    metrics::describe_gauge!("cirrus_sql_open_databases", "Databases that are kept open");
     metrics::describe_gauge!(
         "cirrus_sql_open_bytes",
         Unit::Bytes,
@@ -128,42 +125,51 @@ impl RequestMeters {
     }
 }
 
-/// The metrics for requests to one shard, or for one set of databases that are open for queries.
+/// The metrics of the node's pool of connections.
+pub(crate) struct PoolMeters {
+    pub(crate) opened: Counter,
+    pub(crate) found_open: Counter,
+    pub(crate) reassigned: Counter,
+    open: Gauge,
+    open_bytes: Gauge,
+}
+
+impl PoolMeters {
+    pub(crate) fn new() -> Self {
+        PoolMeters {
+            opened: metrics::counter!("cirrus_sql_opens_total", "database" => "opened"),
+            found_open: metrics::counter!("cirrus_sql_opens_total", "database" => "found_open"),
+            reassigned: metrics::counter!("cirrus_sql_opens_total", "database" => "reassigned"),
+            open: metrics::gauge!("cirrus_sql_open_databases"),
+            open_bytes: metrics::gauge!("cirrus_sql_open_bytes"),
+        }
+    }
+
+    pub(crate) fn report(&self, usage: PoolUsage) {
+        self.open.set(usage.connections as f64);
+        self.open_bytes.set(usage.bytes as f64);
+    }
+}
+
+/// The metrics for the requests of one executor or reader.
 pub(crate) struct SqlMeters {
     by_kind: [RequestMeters; RequestKind::ALL.len()],
-    opened: Counter,
-    found_open: Counter,
+    pool: PoolMeters,
     pages_written: Counter,
     upgrades: Counter,
     failed_upgrades: Counter,
-    open: Gauge,
-    open_bytes: Gauge,
     /// The statistics that were last reported.
     reported: Statistics,
 }
 
-/// The owner of the databases, for the label `shard`.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Owner {
-    Shard(u32),
-    Queries,
-}
-
 impl SqlMeters {
-    pub(crate) fn new(owner: Owner) -> Self {
-        let shard = match owner {
-            Owner::Shard(shard_id) => shard_id.to_string(),
-            Owner::Queries => "queries".to_owned(),
-        };
+    pub(crate) fn new() -> Self {
         SqlMeters {
             by_kind: RequestKind::ALL.map(RequestMeters::new),
-            opened: metrics::counter!("cirrus_sql_opens_total", "database" => "opened"),
-            found_open: metrics::counter!("cirrus_sql_opens_total", "database" => "found_open"),
+            pool: PoolMeters::new(),
             pages_written: metrics::counter!("cirrus_sql_pages_written_total"),
             upgrades: metrics::counter!("cirrus_sql_upgrades_total", "outcome" => "upgraded"),
             failed_upgrades: metrics::counter!("cirrus_sql_upgrades_total", "outcome" => "failed"),
-            open: metrics::gauge!("cirrus_sql_open_databases", "shard" => shard.clone()),
-            open_bytes: metrics::gauge!("cirrus_sql_open_bytes", "shard" => shard),
             reported: Statistics::default(),
         }
     }
@@ -198,19 +204,18 @@ impl SqlMeters {
 
     /// Stops counting the databases that were followed so far. New ones count from zero.
     pub(crate) fn forget_databases(&mut self) {
-        self.report(Statistics {
-            open: 0,
-            open_bytes: 0,
-            ..self.reported
-        });
         self.reported = Statistics::default();
     }
 
     /// Adds the changes since the last report to the metrics.
     fn report(&mut self, now: Statistics) {
         let before = std::mem::replace(&mut self.reported, now);
-        self.opened.increment(now.opened - before.opened);
-        self.found_open
+        self.pool
+            .reassigned
+            .increment(now.reassigned - before.reassigned);
+        self.pool.opened.increment(now.opened - before.opened);
+        self.pool
+            .found_open
             .increment(now.found_open - before.found_open);
         self.pages_written
             .increment(now.pages_written - before.pages_written);
@@ -218,17 +223,10 @@ impl SqlMeters {
         self.failed_upgrades
             .increment(now.failed_upgrades - before.failed_upgrades);
 
-        // Add the difference, since all sets of databases for queries share a gauge.
-        self.open.increment(now.open as f64 - before.open as f64);
-        self.open_bytes
-            .increment(now.open_bytes as f64 - before.open_bytes as f64);
-    }
-}
-
-/// The databases are dropped together with their metrics, so stop counting them as open.
-impl Drop for SqlMeters {
-    fn drop(&mut self) {
-        self.forget_databases();
+        self.pool.report(PoolUsage {
+            connections: now.open,
+            bytes: now.open_bytes,
+        });
     }
 }
 

@@ -12,8 +12,8 @@ mod schema_engine;
 
 pub use self::calls::{databases_for_shadow, databases_in_memory};
 pub use self::commands::SchemasByDbname;
-pub(crate) use self::commands::{CallUpgrades, Schemas, SqlCommands};
+pub(crate) use self::commands::{CallUpgrades, Schemas, SharedPool, SqlCommands};
 pub use self::messages::{database_id, database_message, result_sets, results, statements};
-pub(crate) use self::metrics::{Owner, describe};
+pub(crate) use self::metrics::describe;
 pub use self::schema_changes::SchemaChange;
 pub use self::schema_engine::{SqliteSchemas, schema_of};

@@ -76,9 +76,10 @@ fn query_range(
         next_after: listed.next.as_ref().map(database_message),
     };
 
-    // Each database is read once, and must not push those that are in use out of the cache.
+    // Each database is read once, and must not push those that are in use out of the node's
+    // pool. One connection can serve all that have the same schema.
     let mut databases = Databases::new(SqlLimits {
-        open_databases: 0,
+        open_databases: 1,
         ..limits
     })?;
     let began = Instant::now();

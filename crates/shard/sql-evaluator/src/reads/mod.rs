@@ -1,7 +1,7 @@
 //! Runs queries on databases, outside the shard's executor and on any replica. Each query sees a
 //! consistent snapshot of the state.
 //!
-//! A pool keeps a limited number of databases open. Each has a generation: a random number that
+//! Databases stay open in the node's pool. Each has a generation: a random number that
 //! changes whenever one of the database's pages changes. A query uses the pages of an open database
 //! only if the stored one has the same generation, so it never sees outdated data, or the data of
 //! another shard. If only rows have changed, it drops these pages and keeps the connection.
@@ -32,8 +32,8 @@ pub(crate) use self::streams::QueryStream;
 use crate::databases::messages::{
     database_id, database_message, description_message, info_message, results, statements,
 };
-use crate::databases::metrics::{Owner, RequestKind, SqlMeters};
-use crate::databases::schema_of;
+use crate::databases::metrics::{RequestKind, SqlMeters};
+use crate::databases::{SharedPool, schema_of};
 use crate::transactions::LargeChanges;
 
 /// Answers reads of databases from this node's replicas.
@@ -42,27 +42,36 @@ pub(crate) struct SqlReads {
     catalog: Arc<CatalogHandle>,
     shares: Arc<Shares>,
     quarantine: Arc<Quarantine>,
+    connections: SharedPool,
     pool: ReadPool<Reader>,
     large: Arc<LargeChanges>,
 }
 
-/// The SQLite databases that are open for queries.
+/// What runs one query at a time.
 struct Reader {
+    connections: SharedPool,
     databases: Databases,
     meters: SqlMeters,
 }
 
 impl Leak for Reader {
     fn leak(&mut self) {
-        let fresh =
-            Databases::new(*self.databases.limits()).expect("these limits have worked before");
+        let fresh = self
+            .connections
+            .databases(*self.databases.limits())
+            .expect("these limits have worked before");
         std::mem::forget(std::mem::replace(&mut self.databases, fresh));
         self.meters.forget_databases();
     }
 }
 
 impl SqlReads {
-    pub(crate) fn new(limits: SqlLimits, context: &NodeContext, large: Arc<LargeChanges>) -> Self {
+    pub(crate) fn new(
+        limits: SqlLimits,
+        context: &NodeContext,
+        connections: SharedPool,
+        large: Arc<LargeChanges>,
+    ) -> Self {
         let NodeContext {
             catalog,
             shares,
@@ -75,13 +84,9 @@ impl SqlReads {
             shares,
             quarantine,
             large,
+            connections,
             pool: ReadPool::new("query"),
         }
-    }
-
-    /// Closes all open databases.
-    pub(crate) fn discard_caches(&self) {
-        self.pool.discard_all();
     }
 
     /// Answers an SQL query from this node's newest state. Waits for its turn until the deadline.
@@ -174,8 +179,9 @@ impl SqlReads {
 
         let make = || {
             Ok(Reader {
-                databases: Databases::new(limits)?,
-                meters: SqlMeters::new(Owner::Queries),
+                connections: self.connections.clone(),
+                databases: self.connections.databases(limits)?,
+                meters: SqlMeters::new(),
             })
         };
 

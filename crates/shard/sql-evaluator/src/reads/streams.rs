@@ -11,13 +11,13 @@ use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{SqlQueryStreamRequest, SqlQueryStreamResponse, SqlRow};
 use cirrus_proto::{Failure, Principal};
 use cirrus_replication::{Shard, SnapshotView};
-use cirrus_sql::{DatabaseId, Databases, Part, Request, Staging};
+use cirrus_sql::{DatabaseId, Part, Request, Staging};
 use prost::Message as _;
 
 use super::{SqlAttempt, check_user, staging_for_reads};
 use crate::databases::messages::{column_message, database_id, row_message, statements};
-use crate::databases::metrics::{Owner, RequestKind, SqlMeters};
-use crate::databases::schema_of;
+use crate::databases::metrics::{RequestKind, SqlMeters};
+use crate::databases::{SharedPool, schema_of};
 use crate::transactions::LargeChanges;
 
 /// Maximum size of the rows in one message, in bytes. A single row that is larger gets its own
@@ -28,6 +28,7 @@ const ROWS_BYTES: usize = 256 * 1024;
 pub(crate) struct QueryStream<'a> {
     pub(crate) catalog: &'a CatalogHandle,
     pub(crate) limits: &'a SqlLimits,
+    pub(crate) pool: &'a SharedPool,
     pub(crate) large_changes: &'a Arc<LargeChanges>,
     pub(crate) shard: &'a Shard,
     pub(crate) caller: &'a Caller,
@@ -108,10 +109,10 @@ impl QueryStream<'_> {
             bytes: 0,
         };
 
-        // Do not use the pool, since a stream lasts as long as its client wants, and would keep
-        // short queries waiting.
-        let mut databases = Databases::new(*limits)?;
-        let mut meters = SqlMeters::new(Owner::Queries);
+        // Do not take a reader's slot, since a stream lasts as long as its client wants, and would
+        // keep short queries waiting.
+        let mut databases = self.pool.databases(*limits)?;
+        let mut meters = SqlMeters::new();
         let streamed = databases.stream(&view, head.clock_ms, request, &mut |part| {
             messages.take(part)
         });

@@ -178,10 +178,15 @@ impl SqlConnections {
         outcome
     }
 
+    /// Closes the node's idle connections to SQLite, on another thread.
+    pub(crate) fn close_idle(&self) {
+        self.large_changes.context.idle_connections.discard_all();
+    }
+
     /// Ends the connections that began before their user was erased, and closes all idle
     /// connections to SQLite.
     pub(crate) async fn forget_erased(&self, erasures: &Erasures) {
-        self.large_changes.context.idle_connections.discard_all();
+        self.close_idle();
 
         for (key, shared) in self.list() {
             let erasure_count = erasures.of_user(&key.database.user);

@@ -22,7 +22,7 @@ use cirrus_proto::v1::{Activity, ActivityKind, RequestId, SlotRange};
 use cirrus_proto::{Failure, OwnedPrincipal, Principal, Reason};
 use cirrus_quarantine::{Code, Quarantine};
 use cirrus_replication::{Executed, LocalLock, LockOutcome, OwnedSnapshot, Shard};
-use cirrus_sql::{DatabaseId, PendingChange, PrivateCopy, Schema};
+use cirrus_sql::{ConnectionPool, DatabaseId, PendingChange, PrivateCopy, Schema};
 use prost::Message as _;
 use tokio::time::Instant;
 
@@ -54,14 +54,18 @@ pub(crate) struct CopyContext {
 }
 
 impl CopyContext {
-    pub(crate) fn new(limits: SqlLimits, node: &NodeContext) -> Arc<Self> {
+    pub(crate) fn new(
+        limits: SqlLimits,
+        node: &NodeContext,
+        connections: Arc<ConnectionPool>,
+    ) -> Arc<Self> {
         let pool = ReadPool::with_size("statement", THREADS_PER_CORE);
         Arc::new(CopyContext {
             limits,
             catalog: node.catalog.clone(),
             rights: node.rights.clone(),
             shares: node.shares.clone(),
-            idle_connections: IdleConnections::new(&limits),
+            idle_connections: IdleConnections::new(connections),
             stored: node.stored.clone(),
             quarantine: node.quarantine.clone(),
             copies: Limiter::new("SQL transactions", limits.transactions),

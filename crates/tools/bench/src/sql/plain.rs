@@ -3,7 +3,7 @@
 //! SQLite runs with its original file system, memory allocator and defaults. A Cirrus node replaces
 //! these for its whole process (through `cirrus-sql`), but no node runs in this process.
 //!
-//! The bench uses the files as a well-written program would: it keeps as many databases open as the
+//! The bench uses the files as a well-written program would: it keeps databases open as the
 //! cluster does, with their compiled statements, and clients of the same file wait for each other
 //! instead of running into SQLite's locks.
 

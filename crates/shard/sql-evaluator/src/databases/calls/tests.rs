@@ -48,7 +48,7 @@ impl Shard {
         Shard {
             memory: MemoryShard::starting_at(1_000_000, limits),
             runtime: Runtime::new(limits, &[], 0),
-            sql: SqlCommands::new(Owner::Queries, sql, Schemas::Fixed(Default::default())),
+            sql: SqlCommands::for_preparation(sql, Schemas::Fixed(Default::default())),
             version: 0,
             read_only: false,
             double_quotes: DoubleQuotes::Names,
@@ -538,11 +538,8 @@ fn a_read_only_call_reads() {
 #[test]
 fn what_a_call_would_change_is_known() {
     let shard = Shard::with_accounts();
-    let mut sql = SqlCommands::new(
-        Owner::Queries,
-        SqlLimits::DEFAULT,
-        Schemas::Fixed(Default::default()),
-    );
+    let mut sql =
+        SqlCommands::for_preparation(SqlLimits::DEFAULT, Schemas::Fixed(Default::default()));
     let mut transaction = shard.memory.begin();
     let before = transaction.savepoint();
     assert!(changed_databases(&transaction, before).is_empty());
