@@ -15,6 +15,7 @@ mod answer;
 mod compression;
 mod corked;
 mod dispatch;
+mod inline_streams;
 mod methods;
 mod server;
 mod standard_services;

@@ -10,19 +10,20 @@ use std::task::Poll;
 use std::time::Duration;
 
 use cirrus_gateway::drain::{Drain, Phase};
-use cirrus_listener::{CountedBody, RequestInfo};
+use cirrus_listener::{ConnectionState, CountedBody, RequestInfo};
 use cirrus_platform::Http2Backpressure;
 use cirrus_proto::limits::Limits;
 use futures::future::{AbortHandle, Abortable};
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::transport::server::Connected;
 
 use super::Dispatcher;
 use super::corked::cork;
+use super::inline_streams::{self, StreamExecutor, has_several_workers, is_worth_inlining};
 use super::stream_memory::{Reservation, StreamBudgets, StreamMemory};
 use super::tracked_body::TrackedBody;
 
@@ -65,7 +66,6 @@ pub async fn serve<C>(
 ) where
     C: AsyncRead + AsyncWrite + Connected<ConnectInfo = RequestInfo> + Unpin + Send + 'static,
 {
-    let http = http2_settings(limits.streams_per_connection);
     let budgets = Arc::new(StreamBudgets::new(&limits));
     let dispatcher = Arc::new(dispatcher);
 
@@ -76,7 +76,7 @@ pub async fn serve<C>(
                 connection,
                 dispatcher.clone(),
                 budgets.clone(),
-                &http,
+                limits.streams_per_connection,
                 drain,
             ),
             Err(error) => tracing::debug!(%error, "cannot accept a connection"),
@@ -84,11 +84,14 @@ pub async fn serve<C>(
     }
 }
 
-fn http2_settings(streams_per_connection: u32) -> Builder<TokioExecutor> {
+fn http2_settings(
+    streams_per_connection: u32,
+    executor: StreamExecutor,
+) -> Builder<StreamExecutor> {
     let cancelled_unseen_max =
         (CANCELLED_UNSEEN_FACTOR * streams_per_connection as usize).max(CANCELLED_UNSEEN_MIN);
 
-    let mut http = Builder::new(TokioExecutor::new());
+    let mut http = Builder::new(executor);
     http.timer(TokioTimer::new())
         .keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
@@ -104,12 +107,19 @@ fn http2_settings(streams_per_connection: u32) -> Builder<TokioExecutor> {
     http
 }
 
+/// Whether the connection is from another node. It then carries the requests of many clients,
+/// which should not share one processor.
+fn is_peer_connection(info: &RequestInfo) -> bool {
+    let connection = info.connection.as_deref();
+    connection.is_some_and(ConnectionState::is_peer)
+}
+
 /// Starts the task that serves one connection's requests.
 fn spawn_connection<C>(
     connection: C,
     dispatcher: Arc<Dispatcher>,
     budgets: Arc<StreamBudgets>,
-    http: &Builder<TokioExecutor>,
+    streams_per_connection: u32,
     drain: &Drain,
 ) where
     C: AsyncRead + AsyncWrite + Connected<ConnectInfo = RequestInfo> + Unpin + Send + 'static,
@@ -120,6 +130,10 @@ fn spawn_connection<C>(
         return;
     }
 
+    let (executor, mut inline_streams) = inline_streams::new();
+    let http = http2_settings(streams_per_connection, executor.clone());
+    let may_inline = has_several_workers();
+
     let service_drain = drain.clone();
     let state = connection_info.connection.clone();
     let memory = StreamMemory::default();
@@ -127,6 +141,13 @@ fn spawn_connection<C>(
     let service = service_fn(move |request: http::Request<_>| {
         let stream = service_memory.open(request.headers());
         let info = connection_info.next();
+        if may_inline
+            && !is_peer_connection(&info)
+            && is_worth_inlining(request.uri().path(), service_memory.open_streams())
+        {
+            executor.inline_next();
+        }
+
         let origin = info.origin();
         let drain = service_drain.clone();
         dispatcher.answer(info, request).map(|answer| {
@@ -156,6 +177,10 @@ fn spawn_connection<C>(
         let (task, eviction) = AbortHandle::new_pair();
         let mut reservation = Reservation::new(budgets.of(state.as_deref()), task);
         let polling = poll_fn(|context| {
+            if may_inline {
+                inline_streams.run_ready(context);
+            }
+
             let mut served = serving.as_mut().poll(context);
             if resets.total() > RESETS_MAX {
                 let problem = format!("more than {RESETS_MAX} streams were reset");

@@ -186,6 +186,11 @@ impl StreamMemory {
         }
     }
 
+    /// Estimates the number of open streams. One with large headers counts more than once.
+    pub(super) fn open_streams(&self) -> usize {
+        self.open_bytes.load(Ordering::Relaxed) / STREAM_BYTES
+    }
+
     /// Returns the memory of the open streams, and of this many streams that were reset.
     pub(super) fn bytes(&self, resets: usize) -> usize {
         self.open_bytes.load(Ordering::Relaxed) + resets * RESET_BYTES
