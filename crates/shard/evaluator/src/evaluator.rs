@@ -536,6 +536,15 @@ impl Evaluator for ShardEvaluator {
                 feature.observe_writes(transaction, start);
             }
         }
+        // This comes after the run, so that no command is refused for the debt of its last fetch.
+        if attempt.fetched_bytes > 0 {
+            let is_written = false;
+            self.shares.charge_bytes(
+                Claim::of_command(command),
+                attempt.fetched_bytes,
+                is_written,
+            );
+        }
         self.calls.end_command(&outcome, transaction);
         outcome
     }

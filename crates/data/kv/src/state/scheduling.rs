@@ -38,6 +38,14 @@ pub trait Scheduling {
     /// reads then wait for the disk, on the shard's own thread.
     fn forbid_fetches(&self) {}
 
+    /// Announces that the run will probably read this key's value.
+    ///
+    /// # Errors
+    /// If the run ends, so that the value is fetched first, or if the state is unreadable.
+    fn expect_value(&self, _key: &[u8]) -> Result<(), ViewError> {
+        Ok(())
+    }
+
     /// Announces that the run will read the key `start`, and probably others below `end`.
     ///
     /// # Errors

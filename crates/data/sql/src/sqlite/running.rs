@@ -41,7 +41,7 @@ pub(crate) trait Reads {
     fn note_time_read(&self) {}
 
     /// Must be called before SQLite reads a database. Fails if the command is deferred until the
-    /// first pages are in memory.
+    /// first pages are in memory. Otherwise, the rest of its run waits for the disk.
     fn read_ahead(&self, _: &DatabaseId, _: &StoredDatabase) -> Result<(), Failure> {
         Ok(())
     }

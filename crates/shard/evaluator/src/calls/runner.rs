@@ -2,6 +2,7 @@
 //! keys, and builds the reply.
 
 use std::cell::RefCell;
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -44,6 +45,8 @@ use crate::rights::Rights;
 /// owes this many times a call's limit on processor time. That is more than all runs of one call
 /// may take, so they alone never get it refused.
 const OVERDRAFT_CPU_LIMITS: u64 = 25;
+/// Maximum number of procedures of which it is remembered that they have missed the cache.
+const COLD_PROCEDURES_MAX: usize = 256;
 
 /// A Luau runtime, together with everything that its calls need except the shard's data.
 pub(crate) struct CallRunner {
@@ -59,6 +62,8 @@ pub(crate) struct CallRunner {
     metrics: CallMetrics,
     versions: Arc<RunnerCounts>,
     quick: QuickProcedures,
+    /// The procedures of which a run has ended for a fetch.
+    cold_procedures: HashSet<String>,
     handler_seeds: HandlerSeeds,
 }
 
@@ -85,6 +90,7 @@ impl CallRunner {
             metrics: CallMetrics::new(context.procedures.clone()),
             versions: context.versions.register(),
             quick: QuickProcedures::of_executor(),
+            cold_procedures: HashSet::new(),
             handler_seeds: HandlerSeeds::default(),
         }
     }
@@ -445,6 +451,12 @@ impl CallRunner {
         } else {
             self.governor.begin(called, began)?
         };
+        if !self.cold_procedures.is_empty()
+            && let Err(stopped) = self.expect_key(request, transaction)
+        {
+            permit.give_up(Duration::ZERO, began);
+            return Err(stopped);
+        }
         let mut databases = CallDatabases::new(databases, &callee.found);
         let outcome = self
             .runtime
@@ -465,6 +477,7 @@ impl CallRunner {
             {
                 self.count_call(request, callee, &outcome, took, transaction);
             } else if transaction.scheduling().needs_fetch() {
+                self.note_cold(&request.procedure);
                 return Err(Deferral::Noted.into());
             }
             return Ok(outcome?);
@@ -500,6 +513,31 @@ impl CallRunner {
         let function = callee.procedure.function;
         self.runtime
             .is_ready_for(&runnable.source, &runnable.required, function)
+    }
+
+    /// Defers a call whose key must be fetched, if its procedure has missed the cache before. Most
+    /// procedures read their key, and stopping one midway is costly.
+    fn expect_key(
+        &self,
+        request: &CallRequest,
+        transaction: &Transaction<'_>,
+    ) -> Result<(), Stopped> {
+        if !self.cold_procedures.contains(&request.procedure) {
+            return Ok(());
+        }
+        let scheduling = transaction.scheduling();
+        match scheduling.expect_value(&request.key) {
+            Ok(()) => Ok(()),
+            Err(_) if scheduling.needs_fetch() => Err(Deferral::Noted.into()),
+            Err(error) => Err(Failure::from(error).into()),
+        }
+    }
+
+    fn note_cold(&mut self, procedure: &str) {
+        if self.cold_procedures.len() >= COLD_PROCEDURES_MAX {
+            self.cold_procedures.clear();
+        }
+        self.cold_procedures.insert(procedure.to_owned());
     }
 
     /// Defers a call to the shard's own thread. Its procedure no longer counts as quick.

@@ -174,6 +174,10 @@ impl Scheduling for CommandScheduling<'_> {
         self.applied.forbid_fetches();
     }
 
+    fn expect_value(&self, key: &[u8]) -> Result<(), ViewError> {
+        self.applied.expect_value(key)
+    }
+
     fn read_ahead(&self, table: pb::Table, start: &[u8], end: &[u8]) -> Result<(), ViewError> {
         self.applied.read_ahead(table, start, end)
     }
@@ -293,7 +297,7 @@ impl Batcher {
             };
             let outcome = catch_panic(|| {
                 let change =
-                    self.evaluate(leading, &mut envelope, &mut batch, scheduler, thread, now)?;
+                    self.evaluate(leading, &mut envelope, &mut batch, scheduler, thread)?;
                 let mut reply = self.add_to_batch(leading, &envelope, &mut batch, change)?;
                 leading.report_last_write(&envelope.command, &mut reply);
                 Ok(reply)
@@ -392,7 +396,6 @@ impl Batcher {
         batch: &mut Batch,
         scheduler: &Scheduler,
         thread: ThreadKind,
-        started: Instant,
     ) -> Result<Change, Stopped> {
         let evaluator = self
             .evaluator
@@ -410,14 +413,14 @@ impl Batcher {
             return Err(Deferral::NewTransaction.into());
         }
 
-        let fetches_until = if self.state.is_disk_slow() {
-            fetches::time_left(envelope).map(|left| started + left)
+        let discardable_time = if self.state.is_disk_slow() {
+            fetches::time_left(envelope)
         } else {
             None
         };
         let scheduling = CommandScheduling {
             thread,
-            applied: CommandView::new(&self.state, thread, fetches_until, &self.simulated_wait),
+            applied: CommandView::new(&self.state, thread, discardable_time, &self.simulated_wait),
             has_requested_thread: Cell::new(false),
             local_locks: scheduler.local_locks(),
             clock: &self.clock,
@@ -432,7 +435,7 @@ impl Batcher {
             if outcome.as_ref().is_err_and(Stopped::is_killed) {
                 return outcome;
             }
-            let took = started.elapsed();
+            let took = scheduling.applied.run_time();
             let deferral =
                 fetches::deferral(miss, took, envelope, evaluator, scheduler, &self.state);
             return Err(deferral.into());
@@ -601,10 +604,15 @@ fn run_command(
     transaction.set_open_sessions(&batch.sessions);
     envelope.runs.begin(command, &mut transaction);
 
+    let fetched_bytes = match &mut envelope.fetches {
+        Some(fetches) => std::mem::take(&mut fetches.uncharged_bytes),
+        None => 0,
+    };
     let attempt = Attempt {
         thread: scheduling.thread,
         is_prepared: envelope.preparation.is_some(),
         may_yield: envelope.yields < YIELDS_MAX,
+        fetched_bytes,
     };
     // Any run of a transaction across shards may be the one that commits.
     if let Some(activity) = envelope.activity() {

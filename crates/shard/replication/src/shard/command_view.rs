@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_kv::{View, ViewError, Visit};
+use cirrus_platform::threads::CpuTimer;
 use cirrus_proto::internal::v1::Table;
 use cirrus_proto::merge::Direction;
 use cirrus_storage::{Coverage, InMemory, Miss, ScanBudget, ShardState};
-use tokio::time::Instant;
 
 use crate::shard::evaluator::ThreadKind;
 use crate::state_view::{StateView, open_if_sealed, scan_opened, view_error};
@@ -42,8 +42,10 @@ pub(super) enum Obstacle {
 pub(super) struct CommandView<'a> {
     state: &'a ShardState,
     thread: ThreadKind,
-    /// Until when the run may end for a fetch; `None` if it may not.
-    fetches_until: Cell<Option<Instant>>,
+    /// The run may end for a fetch until it has used this much processor time.
+    discardable_time: Cell<Option<Duration>>,
+    /// Only set if the run has begun with such a time.
+    timer: Option<CpuTimer>,
     obstacle: OnceCell<Obstacle>,
     /// How long a simulated disk has made the thread wait.
     simulated_wait: &'a Cell<Duration>,
@@ -54,13 +56,14 @@ impl<'a> CommandView<'a> {
     pub(super) fn new(
         state: &'a ShardState,
         thread: ThreadKind,
-        fetches_until: Option<Instant>,
+        discardable_time: Option<Duration>,
         simulated_wait: &'a Cell<Duration>,
     ) -> Self {
         CommandView {
             state,
             thread,
-            fetches_until: Cell::new(fetches_until),
+            discardable_time: Cell::new(discardable_time),
+            timer: discardable_time.map(|_| CpuTimer::start()),
             obstacle: OnceCell::new(),
             simulated_wait,
         }
@@ -83,7 +86,15 @@ impl<'a> CommandView<'a> {
     }
 
     pub(super) fn forbid_fetches(&self) {
-        self.fetches_until.set(None);
+        self.discardable_time.set(None);
+    }
+
+    /// See [`cirrus_kv::Scheduling::expect_value`].
+    pub(super) fn expect_value(&self, key: &[u8]) -> Result<(), ViewError> {
+        if self.would_fetch(Table::Data, key)? {
+            return Err(self.stop(Obstacle::Miss(Miss::key(Table::Data, key))));
+        }
+        Ok(())
     }
 
     /// See [`cirrus_kv::Scheduling::read_ahead`].
@@ -93,26 +104,31 @@ impl<'a> CommandView<'a> {
         start: &[u8],
         end: &[u8],
     ) -> Result<(), ViewError> {
-        if !self.may_fetch() {
+        if !self.would_fetch(table, start)? {
             return Ok(());
         }
-        match self.state.get_in_memory(table, start).map_err(view_error)? {
-            InMemory::Found(_) => Ok(()),
-            InMemory::Unknown => Err(self.stop(Obstacle::Miss(Miss::Range {
-                table,
-                direction: Direction::Ascending,
-                start: Bytes::copy_from_slice(start),
-                end: Some(Bytes::copy_from_slice(end)),
-                pairs: usize::MAX,
-            }))),
+        Err(self.stop(Obstacle::Miss(Miss::Range {
+            table,
+            direction: Direction::Ascending,
+            start: Bytes::copy_from_slice(start),
+            end: Some(Bytes::copy_from_slice(end)),
+            pairs: usize::MAX,
+        })))
+    }
+
+    fn would_fetch(&self, table: Table, key: &[u8]) -> Result<bool, ViewError> {
+        if !self.may_fetch() {
+            return Ok(false);
         }
+        let found = self.state.get_in_memory(table, key).map_err(view_error)?;
+        Ok(found == InMemory::Unknown)
     }
 
     pub(super) fn may_fetch(&self) -> bool {
         // A run that is over must not wait for the disk while it unwinds.
         let is_over = self.obstacle().is_some();
-        let until = self.fetches_until.get();
-        is_over || until.is_some_and(|until| Instant::now() < until)
+        let limit = self.discardable_time.get();
+        is_over || limit.is_some_and(|limit| self.run_time() < limit)
     }
 
     /// Ends the run, and returns the error that unwinds it.

@@ -55,6 +55,8 @@ pub struct Attempt {
     /// Whether the command may ask for a [`Preparation`]. If not, it holds its shard up for as long
     /// as it takes.
     pub may_yield: bool,
+    /// How much has been fetched from the disk for the command since its last run.
+    pub fetched_bytes: usize,
 }
 
 /// The thread on which a command is evaluated.
@@ -120,8 +122,9 @@ pub enum Deferral {
     Noted,
     /// The shard's own thread.
     OwnThread,
-    /// Data from the disk, which this task brings into memory. It is dropped if the command fails.
-    Fetch(BoxFuture<'static, ()>),
+    /// Data from the disk, which this task brings into memory. It returns the data's size in bytes,
+    /// and is dropped if the command fails.
+    Fetch(BoxFuture<'static, usize>),
     /// The node's new key ring, which the next batch has.
     KeyRing,
     /// This slow work, on another thread.

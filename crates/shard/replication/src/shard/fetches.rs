@@ -14,7 +14,7 @@ use crate::shard::scheduler::Scheduler;
 
 /// A command that has missed this often holds its shard up instead, so that it does not starve.
 const FETCHES_MAX: u8 = 16;
-/// The same once its runs have taken this long, since each fetch makes it repeat its work.
+/// The same once its runs have used this much processor time, since each fetch repeats that work.
 const DISCARDED_TIME_MAX: Duration = Duration::from_millis(4);
 /// Maximum number of keys that are fetched before a run has missed them.
 const NAMED_KEYS_MAX: usize = 512;
@@ -28,7 +28,10 @@ pub(crate) struct Fetches {
     last_miss: Option<Miss>,
     /// Whether a fetch has not helped: the cache has not kept the data, or the read has failed.
     was_futile: bool,
+    /// Whether the keys that the command names have been fetched, which is done only once.
     has_named_keys: bool,
+    /// The size of what has been fetched since its last run.
+    pub(super) uncharged_bytes: usize,
 }
 
 impl Fetches {
@@ -47,8 +50,8 @@ impl Fetches {
     }
 }
 
-/// Returns for how long after its start a command's next run may end for a fetch; `None` if it
-/// may not.
+/// Returns how much processor time a command's next run may use and still end for a fetch; `None`
+/// if it must not end so.
 pub(super) fn time_left(envelope: &Envelope) -> Option<Duration> {
     // Others must not overtake the cluster's own work, such as a user's timers, nor the steps of
     // transactions. And the result of a preparation only serves one run.
@@ -102,9 +105,11 @@ pub(super) fn deferral(
     let user = envelope.payer().to_vec();
     Deferral::Fetch(Box::pin(async move {
         // If the error concerns the command, the command's own read reports it.
-        if let Err(failure) = state.fetch(&user, misses).await {
+        let fetched = state.fetch(&user, misses).await;
+        fetched.unwrap_or_else(|failure| {
             tracing::debug!(%failure, "a fetch has failed");
-        }
+            0
+        })
     }))
 }
 

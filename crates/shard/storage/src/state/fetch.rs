@@ -31,11 +31,13 @@ pub const FETCH_BYTES_TARGET: usize = 16 << 20;
 const RANGE_BYTES_TARGET: usize = 1 << 20;
 
 /// A quicker read costs less than handing it to another thread, and repeating its reader's work.
-const SLOW_READ_US: u64 = 100;
-/// No read counts for more than this, so that a preempted thread is soon forgotten.
+const SLOW_READ_US: u64 = 150;
+/// No read counts for more than this, so that one preempted thread does not make the disk slow.
 const SAMPLE_MAX: Duration = Duration::from_millis(1);
 /// Each read makes up one part in this many of the mean.
-const MEAN_PARTS: u64 = 8;
+const MEAN_PARTS: u64 = 16;
+/// A node that has missed nothing for this long no longer prepares for misses.
+const WARM_AFTER_MS: u64 = 10_000;
 
 /// What a reader has not found in memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,6 +84,9 @@ pub(crate) struct DiskPool {
     permits: FairSemaphore,
     /// The moving mean of the time for a key that is not in the block cache.
     mean_read_us: AtomicU64,
+    created: Instant,
+    /// The pool's age at the last such read.
+    last_read_ms: AtomicU64,
 }
 
 impl DiskPool {
@@ -89,6 +94,8 @@ impl DiskPool {
         DiskPool {
             permits: FairSemaphore::new(NODE_READS_MAX),
             mean_read_us: AtomicU64::new(0),
+            created: Instant::now(),
+            last_read_ms: AtomicU64::new(0),
         }
     }
 
@@ -98,16 +105,22 @@ impl DiskPool {
         let old_us = self.mean_read_us.load(Ordering::Relaxed);
         let new_us = (old_us * (MEAN_PARTS - 1) + sample_us) / MEAN_PARTS;
         self.mean_read_us.store(new_us, Ordering::Relaxed);
+        self.last_read_ms.store(self.age_ms(), Ordering::Relaxed);
+    }
+
+    fn age_ms(&self) -> u64 {
+        self.created.elapsed().as_millis() as u64
     }
 
     fn is_slow(&self) -> bool {
         self.mean_read_us.load(Ordering::Relaxed) >= SLOW_READ_US
+            && self.age_ms() < self.last_read_ms.load(Ordering::Relaxed) + WARM_AFTER_MS
     }
 }
 
 impl ShardState {
     /// Whether this node's recent misses have waited for a device. False as long as the kernel's
-    /// page cache serves them.
+    /// page cache serves them, and if there has been none for ten seconds.
     pub fn is_disk_slow(&self) -> bool {
         self.resources.disk_pool.is_slow()
     }
@@ -162,8 +175,10 @@ impl ShardState {
     }
 
     /// Brings what was missed into the block cache, through the node's pool. Begins with the first
-    /// miss, and leaves out the rest after 16 MiB of values. Dropping the future cancels the reads
-    /// that have not begun. Returns the size of the values, in bytes.
+    /// miss, and leaves out the rest after 16 MiB of values from memory or a quick disk, or as much
+    /// from a slow one. Dropping the future cancels the reads that have not begun.
+    ///
+    /// Returns the size of the values, in bytes.
     ///
     /// # Errors
     /// INTERNAL if a read fails. A damaged block marks the state, as with any other read.
@@ -254,15 +269,22 @@ impl ShardState {
 mod tests {
     use super::*;
 
-    #[test]
-    fn one_long_read_makes_the_disk_slow_and_a_few_short_ones_make_it_quick_again() {
+    #[tokio::test(start_paused = true)]
+    async fn a_disk_is_slow_after_several_long_reads_until_reads_are_short_or_cease() {
+        let long = Duration::from_secs(60);
         let pool = DiskPool::new();
-        assert!(!pool.is_slow());
-
-        pool.record(Duration::from_secs(60));
+        for _ in 0..3 {
+            assert!(!pool.is_slow());
+            pool.record(long);
+        }
         assert!(pool.is_slow());
 
-        for _ in 0..4 {
+        tokio::time::advance(Duration::from_millis(WARM_AFTER_MS)).await;
+        assert!(!pool.is_slow());
+        pool.record(long);
+        assert!(pool.is_slow());
+
+        for _ in 0..MEAN_PARTS {
             pool.record(Duration::from_micros(20));
         }
         assert!(!pool.is_slow());

@@ -66,13 +66,13 @@ pub(super) fn run(cluster: &mut Cluster) -> Result<()> {
     let client = cluster.client(leader, PATIENCE)?;
     cluster.host(leader).disk.set_read_time(READ_TIME);
 
-    // The node learns from its first miss that its disk is slow.
-    let first_key = cold_keys(cluster, "first", 1)?.concat();
+    // The node learns from its first misses that its disk is slow.
+    let first_keys = cold_keys(cluster, "first", KEYS)?;
     let first_client = client.clone();
     cluster.block_on(async move {
         first_client.upload("app", LIBRARY).await?;
         first_client.increment(HOT_KEY, 1, None).await?;
-        first_client.increment(&first_key, 1, None).await
+        send(&first_client, Load::Increments, &first_keys).await
     })??;
 
     for load in LOADS {

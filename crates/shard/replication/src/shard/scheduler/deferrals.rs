@@ -89,7 +89,7 @@ impl Scheduler {
 
     /// Parks a command until its data is in memory. It keeps its room in the mailbox, so that a
     /// disk which cannot keep up slows the clients down.
-    fn begin_fetch(&mut self, mut envelope: Box<Envelope>, fetch: BoxFuture<'static, ()>) {
+    fn begin_fetch(&mut self, mut envelope: Box<Envelope>, fetch: BoxFuture<'static, usize>) {
         self.fetches_total.increment(1);
         let place = self.waiters.enlist(&mut envelope);
         let (mut to_waiter, at_waiter) = oneshot::channel();
@@ -100,7 +100,7 @@ impl Scheduler {
             tokio::select! {
                 biased;
                 () = to_waiter.closed() => {}
-                () = fetch => mailbox.notify(Event::Fetched(place)),
+                bytes = fetch => mailbox.notify(Event::Fetched { place, bytes }),
             }
         }));
 
@@ -108,12 +108,20 @@ impl Scheduler {
         self.waiters.park(envelope, Wait::Fetch, Some(deadline));
     }
 
-    pub(super) fn end_fetch(&mut self, place: Place) {
+    pub(super) fn end_fetch(&mut self, place: Place, bytes: usize) {
         // The command may have failed meanwhile.
-        if self.waiters.contains(place) {
-            debug_assert_eq!(self.waiters.get(place).wait, Wait::Fetch);
-            self.waiters.wake(place);
+        if !self.waiters.contains(place) {
+            return;
         }
+
+        let waiter = self.waiters.get_mut(place);
+        debug_assert_eq!(waiter.wait, Wait::Fetch);
+        if let Some(envelope) = &mut waiter.envelope
+            && let Some(fetches) = &mut envelope.fetches
+        {
+            fetches.uncharged_bytes += bytes;
+        }
+        self.waiters.wake(place);
     }
 
     /// Queues a command's preparation, and parks the command until that has ended.

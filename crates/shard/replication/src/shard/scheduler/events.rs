@@ -18,7 +18,10 @@ use crate::shard::evaluator::Preparation;
 /// Something that has happened outside the executor, and may let waiters go on.
 pub(crate) enum Event {
     Prepared(Place, Prepared),
-    Fetched(Place),
+    Fetched {
+        place: Place,
+        bytes: usize,
+    },
     TaskEnded(Place, Result<(), Failure>),
     /// A command that had left the executor has its answer.
     Answered(Place),

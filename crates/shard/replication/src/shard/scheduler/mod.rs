@@ -192,7 +192,7 @@ impl Scheduler {
     pub(crate) fn handle(&mut self, event: Event) {
         match event {
             Event::Prepared(place, prepared) => self.end_preparation(place, prepared),
-            Event::Fetched(place) => self.end_fetch(place),
+            Event::Fetched { place, bytes } => self.end_fetch(place, bytes),
             Event::TaskEnded(place, result) => self.end_task(place, result),
             Event::Answered(place) => self.vacate(place),
             Event::Unlocked(request) => self.unlock(&request),

@@ -229,7 +229,7 @@ async fn a_command_that_waits_for_the_disk_holds_up_only_its_pipeline() {
     shard.write_in(pipeline, "{ada}cold", "");
     shard.write_in(pipeline, "{ada}next", "");
     shard.write("{ada}other", "");
-    shard.defer_next(Deferral::Fetch(Box::pin(async {})));
+    shard.defer_next(Deferral::Fetch(Box::pin(async { 0 })));
     assert_eq!(shard.run(), ["{ada}other"]);
     assert_eq!(shard.mailbox.waiting(), 1);
 
