@@ -45,6 +45,10 @@ pub(crate) async fn run_read_rounds(
         };
 
         let waiting = reads.take_waiting();
+        if waiting.is_empty() {
+            // The previous round has served the reads that caused this wake-up.
+            continue;
+        }
         served.record(waiting.values().map(Vec::len).sum::<usize>() as f64);
         let round = Round::begin(&groups, links.peers().own().node_id, waiting);
 
