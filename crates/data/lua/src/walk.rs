@@ -172,8 +172,8 @@ impl<'a> Walk<'a> {
         Ok(())
     }
 
-    /// Sorts the fields of a map by their names, which must be strings. `admit` sees each name once,
-    /// and may end the walk.
+    /// Sorts the fields of a map by their names, which must be strings. `admit` sees each name
+    /// once, and may end the walk.
     pub(crate) fn fields<'s, 'r: 's>(
         &mut self,
         reader: &mut Reader<'r, '_>,

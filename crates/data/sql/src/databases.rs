@@ -479,8 +479,8 @@ impl Databases {
             outcome => outcome?,
         };
 
-        // A query's upgrade is not stored, so its connection has pages that the database lacks. That
-        // of a missing database is kept for its schema, which the first write will need.
+        // A query's upgrade is not stored, so its connection has pages that the database lacks.
+        // That of a missing database is kept for its schema, which the first write will need.
         if let Some(open) = evaluated.open
             && (!evaluated.upgraded || before.is_none())
         {

@@ -490,8 +490,8 @@ impl VirtualMachine {
         outcome.or_else(|error| Err(self.unmask_memory_error(error)?))
     }
 
-    /// mlua's handler of errors needs memory for a traceback. If the heap is too full for that, Luau
-    /// only reports that the handler has failed.
+    /// mlua's handler of errors needs memory for a traceback. If the heap is too full for that,
+    /// Luau only reports that the handler has failed.
     #[cold]
     fn unmask_memory_error(&self, error: mlua::Error) -> mlua::Result<mlua::Error> {
         let has_handler_failed =

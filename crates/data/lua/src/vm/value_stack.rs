@@ -490,7 +490,8 @@ pub(crate) struct Entry<'s> {
 }
 
 /// Reads tables, ignoring their metamethods. All that it returns stays on the stack during `'s`, so
-/// the turns of a long loop need a [`scope`](Self::scope). Reading never runs the garbage collector.
+/// the turns of a long loop need a [`scope`](Self::scope). Reading never runs the garbage
+/// collector.
 pub(crate) struct Reader<'s, 'l>(&'s mut Stack<'l>);
 
 impl<'s, 'l> Reader<'s, 'l> {
