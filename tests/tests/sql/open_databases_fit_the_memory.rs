@@ -69,7 +69,7 @@ async fn check_memory(shards: u32) -> TestResult {
 
     let most_mib = cluster.most_resident_bytes(1)? >> 20;
     let open = cluster.metric(1, "cirrus_sql_open_databases").await?;
-    println!("{shards} shards: at most {most_mib} MiB, with {open} open databases");
+    eprintln!("{shards} shards: at most {most_mib} MiB, with {open} open databases");
     assert!(most_mib <= MEMORY_MIB, "the node took {most_mib} MiB");
     Ok(())
 }
