@@ -316,7 +316,7 @@ impl Runtime {
         let others_wait = invocation.patience.is_some();
         let was_stopped = is_exhausted || access.fault.is_some();
         let must_move =
-            others_wait && was_stopped && !access.transaction.scheduling().needs_fetch();
+            others_wait && was_stopped && !access.transaction.scheduling().needs_prefetch();
 
         // A run that is repeated logs the same lines again, so only the last run writes them.
         if was_killed {

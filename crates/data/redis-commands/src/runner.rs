@@ -198,7 +198,7 @@ impl<S: Scripts> Runner<S> {
             let result = match self.run_unit(&mut run, job, unit, transaction) {
                 Ok(result) => result,
                 Err(Error::Failure(failure)) if run.is_ended_by(&failure, transaction) => {
-                    if mode == RunMode::Read && transaction.scheduling().needs_fetch() {
+                    if mode == RunMode::Read && transaction.scheduling().needs_prefetch() {
                         self.read_ahead(&run, &request.units[results.len()..], transaction);
                     }
                     return Err(*failure);

@@ -536,12 +536,13 @@ impl Evaluator for ShardEvaluator {
                 feature.observe_writes(transaction, start);
             }
         }
-        // This comes after the run, so that no command is refused for the debt of its last fetch.
-        if attempt.fetched_bytes > 0 {
+        // This comes after the run, so that no command is refused for the debt of its last
+        // prefetch.
+        if attempt.prefetched_bytes > 0 {
             let is_written = false;
             self.shares.charge_bytes(
                 Claim::of_command(command),
-                attempt.fetched_bytes,
+                attempt.prefetched_bytes,
                 is_written,
             );
         }

@@ -65,7 +65,7 @@ pub trait Feature: Send + Sync {
 
     /// Tries a command with [`Dispatch::ReadFirst`](cirrus_kv::Dispatch::ReadFirst) as a read. The
     /// read's view refuses scans. A run that misses keys in memory is repeated after they are
-    /// fetched together, so it should go on to ask for all that it needs.
+    /// prefetched together, so it should go on to ask for all that it needs.
     fn try_as_read(&self, _read: &CommandRead<'_>) -> Option<ReadRun> {
         None
     }

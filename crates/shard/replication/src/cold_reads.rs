@@ -59,7 +59,7 @@ impl Scheduling for MissedKeys {
         false
     }
 
-    fn needs_fetch(&self) -> bool {
+    fn needs_prefetch(&self) -> bool {
         !self.is_empty()
     }
 

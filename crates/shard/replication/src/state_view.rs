@@ -171,7 +171,7 @@ impl View for MemoryView<'_> {
 ///
 /// It gives up if a read would need the disk, if its scans become long, or once another entry has
 /// been applied. That read fails. The reader must then drop whatever it has found, and begin again:
-/// on a [`SnapshotView`] and another thread, or after it has fetched what it has
+/// on a [`SnapshotView`] and another thread, or after it has prefetched what it has
 /// [missed](Self::missed). Reads go on after a missed key, so that one run can find many of those.
 /// Reads of single keys are not counted, so a reader that makes many must limit its own time.
 pub struct BriefView<'a> {

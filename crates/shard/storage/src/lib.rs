@@ -48,7 +48,7 @@ pub use open_files::STATE_FILES_MIN;
 pub use resources::{ScrubConfig, SharedResources, StorageConfig};
 pub use sealed::{seal, unseal};
 pub use state::{
-    Applied, ApplyBatch, Checkpoint, CheckpointFile, Coverage, FETCH_BYTES_TARGET, InMemory, Miss,
-    PinnedState, ScanBudget, Scrub, ShardState, SimulatedDamage, StateHash, StateSnapshot,
-    StateStatistics, Visit,
+    Applied, ApplyBatch, Checkpoint, CheckpointFile, Coverage, InMemory, Miss,
+    PREFETCH_BYTES_TARGET, PinnedState, ScanBudget, Scrub, ShardState, SimulatedDamage, StateHash,
+    StateSnapshot, StateStatistics, Visit,
 };

@@ -41,7 +41,7 @@ const COVERING_SEEDS_MIN: u64 = 50;
 /// is only a second barrier.
 const RARE_PATHS: [(&str, &str); 53] = [
     ("serving_majorities", "majorities that served during faults"),
-    ("cirrus_command_fetches_total", "fetches for commands"),
+    ("cirrus_command_prefetches_total", "prefetches for commands"),
     ("bank_transfers", "transfers in the bank"),
     ("bank_totals", "readings of the bank's total"),
     (

@@ -15,7 +15,7 @@ use cirrus_proto::limits::Limits;
 use cirrus_proto::merge::Direction;
 use cirrus_replication::{Replication, Shard, StateView};
 use cirrus_routing::ClusterView;
-use cirrus_storage::{FETCH_BYTES_TARGET, Miss, ShardState};
+use cirrus_storage::{Miss, PREFETCH_BYTES_TARGET, ShardState};
 use tokio::time::{Instant, timeout};
 
 /// A sleeping shard is only checked at one of this many rounds. Reads hide its expired values all
@@ -25,7 +25,7 @@ const SLEEPING_ROUNDS: u64 = 6;
 /// when its time is up.
 const TURN_REMOVALS: u32 = 1000;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
-/// What expires within this time is fetched, too, since it may be due when the sweep begins.
+/// What expires within this time is prefetched, too, since it may be due when the sweep begins.
 const READ_AHEAD_MS: u64 = 1000;
 /// The name under which sweeps take their turns at the disk. No key's user has such a name.
 const DISK_USER: &[u8] = b"{expiry}";
@@ -92,16 +92,16 @@ enum Backlog {
 /// Proposes sweeps until they have made [`TURN_REMOVALS`] removals, or nothing is left.
 async fn take_turn(shard: &Shard) -> Result<Backlog, Failure> {
     let mut removals_left = TURN_REMOVALS;
-    let mut fetched_until = Instant::now();
+    let mut prefetched_until = Instant::now();
     while removals_left > 0 {
         // If the node does not know yet that its disk is slow, the first sweep finds out.
-        if Instant::now() >= fetched_until && shard.state().is_disk_slow() {
+        if Instant::now() >= prefetched_until && shard.state().is_disk_slow() {
             let horizon = Instant::now() + Duration::from_millis(READ_AHEAD_MS);
-            // After a timeout, the sweep makes progress with what has been fetched so far.
+            // After a timeout, the sweep makes progress with what has been prefetched so far.
             if let Ok(bytes) = timeout(COMMAND_TIMEOUT, read_ahead(shard, removals_left)).await
-                && bytes? < FETCH_BYTES_TARGET
+                && bytes? < PREFETCH_BYTES_TARGET
             {
-                fetched_until = horizon;
+                prefetched_until = horizon;
             }
         }
 
@@ -142,7 +142,7 @@ async fn read_ahead(shard: &Shard, removals: u32) -> Result<usize, Failure> {
     };
 
     let misses = shard.state().read_on_pool(DISK_USER, find_misses).await??;
-    shard.state().fetch(DISK_USER, misses).await
+    shard.state().prefetch(DISK_USER, misses).await
 }
 
 /// Shows a sweep its indexes, and notes the entries that it looks up. All of those seem to be

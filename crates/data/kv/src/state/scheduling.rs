@@ -19,29 +19,29 @@ pub trait Scheduling {
     fn needs_own_thread(&self) -> bool;
 
     /// Whether a read has failed because its data is not in memory. The command is evaluated again
-    /// once that has been fetched from the disk.
-    fn needs_fetch(&self) -> bool {
+    /// once that has been prefetched from the disk.
+    fn needs_prefetch(&self) -> bool {
         false
     }
 
     /// Whether this run is discarded for one of these two reasons.
     fn repeats_run(&self) -> bool {
-        self.needs_own_thread() || self.needs_fetch()
+        self.needs_own_thread() || self.needs_prefetch()
     }
 
-    /// Whether a read that misses the cache now would end this run for a fetch.
-    fn may_fetch(&self) -> bool {
+    /// Whether a read that misses the cache now would end this run for a prefetch.
+    fn may_prefetch(&self) -> bool {
         false
     }
 
-    /// Keeps the rest of this run from ending for a fetch, since it should not be repeated. Its
+    /// Keeps the rest of this run from ending for a prefetch, since it should not be repeated. Its
     /// reads then wait for the disk, on the shard's own thread.
-    fn forbid_fetches(&self) {}
+    fn forbid_prefetches(&self) {}
 
     /// Announces that the run will probably read this key's value.
     ///
     /// # Errors
-    /// If the run ends, so that the value is fetched first, or if the state is unreadable.
+    /// If the run ends, so that the value is prefetched first, or if the state is unreadable.
     fn expect_value(&self, _key: &[u8]) -> Result<(), ViewError> {
         Ok(())
     }
@@ -49,7 +49,7 @@ pub trait Scheduling {
     /// Announces that the run will read the key `start`, and probably others below `end`.
     ///
     /// # Errors
-    /// If the run ends, so that all these are fetched first, or if the state is unreadable.
+    /// If the run ends, so that all these are prefetched first, or if the state is unreadable.
     fn read_ahead(&self, _table: Table, _start: &[u8], _end: &[u8]) -> Result<(), ViewError> {
         Ok(())
     }

@@ -332,7 +332,8 @@ impl<'a, 'v> Access<'a, 'v> {
                     self.fault = Some(failure.clone());
                 }
                 // A script that retried with `pcall` would only hold up its shard.
-                if failure.reason == Reason::Deferred || self.transaction.scheduling().needs_fetch()
+                if failure.reason == Reason::Deferred
+                    || self.transaction.scheduling().needs_prefetch()
                 {
                     self.budget.exhaust();
                 }

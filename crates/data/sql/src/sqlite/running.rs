@@ -22,7 +22,7 @@ use crate::sqlite::authorizer::Authorizer;
 use crate::sqlite::file::File;
 use crate::storage::keys::{page_key, page_prefix};
 
-/// How many pages of a database that is only on a slow disk are fetched before SQLite runs.
+/// How many pages of a database that is only on a slow disk are prefetched before SQLite runs.
 const READ_AHEAD_PAGES: u32 = 32;
 
 /// A source of stored databases.
@@ -76,7 +76,7 @@ impl Reads for Transaction<'_> {
 
     fn read_ahead(&self, id: &DatabaseId, entry: &StoredDatabase) -> Result<(), Failure> {
         let scheduling = self.scheduling();
-        if !scheduling.may_fetch() {
+        if !scheduling.may_prefetch() {
             return Ok(());
         }
 
@@ -87,7 +87,7 @@ impl Reads for Transaction<'_> {
             scheduling.read_ahead(Table::Objects, &start, &end)?;
         }
         // A read that fails within SQLite would cost the connection.
-        scheduling.forbid_fetches();
+        scheduling.forbid_prefetches();
         Ok(())
     }
 

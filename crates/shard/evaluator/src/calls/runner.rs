@@ -62,7 +62,7 @@ pub(crate) struct CallRunner {
     metrics: CallMetrics,
     versions: Arc<RunnerCounts>,
     quick: QuickProcedures,
-    /// The procedures of which a run has ended for a fetch.
+    /// The procedures of which a run has ended for a prefetch.
     cold_procedures: HashSet<String>,
     handler_seeds: HandlerSeeds,
 }
@@ -476,7 +476,7 @@ impl CallRunner {
                 && failure.reason == Reason::CallKilled
             {
                 self.count_call(request, callee, &outcome, took, transaction);
-            } else if transaction.scheduling().needs_fetch() {
+            } else if transaction.scheduling().needs_prefetch() {
                 self.note_cold(&request.procedure);
                 return Err(Deferral::Noted.into());
             }
@@ -484,7 +484,7 @@ impl CallRunner {
         }
 
         // The call has logged, and is counted now, so a quota's reads should not repeat it.
-        transaction.scheduling().forbid_fetches();
+        transaction.scheduling().forbid_prefetches();
         permit.end(&outcome, cpu, began + took);
         if databases.was_used() {
             self.quick.record_sql(&request.procedure);
@@ -515,8 +515,8 @@ impl CallRunner {
             .is_ready_for(&runnable.source, &runnable.required, function)
     }
 
-    /// Defers a call whose key must be fetched, if its procedure has missed the cache before. Most
-    /// procedures read their key, and stopping one midway is costly.
+    /// Defers a call whose key must be prefetched, if its procedure has missed the cache before.
+    /// Most procedures read their key, and stopping one midway is costly.
     fn expect_key(
         &self,
         request: &CallRequest,
@@ -528,7 +528,7 @@ impl CallRunner {
         let scheduling = transaction.scheduling();
         match scheduling.expect_value(&request.key) {
             Ok(()) => Ok(()),
-            Err(_) if scheduling.needs_fetch() => Err(Deferral::Noted.into()),
+            Err(_) if scheduling.needs_prefetch() => Err(Deferral::Noted.into()),
             Err(error) => Err(Failure::from(error).into()),
         }
     }

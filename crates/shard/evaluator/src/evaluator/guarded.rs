@@ -163,7 +163,7 @@ mod tests {
             thread: ThreadKind::Own,
             is_prepared: false,
             may_yield: true,
-            fetched_bytes: 0,
+            prefetched_bytes: 0,
         };
         assert!(!is_exempt_from_debt(&call, &transaction, after_wait));
 

@@ -1,7 +1,7 @@
 //! Answers the commands that only read from the leader's applied state, without a log entry.
 //!
-//! A run that misses keys in memory is dropped, and repeated once those are fetched. Each run sees
-//! one state, which is at least as new as the read barrier demands.
+//! A run that misses keys in memory is dropped, and repeated once those are prefetched. Each run
+//! sees one state, which is at least as new as the read barrier demands.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::across_shards::WithoutScans;
 use super::command::{CommandRead, ReadRun, check_rights};
-use super::disk::{CachedRun, Fetcher, read_on_pool};
+use super::disk::{CachedRun, Prefetcher, read_on_pool};
 use super::query::Reader;
 use crate::context::NodeContext;
 use crate::features::Attachments;
@@ -88,7 +88,7 @@ impl BriefRead<'_> {
         CachedRun::Ended(run)
     }
 
-    /// Fetches and runs in turn, until a run misses nothing.
+    /// Prefetches and runs in turn, until a run misses nothing.
     async fn run_cold(
         &self,
         shard: &Shard,
@@ -96,9 +96,9 @@ impl BriefRead<'_> {
         deadline: Instant,
     ) -> Result<ReadRun, Failure> {
         let claim = Claim::of_command(self.command);
-        let mut fetcher = Fetcher::new(shard, &self.context.shares, claim, deadline);
-        while fetcher.may_fetch() {
-            fetcher.fetch(misses).await?;
+        let mut prefetcher = Prefetcher::new(shard, &self.context.shares, claim, deadline);
+        while prefetcher.may_prefetch() {
+            prefetcher.prefetch(misses).await?;
             misses = match self.run_in_memory(shard) {
                 CachedRun::Ended(run) => return Ok(run),
                 CachedRun::Missed(further_misses) => further_misses,

@@ -30,7 +30,7 @@ use tokio::time::Instant;
 
 use super::across_shards::SnapshotJob;
 use super::command::ReadRun;
-use super::disk::{CachedRun, Fetcher};
+use super::disk::{CachedRun, Prefetcher};
 use super::outcome::ReadOutcome;
 use super::timed::{ReadTime, Timed};
 use crate::calls::{CallControls, CallRunner, RuntimeId};
@@ -176,14 +176,14 @@ impl ReadCalls {
         Box::pin(self.run_on_pool(shard, Arc::new(call), deadline)).await
     }
 
-    /// Runs a call on a snapshot and another thread, and again after each fetch.
+    /// Runs a call on a snapshot and another thread, and again after each prefetch.
     async fn run_on_pool(&self, shard: &Shard, call: Arc<ReadCall>, deadline: Instant) -> CallRun {
         let claim = call.claim();
         let payer = claim.user();
         let make = || Ok(self.new_reader());
 
-        let mut fetcher = Fetcher::new(shard, &self.context.shares, claim, deadline);
-        while fetcher.may_fetch() {
+        let mut prefetcher = Prefetcher::new(shard, &self.context.shares, claim, deadline);
+        while prefetcher.may_prefetch() {
             let shared = call.clone();
             let read = move |reader: &mut Reader, state: &ShardState| {
                 Ok(shared.run_impatiently(reader, state))
@@ -202,7 +202,7 @@ impl ReadCalls {
                 misses.extend(named.map(|key| Miss::key(Table::Data, key)));
                 call.has_missed.store(true, Relaxed);
             }
-            fetcher.fetch(misses).await?;
+            prefetcher.prefetch(misses).await?;
         }
 
         let call = call.clone();
@@ -248,7 +248,7 @@ struct ReadCall {
     reports_reads: bool,
     time: ReadTime,
     seed: Seed,
-    /// Whether a run was dropped for a fetch. The later ones are not refused for what that cost.
+    /// Whether a run was dropped for a prefetch. The later ones are not refused for what that cost.
     has_missed: AtomicBool,
     limits: Limits,
     clock: Arc<ShardClock>,

@@ -2,17 +2,17 @@
 
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Shard;
-use cirrus_storage::{FETCH_BYTES_TARGET, Miss, ShardState};
+use cirrus_storage::{Miss, PREFETCH_BYTES_TARGET, ShardState};
 use tokio::time::{Instant, timeout_at};
 
 use crate::quotas::{Claim, Shares};
 
-/// Maximum number of fetches for one read. A key may lead to further ones, and a small cache may
-/// lose what was fetched.
-const FETCHES_MAX: usize = 16;
+/// Maximum number of prefetches for one read. A key may lead to further ones, and a small cache may
+/// lose what was prefetched.
+const PREFETCHES_MAX: usize = 16;
 /// The same while the disk is quick, and repeated runs cost more than its reads. This is enough for
 /// a key and two levels of its collection's pages.
-const QUICK_FETCHES_MAX: usize = 3;
+const QUICK_PREFETCHES_MAX: usize = 3;
 
 /// How a run has ended that does not wait for the disk.
 pub(super) enum CachedRun<T> {
@@ -22,62 +22,64 @@ pub(super) enum CachedRun<T> {
     Missed(Vec<Miss>),
 }
 
-/// Fetches what the runs of one read have missed, and limits how often that is repeated.
-pub(super) struct Fetcher<'a> {
+/// Prefetches what the runs of one read have missed, and limits how often that is repeated.
+pub(super) struct Prefetcher<'a> {
     shard: &'a Shard,
     shares: &'a Shares,
     claim: Claim<'a>,
     deadline: Instant,
-    fetches: usize,
-    fetched_bytes: usize,
-    /// The miss with which the last fetch began.
+    prefetches: usize,
+    prefetched_bytes: usize,
+    /// The miss with which the last prefetch began.
     first_miss: Option<Miss>,
     /// Whether the cache has lost that before the next run.
     was_futile: bool,
 }
 
-impl<'a> Fetcher<'a> {
+impl<'a> Prefetcher<'a> {
     pub(super) fn new(
         shard: &'a Shard,
         shares: &'a Shares,
         claim: Claim<'a>,
         deadline: Instant,
     ) -> Self {
-        Fetcher {
+        Prefetcher {
             shard,
             shares,
             claim,
             deadline,
-            fetches: 0,
-            fetched_bytes: 0,
+            prefetches: 0,
+            prefetched_bytes: 0,
             first_miss: None,
             was_futile: false,
         }
     }
 
-    /// Whether the read may fetch once more. If not, its next run must wait for the disk.
-    pub(super) fn may_fetch(&self) -> bool {
-        let fetches_max = if self.shard.state().is_disk_slow() {
-            FETCHES_MAX
+    /// Whether the read may prefetch once more. If not, its next run must wait for the disk.
+    pub(super) fn may_prefetch(&self) -> bool {
+        let prefetches_max = if self.shard.state().is_disk_slow() {
+            PREFETCHES_MAX
         } else {
-            QUICK_FETCHES_MAX
+            QUICK_PREFETCHES_MAX
         };
-        !self.was_futile && self.fetches < fetches_max && self.fetched_bytes < FETCH_BYTES_TARGET
+        !self.was_futile
+            && self.prefetches < prefetches_max
+            && self.prefetched_bytes < PREFETCH_BYTES_TARGET
     }
 
-    /// Brings keys into the block cache, and charges their bytes. Does nothing if the last fetch
+    /// Brings keys into the block cache, and charges their bytes. Does nothing if the last prefetch
     /// has not helped.
-    pub(super) async fn fetch(&mut self, misses: Vec<Miss>) -> Result<(), Failure> {
+    pub(super) async fn prefetch(&mut self, misses: Vec<Miss>) -> Result<(), Failure> {
         if misses.first() == self.first_miss.as_ref() {
             self.was_futile = true;
             return Ok(());
         }
         self.first_miss = misses.first().cloned();
 
-        let fetching = self.shard.state().fetch(self.claim.user(), misses);
-        let bytes = until(self.deadline, fetching).await?;
-        self.fetches += 1;
-        self.fetched_bytes += bytes;
+        let prefetching = self.shard.state().prefetch(self.claim.user(), misses);
+        let bytes = until(self.deadline, prefetching).await?;
+        self.prefetches += 1;
+        self.prefetched_bytes += bytes;
 
         let is_written = false;
         self.shares.charge_bytes(self.claim, bytes, is_written);

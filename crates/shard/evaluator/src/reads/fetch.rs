@@ -14,7 +14,7 @@ use cirrus_replication::{BriefView, Shard, StateView};
 use cirrus_storage::{Miss, ShardState};
 use tokio::time::Instant;
 
-use super::disk::Fetcher;
+use super::disk::Prefetcher;
 use super::query::Reader;
 use crate::quotas::Claim;
 
@@ -55,8 +55,8 @@ impl Reader {
             BriefFetch::Long => self.fetch_on_pool(shard, fetch.clone(), deadline).await?,
             BriefFetch::Cold => {
                 let claim = Claim::new(Principal::Cluster, NO_USER);
-                let mut fetcher = Fetcher::new(shard, &self.shares, claim, deadline);
-                fetcher.fetch(single_keys(fetch)).await?;
+                let mut prefetcher = Prefetcher::new(shard, &self.shares, claim, deadline);
+                prefetcher.prefetch(single_keys(fetch)).await?;
                 self.fetch_on_pool(shard, fetch.clone(), deadline).await?
             }
         };

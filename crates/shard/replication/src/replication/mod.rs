@@ -499,7 +499,7 @@ fn describe_metrics() {
         "Reads that one round of messages confirmed"
     );
     metrics::describe_counter!(
-        "cirrus_command_fetches_total",
+        "cirrus_command_prefetches_total",
         "Times that a command let others pass while its data was read from the disk"
     );
     metrics::describe_counter!(

@@ -46,8 +46,8 @@ use crate::health::clock::ShardClock;
 use crate::shard::batch_time::BatchTime;
 use crate::shard::command_view::{CommandView, Obstacle};
 use crate::shard::evaluator::{Attempt, Deferral, Evaluated, Evaluator, Stopped, ThreadKind};
-use crate::shard::fetches;
 use crate::shard::mailbox::{CommandResult, Envelope};
+use crate::shard::prefetches;
 use crate::shard::scheduler::{LocalLocks, Scheduler, TIME_SLICE};
 use crate::shard::sealing::{Sealed, seal};
 use crate::shard::term::Leadership;
@@ -162,16 +162,16 @@ impl Scheduling for CommandScheduling<'_> {
             || matches!(self.applied.obstacle(), Some(Obstacle::SharedThread))
     }
 
-    fn needs_fetch(&self) -> bool {
+    fn needs_prefetch(&self) -> bool {
         matches!(self.applied.obstacle(), Some(Obstacle::Miss(_)))
     }
 
-    fn may_fetch(&self) -> bool {
-        self.applied.may_fetch()
+    fn may_prefetch(&self) -> bool {
+        self.applied.may_prefetch()
     }
 
-    fn forbid_fetches(&self) {
-        self.applied.forbid_fetches();
+    fn forbid_prefetches(&self) {
+        self.applied.forbid_prefetches();
     }
 
     fn expect_value(&self, key: &[u8]) -> Result<(), ViewError> {
@@ -414,7 +414,7 @@ impl Batcher {
         }
 
         let discardable_time = if self.state.is_disk_slow() {
-            fetches::time_left(envelope)
+            prefetches::time_left(envelope)
         } else {
             None
         };
@@ -437,7 +437,7 @@ impl Batcher {
             }
             let took = scheduling.applied.run_time();
             let deferral =
-                fetches::deferral(miss, took, envelope, evaluator, scheduler, &self.state);
+                prefetches::deferral(miss, took, envelope, evaluator, scheduler, &self.state);
             return Err(deferral.into());
         }
         if scheduling.needs_own_thread() {
@@ -604,15 +604,15 @@ fn run_command(
     transaction.set_open_sessions(&batch.sessions);
     envelope.runs.begin(command, &mut transaction);
 
-    let fetched_bytes = match &mut envelope.fetches {
-        Some(fetches) => std::mem::take(&mut fetches.uncharged_bytes),
+    let prefetched_bytes = match &mut envelope.prefetches {
+        Some(prefetches) => std::mem::take(&mut prefetches.uncharged_bytes),
         None => 0,
     };
     let attempt = Attempt {
         thread: scheduling.thread,
         is_prepared: envelope.preparation.is_some(),
         may_yield: envelope.yields < YIELDS_MAX,
-        fetched_bytes,
+        prefetched_bytes,
     };
     // Any run of a transaction across shards may be the one that commits.
     if let Some(activity) = envelope.activity() {

@@ -4,11 +4,11 @@
 //!
 //! ```text
 //!                              on a shared thread              on the shard's own thread
-//! a fetch is worth it          the run ends, and the command waits while the pool reads
+//! a prefetch is worth it       the run ends, and the command waits while the pool reads
 //! otherwise                    the command moves               the thread reads, and waits
 //! ```
 //!
-//! A command gets a limited number of fetches, so it ends even if the cache keeps nothing.
+//! A command gets a limited number of prefetches, so it ends even if the cache keeps nothing.
 
 use std::cell::{Cell, OnceCell};
 use std::time::Duration;
@@ -23,10 +23,10 @@ use cirrus_storage::{Coverage, InMemory, Miss, ScanBudget, ShardState};
 use crate::shard::evaluator::ThreadKind;
 use crate::state_view::{StateView, open_if_sealed, scan_opened, view_error};
 
-/// A scan that passes more pairs and deleted keys counts as a miss. Its fetch notes the runs of
+/// A scan that passes more pairs and deleted keys counts as a miss. Its prefetch notes the runs of
 /// deleted keys, so that later scans skip them.
 const SCAN_STEPS_MAX: usize = 16_384;
-/// Nobody knows how far a scan will go. Its fetch reads this many pairs, and
+/// Nobody knows how far a scan will go. Its prefetch reads this many pairs, and
 /// [`READ_AHEAD_FACTOR`] for each that the scan has visited.
 const READ_AHEAD_PAIRS_MIN: usize = 16;
 const READ_AHEAD_FACTOR: usize = 4;
@@ -42,7 +42,7 @@ pub(super) enum Obstacle {
 pub(super) struct CommandView<'a> {
     state: &'a ShardState,
     thread: ThreadKind,
-    /// The run may end for a fetch until it has used this much processor time.
+    /// The run may end for a prefetch until it has used this much processor time.
     discardable_time: Cell<Option<Duration>>,
     /// Only set if the run has begun with such a time.
     timer: Option<CpuTimer>,
@@ -75,7 +75,7 @@ impl<'a> CommandView<'a> {
         self.obstacle.get()
     }
 
-    /// Returns the processor time of a run that may end for a fetch.
+    /// Returns the processor time of a run that may end for a prefetch.
     pub(super) fn run_time(&self) -> Duration {
         self.timer.as_ref().map_or(Duration::ZERO, CpuTimer::used)
     }
@@ -85,13 +85,13 @@ impl<'a> CommandView<'a> {
         self.simulated_wait.get()
     }
 
-    pub(super) fn forbid_fetches(&self) {
+    pub(super) fn forbid_prefetches(&self) {
         self.discardable_time.set(None);
     }
 
     /// See [`cirrus_kv::Scheduling::expect_value`].
     pub(super) fn expect_value(&self, key: &[u8]) -> Result<(), ViewError> {
-        if self.would_fetch(Table::Data, key)? {
+        if self.would_prefetch(Table::Data, key)? {
             return Err(self.stop(Obstacle::Miss(Miss::key(Table::Data, key))));
         }
         Ok(())
@@ -104,7 +104,7 @@ impl<'a> CommandView<'a> {
         start: &[u8],
         end: &[u8],
     ) -> Result<(), ViewError> {
-        if !self.would_fetch(table, start)? {
+        if !self.would_prefetch(table, start)? {
             return Ok(());
         }
         Err(self.stop(Obstacle::Miss(Miss::Range {
@@ -116,15 +116,15 @@ impl<'a> CommandView<'a> {
         })))
     }
 
-    fn would_fetch(&self, table: Table, key: &[u8]) -> Result<bool, ViewError> {
-        if !self.may_fetch() {
+    fn would_prefetch(&self, table: Table, key: &[u8]) -> Result<bool, ViewError> {
+        if !self.may_prefetch() {
             return Ok(false);
         }
         let found = self.state.get_in_memory(table, key).map_err(view_error)?;
         Ok(found == InMemory::Unknown)
     }
 
-    pub(super) fn may_fetch(&self) -> bool {
+    pub(super) fn may_prefetch(&self) -> bool {
         // A run that is over must not wait for the disk while it unwinds.
         let is_over = self.obstacle().is_some();
         let limit = self.discardable_time.get();
@@ -139,7 +139,7 @@ impl<'a> CommandView<'a> {
 
     #[cold]
     fn get_missed(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        if self.may_fetch() {
+        if self.may_prefetch() {
             return Err(self.stop(Obstacle::Miss(Miss::key(table, key))));
         }
         self.require_own_thread()?;
@@ -213,7 +213,7 @@ impl View for CommandView<'_> {
         visit: Visit<'_>,
     ) -> Result<(), ViewError> {
         self.require_own_thread()?;
-        if self.may_fetch() {
+        if self.may_prefetch() {
             return self.scan_in_memory(direction, table, start, end, visit);
         }
         StateView(self.state).scan_in(direction, table, start, end, visit)

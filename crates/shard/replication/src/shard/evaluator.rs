@@ -28,7 +28,7 @@ pub trait Evaluator: Send + 'static {
     fn may_run_long(&self, command: &Command) -> bool;
 
     /// Returns up to `count_max` keys whose values the command is likely to read. If one of its
-    /// values must be fetched from the disk, these are fetched at the same time.
+    /// values must be prefetched from the disk, these are prefetched at the same time.
     fn named_keys(&self, _command: &Command, _count_max: usize) -> Vec<Bytes> {
         Vec::new()
     }
@@ -55,8 +55,8 @@ pub struct Attempt {
     /// Whether the command may ask for a [`Preparation`]. If not, it holds its shard up for as long
     /// as it takes.
     pub may_yield: bool,
-    /// How much has been fetched from the disk for the command since its last run.
-    pub fetched_bytes: usize,
+    /// How much has been prefetched from the disk for the command since its last run.
+    pub prefetched_bytes: usize,
 }
 
 /// The thread on which a command is evaluated.
@@ -124,7 +124,7 @@ pub enum Deferral {
     OwnThread,
     /// Data from the disk, which this task brings into memory. It returns the data's size in bytes,
     /// and is dropped if the command fails.
-    Fetch(BoxFuture<'static, usize>),
+    Prefetch(BoxFuture<'static, usize>),
     /// The node's new key ring, which the next batch has.
     KeyRing,
     /// This slow work, on another thread.

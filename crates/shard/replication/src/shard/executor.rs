@@ -2,7 +2,8 @@
 //! effects.
 //!
 //! ```text
-//! mailbox ─► evaluate each waiting command against state ⊕ overlay ─► one proposal per batch ─► Raft
+//! mailbox ─► evaluate each waiting command against state ⊕ overlay ─► one proposal per batch ─►
+//! Raft
 //!    ▲                                                                                           │
 //!    └───────────── settled: overlay entry dropped ◄── applied, replies sent ◄───────────────────┘
 //! ```
@@ -395,7 +396,7 @@ impl Executor {
             leading = input.leading;
             scheduler = input.scheduler;
             self.steps.fetch_add(1, Ordering::Relaxed);
-            // Fetches must not wait for the batches that follow.
+            // Prefetches must not wait for the batches that follow.
             start_tasks(&mut scheduler);
 
             // There is nothing to propose if each command was deferred, or has its answer already.

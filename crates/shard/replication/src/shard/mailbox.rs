@@ -17,7 +17,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use crate::shard::evaluator::Preparation;
-use crate::shard::fetches::Fetches;
+use crate::shard::prefetches::Prefetches;
 use crate::shard::runs::Runs;
 use crate::shard::scheduler::{Event, LockRequest, Place};
 use crate::shard::submitted::{Submitted, Ticket};
@@ -86,7 +86,7 @@ pub(crate) struct Envelope {
     pub(crate) releases: Option<Arc<LockRequest>>,
     pub(crate) runs: Runs,
     /// Set once a run has missed the cache.
-    pub(crate) fetches: Option<Box<Fetches>>,
+    pub(crate) prefetches: Option<Box<Prefetches>>,
     /// How often the command has yielded.
     pub(crate) yields: u8,
     /// The command's last preparation, once that has run.
@@ -122,7 +122,7 @@ impl Envelope {
             acquires: None,
             releases: None,
             runs: Runs::default(),
-            fetches: None,
+            prefetches: None,
             yields: 0,
             preparation: None,
             shard_slots: None,

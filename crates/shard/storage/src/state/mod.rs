@@ -20,7 +20,7 @@
 //! | `tables` | the names of the tables |
 //! | `store` | where the tables are: in RocksDB (`rocksdb_store`) or in memory (`memory_store`) |
 //! | `read` | lookups, scans and snapshots |
-//! | `fetch` | the node's pool for reads that wait for the disk |
+//! | `prefetch` | the node's pool for reads that wait for the disk |
 //! | `garbage` | frees the space of large deleted values |
 //! | `scan` | merges the buffer with a table, and jumps over the `empty_ranges` that deletions have left |
 //! | `brief_scan` | the same within a budget, and without the disk |
@@ -37,12 +37,12 @@ mod buffer_budget;
 mod checkpoint;
 mod damage;
 mod empty_ranges;
-mod fetch;
 mod garbage;
 mod generation;
 mod hash;
 mod memory_store;
 pub(crate) mod metric_descriptions;
+mod prefetch;
 mod read;
 mod recent;
 mod replica;
@@ -64,8 +64,8 @@ use tokio::time::Instant;
 pub use brief_scan::ScanBudget;
 pub use checkpoint::{Checkpoint, CheckpointFile};
 pub use damage::SimulatedDamage;
-pub use fetch::{FETCH_BYTES_TARGET, Miss};
 pub use hash::StateHash;
+pub use prefetch::{Miss, PREFETCH_BYTES_TARGET};
 pub use read::{PinnedState, StateSnapshot, Visit};
 pub use scrub::Scrub;
 pub use store::{Coverage, InMemory};
@@ -75,8 +75,8 @@ use crate::{SharedResources, StorageError};
 pub(crate) use buffer_budget::BufferBudget;
 use buffer_budget::BufferShare;
 use damage::Damage;
-pub(crate) use fetch::DiskPool;
 use generation::{Directory, Generations, NextGeneration};
+pub(crate) use prefetch::DiskPool;
 use recent::Recent;
 use store::Store;
 use tables::{APPLIED_LOG_ID, table_name};

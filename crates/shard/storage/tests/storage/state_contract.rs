@@ -515,7 +515,7 @@ fn a_broken_checkpoint_is_refused_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_fetch_brings_keys_and_ranges_into_memory_and_leaves_the_others() {
+async fn a_prefetch_brings_keys_and_ranges_into_memory_and_leaves_the_others() {
     let directory = scratch();
     let state = std::sync::Arc::new(ShardState::open(directory.path(), &resources()).unwrap());
     // Without an older snapshot, RocksDB rewrites the file after a scan, and its blocks turn cold.
@@ -536,7 +536,7 @@ async fn a_fetch_brings_keys_and_ranges_into_memory_and_leaves_the_others() {
         pairs: 2,
     };
     let misses = vec![Miss::key(Table::Data, b"a"), range];
-    state.fetch(b"ada", misses).await.unwrap();
+    state.prefetch(b"ada", misses).await.unwrap();
 
     let in_memory = keys.into_iter().filter(|key| {
         state.get_in_memory(Table::Data, key.as_bytes()).unwrap() != InMemory::Unknown

@@ -25,7 +25,7 @@ const READ_TIME: Duration = Duration::from_millis(400);
 const KEYS: usize = 16;
 /// How long each load may take: one round of reads, and time for a few commits.
 const LOAD_TIME_MAX: Duration = Duration::from_millis(1_200);
-/// More misses than one command gets fetches.
+/// More misses than one command gets prefetches.
 const CHAIN_KEYS: usize = 20;
 const HOT_KEY: &str = "hot";
 
@@ -213,10 +213,10 @@ async fn send_redis(client: &NodeClient, keys: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// A call misses one key after the other. It must end, with fewer fetches than it has keys.
+/// A call misses one key after the other. It must end, with fewer prefetches than it has keys.
 fn check_chain(cluster: &mut Cluster, client: NodeClient) -> Result<()> {
     let keys = cold_keys(cluster, "chain", CHAIN_KEYS)?;
-    let fetches_before = cluster.counter("cirrus_command_fetches_total");
+    let prefetches_before = cluster.counter("cirrus_command_prefetches_total");
 
     let result = cluster.block_on(async move {
         let others: Vec<&str> = keys[1..].iter().map(String::as_str).collect();
@@ -224,10 +224,10 @@ fn check_chain(cluster: &mut Cluster, client: NodeClient) -> Result<()> {
     })??;
     ensure!(result == b"x", "{result:?}");
 
-    let fetches = cluster.counter("cirrus_command_fetches_total") - fetches_before;
+    let prefetches = cluster.counter("cirrus_command_prefetches_total") - prefetches_before;
     ensure!(
-        (2..CHAIN_KEYS as u64 - 1).contains(&fetches),
-        "{fetches} fetches"
+        (2..CHAIN_KEYS as u64 - 1).contains(&prefetches),
+        "{prefetches} prefetches"
     );
     Ok(())
 }

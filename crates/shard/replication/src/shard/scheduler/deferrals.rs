@@ -55,7 +55,7 @@ impl Scheduler {
         }
         match deferral {
             Deferral::OwnThread | Deferral::KeyRing => self.put_back(envelope),
-            Deferral::Fetch(fetch) => self.begin_fetch(envelope, fetch),
+            Deferral::Prefetch(prefetch) => self.begin_prefetch(envelope, prefetch),
             Deferral::Preparation(preparation) => self.begin_preparation(envelope, preparation),
             Deferral::UserLocks(blocked) => self.wait_for_user_locks(envelope, blocked),
             Deferral::LocalLock { key, limit } => self.wait_for_local_lock(envelope, key, limit),
@@ -89,37 +89,37 @@ impl Scheduler {
 
     /// Parks a command until its data is in memory. It keeps its room in the mailbox, so that a
     /// disk which cannot keep up slows the clients down.
-    fn begin_fetch(&mut self, mut envelope: Box<Envelope>, fetch: BoxFuture<'static, usize>) {
-        self.fetches_total.increment(1);
+    fn begin_prefetch(&mut self, mut envelope: Box<Envelope>, prefetch: BoxFuture<'static, usize>) {
+        self.prefetches_total.increment(1);
         let place = self.waiters.enlist(&mut envelope);
         let (mut to_waiter, at_waiter) = oneshot::channel();
-        self.waiters.get_mut(place).fetch = Some(at_waiter);
+        self.waiters.get_mut(place).prefetch = Some(at_waiter);
 
         let mailbox = self.mailbox.clone();
         self.tasks.push(Box::pin(async move {
             tokio::select! {
                 biased;
                 () = to_waiter.closed() => {}
-                bytes = fetch => mailbox.notify(Event::Fetched { place, bytes }),
+                bytes = prefetch => mailbox.notify(Event::Prefetched { place, bytes }),
             }
         }));
 
         let deadline = envelope.deadline;
-        self.waiters.park(envelope, Wait::Fetch, Some(deadline));
+        self.waiters.park(envelope, Wait::Prefetch, Some(deadline));
     }
 
-    pub(super) fn end_fetch(&mut self, place: Place, bytes: usize) {
+    pub(super) fn end_prefetch(&mut self, place: Place, bytes: usize) {
         // The command may have failed meanwhile.
         if !self.waiters.contains(place) {
             return;
         }
 
         let waiter = self.waiters.get_mut(place);
-        debug_assert_eq!(waiter.wait, Wait::Fetch);
+        debug_assert_eq!(waiter.wait, Wait::Prefetch);
         if let Some(envelope) = &mut waiter.envelope
-            && let Some(fetches) = &mut envelope.fetches
+            && let Some(prefetches) = &mut envelope.prefetches
         {
-            fetches.uncharged_bytes += bytes;
+            prefetches.uncharged_bytes += bytes;
         }
         self.waiters.wake(place);
     }

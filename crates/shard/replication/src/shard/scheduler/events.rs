@@ -18,7 +18,7 @@ use crate::shard::evaluator::Preparation;
 /// Something that has happened outside the executor, and may let waiters go on.
 pub(crate) enum Event {
     Prepared(Place, Prepared),
-    Fetched {
+    Prefetched {
         place: Place,
         bytes: usize,
     },

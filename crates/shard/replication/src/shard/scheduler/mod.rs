@@ -5,7 +5,7 @@
 //! mailbox ─► arrivals ─► next ─► evaluation ─► done or failed ─► finish
 //!                        ▲  │         │
 //!          oldest first  │  ▼         ▼ deferred
-//!                        waiters ◄── defer ─► a fetch, a preparation, a task, the coordinator
+//!                        waiters ◄── defer ─► a prefetch, a preparation, a task, the coordinator
 //! ```
 //!
 //! A command that never waits only passes through `arrivals`. Any other gets a [`Place`] among the
@@ -133,7 +133,7 @@ pub(crate) struct Scheduler {
     /// How long it takes to evaluate and commit a batch.
     service_time: ServiceTime,
     last_evaluation: Duration,
-    fetches_total: metrics::Counter,
+    prefetches_total: metrics::Counter,
 }
 
 impl Scheduler {
@@ -167,7 +167,7 @@ impl Scheduler {
             contention,
             service_time: ServiceTime::default(),
             last_evaluation: Duration::ZERO,
-            fetches_total: metrics::counter!("cirrus_command_fetches_total"),
+            prefetches_total: metrics::counter!("cirrus_command_prefetches_total"),
         })
     }
 
@@ -192,7 +192,7 @@ impl Scheduler {
     pub(crate) fn handle(&mut self, event: Event) {
         match event {
             Event::Prepared(place, prepared) => self.end_preparation(place, prepared),
-            Event::Fetched { place, bytes } => self.end_fetch(place, bytes),
+            Event::Prefetched { place, bytes } => self.end_prefetch(place, bytes),
             Event::TaskEnded(place, result) => self.end_task(place, result),
             Event::Answered(place) => self.vacate(place),
             Event::Unlocked(request) => self.unlock(&request),

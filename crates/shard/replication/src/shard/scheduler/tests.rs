@@ -229,7 +229,7 @@ async fn a_command_that_waits_for_the_disk_holds_up_only_its_pipeline() {
     shard.write_in(pipeline, "{ada}cold", "");
     shard.write_in(pipeline, "{ada}next", "");
     shard.write("{ada}other", "");
-    shard.defer_next(Deferral::Fetch(Box::pin(async { 0 })));
+    shard.defer_next(Deferral::Prefetch(Box::pin(async { 0 })));
     assert_eq!(shard.run(), ["{ada}other"]);
     assert_eq!(shard.mailbox.waiting(), 1);
 
@@ -239,20 +239,20 @@ async fn a_command_that_waits_for_the_disk_holds_up_only_its_pipeline() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_fetch_from_a_disk_that_hangs_ends_with_its_deadline_or_its_leader() {
+async fn a_prefetch_from_a_disk_that_hangs_ends_with_its_deadline_or_its_leader() {
     for reason in [Reason::DeadlineExceeded, Reason::NotLeader] {
         let mut shard = Harness::new();
         shard.write("cold", "");
-        shard.defer_next(Deferral::Fetch(Box::pin(std::future::pending())));
-        let mut fetch = shard.scheduler.take_task().unwrap();
-        assert!((&mut fetch).now_or_never().is_none());
+        shard.defer_next(Deferral::Prefetch(Box::pin(std::future::pending())));
+        let mut prefetch = shard.scheduler.take_task().unwrap();
+        assert!((&mut prefetch).now_or_never().is_none());
 
         match reason {
             Reason::NotLeader => shard.scheduler.reject_all(&not_leader(1)),
             _ => tokio::time::sleep_until(shard.scheduler.due_at().unwrap()).await,
         }
         assert_eq!(shard.run(), NOTHING);
-        assert!(fetch.now_or_never().is_some());
+        assert!(prefetch.now_or_never().is_some());
         let outcome = shard.clients.pop().unwrap().outcome().await;
         assert_eq!(outcome.unwrap_err().reason, reason);
     }

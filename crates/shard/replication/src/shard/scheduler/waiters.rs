@@ -30,7 +30,7 @@ pub(super) enum Wait {
     /// Its user's next time slice, or the end of its user's slow command.
     User,
     Preparation,
-    Fetch,
+    Prefetch,
     Task,
     /// The unlocks of these transactions across shards.
     UserLocks {
@@ -78,8 +78,8 @@ pub(super) struct Waiter {
     pub(super) grace_until: Instant,
     pub(super) reservation: Reservation,
     pub(super) task: Option<TaskState>,
-    /// Cancels its fetch when it is dropped.
-    pub(super) fetch: Option<oneshot::Receiver<()>>,
+    /// Cancels its prefetch when it is dropped.
+    pub(super) prefetch: Option<oneshot::Receiver<()>>,
     pub(super) lock_timeout: Option<LockTimeout>,
     /// Its room among the blocked commands. Without this, its envelope still has room in the
     /// mailbox.
@@ -143,7 +143,7 @@ impl Waiters {
             grace_until: Instant::now(),
             reservation: Reservation::default(),
             task: None,
-            fetch: None,
+            prefetch: None,
             lock_timeout: None,
             permit: None,
             ticket: envelope.ticket.clone(),

@@ -1,8 +1,8 @@
 //! Reads from the disk for those who must not wait for it, with many reads in flight
 //! ([decision 157](../../../../../docs/decisions/0157-the-executor-does-not-wait-for-the-disk.md)).
 //!
-//! A fetch only fills the block cache, and returns no data. So nothing that was fetched can be out
-//! of date, and it takes no memory of its own. But the next read may miss again.
+//! A prefetch only fills the block cache, and returns no data. So nothing that was prefetched can
+//! be out of date, and it takes no memory of its own. But the next read may miss again.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -23,11 +23,12 @@ use crate::StorageError;
 
 /// Maximum number of reads in flight on a node's pool.
 const NODE_READS_MAX: usize = 64;
-/// Maximum number of reads in flight for one fetch.
-const FETCH_READS_MAX: usize = NODE_READS_MAX / 2;
-/// A fetch begins no further read once it has loaded this much. More might evict its first blocks.
-pub const FETCH_BYTES_TARGET: usize = 16 << 20;
-/// The fetch of a range ends once its keys and values have reached this size.
+/// Maximum number of reads in flight for one prefetch.
+const PREFETCH_READS_MAX: usize = NODE_READS_MAX / 2;
+/// A prefetch begins no further read once it has loaded this much. More might evict its first
+/// blocks.
+pub const PREFETCH_BYTES_TARGET: usize = 16 << 20;
+/// The prefetch of a range ends once its keys and values have reached this size.
 const RANGE_BYTES_TARGET: usize = 1 << 20;
 
 /// A quicker read costs less than handing it to another thread, and repeating its reader's work.
@@ -72,7 +73,7 @@ impl Miss {
     }
 }
 
-/// What a fetch has done on its first thread.
+/// What a prefetch has done on its first thread.
 struct QuickLoad {
     loaded_bytes: usize,
     /// The misses that are left.
@@ -182,7 +183,11 @@ impl ShardState {
     ///
     /// # Errors
     /// INTERNAL if a read fails. A damaged block marks the state, as with any other read.
-    pub async fn fetch(self: &Arc<Self>, user: &[u8], misses: Vec<Miss>) -> Result<usize, Failure> {
+    pub async fn prefetch(
+        self: &Arc<Self>,
+        user: &[u8],
+        misses: Vec<Miss>,
+    ) -> Result<usize, Failure> {
         let mut left = misses;
         let mut loaded_bytes = 0;
         if left.len() > 1 {
@@ -193,10 +198,10 @@ impl ShardState {
         }
 
         let mut left = left.into_iter();
-        let bytes_target = loaded_bytes + FETCH_BYTES_TARGET;
+        let bytes_target = loaded_bytes + PREFETCH_BYTES_TARGET;
         let mut in_flight = FuturesUnordered::new();
         loop {
-            while in_flight.len() < FETCH_READS_MAX
+            while in_flight.len() < PREFETCH_READS_MAX
                 && loaded_bytes < bytes_target
                 && let Some(miss) = left.next()
             {
@@ -214,7 +219,7 @@ impl ShardState {
         let mut slow = Vec::new();
         let mut loaded_bytes = 0;
         for miss in misses {
-            if loaded_bytes >= FETCH_BYTES_TARGET {
+            if loaded_bytes >= PREFETCH_BYTES_TARGET {
                 break;
             }
             if !self.is_disk_slow() {

@@ -13,28 +13,29 @@ use crate::shard::mailbox::Envelope;
 use crate::shard::scheduler::Scheduler;
 
 /// A command that has missed this often holds its shard up instead, so that it does not starve.
-const FETCHES_MAX: u8 = 16;
-/// The same once its runs have used this much processor time, since each fetch repeats that work.
+const PREFETCHES_MAX: u8 = 16;
+/// The same once its runs have used this much processor time, since each prefetch repeats that
+/// work.
 const DISCARDED_TIME_MAX: Duration = Duration::from_millis(4);
-/// Maximum number of keys that are fetched before a run has missed them.
+/// Maximum number of keys that are prefetched before a run has missed them.
 const NAMED_KEYS_MAX: usize = 512;
 
-/// The fetches for which one command has waited.
+/// The prefetches for which one command has waited.
 #[derive(Default)]
-pub(crate) struct Fetches {
+pub(crate) struct Prefetches {
     count: u8,
     /// The time of the runs that have ended with a miss.
     discarded_time: Duration,
     last_miss: Option<Miss>,
-    /// Whether a fetch has not helped: the cache has not kept the data, or the read has failed.
+    /// Whether a prefetch has not helped: the cache has not kept the data, or the read has failed.
     was_futile: bool,
-    /// Whether the keys that the command names have been fetched, which is done only once.
+    /// Whether the keys that the command names have been prefetched, which is done only once.
     has_named_keys: bool,
-    /// The size of what has been fetched since its last run.
+    /// The size of what has been prefetched since its last run.
     pub(super) uncharged_bytes: usize,
 }
 
-impl Fetches {
+impl Prefetches {
     fn record(&mut self, miss: &Miss, run_time: Duration) {
         self.count += 1;
         self.discarded_time += run_time;
@@ -43,15 +44,15 @@ impl Fetches {
     }
 
     fn time_left(&self) -> Option<Duration> {
-        if self.was_futile || self.count >= FETCHES_MAX {
+        if self.was_futile || self.count >= PREFETCHES_MAX {
             return None;
         }
         DISCARDED_TIME_MAX.checked_sub(self.discarded_time)
     }
 }
 
-/// Returns how much processor time a command's next run may use and still end for a fetch; `None`
-/// if it must not end so.
+/// Returns how much processor time a command's next run may use and still end for a prefetch;
+/// `None` if it must not end so.
 pub(super) fn time_left(envelope: &Envelope) -> Option<Duration> {
     // Others must not overtake the cluster's own work, such as a user's timers, nor the steps of
     // transactions. And the result of a preparation only serves one run.
@@ -62,8 +63,8 @@ pub(super) fn time_left(envelope: &Envelope) -> Option<Duration> {
         return None;
     }
 
-    match &envelope.fetches {
-        Some(fetches) => fetches.time_left(),
+    match &envelope.prefetches {
+        Some(prefetches) => prefetches.time_left(),
         None => Some(DISCARDED_TIME_MAX),
     }
 }
@@ -78,9 +79,9 @@ pub(super) fn deferral(
     scheduler: &Scheduler,
     state: &Arc<ShardState>,
 ) -> Deferral {
-    let fetches = envelope.fetches.get_or_insert_default();
-    fetches.record(miss, run_time);
-    if fetches.was_futile {
+    let prefetches = envelope.prefetches.get_or_insert_default();
+    prefetches.record(miss, run_time);
+    if prefetches.was_futile {
         return Deferral::OwnThread;
     }
 
@@ -93,9 +94,9 @@ pub(super) fn deferral(
             table: Table::Data,
             ..
         }
-    ) && !fetches.has_named_keys
+    ) && !prefetches.has_named_keys
     {
-        fetches.has_named_keys = true;
+        prefetches.has_named_keys = true;
         let keys = named_keys(envelope, evaluator, scheduler);
         let named = keys.into_iter().map(|key| Miss::Key { table, key });
         misses.extend(named.filter(|named| named != miss));
@@ -103,11 +104,11 @@ pub(super) fn deferral(
 
     let state = state.clone();
     let user = envelope.payer().to_vec();
-    Deferral::Fetch(Box::pin(async move {
+    Deferral::Prefetch(Box::pin(async move {
         // If the error concerns the command, the command's own read reports it.
-        let fetched = state.fetch(&user, misses).await;
-        fetched.unwrap_or_else(|failure| {
-            tracing::debug!(%failure, "a fetch has failed");
+        let prefetched = state.prefetch(&user, misses).await;
+        prefetched.unwrap_or_else(|failure| {
+            tracing::debug!(%failure, "a prefetch has failed");
             0
         })
     }))
@@ -132,18 +133,21 @@ mod tests {
 
     /// Returns how many runs end with a miss, until one must read for itself.
     fn discarded_runs(key_of_run: impl Fn(u8) -> u8, run_time: Duration) -> u8 {
-        let mut fetches = Fetches::default();
-        while fetches.time_left().is_some() {
-            let miss = Miss::key(Table::Data, &[key_of_run(fetches.count)]);
-            fetches.record(&miss, run_time);
+        let mut prefetches = Prefetches::default();
+        while prefetches.time_left().is_some() {
+            let miss = Miss::key(Table::Data, &[key_of_run(prefetches.count)]);
+            prefetches.record(&miss, run_time);
         }
-        fetches.count
+        prefetches.count
     }
 
     #[test]
-    fn fetches_end_if_they_do_not_help_are_many_or_waste_much_work() {
+    fn prefetches_end_if_they_do_not_help_are_many_or_waste_much_work() {
         assert_eq!(discarded_runs(|_| 0, Duration::ZERO), 2);
-        assert_eq!(discarded_runs(|run| run % 2, Duration::ZERO), FETCHES_MAX);
+        assert_eq!(
+            discarded_runs(|run| run % 2, Duration::ZERO),
+            PREFETCHES_MAX
+        );
         assert_eq!(discarded_runs(|run| run, DISCARDED_TIME_MAX * 2 / 5), 3);
     }
 }
