@@ -49,6 +49,6 @@ pub use resources::{ScrubConfig, SharedResources, StorageConfig};
 pub use sealed::{seal, unseal};
 pub use state::{
     Applied, ApplyBatch, Checkpoint, CheckpointFile, Coverage, InMemory, Miss,
-    PREFETCH_BYTES_TARGET, PinnedState, ScanBudget, Scrub, ShardState, SimulatedDamage, StateHash,
-    StateSnapshot, StateStatistics, Visit,
+    PREFETCH_BYTES_TARGET, PinnedState, PrefetchBudget, ScanBudget, Scrub, ShardState,
+    SimulatedDamage, StateHash, StateSnapshot, StateStatistics, Visit,
 };

@@ -2,16 +2,13 @@
 
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Shard;
-use cirrus_storage::{Miss, PREFETCH_BYTES_TARGET, ShardState};
+use cirrus_storage::{Miss, PrefetchBudget, ShardState};
 use tokio::time::{Instant, timeout_at};
 
 use crate::quotas::{Claim, Shares};
 
-/// Maximum number of prefetches for one read. A key may lead to further ones, and a small cache may
-/// lose what was prefetched.
-const PREFETCHES_MAX: usize = 16;
-/// The same while the disk is quick, and repeated runs cost more than its reads. This is enough for
-/// a key and two levels of its collection's pages.
+/// Maximum number of prefetches for one read while the disk is quick, and repeated runs cost more
+/// than its reads. This is enough for a key and two levels of its collection's pages.
 const QUICK_PREFETCHES_MAX: usize = 3;
 
 /// How a run has ended that does not wait for the disk.
@@ -28,12 +25,7 @@ pub(super) struct Prefetcher<'a> {
     shares: &'a Shares,
     claim: Claim<'a>,
     deadline: Instant,
-    prefetches: usize,
-    prefetched_bytes: usize,
-    /// The miss with which the last prefetch began.
-    first_miss: Option<Miss>,
-    /// Whether the cache has lost that before the next run.
-    was_futile: bool,
+    budget: PrefetchBudget,
 }
 
 impl<'a> Prefetcher<'a> {
@@ -48,38 +40,31 @@ impl<'a> Prefetcher<'a> {
             shares,
             claim,
             deadline,
-            prefetches: 0,
-            prefetched_bytes: 0,
-            first_miss: None,
-            was_futile: false,
+            budget: PrefetchBudget::default(),
         }
     }
 
     /// Whether the read may prefetch once more. If not, its next run must wait for the disk.
     pub(super) fn may_prefetch(&self) -> bool {
-        let prefetches_max = if self.shard.state().is_disk_slow() {
-            PREFETCHES_MAX
-        } else {
-            QUICK_PREFETCHES_MAX
-        };
-        !self.was_futile
-            && self.prefetches < prefetches_max
-            && self.prefetched_bytes < PREFETCH_BYTES_TARGET
+        if self.budget.is_exhausted() {
+            return false;
+        }
+        self.shard.state().is_disk_slow() || self.budget.prefetches() < QUICK_PREFETCHES_MAX
     }
 
     /// Brings keys into the block cache, and charges their bytes. Does nothing if the last prefetch
     /// has not helped.
     pub(super) async fn prefetch(&mut self, misses: Vec<Miss>) -> Result<(), Failure> {
-        if misses.first() == self.first_miss.as_ref() {
-            self.was_futile = true;
+        let Some(first_miss) = misses.first() else {
+            return Ok(());
+        };
+        if !self.budget.try_spend(first_miss) {
             return Ok(());
         }
-        self.first_miss = misses.first().cloned();
 
         let prefetching = self.shard.state().prefetch(self.claim.user(), misses);
         let bytes = until(self.deadline, prefetching).await?;
-        self.prefetches += 1;
-        self.prefetched_bytes += bytes;
+        self.budget.record_loaded(bytes);
 
         let is_written = false;
         self.shares.charge_bytes(self.claim, bytes, is_written);

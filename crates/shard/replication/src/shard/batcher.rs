@@ -605,7 +605,7 @@ fn run_command(
     envelope.runs.begin(command, &mut transaction);
 
     let prefetched_bytes = match &mut envelope.prefetches {
-        Some(prefetches) => std::mem::take(&mut prefetches.uncharged_bytes),
+        Some(prefetches) => prefetches.take_uncharged_bytes(),
         None => 0,
     };
     let attempt = Attempt {

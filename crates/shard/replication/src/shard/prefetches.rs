@@ -6,16 +6,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_kv::{Cost, describe};
 use cirrus_proto::internal::v1::Table;
-use cirrus_storage::{Miss, ShardState};
+use cirrus_storage::{Miss, PrefetchBudget, ShardState};
 
 use crate::shard::evaluator::{Deferral, Evaluator};
 use crate::shard::mailbox::Envelope;
 use crate::shard::scheduler::Scheduler;
 
-/// A command that has missed this often holds its shard up instead, so that it does not starve.
-const PREFETCHES_MAX: u8 = 16;
-/// The same once its runs have used this much processor time, since each prefetch repeats that
-/// work.
+/// A command whose runs have used this much processor time holds its shard up instead of waiting
+/// for a prefetch, since each prefetch repeats that work.
 const DISCARDED_TIME_MAX: Duration = Duration::from_millis(4);
 /// Maximum number of keys that are prefetched before a run has missed them.
 const NAMED_KEYS_MAX: usize = 512;
@@ -23,28 +21,29 @@ const NAMED_KEYS_MAX: usize = 512;
 /// The prefetches for which one command has waited.
 #[derive(Default)]
 pub(crate) struct Prefetches {
-    count: u8,
+    budget: PrefetchBudget,
     /// The time of the runs that have ended with a miss.
     discarded_time: Duration,
-    last_miss: Option<Miss>,
-    /// Whether a prefetch has not helped: the cache has not kept the data, or the read has failed.
-    was_futile: bool,
     /// Whether the keys that the command names have been prefetched, which is done only once.
     has_named_keys: bool,
     /// The size of what has been prefetched since its last run.
-    pub(super) uncharged_bytes: usize,
+    uncharged_bytes: usize,
 }
 
 impl Prefetches {
-    fn record(&mut self, miss: &Miss, run_time: Duration) {
-        self.count += 1;
-        self.discarded_time += run_time;
-        self.was_futile = self.last_miss.as_ref() == Some(miss);
-        self.last_miss = Some(miss.clone());
+    /// Counts the bytes of a prefetch that has ended.
+    pub(super) fn record_loaded(&mut self, bytes: usize) {
+        self.budget.record_loaded(bytes);
+        self.uncharged_bytes += bytes;
+    }
+
+    /// Returns the bytes that the command's next run must charge, and forgets them.
+    pub(super) fn take_uncharged_bytes(&mut self) -> usize {
+        std::mem::take(&mut self.uncharged_bytes)
     }
 
     fn time_left(&self) -> Option<Duration> {
-        if self.was_futile || self.count >= PREFETCHES_MAX {
+        if self.budget.is_exhausted() {
             return None;
         }
         DISCARDED_TIME_MAX.checked_sub(self.discarded_time)
@@ -80,22 +79,16 @@ pub(super) fn deferral(
     state: &Arc<ShardState>,
 ) -> Deferral {
     let prefetches = envelope.prefetches.get_or_insert_default();
-    prefetches.record(miss, run_time);
-    if prefetches.was_futile {
+    prefetches.discarded_time += run_time;
+    if !prefetches.budget.try_spend(miss) {
         return Deferral::OwnThread;
     }
 
     // Only a missed value suggests that the command reads its other keys. Most puts do not.
     let mut misses = vec![miss.clone()];
     let table = Table::Data;
-    if matches!(
-        miss,
-        Miss::Key {
-            table: Table::Data,
-            ..
-        }
-    ) && !prefetches.has_named_keys
-    {
+    let has_missed_value = matches!(miss, Miss::Key { table: missed, .. } if *missed == table);
+    if has_missed_value && !prefetches.has_named_keys {
         prefetches.has_named_keys = true;
         let keys = named_keys(envelope, evaluator, scheduler);
         let named = keys.into_iter().map(|key| Miss::Key { table, key });
@@ -131,23 +124,15 @@ fn named_keys(envelope: &Envelope, evaluator: &dyn Evaluator, scheduler: &Schedu
 mod tests {
     use super::*;
 
-    /// Returns how many runs end with a miss, until one must read for itself.
-    fn discarded_runs(key_of_run: impl Fn(u8) -> u8, run_time: Duration) -> u8 {
-        let mut prefetches = Prefetches::default();
-        while prefetches.time_left().is_some() {
-            let miss = Miss::key(Table::Data, &[key_of_run(prefetches.count)]);
-            prefetches.record(&miss, run_time);
-        }
-        prefetches.count
-    }
-
     #[test]
-    fn prefetches_end_if_they_do_not_help_are_many_or_waste_much_work() {
-        assert_eq!(discarded_runs(|_| 0, Duration::ZERO), 2);
-        assert_eq!(
-            discarded_runs(|run| run % 2, Duration::ZERO),
-            PREFETCHES_MAX
-        );
-        assert_eq!(discarded_runs(|run| run, DISCARDED_TIME_MAX * 2 / 5), 3);
+    fn prefetches_end_once_the_discarded_runs_have_wasted_much_work() {
+        let mut prefetches = Prefetches {
+            discarded_time: DISCARDED_TIME_MAX * 3 / 4,
+            ..Prefetches::default()
+        };
+        assert_eq!(prefetches.time_left(), Some(DISCARDED_TIME_MAX / 4));
+
+        prefetches.discarded_time += DISCARDED_TIME_MAX / 2;
+        assert_eq!(prefetches.time_left(), None);
     }
 }

@@ -31,6 +31,9 @@ pub const PREFETCH_BYTES_TARGET: usize = 16 << 20;
 /// The prefetch of a range ends once its keys and values have reached this size.
 const RANGE_BYTES_TARGET: usize = 1 << 20;
 
+/// A request that has missed this often waits for the disk instead, so that it does not starve.
+const REQUEST_PREFETCHES_MAX: usize = 16;
+
 /// A quicker read costs less than handing it to another thread, and repeating its reader's work.
 const SLOW_READ_US: u64 = 150;
 /// No read counts for more than this, so that one preempted thread does not make the disk slow.
@@ -70,6 +73,51 @@ impl Miss {
     pub fn key(table: Table, key: &[u8]) -> Miss {
         let key = Bytes::copy_from_slice(key);
         Miss::Key { table, key }
+    }
+}
+
+/// Limits the prefetches of one request, whose run is repeated after each of them. A key may lead
+/// to further ones, and a small cache may lose what was prefetched.
+#[derive(Default)]
+pub struct PrefetchBudget {
+    prefetches: usize,
+    loaded_bytes: usize,
+    /// The first miss of the last run.
+    last_miss: Option<Miss>,
+    /// Whether a prefetch has not helped: the cache has not kept the data, or the read has failed.
+    was_futile: bool,
+}
+
+impl PrefetchBudget {
+    /// Whether the next run must wait for the disk. That is so after 16 prefetches, after 16 MiB,
+    /// or after a prefetch that has not helped.
+    pub fn is_exhausted(&self) -> bool {
+        self.was_futile
+            || self.prefetches >= REQUEST_PREFETCHES_MAX
+            || self.loaded_bytes >= PREFETCH_BYTES_TARGET
+    }
+
+    /// Counts a prefetch for a run whose first miss was `miss`. Returns `false` if the run before
+    /// had the same miss, so that another prefetch would not help either.
+    #[must_use]
+    pub fn try_spend(&mut self, miss: &Miss) -> bool {
+        if self.last_miss.as_ref() == Some(miss) {
+            self.was_futile = true;
+            return false;
+        }
+        self.last_miss = Some(miss.clone());
+        self.prefetches += 1;
+        true
+    }
+
+    /// Counts the bytes that [`ShardState::prefetch`] has returned.
+    pub fn record_loaded(&mut self, bytes: usize) {
+        self.loaded_bytes += bytes;
+    }
+
+    /// Returns how many prefetches have been counted.
+    pub fn prefetches(&self) -> usize {
+        self.prefetches
     }
 }
 
@@ -273,6 +321,27 @@ impl ShardState {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Returns how many prefetches a request gets whose runs miss these keys.
+    fn granted_prefetches(key_of_run: impl Fn(u8) -> u8, loaded_bytes: usize) -> usize {
+        let mut budget = PrefetchBudget::default();
+        let mut run = 0;
+        while !budget.is_exhausted() {
+            let miss = Miss::key(Table::Data, &[key_of_run(run)]);
+            if budget.try_spend(&miss) {
+                budget.record_loaded(loaded_bytes);
+            }
+            run += 1;
+        }
+        budget.prefetches()
+    }
+
+    #[test]
+    fn prefetches_end_if_they_do_not_help_are_many_or_are_large() {
+        assert_eq!(granted_prefetches(|_| 0, 0), 1);
+        assert_eq!(granted_prefetches(|run| run % 2, 0), REQUEST_PREFETCHES_MAX);
+        assert_eq!(granted_prefetches(|run| run, PREFETCH_BYTES_TARGET / 2), 2);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_disk_is_slow_after_several_long_reads_until_reads_are_short_or_cease() {

@@ -119,7 +119,7 @@ impl Scheduler {
         if let Some(envelope) = &mut waiter.envelope
             && let Some(prefetches) = &mut envelope.prefetches
         {
-            prefetches.uncharged_bytes += bytes;
+            prefetches.record_loaded(bytes);
         }
         self.waiters.wake(place);
     }
