@@ -105,13 +105,13 @@ impl View for ImpatientView<'_> {
             return open_if_sealed(*cipher, table, key, stored);
         }
 
-        if !self.state.is_disk_slow() {
-            // Only a timed read finds out that the disk has become slow.
-            self.state.get_from_disk(table, key).map_err(view_error)?;
-        } else if self.timer.used() <= REPEATED_CPU_MAX {
+        if self.state.is_disk_slow() && self.timer.used() <= REPEATED_CPU_MAX {
             return Err(self.missed.add(table, key));
         }
-        self.snapshot.get(table, key)
+
+        // Only a timed read finds out that the disk has become slow.
+        let stored = self.state.time_disk_read(|| snapshot.get(table, key));
+        open_if_sealed(*cipher, table, key, stored.map_err(view_error)?)
     }
 
     fn scan_in(

@@ -180,11 +180,17 @@ impl ShardState {
     /// # Errors
     /// Like [`Self::get`].
     pub fn get_from_disk(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        self.time_disk_read(|| self.get(table, key))
+    }
+
+    /// Runs `read`, which gets one key that is not in memory, from this state or from one of its
+    /// snapshots. Its time counts towards [`Self::is_disk_slow`].
+    pub fn time_disk_read<R>(&self, read: impl FnOnce() -> R) -> R {
         let started = Instant::now();
-        let value = self.get(table, key)?;
+        let result = read();
         let took = started.elapsed() + self.disk().simulated_read_time();
         self.resources.disk_pool.record(took);
-        Ok(value)
+        result
     }
 
     /// Runs a read that may wait for the disk, but needs little processor time, on the node's pool.
