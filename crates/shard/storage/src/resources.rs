@@ -6,8 +6,8 @@ use std::time::Duration;
 use cirrus_platform::{Disk, SystemDisk};
 use cirrus_proto::cipher::Cipher;
 use rocksdb::{
-    BlockBasedOptions, Cache, DBCompressionType, Env, InfoLogger, LogLevel, Options,
-    WriteBufferManager,
+    BlockBasedOptions, Cache, DBCompressionType, Env, InfoLogger, LogLevel, LruCacheOptions,
+    Options, WriteBufferManager,
 };
 
 use crate::StorageError;
@@ -232,7 +232,7 @@ impl RocksDbResources {
         ));
 
         Ok(Self {
-            block_cache: Cache::new_lru_cache(config.block_cache_bytes),
+            block_cache: new_block_cache(config.block_cache_bytes),
             files: StateFiles::new(config.open_files, config.state_open_files_max),
             options,
         })
@@ -261,4 +261,21 @@ impl RocksDbResources {
         options.set_block_based_table_factory(&table);
         options.set_compression_type(DBCompressionType::Lz4);
     }
+}
+
+/// Creates the block cache, whose partitions each have a lock and an equal part of the capacity.
+///
+/// By default, RocksDB makes partitions as small as 512 KiB. But the index or the filter of one
+/// file can be larger than that. It then evicts all else in its partition, or is itself read from
+/// the disk again for each key.
+fn new_block_cache(capacity_bytes: usize) -> Cache {
+    const PARTITION_BYTES_MIN: usize = 16 << 20;
+    // This is RocksDB's own limit for the default.
+    const PARTITIONS_MAX: usize = 64;
+
+    let partitions = (capacity_bytes / PARTITION_BYTES_MIN).clamp(1, PARTITIONS_MAX);
+    let mut options = LruCacheOptions::default();
+    options.set_capacity(capacity_bytes);
+    options.set_num_shard_bits(partitions.ilog2() as i32);
+    Cache::new_lru_cache_opts(&options)
 }

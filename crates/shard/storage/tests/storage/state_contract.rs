@@ -6,7 +6,10 @@ use std::path::Path;
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{Effect, MemberNode, Membership, StoredMembership, Table};
 use cirrus_proto::merge::Direction;
-use cirrus_storage::{ApplyBatch, Checkpoint, InMemory, Miss, ShardState, StorageError};
+use cirrus_storage::{
+    ApplyBatch, Checkpoint, InMemory, Miss, ShardState, SharedResources, StorageConfig,
+    StorageError,
+};
 
 use crate::fixture::*;
 
@@ -542,6 +545,33 @@ async fn a_prefetch_brings_keys_and_ranges_into_memory_and_leaves_the_others() {
         state.get_in_memory(Table::Data, key.as_bytes()).unwrap() != InMemory::Unknown
     });
     assert_eq!(Vec::from_iter(in_memory), ["a", "c", "d"]);
+}
+
+#[test]
+fn a_small_cache_keeps_what_was_read_beside_a_large_index() {
+    let config = StorageConfig {
+        block_cache_bytes: 4 << 20,
+        ..StorageConfig::default()
+    };
+    let directory = scratch();
+    let state = ShardState::open(directory.path(), &SharedResources::new(config).unwrap()).unwrap();
+
+    // Each value fills a block, so the file's index has all these keys, and takes 1 MB.
+    let keys = Vec::from_iter((0..1_000).map(|number| format!("{number:01000}")));
+    let effects = keys
+        .iter()
+        .map(|key| put(Table::Data, key.clone(), "v".repeat(9_000)));
+    state.apply(&batch(1, effects.collect())).unwrap();
+    state.flush().unwrap();
+
+    let read_keys = &keys[..100];
+    for key in read_keys {
+        assert!(state.get(Table::Data, key.as_bytes()).unwrap().is_some());
+    }
+    let evicted = read_keys.iter().filter(|key| {
+        state.get_in_memory(Table::Data, key.as_bytes()).unwrap() == InMemory::Unknown
+    });
+    assert_eq!(evicted.count(), 0);
 }
 
 #[test]
