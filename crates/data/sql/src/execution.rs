@@ -108,7 +108,7 @@ pub(crate) fn run_statements(
         ..running.spent.get()
     });
 
-    // A request leaves nothing on its connection for the next one.
+    // The next request could not reset an open transaction or temporary tables.
     running.authorizer.enter(Mode::Internal);
     let is_clean = connection.is_autocommit() && !running.authorizer.facts().temporary;
 

@@ -38,8 +38,9 @@
 //!   and within one (`limits/memory.rs`).
 //! - SQLite runs and closes on the large stack of `cirrus-guarded-stack`, of which a request may
 //!   use only a small part (`limits/depth.rs`).
-//! - A request leaves nothing on its connection for the next one: no temporary tables, foreign key
-//!   setting or last row id.
+//! - A request sees nothing of the one before it on the same connection. A connection with
+//!   temporary tables is closed, and each request resets the foreign key setting and the last row
+//!   id.
 //! - No statement, file or body can make this crate panic. If the code around SQLite panicked all
 //!   the same, only the request would fail, and its connection would be closed.
 //!
