@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
+use cirrus_proto::{Rpc as _, v1};
 use futures::channel::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -20,15 +21,14 @@ use tokio::task::coop;
 /// With fewer open streams, there is little contention, and a task starts sooner.
 const OPEN_STREAMS_MIN: usize = 8;
 
-/// Whether a request should run in its connection's task. Other methods may compute for long enough
-/// to gain from another processor.
-pub(super) fn is_worth_inlining(path: &str, open_streams: usize) -> bool {
-    let is_single_key = matches!(
-        path.strip_prefix("/cirrus.v1.KeyValue/"),
-        Some("Get" | "Put" | "Delete" | "Increment" | "Expire")
-    );
-    is_single_key && open_streams >= OPEN_STREAMS_MIN
-}
+/// Other methods may compute for long enough to gain from another processor.
+const SINGLE_KEY_PATHS: [&str; 5] = [
+    v1::GetRequest::PATH,
+    v1::PutRequest::PATH,
+    v1::DeleteRequest::PATH,
+    v1::IncrementRequest::PATH,
+    v1::ExpireRequest::PATH,
+];
 
 /// Whether this runtime's tasks can contend at all.
 pub(super) fn has_several_workers() -> bool {
@@ -40,6 +40,8 @@ pub(super) fn has_several_workers() -> bool {
 pub(super) struct StreamExecutor(Arc<Shared>);
 
 struct Shared {
+    /// If not, each stream gets a task.
+    may_inline: bool,
     inlines_next: AtomicBool,
     /// The connection's limit on streams bounds this queue.
     arrivals: UnboundedSender<BoxFuture<'static, ()>>,
@@ -47,28 +49,23 @@ struct Shared {
 
 /// The streams that the connection's task must poll. Dropping them cancels their requests.
 pub(super) struct InlineStreams {
+    shared: Arc<Shared>,
     arrivals: UnboundedReceiver<BoxFuture<'static, ()>>,
     running: FuturesUnordered<BoxFuture<'static, ()>>,
 }
 
-/// Creates both halves for one connection.
-pub(super) fn new() -> (StreamExecutor, InlineStreams) {
-    let (sender, receiver) = mpsc::unbounded();
-    let shared = Shared {
-        inlines_next: AtomicBool::new(false),
-        arrivals: sender,
-    };
-    let streams = InlineStreams {
-        arrivals: receiver,
-        running: FuturesUnordered::new(),
-    };
-    (StreamExecutor(Arc::new(shared)), streams)
-}
-
 impl StreamExecutor {
-    /// Makes the next stream run inline. An executor cannot see a stream's request, but hyper
-    /// passes each stream to it right after calling the service, which can.
-    pub(super) fn inline_next(&self) {
+    /// Makes the next stream run inline, if its request gains from that. An executor cannot see a
+    /// stream's request, but hyper passes each stream to it right after calling the service, which
+    /// can.
+    pub(super) fn inline_next_if_worthwhile(&self, path: &str, open_streams: usize) {
+        let may_contend = self.0.may_inline && open_streams >= OPEN_STREAMS_MIN;
+        if may_contend && SINGLE_KEY_PATHS.contains(&path) {
+            self.inline_next();
+        }
+    }
+
+    fn inline_next(&self) {
         self.0.inlines_next.store(true, Ordering::Relaxed);
     }
 }
@@ -91,10 +88,34 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for StreamE
 }
 
 impl InlineStreams {
+    /// Creates the streams of one connection. Unless `may_inline` is set, there never are any.
+    pub(super) fn new(may_inline: bool) -> InlineStreams {
+        let (sender, receiver) = mpsc::unbounded();
+        let shared = Shared {
+            may_inline,
+            inlines_next: AtomicBool::new(false),
+            arrivals: sender,
+        };
+        InlineStreams {
+            shared: Arc::new(shared),
+            arrivals: receiver,
+            running: FuturesUnordered::new(),
+        }
+    }
+
+    /// Returns the executor that adds to these streams.
+    pub(super) fn executor(&self) -> StreamExecutor {
+        StreamExecutor(self.shared.clone())
+    }
+
     /// Polls the streams that are new or were woken. Call this before polling the connection: both
     /// share the task's cooperative budget, and a flood of frames must not starve requests that
     /// hold permits.
     pub(super) fn run_ready(&mut self, context: &mut Context<'_>) {
+        if !self.shared.may_inline {
+            return;
+        }
+
         while let Poll::Ready(Some(stream)) = self.arrivals.poll_next_unpin(context) {
             self.running.push(stream);
         }
@@ -120,7 +141,8 @@ mod tests {
     use super::*;
 
     fn start_connection() -> (StreamExecutor, JoinHandle<()>) {
-        let (executor, mut streams) = new();
+        let mut streams = InlineStreams::new(true);
+        let executor = streams.executor();
         let connection = tokio::spawn(poll_fn(move |context| {
             streams.run_ready(context);
             Poll::Pending
@@ -144,6 +166,22 @@ mod tests {
         executor.inline_next();
         assert_eq!(start_stream(&executor).await.unwrap(), connection.id());
         assert_ne!(start_stream(&executor).await.unwrap(), connection.id());
+    }
+
+    #[test]
+    fn only_single_key_requests_that_may_contend_are_inlined() {
+        let is_inlined = |may_inline: bool, path: &str, open_streams: usize| {
+            let streams = InlineStreams::new(may_inline);
+            let executor = streams.executor();
+            executor.inline_next_if_worthwhile(path, open_streams);
+            streams.shared.inlines_next.load(Ordering::Relaxed)
+        };
+
+        let get = v1::GetRequest::PATH;
+        assert!(is_inlined(true, get, OPEN_STREAMS_MIN));
+        assert!(!is_inlined(false, get, OPEN_STREAMS_MIN));
+        assert!(!is_inlined(true, get, OPEN_STREAMS_MIN - 1));
+        assert!(!is_inlined(true, v1::ScanRequest::PATH, OPEN_STREAMS_MIN));
     }
 
     #[tokio::test]

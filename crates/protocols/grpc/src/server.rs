@@ -23,7 +23,7 @@ use tonic::transport::server::Connected;
 
 use super::Dispatcher;
 use super::corked::cork;
-use super::inline_streams::{self, StreamExecutor, has_several_workers, is_worth_inlining};
+use super::inline_streams::{InlineStreams, StreamExecutor, has_several_workers};
 use super::stream_memory::{Reservation, StreamBudgets, StreamMemory};
 use super::tracked_body::TrackedBody;
 
@@ -130,9 +130,9 @@ fn spawn_connection<C>(
         return;
     }
 
-    let (executor, mut inline_streams) = inline_streams::new();
+    let mut inline_streams = InlineStreams::new(has_several_workers());
+    let executor = inline_streams.executor();
     let http = http2_settings(streams_per_connection, executor.clone());
-    let may_inline = has_several_workers();
 
     let service_drain = drain.clone();
     let state = connection_info.connection.clone();
@@ -141,11 +141,8 @@ fn spawn_connection<C>(
     let service = service_fn(move |request: http::Request<_>| {
         let stream = service_memory.open(request.headers());
         let info = connection_info.next();
-        if may_inline
-            && !is_peer_connection(&info)
-            && is_worth_inlining(request.uri().path(), service_memory.open_streams())
-        {
-            executor.inline_next();
+        if !is_peer_connection(&info) {
+            executor.inline_next_if_worthwhile(request.uri().path(), service_memory.open_streams());
         }
 
         let origin = info.origin();
@@ -177,9 +174,7 @@ fn spawn_connection<C>(
         let (task, eviction) = AbortHandle::new_pair();
         let mut reservation = Reservation::new(budgets.of(state.as_deref()), task);
         let polling = poll_fn(|context| {
-            if may_inline {
-                inline_streams.run_ready(context);
-            }
+            inline_streams.run_ready(context);
 
             let mut served = serving.as_mut().poll(context);
             if resets.total() > RESETS_MAX {
