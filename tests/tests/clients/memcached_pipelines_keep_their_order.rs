@@ -118,6 +118,29 @@ async fn sets_share_their_commits_and_a_get_has_one_barrier() -> TestResult {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_get_reads_ahead_only_as_many_keys_as_could_fit_into_memory() -> TestResult {
+    let limits = "[limits]\nvalue_bytes = 1048576\nanswer_bytes = 2097152\n";
+    let cluster = start(1, limits).await?;
+    let address = cluster.memcached_address(1)?;
+    exchange(address, &numbered(100, "set k# 0 0 1|x|")).await?;
+    let get = format!("get{}|", numbered(100, " k#"));
+    let found = numbered(100, "VALUE k# 0 1|x|") + "END|";
+
+    // Any key might have 1 MiB, so only 2 are read beside the 8 that need no room. Each such group
+    // has a barrier of its own.
+    let metric = "cirrus_read_index_reads_count";
+    eventually("the get reads 10 keys at a time", async || {
+        let before = cluster.metric(1, metric).await?;
+        assert_eq!(exchange(address, &get).await?, found);
+        let barriers = cluster.metric(1, metric).await? - before;
+        ensure!(barriers >= 10.0, "{barriers} barriers");
+        Ok(())
+    })
+    .await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_get_of_more_than_it_may_hold_returns_all_values_in_order() -> TestResult {
     let cluster = start(2, "").await?;
     let address = cluster.memcached_address(1)?;

@@ -241,7 +241,7 @@ impl<'s> Connection<'s> {
             && let Some(frame) = self.socket.peek()
             && frame.value.len() <= self.service.gateway.limits().value_bytes
             && parse_chained(&frame).is_some()
-            && let Some(_permit) = store.reserve_pipelined(1)
+            && let Some(_permit) = store.reserve_write()
         {
             self.socket.consume(&frame);
             further.push(ReadAhead { frame, _permit });
@@ -385,14 +385,14 @@ impl<'s> Connection<'s> {
     ) -> Result<Vec<Outcome>, Failure> {
         let access = Access::of(item);
         let wanted = keys.len().min(self.read_window);
-        let mut permit = None;
-        if access == Access::Read && wanted > READ_WINDOW_MIN {
-            permit = store.reserve_pipelined(wanted - READ_WINDOW_MIN);
-        }
-        let count = match permit {
-            Some(_) => wanted,
-            None => wanted.min(READ_WINDOW_MIN),
+        let required = wanted.min(READ_WINDOW_MIN);
+        let further = match access {
+            Access::Read => wanted - required,
+            Access::Change => 0,
         };
+        // This counts the further values until the reply's permit does.
+        let room = store.reserve_reads(further);
+        let count = required + room.read_count;
 
         let mut items = Vec::with_capacity(count);
         for key in &keys[..count] {
@@ -403,7 +403,6 @@ impl<'s> Connection<'s> {
             });
         }
         let mut outcomes = store.run_together(&items).await;
-        drop(permit);
 
         // Fewer values may be small enough to need no room.
         let mut reserved = self

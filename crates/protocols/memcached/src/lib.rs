@@ -20,6 +20,7 @@
 #![recursion_limit = "256"]
 
 mod connection;
+mod read_budget;
 mod read_buffer;
 mod reply;
 mod request;

@@ -7,10 +7,12 @@ use std::time::Duration;
 use cirrus_gateway::{Gateway, Sessions};
 use cirrus_limiter::Limiter;
 
+use crate::read_budget::ReadBudget;
 use crate::statistics::Statistics;
 
-/// A node allows one pipelined request for so many of `limits.answer_bytes`: 2,048 by default.
-const BYTES_PER_PIPELINED_REQUEST: usize = 64 << 10;
+/// A node allows one pipelined write for so many of `limits.answer_bytes`: 2,048 by default. A read
+/// ahead counts as at least this size.
+pub(crate) const BYTES_PER_PIPELINED_REQUEST: usize = 64 << 10;
 
 /// How a node serves memcached's protocols.
 #[derive(Clone, Debug)]
@@ -29,9 +31,11 @@ pub struct Service {
     pub(crate) transfer_timeout: Duration,
     /// Limits the large requests that are arriving, and the large replies that wait.
     pub(crate) buffers: Limiter,
-    /// Limits the writes that connections read ahead, and the further keys that gets read at once.
-    /// Without a permit, a connection is slower, but nothing is refused.
+    /// Limits the writes that connections read ahead. Without a permit, a connection is slower, but
+    /// nothing is refused.
     pub(crate) pipelined: Limiter,
+    /// The same for the further keys that gets read at once.
+    pub(crate) reads: ReadBudget,
     pub(crate) statistics: Statistics,
     pub(crate) sessions: Arc<Sessions>,
     /// When an error was last logged, in Unix seconds.
@@ -48,7 +52,7 @@ impl Service {
             limits.answer_bytes >> 10,
         );
         let pipelined = Limiter::new(
-            "pipelined memcached requests",
+            "pipelined memcached writes",
             limits.answer_bytes.div_ceil(BYTES_PER_PIPELINED_REQUEST),
         );
         Arc::new(Service {
@@ -59,6 +63,7 @@ impl Service {
             transfer_timeout: Duration::from_millis(limits.answer_idle_ms),
             buffers,
             pipelined,
+            reads: ReadBudget::new(limits.answer_bytes),
             logged_at_s: AtomicU64::new(0),
         })
     }

@@ -13,7 +13,8 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt as _, TryStreamExt as _};
 
-use crate::service::Service;
+use crate::read_budget::ReadRoom;
+use crate::service::{BYTES_PER_PIPELINED_REQUEST, Service};
 
 const DELETIONS_AT_ONCE: usize = 64;
 /// Maximum number of a connection's requests that are under way at once.
@@ -75,13 +76,18 @@ impl<'s> Store<'s> {
         self.session.admit().await
     }
 
-    /// Takes a permit for further requests at once, unless the node or the client has too many.
-    pub(crate) fn reserve_pipelined(&self, requests: usize) -> Option<Permit> {
+    /// Takes a permit for a further write at once, unless the node or the client has too many.
+    pub(crate) fn reserve_write(&self) -> Option<Permit> {
         let tenant = self.session.client().tenant();
-        self.service
-            .pipelined
-            .try_acquire_many(tenant, requests)
-            .ok()
+        self.service.pipelined.try_acquire(tenant).ok()
+    }
+
+    /// Reserves room for up to `wanted` further reads at once, whatever values they find.
+    pub(crate) fn reserve_reads(&self, wanted: usize) -> ReadRoom {
+        let tenant = self.session.client().tenant();
+        let value_bytes_max = self.service.gateway.limits().value_bytes;
+        let bytes_per_read = value_bytes_max.max(BYTES_PER_PIPELINED_REQUEST);
+        self.service.reads.reserve(tenant, wanted, bytes_per_read)
     }
 
     /// Reads or changes an item. Here and below, items have their [stored keys](Store::stored_key).
