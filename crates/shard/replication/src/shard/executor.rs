@@ -2,8 +2,7 @@
 //! effects.
 //!
 //! ```text
-//! mailbox ─► evaluate each waiting command against state ⊕ overlay ─► one proposal per batch ─►
-//! Raft
+//! mailbox ─► evaluate each waiting command against state ⊕ overlay ─► one proposal per batch ─► Raft
 //!    ▲                                                                                           │
 //!    └───────────── settled: overlay entry dropped ◄── applied, replies sent ◄───────────────────┘
 //! ```
