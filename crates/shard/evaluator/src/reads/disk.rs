@@ -2,7 +2,7 @@
 
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Shard;
-use cirrus_storage::{Miss, PrefetchBudget, ShardState};
+use cirrus_storage::{Miss, PREFETCH_BYTES_TARGET, PrefetchBudget, ShardState};
 use tokio::time::{Instant, timeout_at};
 
 use crate::quotas::{Claim, Shares};
@@ -15,7 +15,7 @@ const QUICK_PREFETCHES_MAX: usize = 3;
 pub(super) enum CachedRun<T> {
     /// It has found all that it needs.
     Ended(T),
-    /// It is dropped, since these keys are not in memory.
+    /// It is dropped, since these keys are not in memory. There is at least one.
     Missed(Vec<Miss>),
 }
 
@@ -26,6 +26,7 @@ pub(super) struct Prefetcher<'a> {
     claim: Claim<'a>,
     deadline: Instant,
     budget: PrefetchBudget,
+    loaded_bytes: usize,
 }
 
 impl<'a> Prefetcher<'a> {
@@ -41,12 +42,16 @@ impl<'a> Prefetcher<'a> {
             claim,
             deadline,
             budget: PrefetchBudget::default(),
+            loaded_bytes: 0,
         }
     }
 
     /// Whether the read may prefetch once more. If not, its next run must wait for the disk.
     pub(super) fn may_prefetch(&self) -> bool {
-        if self.budget.is_exhausted() {
+        // A further prefetch might evict the first ones. A read can wait for the disk instead,
+        // since it holds up no shard.
+        let has_loaded_much = self.loaded_bytes >= PREFETCH_BYTES_TARGET;
+        if self.budget.is_exhausted() || has_loaded_much {
             return false;
         }
         self.shard.state().is_disk_slow() || self.budget.prefetches() < QUICK_PREFETCHES_MAX
@@ -64,7 +69,7 @@ impl<'a> Prefetcher<'a> {
 
         let prefetching = self.shard.state().prefetch(self.claim.user(), misses);
         let bytes = until(self.deadline, prefetching).await?;
-        self.budget.record_loaded(bytes);
+        self.loaded_bytes += bytes;
 
         let is_written = false;
         self.shares.charge_bytes(self.claim, bytes, is_written);

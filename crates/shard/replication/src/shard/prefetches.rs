@@ -33,7 +33,6 @@ pub(crate) struct Prefetches {
 impl Prefetches {
     /// Counts the bytes of a prefetch that has ended.
     pub(super) fn record_loaded(&mut self, bytes: usize) {
-        self.budget.record_loaded(bytes);
         self.uncharged_bytes += bytes;
     }
 

@@ -81,7 +81,6 @@ impl Miss {
 #[derive(Default)]
 pub struct PrefetchBudget {
     prefetches: usize,
-    loaded_bytes: usize,
     /// The first miss of the last run.
     last_miss: Option<Miss>,
     /// Whether a prefetch has not helped: the cache has not kept the data, or the read has failed.
@@ -89,12 +88,10 @@ pub struct PrefetchBudget {
 }
 
 impl PrefetchBudget {
-    /// Whether the next run must wait for the disk. That is so after 16 prefetches, after 16 MiB,
-    /// or after a prefetch that has not helped.
+    /// Whether the next run must wait for the disk. That is so after 16 prefetches, or after a
+    /// prefetch that has not helped.
     pub fn is_exhausted(&self) -> bool {
-        self.was_futile
-            || self.prefetches >= REQUEST_PREFETCHES_MAX
-            || self.loaded_bytes >= PREFETCH_BYTES_TARGET
+        self.was_futile || self.prefetches >= REQUEST_PREFETCHES_MAX
     }
 
     /// Counts a prefetch for a run whose first miss was `miss`. Returns `false` if the run before
@@ -108,11 +105,6 @@ impl PrefetchBudget {
         self.last_miss = Some(miss.clone());
         self.prefetches += 1;
         true
-    }
-
-    /// Counts the bytes that [`ShardState::prefetch`] has returned.
-    pub fn record_loaded(&mut self, bytes: usize) {
-        self.loaded_bytes += bytes;
     }
 
     /// Returns how many prefetches have been counted.
@@ -329,24 +321,24 @@ mod tests {
     use super::*;
 
     /// Returns how many prefetches a request gets whose runs miss these keys.
-    fn granted_prefetches(key_of_run: impl Fn(u8) -> u8, loaded_bytes: usize) -> usize {
+    fn granted_prefetches(key_of_run: impl Fn(u8) -> u8) -> usize {
         let mut budget = PrefetchBudget::default();
+        let mut granted = 0;
         let mut run = 0;
         while !budget.is_exhausted() {
             let miss = Miss::key(Table::Data, &[key_of_run(run)]);
             if budget.try_spend(&miss) {
-                budget.record_loaded(loaded_bytes);
+                granted += 1;
             }
             run += 1;
         }
-        budget.prefetches()
+        granted
     }
 
     #[test]
-    fn prefetches_end_if_they_do_not_help_are_many_or_are_large() {
-        assert_eq!(granted_prefetches(|_| 0, 0), 1);
-        assert_eq!(granted_prefetches(|run| run % 2, 0), REQUEST_PREFETCHES_MAX);
-        assert_eq!(granted_prefetches(|run| run, PREFETCH_BYTES_TARGET / 2), 2);
+    fn prefetches_end_if_they_do_not_help_or_are_many() {
+        assert_eq!(granted_prefetches(|_| 0), 1);
+        assert_eq!(granted_prefetches(|run| run % 2), REQUEST_PREFETCHES_MAX);
     }
 
     #[tokio::test(start_paused = true)]
