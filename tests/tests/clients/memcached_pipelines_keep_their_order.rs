@@ -88,7 +88,8 @@ async fn a_pipeline_gets_the_replies_of_single_commands() -> TestResult {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sets_share_their_commits_and_a_get_has_one_barrier() -> TestResult {
-    let cluster = start(1, "").await?;
+    // On a small machine, the default would be lower.
+    let cluster = start(1, "[limits]\nanswer_bytes = 134217728\n").await?;
     let address = cluster.memcached_address(1)?;
     let value = "x".repeat(300);
     let sets = numbered(100, &format!("set k# 0 0 300|{value}|"));
@@ -133,7 +134,7 @@ async fn a_get_reads_ahead_only_as_many_keys_as_could_fit_into_memory() -> TestR
         let before = cluster.metric(1, metric).await?;
         assert_eq!(exchange(address, &get).await?, found);
         let barriers = cluster.metric(1, metric).await? - before;
-        ensure!(barriers >= 10.0, "{barriers} barriers");
+        ensure!(barriers == 10.0, "{barriers} barriers");
         Ok(())
     })
     .await?;

@@ -10,9 +10,8 @@ use cirrus_limiter::Limiter;
 use crate::read_budget::ReadBudget;
 use crate::statistics::Statistics;
 
-/// A node allows one pipelined write for so many of `limits.answer_bytes`: 2,048 by default. A read
-/// ahead counts as at least this size.
-pub(crate) const BYTES_PER_PIPELINED_REQUEST: usize = 64 << 10;
+/// A node allows one pipelined write for so many of `limits.answer_bytes`: 2,048 by default.
+const BYTES_PER_PIPELINED_WRITE: usize = 64 << 10;
 
 /// How a node serves memcached's protocols.
 #[derive(Clone, Debug)]
@@ -53,7 +52,7 @@ impl Service {
         );
         let pipelined = Limiter::new(
             "pipelined memcached writes",
-            limits.answer_bytes.div_ceil(BYTES_PER_PIPELINED_REQUEST),
+            limits.answer_bytes.div_ceil(BYTES_PER_PIPELINED_WRITE),
         );
         Arc::new(Service {
             sessions: Sessions::new(gateway.clone(), "memcached"),

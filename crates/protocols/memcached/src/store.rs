@@ -6,6 +6,7 @@ use bytes::Bytes;
 use cirrus_gateway::Session;
 use cirrus_limiter::Permit;
 use cirrus_proto::internal::v1::{ChangeItem, ItemMode, ItemOutcome, ItemStatus};
+use cirrus_proto::limits::Limits;
 use cirrus_proto::routing::key_of_user;
 use cirrus_proto::v1::{GetRequest, GetResponse, KeyValuePair, ScanRequest};
 use cirrus_proto::{Failure, Reason};
@@ -14,7 +15,7 @@ use futures::stream::FuturesUnordered;
 use futures::{StreamExt as _, TryStreamExt as _};
 
 use crate::read_budget::ReadRoom;
-use crate::service::{BYTES_PER_PIPELINED_REQUEST, Service};
+use crate::service::Service;
 
 const DELETIONS_AT_ONCE: usize = 64;
 /// Maximum number of a connection's requests that are under way at once.
@@ -85,8 +86,9 @@ impl<'s> Store<'s> {
     /// Reserves room for up to `wanted` further reads at once, whatever values they find.
     pub(crate) fn reserve_reads(&self, wanted: usize) -> ReadRoom {
         let tenant = self.session.client().tenant();
-        let value_bytes_max = self.service.gateway.limits().value_bytes;
-        let bytes_per_read = value_bytes_max.max(BYTES_PER_PIPELINED_REQUEST);
+        // Values that were stored before the limit was lowered are still there.
+        let limit_bytes = self.service.gateway.limits().value_bytes;
+        let bytes_per_read = limit_bytes.max(Limits::default().value_bytes);
         self.service.reads.reserve(tenant, wanted, bytes_per_read)
     }
 
