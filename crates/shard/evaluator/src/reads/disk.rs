@@ -58,10 +58,11 @@ impl<'a> Prefetcher<'a> {
     }
 
     /// Brings keys into the block cache, and charges their bytes. Does nothing if the last prefetch
-    /// has not helped.
+    /// has not helped. There must be at least one key.
     pub(super) async fn prefetch(&mut self, misses: Vec<Miss>) -> Result<(), Failure> {
         let Some(first_miss) = misses.first() else {
-            return Ok(());
+            // Its caller would otherwise repeat the same run until the deadline.
+            return Err(Failure::internal("a read was dropped without a miss"));
         };
         if !self.budget.try_spend(first_miss) {
             return Ok(());

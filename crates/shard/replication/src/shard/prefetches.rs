@@ -41,6 +41,13 @@ impl Prefetches {
         std::mem::take(&mut self.uncharged_bytes)
     }
 
+    /// Counts a run that has ended with a miss. Returns whether a prefetch may help.
+    #[must_use]
+    fn record_miss(&mut self, miss: &Miss, run_time: Duration) -> bool {
+        self.discarded_time += run_time;
+        self.budget.try_spend(miss)
+    }
+
     fn time_left(&self) -> Option<Duration> {
         if self.budget.is_exhausted() {
             return None;
@@ -78,8 +85,8 @@ pub(super) fn deferral(
     state: &Arc<ShardState>,
 ) -> Deferral {
     let prefetches = envelope.prefetches.get_or_insert_default();
-    prefetches.discarded_time += run_time;
-    if !prefetches.budget.try_spend(miss) {
+    let may_help = prefetches.record_miss(miss, run_time);
+    if !may_help {
         return Deferral::OwnThread;
     }
 
@@ -125,13 +132,23 @@ mod tests {
 
     #[test]
     fn prefetches_end_once_the_discarded_runs_have_wasted_much_work() {
-        let mut prefetches = Prefetches {
-            discarded_time: DISCARDED_TIME_MAX * 3 / 4,
-            ..Prefetches::default()
-        };
+        let mut prefetches = Prefetches::default();
+        let run_time = DISCARDED_TIME_MAX * 3 / 4;
+        assert!(prefetches.record_miss(&Miss::key(Table::Data, b"a"), run_time));
         assert_eq!(prefetches.time_left(), Some(DISCARDED_TIME_MAX / 4));
 
-        prefetches.discarded_time += DISCARDED_TIME_MAX / 2;
+        assert!(prefetches.record_miss(&Miss::key(Table::Data, b"b"), run_time));
+        assert_eq!(prefetches.time_left(), None);
+    }
+
+    #[test]
+    fn prefetches_end_once_one_has_not_helped() {
+        let mut prefetches = Prefetches::default();
+        let miss = Miss::key(Table::Data, b"a");
+        assert!(prefetches.record_miss(&miss, Duration::ZERO));
+        assert_eq!(prefetches.time_left(), Some(DISCARDED_TIME_MAX));
+
+        assert!(!prefetches.record_miss(&miss, Duration::ZERO));
         assert_eq!(prefetches.time_left(), None);
     }
 }
