@@ -84,10 +84,7 @@ impl<T: Send + 'static> ReadPool<T> {
         read: impl FnOnce(&mut T, &SnapshotView<'_>) -> Result<R, Failure> + Send + 'static,
     ) -> Result<R, Failure> {
         let on_snapshot = |object: &mut T, state: &ShardState| {
-            read(
-                object,
-                &SnapshotView(state.pin().snapshot(), state.cipher()),
-            )
+            read(object, &SnapshotView::new(state, &state.pin()))
         };
         self.run_without_snapshot(shard, user, deadline, make, on_snapshot)
             .await

@@ -9,9 +9,9 @@ use cirrus_kv::{Scheduling, View, ViewError, Visit};
 use cirrus_platform::threads::CpuTimer;
 use cirrus_proto::internal::v1::Table;
 use cirrus_proto::merge::Direction;
-use cirrus_storage::{InMemory, Miss, ShardState};
+use cirrus_storage::Miss;
 
-use crate::state_view::{SnapshotView, open_if_sealed, view_error};
+use crate::state_view::SnapshotView;
 
 /// Maximum number of misses that one run notes.
 const MISSES_MAX: usize = 512;
@@ -71,17 +71,15 @@ impl Scheduling for MissedKeys {
 /// A snapshot, for a reader that holds something scarce. While the run is cheap to repeat, the read
 /// of a key's value fails instead of waiting for a slow disk. Scans and pages always wait.
 pub struct ImpatientView<'a> {
-    state: &'a ShardState,
     snapshot: &'a SnapshotView<'a>,
     timer: CpuTimer,
     missed: MissedKeys,
 }
 
 impl<'a> ImpatientView<'a> {
-    /// Wraps a snapshot of `state`, for a run that begins now, on this thread.
-    pub fn new(state: &'a ShardState, snapshot: &'a SnapshotView<'a>) -> Self {
+    /// Wraps a snapshot, for a run that begins now, on this thread.
+    pub fn new(snapshot: &'a SnapshotView<'a>) -> Self {
         ImpatientView {
-            state,
             snapshot,
             timer: CpuTimer::start(),
             missed: MissedKeys::default(),
@@ -96,22 +94,15 @@ impl<'a> ImpatientView<'a> {
 
 impl View for ImpatientView<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        if table != Table::Data {
-            return self.snapshot.get(table, key);
-        }
-
-        let SnapshotView(snapshot, cipher) = self.snapshot;
-        if let InMemory::Found(stored) = snapshot.get_in_memory(table, key).map_err(view_error)? {
-            return open_if_sealed(*cipher, table, key, stored);
-        }
-
-        if self.state.is_disk_slow() && self.timer.used() <= REPEATED_CPU_MAX {
-            return Err(self.missed.add(table, key));
-        }
-
-        // Only a timed read finds out that the disk has become slow.
-        let stored = self.state.time_disk_read(|| snapshot.get(table, key));
-        open_if_sealed(*cipher, table, key, stored.map_err(view_error)?)
+        self.snapshot.get_checked(table, key, || {
+            let gives_up = table == Table::Data
+                && self.snapshot.is_disk_slow()
+                && self.timer.used() <= REPEATED_CPU_MAX;
+            if gives_up {
+                return Err(self.missed.add(table, key));
+            }
+            Ok(())
+        })
     }
 
     fn scan_in(

@@ -267,13 +267,54 @@ impl View for BriefView<'_> {
 }
 
 /// A consistent snapshot. All reads see the same state.
-pub struct SnapshotView<'a>(pub StateSnapshot<'a>, pub Option<&'a dyn Cipher>);
+pub struct SnapshotView<'a> {
+    state: &'a ShardState,
+    snapshot: StateSnapshot<'a>,
+}
+
+impl<'a> SnapshotView<'a> {
+    /// Takes a snapshot of `pinned`, which [`ShardState::pin`] has returned for `state`.
+    pub fn new(state: &'a ShardState, pinned: &'a PinnedState) -> Self {
+        SnapshotView {
+            state,
+            snapshot: pinned.snapshot(),
+        }
+    }
+
+    /// Returns the snapshot, whose values are still sealed.
+    pub fn snapshot(&self) -> &StateSnapshot<'a> {
+        &self.snapshot
+    }
+
+    pub(crate) fn is_disk_slow(&self) -> bool {
+        self.state.is_disk_slow()
+    }
+
+    /// Returns a key's value. If the key is not in memory, first calls `allow_wait`, whose error
+    /// ends the read.
+    #[inline]
+    pub(crate) fn get_checked(
+        &self,
+        table: Table,
+        key: &[u8],
+        allow_wait: impl FnOnce() -> Result<(), ViewError>,
+    ) -> Result<Option<Bytes>, ViewError> {
+        let SnapshotView { state, snapshot } = self;
+        let stored = match snapshot.get_in_memory(table, key).map_err(view_error)? {
+            InMemory::Found(stored) => stored,
+            InMemory::Unknown => {
+                allow_wait()?;
+                let read = state.time_disk_read(|| snapshot.get(table, key));
+                read.map_err(view_error)?
+            }
+        };
+        open_if_sealed(state.cipher(), table, key, stored)
+    }
+}
 
 impl View for SnapshotView<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        let SnapshotView(snapshot, cipher) = self;
-        let stored = snapshot.get(table, key).map_err(view_error)?;
-        open_if_sealed(*cipher, table, key, stored)
+        self.get_checked(table, key, || Ok(()))
     }
 
     fn scan_in(
@@ -284,9 +325,8 @@ impl View for SnapshotView<'_> {
         end: Option<&[u8]>,
         visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
     ) -> Result<(), ViewError> {
-        let SnapshotView(snapshot, cipher) = self;
-        scan_opened(*cipher, table, visit, |visit| {
-            snapshot.scan(direction, table, start, end, visit)
+        scan_opened(self.state.cipher(), table, visit, |visit| {
+            self.snapshot.scan(direction, table, start, end, visit)
         })
     }
 }
@@ -330,13 +370,13 @@ impl OwnedSnapshot {
     pub fn of(state: &Arc<ShardState>) -> Self {
         let owner = (state.pin(), state.clone());
         OwnedSnapshot(SnapshotCell::new(owner, |(pinned, state)| {
-            SnapshotView(pinned.snapshot(), state.cipher())
+            SnapshotView::new(state, pinned)
         }))
     }
 
     /// Returns the last log entry whose effects it contains.
     pub fn applied_log_id(&self) -> Result<Option<LogId>, ViewError> {
-        let SnapshotView(snapshot, _) = self.0.borrow_dependent();
+        let snapshot = self.0.borrow_dependent().snapshot();
         Ok(snapshot.applied().map_err(view_error)?.log_id)
     }
 }

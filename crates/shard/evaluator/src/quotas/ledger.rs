@@ -71,7 +71,7 @@ pub(super) struct Rates {
     pub(super) requests: f64,
     pub(super) refused: f64,
     pub(super) cpu_s: f64,
-    /// Processor time, and the time that bytes take.
+    /// Processor time, waits for the disk, and the time that bytes take.
     load_s: f64,
 }
 

@@ -21,6 +21,7 @@ use cirrus_proto::internal::v1::{Caller, Command, Query};
 use cirrus_proto::v1::{Quota, Usage};
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_quarantine::{Code, Suspect};
+use cirrus_storage::DiskWaitTimer;
 use hashbrown::DefaultHashBuilder;
 use tokio::time::Instant;
 
@@ -180,6 +181,8 @@ enum CostKind {
     Cpu,
     /// The estimated time that bytes take.
     Bytes,
+    /// The time for which a shard or a reader's thread has waited for the disk.
+    DiskWait,
 }
 
 /// Returns the tenants for which a request counts, the caller first.
@@ -699,7 +702,8 @@ impl Shares {
         for_share.max(for_quota)
     }
 
-    /// Runs users' code on this thread, and charges its processor time.
+    /// Runs users' code on this thread, and charges its processor time. Its waits for a slow disk
+    /// count towards the fair share, but not towards the quota.
     pub fn measure<T>(&self, claim: Claim<'_>, work: impl FnOnce() -> T) -> T {
         let (outcome, _cpu) = self.measure_and_report(claim, work);
         outcome
@@ -713,11 +717,17 @@ impl Shares {
         work: impl FnOnce() -> T,
     ) -> (T, Duration) {
         let began = Instant::now();
-        let timer = CpuTimer::start();
+        let cpu_timer = CpuTimer::start();
+        let disk_timer = DiskWaitTimer::start();
         let outcome = work();
 
-        let cpu = timer.used();
+        let cpu = cpu_timer.used();
         self.charge(claim, cpu, CostKind::Cpu, began);
+
+        let disk_wait = disk_timer.waited();
+        if !disk_wait.is_zero() {
+            self.charge(claim, disk_wait, CostKind::DiskWait, began);
+        }
         (outcome, cpu)
     }
 

@@ -190,11 +190,11 @@ impl StoredBytes {
         let pinned = shard.state().pin();
         let mut sums = Sums::new();
         let cipher = shard.state().cipher();
-        let view = SnapshotView(pinned.snapshot(), cipher);
+        let view = SnapshotView::new(shard.state(), &pinned);
         let sealer = cipher.and_then(|cipher| cipher.sealer());
 
         let unused_pages = UnusedPages::find(&view)?;
-        let SnapshotView(snapshot, _) = &view;
+        let snapshot = view.snapshot();
 
         // An interrupted erasure leaves entries behind. They must not count for a new user with the
         // same name, who can neither see nor delete them.
@@ -237,7 +237,7 @@ impl StoredBytes {
 
         let pinned = shard.state().pin();
         for user in users {
-            let view = SnapshotView(pinned.snapshot(), shard.state().cipher());
+            let view = SnapshotView::new(shard.state(), &pinned);
             let bytes = bytes_of_user(&view, &head, user)?;
 
             let mut shards = self.lock(shard.id());

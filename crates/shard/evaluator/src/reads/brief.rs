@@ -133,7 +133,7 @@ impl BriefRead<'_> {
                 clock: &clock,
             };
             let pinned = state.pin();
-            let snapshot = SnapshotView(pinned.snapshot(), state.cipher());
+            let snapshot = SnapshotView::new(state, &pinned);
             let head = ShardHead::load(&snapshot)?;
             Ok(read.run(&WithoutScans(&snapshot), head, None))
         };

@@ -292,8 +292,8 @@ impl ReadCall {
     /// Like [`Self::run`], on a snapshot, but without waiting for a slow disk.
     fn run_impatiently(&self, reader: &mut Reader, state: &ShardState) -> CachedRun<CallRun> {
         let pinned = state.pin();
-        let snapshot = SnapshotView(pinned.snapshot(), state.cipher());
-        let view = ImpatientView::new(state, &snapshot);
+        let snapshot = SnapshotView::new(state, &pinned);
+        let view = ImpatientView::new(&snapshot);
         let outcome = self.run(reader, &view, Some(view.missed()));
 
         // A run that has missed a key is deferred, unless it was aborted or killed.

@@ -145,7 +145,7 @@ impl Evaluation {
 
         threads::spawn_blocking(move || {
             let pinned = state.pin();
-            let applied = SnapshotView(pinned.snapshot(), state.cipher());
+            let applied = SnapshotView::new(&state, &pinned);
             let view = overlay.over(&applied);
             let place = job.place;
 

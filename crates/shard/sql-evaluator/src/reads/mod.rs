@@ -270,7 +270,7 @@ pub fn export_database(
     visit: &mut dyn FnMut(&[u8]) -> ControlFlow<()>,
 ) -> Result<(), Failure> {
     let pinned = shard.state().pin();
-    let view = SnapshotView(pinned.snapshot(), shard.state().cipher());
+    let view = SnapshotView::new(shard.state(), &pinned);
     check_user(shard, &database.user)?;
     cirrus_sql::export(&view, &database_id(database), limits, visit)
 }

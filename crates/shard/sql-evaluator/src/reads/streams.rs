@@ -88,7 +88,7 @@ impl QueryStream<'_> {
         let statements = statements(&message.statements, false)?;
 
         let pinned = shard.state().pin();
-        let view = SnapshotView(pinned.snapshot(), shard.state().cipher());
+        let view = SnapshotView::new(shard.state(), &pinned);
         check_user(shard, &id.user)?;
         let head = shard.clock().head_now(&view)?;
 

@@ -65,7 +65,7 @@ pub use brief_scan::ScanBudget;
 pub use checkpoint::{Checkpoint, CheckpointFile};
 pub use damage::SimulatedDamage;
 pub use hash::StateHash;
-pub use prefetch::{Miss, PREFETCH_BYTES_TARGET, PrefetchBudget};
+pub use prefetch::{DiskWaitTimer, Miss, PREFETCH_BYTES_TARGET, PrefetchBudget};
 pub use read::{PinnedState, StateSnapshot, Visit};
 pub use scrub::Scrub;
 pub use store::{Coverage, InMemory};

@@ -4,6 +4,7 @@
 //! A prefetch only fills the block cache, and returns no data. So nothing that was prefetched can
 //! be out of date, and it takes no memory of its own. But the next read may miss again.
 
+use std::cell::Cell;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -42,6 +43,36 @@ const SAMPLE_MAX: Duration = Duration::from_millis(1);
 const MEAN_PARTS: u64 = 16;
 /// A node that has missed nothing for this long no longer prepares for misses.
 const WARM_AFTER_MS: u64 = 10_000;
+/// No read adds more than this to a [`DiskWaitTimer`]. A longer one shows a sick disk, for which
+/// its reader is not to blame.
+const COUNTED_WAIT_MAX: Duration = Duration::from_millis(20);
+
+thread_local! {
+    /// How long this thread has waited for a slow disk since it began, in microseconds.
+    static WAITED_US: Cell<u64> = const { Cell::new(0) };
+}
+
+/// Measures how long this thread waits for a slow disk, in [`ShardState::time_disk_read`]. Each
+/// read counts for at most 20 ms. Scans do not count, and neither does the kernel's page cache.
+pub struct DiskWaitTimer {
+    start_us: u64,
+}
+
+impl DiskWaitTimer {
+    /// Begins to measure.
+    #[inline]
+    pub fn start() -> DiskWaitTimer {
+        DiskWaitTimer {
+            start_us: WAITED_US.get(),
+        }
+    }
+
+    /// Returns the time waited so far. Call this on the thread that has started the timer.
+    #[inline]
+    pub fn waited(&self) -> Duration {
+        Duration::from_micros(WAITED_US.get() - self.start_us)
+    }
+}
 
 /// What a reader has not found in memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -140,13 +171,20 @@ impl DiskPool {
         }
     }
 
-    /// Adds a read to the mean. Of two that end at the same moment, one may be left out.
+    /// Adds a read to the mean, and to this thread's waits. Of two reads that end at the same
+    /// moment, the mean may leave one out.
     fn record(&self, took: Duration) {
         let sample_us = took.min(SAMPLE_MAX).as_micros() as u64;
         let old_us = self.mean_read_us.load(Ordering::Relaxed);
         let new_us = (old_us * (MEAN_PARTS - 1) + sample_us) / MEAN_PARTS;
         self.mean_read_us.store(new_us, Ordering::Relaxed);
         self.last_read_ms.store(self.age_ms(), Ordering::Relaxed);
+
+        // On a quick disk, a long read only means that the thread was preempted.
+        if new_us >= SLOW_READ_US {
+            let waited_us = took.min(COUNTED_WAIT_MAX).as_micros() as u64;
+            WAITED_US.set(WAITED_US.get() + waited_us);
+        }
     }
 
     fn age_ms(&self) -> u64 {
@@ -176,7 +214,7 @@ impl ShardState {
     }
 
     /// Runs `read`, which gets one key that is not in memory, from this state or from one of its
-    /// snapshots. Its time counts towards [`Self::is_disk_slow`].
+    /// snapshots. Its time counts towards [`Self::is_disk_slow`], and for a [`DiskWaitTimer`].
     pub fn time_disk_read<R>(&self, read: impl FnOnce() -> R) -> R {
         let started = Instant::now();
         let result = read();
@@ -339,6 +377,22 @@ mod tests {
     fn prefetches_end_if_they_do_not_help_or_are_many() {
         assert_eq!(granted_prefetches(|_| 0), 1);
         assert_eq!(granted_prefetches(|run| run % 2), REQUEST_PREFETCHES_MAX);
+    }
+
+    #[test]
+    fn neither_one_long_read_nor_a_hung_disk_counts_as_a_long_wait() {
+        let pool = DiskPool::new();
+        let timer = DiskWaitTimer::start();
+        pool.record(Duration::from_millis(5));
+        assert_eq!(timer.waited(), Duration::ZERO);
+
+        while !pool.is_slow() {
+            pool.record(Duration::from_millis(5));
+        }
+        let timer = DiskWaitTimer::start();
+        pool.record(Duration::from_millis(5));
+        pool.record(Duration::from_secs(60));
+        assert_eq!(timer.waited(), Duration::from_millis(5) + COUNTED_WAIT_MAX);
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,5 +1,6 @@
 //! Commands need keys that only a slow disk has. They must wait for it together, keep their order,
-//! take effect once, and not delay the writes to other keys (docs/decisions/0157).
+//! take effect once, and not delay the writes to other keys (docs/decisions/0157). A call that does
+//! delay others pays for that.
 
 use std::time::Duration;
 
@@ -27,9 +28,18 @@ const KEYS: usize = 16;
 const LOAD_TIME_MAX: Duration = Duration::from_millis(1_200);
 /// More misses than one command gets prefetches.
 const CHAIN_KEYS: usize = 20;
+/// The time of a read in the check of fair shares: that of a hard disk.
+const HARD_DISK_READ_TIME: Duration = Duration::from_millis(10);
+/// An eighth of these keys are cold, so reading them takes more than a second.
+const SWEPT_KEYS: usize = 1_000;
+/// The number of other users whom such a call delays. It owes its time to each of them.
+const NEIGHBOURS: usize = 8;
+/// That debt, less the credit and the call's own time, is well above this.
+const PAUSE_MIN: Duration = Duration::from_secs(3);
 const HOT_KEY: &str = "hot";
 
 const LIBRARY: &str = "
+---@procedure touch
 function touch(key)
     local is_read, value
     repeat is_read, value = pcall(kv.get, key) until is_read
@@ -37,9 +47,22 @@ function touch(key)
     return kv.get(key)
 end
 
+---@procedure chain
 function chain(key, ...)
     for _, other in {...} do kv.get(other) end
     return touch(key)
+end
+
+---@procedure sweep
+function sweep(key, count)
+    for number = 1, tonumber(count) do kv.get(key .. number) end
+    return 'done'
+end
+
+---@procedure read_only_sweep
+---@read_only
+function read_only_sweep(key, count)
+    return sweep(key, count)
 end";
 
 #[derive(Clone, Copy, Debug)]
@@ -78,10 +101,15 @@ pub(super) fn run(cluster: &mut Cluster) -> Result<()> {
     for load in LOADS {
         check_load(cluster, &client, load)?;
     }
-    check_chain(cluster, client)?;
+    check_chain(cluster, client.clone())?;
 
     let calls = cluster.counter("cirrus_calls_total");
     ensure!(calls == 2 * KEYS as u64 + 1, "{calls} calls were counted");
+
+    cluster.host(leader).disk.set_read_time(HARD_DISK_READ_TIME);
+    for procedure in ["sweep", "read_only_sweep"] {
+        check_fair_share(cluster, client.clone(), procedure)?;
+    }
     Ok(())
 }
 
@@ -230,4 +258,46 @@ fn check_chain(cluster: &mut Cluster, client: NodeClient) -> Result<()> {
         "{prefetches} prefetches"
     );
     Ok(())
+}
+
+/// A call that keeps its shard or a reader's thread waiting for the disk uses up its user's share.
+fn check_fair_share(
+    cluster: &mut Cluster,
+    client: NodeClient,
+    procedure: &'static str,
+) -> Result<()> {
+    let pause = cluster.block_on(async move {
+        let neighbours = (0..NEIGHBOURS).map(|number| keep_busy(&client, number));
+        let key = format!("{{{procedure}}}");
+        let heavy_user = async {
+            sleep(READ_TIME).await;
+            let count = SWEPT_KEYS.to_string();
+            client
+                .call(&format!("app.{procedure}"), &key, &[&count])
+                .await?;
+
+            let began = Instant::now();
+            client.increment(&key, 1, None).await?;
+            anyhow::Ok(began.elapsed())
+        };
+        tokio::select! {
+            biased;
+            pause = heavy_user => pause,
+            ended = try_join_all(neighbours) => bail!("the neighbours have stopped: {ended:?}"),
+        }
+    })??;
+
+    ensure!(
+        pause >= PAUSE_MIN,
+        "after {procedure}, its user has paused for only {pause:?}"
+    );
+    Ok(())
+}
+
+/// Writes one user's key again and again. Only returns an error.
+async fn keep_busy(client: &NodeClient, number: usize) -> Result<()> {
+    let key = format!("neighbour{number}");
+    loop {
+        client.increment(&key, 1, None).await?;
+    }
 }
