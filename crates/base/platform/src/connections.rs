@@ -63,13 +63,17 @@ impl Connector {
     /// Connects to an address of the form host:port. Small messages are sent without delay. Flush
     /// after writing, since TLS has a buffer.
     ///
+    /// If the lookup of a host name is slow or fails, this uses the name's last known addresses.
+    /// Dropping the future does not cancel the lookup, so a later attempt gets its result.
+    ///
     /// # Errors
     /// Those of the network.
     pub async fn connect(&self, address: &str) -> io::Result<Socket> {
         match &self.dial {
             Some(dial) => Ok(Socket::Other(dial(address.to_owned(), self.node_id).await?)),
             None => {
-                let stream = TcpStream::connect(address).await?;
+                let addresses = crate::resolver::SYSTEM.resolve(address).await?;
+                let stream = TcpStream::connect(addresses.as_slice()).await?;
                 crate::tcp::configure(&stream)?;
                 Ok(Socket::Tcp(stream))
             }

@@ -14,6 +14,7 @@ mod faulty_disk;
 mod http2;
 mod idle_processors;
 pub mod requesters;
+mod resolver;
 mod resource_limits;
 pub mod retry;
 mod system_disk;
