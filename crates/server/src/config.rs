@@ -116,9 +116,13 @@ pub struct ServerConfig {
     /// spread over as many zones as possible.
     #[serde(deserialize_with = "text_or_number")]
     pub zone: String,
-    /// Keeps the way back to the previous version open after an upgrade, until
-    /// `cirrus upgrade finalize` is run.
+    /// Has no effect since version 0.4: the way back to the previous version always stays open
+    /// until `cirrus upgrade finalize` is run.
     pub preserve_downgrade: bool,
+    /// The feature level of a cluster that this node creates. This is no setting: only tests lower
+    /// it, to get a cluster whose upgrade is not finalized.
+    #[serde(skip)]
+    pub founding_level: u32,
     /// How long a stopping node keeps serving after it has begun to report that it is not ready, so
     /// that load balancers notice, in milliseconds. A second signal ends this pause, and the only
     /// node of a cluster makes none.
@@ -184,6 +188,7 @@ impl Default for ServerConfig {
             shards: 1,
             zone: String::new(),
             preserve_downgrade: false,
+            founding_level: cirrus_proto::feature_level::MAX,
             stop_pause_ms: 5000,
             memory_mib: 0,
             worker_threads: 0,

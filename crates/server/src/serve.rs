@@ -343,7 +343,7 @@ pub(crate) fn node_config(
         join: config.join.clone(),
         shard_count: config.shards,
         zone: config.zone.clone(),
-        preserve_downgrade: config.preserve_downgrade,
+        founding_level: config.founding_level,
         shared_settings: config.shared_settings(),
         limits: config.limits,
         sql: config.sql,

@@ -82,6 +82,17 @@ async fn transfer_across_shards(cluster: &TestCluster) -> Result<()> {
     Ok(())
 }
 
+/// Finalizes an upgrade, and waits until all nodes know of that.
+pub(super) async fn finalize(cluster: &TestCluster) -> Result<()> {
+    eventually("the upgrade is finalized", async || {
+        let run = cluster.command_line().run(&["upgrade", "finalize"]).await?;
+        ensure!(run.code == 0, "{run:?}");
+        Ok(())
+    })
+    .await?;
+    wait_for_level(cluster, NEW_LEVEL).await
+}
+
 pub(super) async fn wait_for_level(cluster: &TestCluster, level: u32) -> Result<()> {
     eventually("all nodes are at the level", async || {
         for node in cluster.all_nodes()? {
@@ -106,7 +117,7 @@ async fn up_and_down_and_up_again_without_a_failed_request() -> TestResult {
         .zip(1..)
         .map(|(node, nth)| pinned(node, nth, ends.clone()))
         .collect();
-    roll(&mut cluster, &load, &new, &["--preserve-downgrade"]).await?;
+    roll(&mut cluster, &load, &new, &[]).await?;
     assert!(
         cirrus
             .succeeds(&["upgrade", "status"])
@@ -116,7 +127,7 @@ async fn up_and_down_and_up_again_without_a_failed_request() -> TestResult {
     wait_for_level(&cluster, OLD_LEVEL).await?;
     roll(&mut cluster, &load, &old, &[]).await?;
     roll(&mut cluster, &load, &new, &[]).await?;
-    wait_for_level(&cluster, NEW_LEVEL).await?;
+    finalize(&cluster).await?;
     roll(&mut cluster, &load, &new, &[]).await?;
     load.check(&cluster).await?;
     ends.store(true, Ordering::Relaxed);
@@ -220,8 +231,7 @@ async fn either_version_refills_the_other_until_the_upgrade_is_final() -> TestRe
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_cluster_with_tls_or_encryption_serves_although_it_preserves_the_way_back()
--> TestResult {
+async fn a_cluster_with_tls_or_encryption_serves_before_its_upgrade_is_finalized() -> TestResult {
     for (nodes, secure, encrypted) in [(3, true, false), (1, false, true)] {
         let options = ClusterOptions {
             nodes,
@@ -232,7 +242,7 @@ async fn a_new_cluster_with_tls_or_encryption_serves_although_it_preserves_the_w
         };
         let mut cluster = TestCluster::prepare(options)?;
         for node_id in 1..=nodes {
-            cluster.set_program(node_id, &cirrus_binary()?, &["--preserve-downgrade"])?;
+            cluster.set_program(node_id, &cirrus_binary()?, &["--found-unfinalized"])?;
         }
         cluster.start_all().await?;
         let client = cluster.client(true).await?;
@@ -246,13 +256,28 @@ async fn a_new_cluster_with_tls_or_encryption_serves_although_it_preserves_the_w
             Some(Reason::ChangeRefused)
         );
 
-        cluster
-            .command_line()
-            .succeeds(&["upgrade", "finalize"])
-            .await?;
-        wait_for_level(&cluster, NEW_LEVEL).await?;
+        eventually("the status reminds of the last step", async || {
+            let status = cluster.command_line().succeeds(&["status"]).await?;
+            ensure!(status.contains("run `cirrus upgrade finalize`"), "{status}");
+            Ok(())
+        })
+        .await?;
+        finalize(&cluster).await?;
         let outcome = client.transact(numeric).await?;
         assert!(matches!(outcome, TransactionOutcome::Succeeded(_)));
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_new_cluster_begins_at_the_newest_level_despite_an_old_configuration() -> TestResult {
+    let cluster = TestCluster::start(ClusterOptions {
+        nodes: 1,
+        shards: 1,
+        config: "preserve_downgrade = true".to_owned(),
+        ..ClusterOptions::default()
+    })
+    .await?;
+    assert_eq!(cluster.status().await?.feature_level, NEW_LEVEL);
     Ok(())
 }

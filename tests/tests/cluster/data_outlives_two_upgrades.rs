@@ -17,7 +17,7 @@ use super::an_upgrade_goes_node_by_node::secure_cluster::{
     NOTES_IN_BACKUP, check_data_and_rights, check_restored_application, prepare_with_keys_of,
     restore_old_backup, run_old, set_up_application,
 };
-use super::an_upgrade_goes_node_by_node::wait_for_level;
+use super::an_upgrade_goes_node_by_node::{finalize, wait_for_level};
 use crate::sql::double_quotes_name_columns::{
     SPHIVEDB_INI, WITH_STRINGS, check_maintenance, check_reads_and_writes, check_sphivedb_example,
 };
@@ -56,6 +56,11 @@ impl Stage {
             cluster.set_program(node_id, &self.binary, self.flags)?;
             cluster.restart(node_id).await?;
             cluster.wait_ready().await?;
+        }
+
+        // Version 0.3 raises the level by itself, but this version does not.
+        if self.level == MAX {
+            finalize(cluster).await?;
         }
         wait_for_level(cluster, self.level).await
     }

@@ -222,7 +222,7 @@ async fn an_upgrade_and_the_restore_of_a_cluster_index_the_old_keys() -> TestRes
         shards: 1,
         ..Default::default()
     })?;
-    cluster.set_program(1, &cirrus_binary()?, &["--preserve-downgrade"])?;
+    cluster.set_program(1, &cirrus_binary()?, &["--found-unfinalized"])?;
     cluster.start_all().await?;
     let cirrus = cluster.command_line();
     cirrus.succeeds(&["put", "orders/{ada}", "3"]).await?;

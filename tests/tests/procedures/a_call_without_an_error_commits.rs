@@ -129,7 +129,7 @@ async fn the_default_changes_when_the_upgrade_is_final_and_a_retry_gets_its_firs
         shards: 1,
         ..ClusterOptions::default()
     })?;
-    cluster.set_program(1, &cirrus_binary()?, &["--preserve-downgrade"])?;
+    cluster.set_program(1, &cirrus_binary()?, &["--found-unfinalized"])?;
     cluster.start_all().await?;
     let mut node = cluster.node(1)?;
     node.upload("app", LIBRARY).await?;

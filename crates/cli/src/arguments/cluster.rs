@@ -177,7 +177,7 @@ pub(crate) enum UpgradeCommand {
     Check,
     /// Show each node's version, and the next step.
     Status,
-    /// Switch on the new version's features after an upgrade with --preserve-downgrade. The old
-    /// version cannot return afterwards.
+    /// Switch on the new version's features, once all nodes run it. The old version cannot return
+    /// afterwards.
     Finalize,
 }

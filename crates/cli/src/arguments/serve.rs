@@ -62,9 +62,12 @@ pub(crate) struct ServeArgs {
     /// zones as possible.
     #[arg(long, value_name = "NAME")]
     pub(crate) zone: Option<String>,
-    /// Keep the way back to the previous version open, until `cirrus upgrade finalize` is run.
-    #[arg(long)]
+    /// Has no effect. It is accepted so that a node of version 0.3 can keep its command line.
+    #[arg(long, hide = true)]
     pub(crate) preserve_downgrade: bool,
+    /// For tests: create a cluster at the previous feature level, as if it had just been upgraded.
+    #[arg(long, hide = true)]
+    pub(crate) found_unfinalized: bool,
     /// The memory that the node may use. The defaults of its caches follow it. [default: the limit
     /// of its container or service, or else the machine's memory]
     #[arg(long, value_name = "MIB")]

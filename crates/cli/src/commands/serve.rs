@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::task::{Poll, ready};
 use std::time::Duration;
 
+use cirrus_proto::feature_level;
 use cirrus_server::{Flags, LogGuard, ServerConfig};
 use cirrus_tls::Files;
 use futures::stream::BoxStream;
@@ -116,8 +117,13 @@ fn config(arguments: &ServeArgs) -> Result<ServerConfig, CommandError> {
         worker_threads: arguments.worker_threads,
         scheduling: arguments.scheduling.map(Into::into),
     };
-    ServerConfig::load(arguments.config.as_deref(), &flags)
-        .map_err(|error| CommandError::local(error.to_string()))
+    let mut config = ServerConfig::load(arguments.config.as_deref(), &flags)
+        .map_err(|error| CommandError::local(error.to_string()))?;
+
+    if arguments.found_unfinalized {
+        config.founding_level = feature_level::MIN;
+    }
+    Ok(config)
 }
 
 /// Gives a new cluster of one node its certificates, and says how to connect. Prints no secret,

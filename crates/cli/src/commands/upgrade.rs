@@ -60,8 +60,7 @@ fn check(format: Format, nodes: &Nodes) -> Outcome {
     match format {
         Format::Json => output::json(&json!({ "version": VERSION, "problems": problems }))?,
         Format::Table if problems.is_empty() => output::line(format!(
-            "You can restart one node with version {VERSION} now.{}",
-            downgrade_advice(nodes)
+            "You can restart one node with version {VERSION} now."
         ))?,
         Format::Table => output::line(format!(
             "Do not restart a node now:\n- {}",
@@ -70,19 +69,6 @@ fn check(format: Format, nodes: &Nodes) -> Outcome {
     }
 
     Ok(success_if(problems.is_empty()))
-}
-
-/// Returns the sentence that says how to keep the way back to the old version open. It is empty if
-/// the upgrade does not raise the feature level.
-fn downgrade_advice(nodes: &Nodes) -> &'static str {
-    if nodes.feature_level() >= feature_level::MAX {
-        ""
-    } else if nodes.preserves_downgrade() {
-        " Keep --preserve-downgrade at every start, until you run `cirrus upgrade finalize`."
-    } else {
-        " Add --preserve-downgrade, or the old version cannot return once the last node is \
-         upgraded."
-    }
 }
 
 async fn finalize(format: Format, client: &Client, nodes: &Nodes) -> Outcome {
@@ -176,10 +162,6 @@ impl Nodes {
             .map(|answer| answer.feature_level)
             .max()
             .unwrap_or(0)
-    }
-
-    fn preserves_downgrade(&self) -> bool {
-        self.details().any(|details| details.preserve_downgrade)
     }
 
     /// Returns the reasons not to restart a node with this program now.
@@ -333,17 +315,15 @@ impl Nodes {
             "Not all nodes run this program's version."
         } else if level_has_risen {
             "The upgrade is complete."
-        } else if self.preserves_downgrade() {
+        } else {
             "The old version can still return. To give that up and switch on the new features: \
              `cirrus upgrade finalize`."
-        } else {
-            "The level rises within seconds."
         };
         step.to_owned()
     }
 
     fn text(&self) -> String {
-        let mut table = output::table(["NODE", "VERSION", "HIGHEST LEVEL", "PRESERVES DOWNGRADE"]);
+        let mut table = output::table(["NODE", "VERSION", "HIGHEST LEVEL"]);
         table.add_rows(self.nodes.iter().map(Node::row));
         format!(
             "{}\nThe cluster is at feature level {}. {}",
@@ -395,16 +375,10 @@ impl Node {
             return vec![node_id, "unknown".to_owned()];
         };
 
-        let preserves_downgrade = if details.preserve_downgrade {
-            "yes"
-        } else {
-            "no"
-        };
         vec![
             node_id,
             details.version.clone(),
             details.feature_level_max.to_string(),
-            preserves_downgrade.to_owned(),
         ]
     }
 

@@ -39,9 +39,8 @@ pub struct NodeConfig {
     pub shard_count: u32,
     /// The node's failure zone, such as its rack. May be empty.
     pub zone: String,
-    /// Whether to keep the cluster's feature level from rising until an operator finalizes the
-    /// upgrade.
-    pub preserve_downgrade: bool,
+    /// The highest feature level at which this node creates a cluster.
+    pub founding_level: u32,
     /// The configured values of the settings that should be the same on all nodes, by name.
     pub shared_settings: BTreeMap<String, u64>,
     /// Limits on requests.
@@ -68,7 +67,7 @@ impl NodeConfig {
             expected_nodes: self.expected_nodes,
             closed: self.closed,
             shard_count: self.shard_count,
-            preserve_downgrade: self.preserve_downgrade,
+            founding_level: self.founding_level,
             needs_tls: self.security.needs_tls,
             encrypts: self.security.encryption.is_some(),
             certificate: Arc::new(self.security.clone()),
@@ -81,7 +80,6 @@ impl NodeConfig {
         let joins_no_others = self.join.iter().all(|address| *address == self.address);
         ReportedConfig {
             zone: self.zone.clone(),
-            preserve_downgrade: self.preserve_downgrade,
             would_found_alone: expects_no_others && joins_no_others,
             shared_settings: self.shared_settings.clone(),
         }

@@ -15,7 +15,7 @@ use cirrus_tests::node_client::call_request;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::steady_load::SteadyLoad;
 
-use super::{NEW_LEVEL, OLD_LEVEL, roll, wait_for_level};
+use super::{OLD_LEVEL, finalize, roll, wait_for_level};
 
 const SCHEMA: &str = "CREATE TABLE notes (id INTEGER PRIMARY KEY)";
 const LIBRARY: &str = "
@@ -137,7 +137,7 @@ async fn upgrade_under_load(cluster: &mut TestCluster, ada: &Client) -> Result<i
 
     let upgrading = async {
         roll(cluster, &load, &cirrus_binary()?, &[]).await?;
-        wait_for_level(cluster, NEW_LEVEL).await?;
+        finalize(cluster).await?;
         load.goes_on().await?;
         is_upgraded.store(true, Ordering::Relaxed);
         anyhow::Ok(())

@@ -124,7 +124,7 @@ impl Membership {
             let nodes = vec![self.replication.node().clone()];
             let founding = Founding {
                 closed: config.closed,
-                ..self.founding(nodes, self.founding_level())?
+                ..self.founding(nodes, self.config.founding_level)?
             };
             return self.adopt(founding).await;
         }
@@ -176,15 +176,6 @@ impl Membership {
         Err(last_failure)
     }
 
-    /// Returns the highest feature level at which this node creates a cluster.
-    pub(super) fn founding_level(&self) -> u32 {
-        if self.config.preserve_downgrade {
-            feature_level::MIN
-        } else {
-            feature_level::MAX
-        }
-    }
-
     /// Creates a cluster with the nodes that answered, if all expected ones did and this node has
     /// the lowest id.
     async fn found_with(self: &Arc<Self>, found: &Discovery) -> Result<(), Failure> {
@@ -210,7 +201,7 @@ impl Membership {
             return Err(waiting(text));
         }
 
-        let feature_level = found.feature_level(self.founding_level());
+        let feature_level = found.feature_level(self.config.founding_level);
         let founding = self.founding(nodes, feature_level)?;
         self.adopt(founding).await
     }

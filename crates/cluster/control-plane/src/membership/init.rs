@@ -57,7 +57,7 @@ impl Membership {
         // The founder with the lowest id gets the plan first, and passes it on. It accepts only
         // one, even if several requests run at once.
         let first = nodes[0].clone();
-        let feature_level = found.feature_level(self.founding_level());
+        let feature_level = found.feature_level(self.config.founding_level);
         let founding = self.founding(nodes, feature_level)?;
         let cluster_id = founding.cluster_id.clone();
         if let Err(failure) = self.offer_founding(&first, founding).await {

@@ -42,8 +42,8 @@ pub struct MembershipConfig {
     pub closed: bool,
     /// Number of data shards, if this node creates a cluster.
     pub shard_count: u32,
-    /// Whether a new cluster begins below the highest feature level.
-    pub preserve_downgrade: bool,
+    /// The highest feature level at which this node creates a cluster.
+    pub founding_level: u32,
     /// Whether the node refuses connections without TLS.
     pub needs_tls: bool,
     /// Whether the node encrypts its data. All nodes of a cluster must agree on that.

@@ -77,7 +77,7 @@ impl Placement {
         })
     }
 
-    /// Raises the feature level, even if nodes run with `--preserve-downgrade`.
+    /// Raises the feature level. Nothing else does that, since it closes the way back.
     ///
     /// # Errors
     /// CHANGE_REFUSED if a node does not answer, or runs an older version.

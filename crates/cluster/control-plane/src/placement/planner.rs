@@ -1,4 +1,4 @@
-//! On the catalog's leader: surveys the nodes, advances the layout, and raises the feature level.
+//! On the catalog's leader: surveys the nodes, and advances the layout.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use cirrus_catalog as catalog;
 use cirrus_platform::tasks::{Cadence, Next, Task};
-use cirrus_proto::feature_level::{self, ClusterLevel};
+use cirrus_proto::feature_level::ClusterLevel;
 use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_replication::Replication;
 use cirrus_routing::{ClusterView, Router};
@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::layout_editor::{Forwarding, LayoutEditor};
 use crate::catalog_watcher::CatalogWatcher;
 use crate::planning::{Draft, Observed};
-use crate::status::survey::{Survey, Surveyor};
+use crate::status::survey::Surveyor;
 
 /// The time between two surveys while nothing moves, and the catalog does not change.
 const QUIET_INTERVAL: Duration = Duration::from_secs(2);
@@ -82,21 +82,17 @@ impl Planner {
         Some(shard.applied_next())
     }
 
-    /// Surveys the nodes, and then raises the feature level and advances the layout as far as
-    /// possible. Returns whether moves or a split are running.
+    /// Surveys the nodes, and then advances the layout as far as possible. Returns whether moves or
+    /// a split are running.
     async fn plan(&mut self) -> Result<bool, Failure> {
         // Read the layout first, so that all reports are newer than it.
         self.watcher.refresh().await?;
         let before = self.cluster.layout();
         let survey = self.surveyor.survey().await;
 
-        let ClusterLevel::Known(level) = self.replication.feature_level() else {
+        if self.replication.feature_level() == ClusterLevel::Unknown {
             // The cluster is still being created.
             return Ok(false);
-        };
-        if level < feature_level::MAX && all_accept_highest_level(&survey) {
-            let deadline = Instant::now() + COMMAND_TIMEOUT;
-            self.editor.raise_feature_level(deadline).await?;
         }
 
         let mut observed = survey.observed();
@@ -140,17 +136,6 @@ impl Planner {
         let since = self.spare_since.get_or_insert_with(Instant::now);
         draft.observed.spare_for = since.elapsed();
     }
-}
-
-/// Whether every node has answered, supports the highest feature level, and does not hold it back.
-fn all_accept_highest_level(survey: &Survey) -> bool {
-    let nodes = survey.merged().nodes;
-    nodes.iter().all(|node| match &node.details {
-        Some(details) => {
-            details.feature_level_max >= feature_level::MAX && !details.preserve_downgrade
-        }
-        None => false,
-    })
 }
 
 impl Task for Planner {

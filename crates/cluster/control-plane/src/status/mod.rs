@@ -31,8 +31,6 @@ const HOT_USERS_MAX: usize = 5;
 pub struct ReportedConfig {
     /// The node's failure zone. May be empty.
     pub zone: String,
-    /// Whether the node keeps the feature level from rising.
-    pub preserve_downgrade: bool,
     /// Whether it would create a second cluster if it lost its disk.
     pub would_found_alone: bool,
     /// The configured values of the settings that should be the same on all nodes, by name.
@@ -215,7 +213,7 @@ impl LocalStatus {
         let mut details = NodeDetails {
             version: version.to_owned(),
             feature_level_max: feature_level::MAX,
-            preserve_downgrade: self.config.preserve_downgrade,
+            preserve_downgrade: true,
             would_found_alone: self.config.would_found_alone,
             not_ready: not_ready.to_owned(),
             damaged_shards: self.replication.damaged_shards(),

@@ -137,13 +137,27 @@ fn unfinished_work_warnings(status: &StatusResponse, layout: &StoredLayout) -> V
         );
     }
 
-    let mut all_details = status.nodes.iter().flat_map(|node| &node.details);
-    if status.feature_level != feature_level::UNKNOWN
-        && all_details.any(|details| details.feature_level_max > status.feature_level)
-    {
-        warnings.push("an upgrade is not complete: `cirrus upgrade status`".to_owned());
-    }
+    warnings.extend(upgrade_warning(status));
     warnings
+}
+
+/// Reminds of an upgrade until it is finalized.
+fn upgrade_warning(status: &StatusResponse) -> Option<String> {
+    let is_upgraded = |node: &NodeStatus| {
+        let details = node.details.as_ref();
+        details.is_some_and(|details| details.feature_level_max > status.feature_level)
+    };
+    if status.feature_level == feature_level::UNKNOWN || !status.nodes.iter().any(is_upgraded) {
+        return None;
+    }
+
+    let text = if status.nodes.iter().all(is_upgraded) {
+        "the upgrade is not finalized, so the new features are off, and the previous version can \
+         still return. Once you trust this version, run `cirrus upgrade finalize`"
+    } else {
+        "an upgrade is not complete: `cirrus upgrade status`"
+    };
+    Some(text.to_owned())
 }
 
 fn link_warnings(status: &StatusResponse) -> Vec<String> {
