@@ -298,6 +298,8 @@ impl TestCluster {
         command
             // Only a test with a load balancer needs this pause, and sets it in its environment.
             .env("CIRRUS_STOP_PAUSE_MS", "0")
+            // The same holds for the stop lease. Other tests stop nodes to cause outages.
+            .env("CIRRUS_STOP_WAIT_MS", "0")
             .envs(self.options.timeouts.of_nodes()?)
             .envs(self.options.environment.clone());
         command

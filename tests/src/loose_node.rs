@@ -34,6 +34,7 @@ impl LooseNode {
         command
             .arg("--exit-with-parent")
             .env("CIRRUS_STOP_PAUSE_MS", "0")
+            .env("CIRRUS_STOP_WAIT_MS", "0")
             .stdin(Stdio::piped())
             .stdout(file.try_clone()?)
             .stderr(file);

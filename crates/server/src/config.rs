@@ -123,6 +123,10 @@ pub struct ServerConfig {
     /// it, to get a cluster whose upgrade is not finalized.
     #[serde(skip)]
     pub founding_level: u32,
+    /// How long a node that has been told to stop waits until the cluster can spare it, in
+    /// milliseconds. After this time, or after a second signal, it stops anyway. 0: it does not
+    /// wait.
+    pub stop_wait_ms: u64,
     /// How long a stopping node keeps serving after it has begun to report that it is not ready, so
     /// that load balancers notice, in milliseconds. A second signal ends this pause, and the only
     /// node of a cluster makes none.
@@ -189,6 +193,7 @@ impl Default for ServerConfig {
             zone: String::new(),
             preserve_downgrade: false,
             founding_level: cirrus_proto::feature_level::MAX,
+            stop_wait_ms: 300_000,
             stop_pause_ms: 5000,
             memory_mib: 0,
             worker_threads: 0,

@@ -34,10 +34,11 @@ use crate::{memcached, peers, probes, redis};
 /// How long a node that has stopped waits until its last audit events are written.
 const AUDIT_FLUSH_BOUND: Duration = Duration::from_secs(5);
 
-/// Runs a node until the first of the `stop_requests` arrives. After that, pauses for load
-/// balancers, hands over the node's leadership, finishes its requests, and stops it. A second
-/// request, or the end of the requests, skips the pause. If users' code crashes or stalls, the node
-/// stops without a pause, and the whole process then starts again.
+/// Runs a node until the first of the `stop_requests` arrives. After that, waits until the cluster
+/// can spare the node, pauses for load balancers, hands over the node's leadership, finishes its
+/// requests, and stops it. A second request, or the end of the requests, skips the wait and the
+/// pause. If users' code crashes or stalls, the node stops without a pause, and the whole process
+/// then starts again.
 ///
 /// # Errors
 /// Fails if the node cannot start. Only the probes report other problems.
@@ -95,7 +96,7 @@ pub async fn run(
         machine.connector = tls.node_connector(config.insecure);
     }
 
-    let stop = Stop::new(Duration::from_millis(config.stop_pause_ms));
+    let stop = Stop::new(&config);
     let drain = stop.drain.clone();
 
     // Dropping this set ends the background tasks, no matter how the function returns.

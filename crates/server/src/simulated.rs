@@ -5,7 +5,6 @@ use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use cirrus_node::{ClusterNode, NodeConfig};
 use cirrus_platform::requesters::{self, Requester};
@@ -65,7 +64,7 @@ impl SimulatedNode {
         );
         adjust(&mut node_config);
         let node = ClusterNode::start(node_config).await?;
-        let stop = Stop::new(Duration::from_millis(config.stop_pause_ms));
+        let stop = Stop::new(config);
         let running = Running::new(&node, config, stop, HealthReporter::new())?;
 
         // A simulated node has one port for all protocols.

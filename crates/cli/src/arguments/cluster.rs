@@ -34,6 +34,15 @@ pub(crate) enum ClusterCommand {
         #[command(flatten)]
         options: ChangeOptions,
     },
+    /// Stop all nodes at once. Their data stays, and the cluster continues when you start them.
+    ///
+    /// The exit status is 1 if a node did not answer. Containers that restart by themselves must be
+    /// stopped with Docker or Kubernetes instead.
+    Stop {
+        /// Do not ask for confirmation.
+        #[arg(long)]
+        yes: bool,
+    },
     /// Drain a node, which may be dead, and remove it for good.
     Remove {
         /// The node's id.

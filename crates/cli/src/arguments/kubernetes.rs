@@ -42,8 +42,8 @@ pub(crate) enum KubernetesCommand {
         #[arg(long, env = "CIRRUS_DATA_DIR", value_name = "DIR")]
         data_dir: PathBuf,
     },
-    /// Wait until this pod's node can stop without harm. If the StatefulSet shrinks, first remove
-    /// it from the cluster.
+    /// If the StatefulSet shrinks, remove this pod's node from the cluster. If all pods end, let
+    /// the node stop without waiting for the others.
     PreStop {
         /// The pod's name, which ends with its ordinal.
         #[arg(env = "POD_NAME")]

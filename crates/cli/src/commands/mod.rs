@@ -12,6 +12,7 @@ pub(crate) mod import;
 mod keys;
 mod kubernetes;
 mod manual;
+mod node_reports;
 mod procedures;
 mod projects;
 mod recover;

@@ -27,8 +27,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node that has stopped may take to close its files. That waits for all flushes that
 /// the stop has given up on. Ending without them loses nothing, since the log has all effects.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a stop may take after its pause. The time limits of its steps add up to less, but they
-/// cannot end a step that blocks the runtime's only thread.
+/// How long a stop may take after its wait and its pause. The time limits of its steps add up to
+/// less, but they cannot end a step that blocks the runtime's only thread.
 const STOP_TIMEOUT: Duration = Duration::from_secs(50);
 /// How long the log gets to say that a stop has exceeded that.
 const LAST_LINE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -203,7 +203,8 @@ async fn serve(config: ServerConfig, exit_with_parent: bool) -> Outcome {
         None => signals.boxed(),
         Some(parent_ended) => signals.take_until(parent_ended).boxed(),
     };
-    let stop_timeout = Duration::from_millis(config.stop_pause_ms).saturating_add(STOP_TIMEOUT);
+    let stop_timeout =
+        Duration::from_millis(config.stop_wait_ms + config.stop_pause_ms) + STOP_TIMEOUT;
     let stop_requests = with_stop_timeout(stop_requests, stop_timeout);
 
     // The build script generates the list of the console's files.

@@ -8,8 +8,9 @@ use cirrus_control_plane::{
     ForwardedCommands, HealthSource, LayoutEditor, LeftoverSweep, LocalStatus, Membership,
     Placement, Planner, QuarantineFile, Reconciler, Reconciliation, Recovery, RecoveryPeers,
     Registrar, ReplicaCreator, ReplicaRemoval, RestoreLock, RolloutRunner, Rollouts,
-    ScheduleRunner, SchemaCatchUp, SplitReasons, StatusMetrics, Surveyor, TagIndexBackfill,
-    TimerMonitor, TimerRunner, TimerUpkeep, Timers, TrendSampler, Trends, Verifier,
+    ScheduleRunner, SchemaCatchUp, SplitReasons, StatusMetrics, StopLeases, StopOrders, Surveyor,
+    TagIndexBackfill, TimerMonitor, TimerRunner, TimerUpkeep, Timers, TrendSampler, Trends,
+    Verifier,
 };
 use cirrus_evaluator::Evaluators;
 use cirrus_history::{
@@ -50,6 +51,8 @@ pub struct ClusterNode {
     redis_peers: Arc<RedisPeers>,
     timers: Arc<Timers>,
     backstop: Arc<Backstop>,
+    stop_leases: Arc<StopLeases>,
+    stop_orders: StopOrders,
     status: Arc<LocalStatus>,
     surveyor: Arc<Surveyor>,
     verifier: Arc<Verifier>,
@@ -165,6 +168,8 @@ impl ClusterNode {
         let surveyor = Surveyor::new(&cluster, &replication, &peers, &status, &watcher);
         let verifier = Verifier::new(&cluster, &router, &replication, &peers, &status);
         let debugging = Debugging::new(&cluster, &replication, &peers, &surveyor);
+        let stop_leases = StopLeases::new(&cluster, &status, &surveyor);
+        let stop_orders = StopOrders::new(&replication, &status);
 
         // The quarantine must be in force before any replica runs.
         let quarantine_file = QuarantineFile::open(
@@ -172,7 +177,14 @@ impl ClusterNode {
             &config.data_dir,
             evaluators.quarantine().clone(),
         );
-        let backstop = Backstop::start(quarantine_file, &cluster, &peers, &status, &serving);
+        let backstop = Backstop::start(
+            quarantine_file,
+            &cluster,
+            &peers,
+            &status,
+            &stop_leases,
+            &serving,
+        );
 
         // Nodes, and where the replicas belong.
         let registrar = Registrar::new(&cluster, &router, &replication, &peers, &surveyor);
@@ -300,6 +312,8 @@ impl ClusterNode {
             redis_peers,
             timers,
             backstop,
+            stop_leases,
+            stop_orders,
             status,
             surveyor,
             verifier,
@@ -442,6 +456,18 @@ impl ClusterNode {
     #[inline]
     pub fn backstop(&self) -> &Arc<Backstop> {
         &self.backstop
+    }
+
+    /// Returns the part that decides when the cluster can spare this node.
+    #[inline]
+    pub fn stop_leases(&self) -> &Arc<StopLeases> {
+        &self.stop_leases
+    }
+
+    /// Returns the part that takes operators' requests about this node's process.
+    #[inline]
+    pub fn stop_orders(&self) -> &StopOrders {
+        &self.stop_orders
     }
 
     /// Returns the node's own status and readiness.

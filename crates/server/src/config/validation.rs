@@ -58,6 +58,12 @@ pub(crate) fn validate(config: &ServerConfig) -> Result<(), ConfigError> {
         "worker_threads",
         format!("must be 0 to {WORKER_THREADS_MAX}"),
     )?;
+    let stop_wait_ms = config.stop_wait_ms;
+    require(
+        stop_wait_ms <= DAY_MS,
+        "stop_wait_ms",
+        format!("must be 0 to {DAY_MS}, not {stop_wait_ms}"),
+    )?;
     let stop_pause_ms = config.stop_pause_ms;
     require(
         stop_pause_ms <= STOP_PAUSE_MAX_MS,

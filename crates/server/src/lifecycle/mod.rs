@@ -9,4 +9,5 @@ pub(crate) mod restart;
 pub(crate) mod running;
 pub(crate) mod stop;
 pub(crate) mod supervisor;
+pub(crate) mod turn;
 pub(crate) mod web_certificate;

@@ -18,6 +18,7 @@ use tonic::transport::server::Connected;
 use tonic_health::server::HealthReporter;
 
 use super::stop::{AfterStop, Stop};
+use super::turn;
 use crate::config::{JwtSection, ServerConfig};
 use crate::error::ServeError;
 use crate::peers::{self, GrpcForwarder, PeerTransit};
@@ -78,9 +79,9 @@ impl Running {
         })
     }
 
-    /// Serves connections until the first of the `stop_requests` arrives or a restart is due, and
-    /// then stops the node. A second request, or the end of the requests, skips the pause for load
-    /// balancers.
+    /// Serves connections until it is the node's [turn](turn::wait) to stop, and then stops it. A
+    /// second one of the `stop_requests`, or their end, skips the wait for the stop lease and the
+    /// pause for load balancers.
     pub(crate) async fn serve<C>(
         self,
         connections: impl Stream<Item = io::Result<C>>,
@@ -96,12 +97,11 @@ impl Running {
             &self.stop.drain,
         );
         let stopping = async {
-            let after = tokio::select! {
-                _ = stop_requests.next() => AfterStop::Exit,
-                () = self.node.backstop().restart_due() => AfterStop::Restart,
-            };
+            let turn = turn::wait(&self.node, self.stop.times, &mut stop_requests).await;
+            let after = turn.after;
+
             let hurry = stop_requests.next().map(drop);
-            self.stop.run(after, &self.node, &self.gateway, hurry).await;
+            self.stop.run(turn, &self.node, &self.gateway, hurry).await;
             after
         };
 

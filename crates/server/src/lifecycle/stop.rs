@@ -26,6 +26,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::delivery::{Delivery, Verdict};
 use super::readiness::{self, State};
+use super::turn::{StopTimes, Turn};
+use crate::config::ServerConfig;
 
 /// Time limit for handing over leadership. If the other voters are healthy, this takes a few
 /// milliseconds. Open SQL transactions and slow elections extend this limit, and that of the second
@@ -61,44 +63,53 @@ pub enum AfterStop {
     Restart,
 }
 
+/// Whether a stop begins with the pause for load balancers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Pause {
+    Make,
+    Skip,
+}
+
 /// Signals that the node is stopping. All probes, streams and ports watch these signals.
 pub(crate) struct Stop {
     pub(crate) state: watch::Sender<State>,
     pub(crate) streams: watch::Sender<bool>,
     pub(crate) drain: Drain,
-    /// How long load balancers get to notice that the node is not ready.
-    pause: Duration,
+    pub(crate) times: StopTimes,
 }
 
 impl Stop {
-    pub(crate) fn new(pause: Duration) -> Stop {
+    pub(crate) fn new(config: &ServerConfig) -> Stop {
         Stop {
             state: watch::Sender::new(State::Starting),
             streams: watch::Sender::new(false),
             drain: Drain::default(),
-            pause,
+            times: StopTimes {
+                wait: Duration::from_millis(config.stop_wait_ms),
+                pause: Duration::from_millis(config.stop_pause_ms),
+            },
         }
     }
 
     /// Stops the node. `hurry` ends the pause for load balancers.
     pub(crate) async fn run(
         &self,
-        after: AfterStop,
+        turn: Turn,
         node: &Arc<ClusterNode>,
         gateway: &Gateway,
         hurry: impl Future<Output = ()>,
     ) {
-        let state = match after {
+        let state = match turn.after {
             AfterStop::Exit => State::Stopping,
             AfterStop::Restart => State::Restarting,
         };
         readiness::advance(&self.state, state);
         node.status().note_stopping();
+        drop(turn.lease);
 
-        // The clients of a lone node have nowhere to go, and a node in which code was aborted
-        // cannot be trusted for long.
+        // The clients of a lone node have nowhere to go.
         let has_peers = node.cluster().members().len() > 1;
-        if after == AfterStop::Exit && has_peers && !self.pause.is_zero() {
+        if turn.pause == Pause::Make && has_peers && !self.times.pause.is_zero() {
             tokio::select! {
                 () = self.pause_for_load_balancers() => {}
                 () = hurry => {}
@@ -135,16 +146,16 @@ impl Stop {
 
     async fn pause_for_load_balancers(&self) {
         tracing::info!(
-            pause_ms = self.pause.as_millis(),
+            pause_ms = self.times.pause.as_millis(),
             "stopping: waiting for load balancers; another signal skips this"
         );
         self.drain.advance(Phase::Unready);
-        sleep(self.pause / 2).await;
+        sleep(self.times.pause / 2).await;
 
         // An HTTP/2 client connects again at once, and then stays. If it were asked earlier, its
         // load balancer might send it back here.
         self.drain.advance(Phase::MovingClients);
-        sleep(self.pause / 2).await;
+        sleep(self.times.pause / 2).await;
     }
 
     /// Closes the ports, ends the streams, and waits until the clients have their answers.

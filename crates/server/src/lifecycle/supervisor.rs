@@ -2,6 +2,8 @@
 //! messages go to the socket that the environment variable `NOTIFY_SOCKET` names. Without this
 //! variable, nothing is sent.
 
+use std::time::Duration;
+
 use sd_notify::NotifyState;
 use tokio::sync::watch;
 
@@ -9,6 +11,8 @@ use super::liveness::Stuck;
 use super::readiness::State;
 
 const WATCHDOG_MESSAGES_PER_TIMEOUT: u32 = 10;
+/// The time for one more attempt to get the stop lease, and for the stop's steps after its pause.
+const STOP_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Reports that the node has started: its storage is open, and it listens. This report must not
 /// wait until the node is ready to serve requests. That may depend on other nodes, and systemd
@@ -33,6 +37,17 @@ pub(crate) async fn follow(mut state: watch::Receiver<State>) {
     }
 }
 
+/// Reports why the node does not stop yet, and asks for more time. So the service's own time limit
+/// (`TimeoutStopSec=`) need not know how long the node may wait.
+pub(crate) fn delay_stop(reason: &str, pause: Duration) {
+    let text = on_one_line(&format!("does not stop yet: {reason}"));
+    let extension_us = u32::try_from((pause + STOP_TIME_MAX).as_micros()).unwrap_or(u32::MAX);
+    notify(&[
+        NotifyState::Status(&text),
+        NotifyState::ExtendTimeoutUsec(extension_us),
+    ]);
+}
+
 /// Tells the process manager regularly that the node is not stuck, if it has asked for that
 /// (`WatchdogSec=`).
 pub(crate) async fn feed_watchdog(stuck: watch::Receiver<Stuck>) {
@@ -47,12 +62,13 @@ pub(crate) async fn feed_watchdog(stuck: watch::Receiver<Stuck>) {
     }
 }
 
-/// Returns the state in one line. A second line would be read as another message.
 fn status_line(state: &State) -> String {
-    state
-        .not_ready()
-        .unwrap_or_else(|| "ready".to_owned())
-        .replace(['\n', '\r'], " ")
+    on_one_line(&state.not_ready().unwrap_or_else(|| "ready".to_owned()))
+}
+
+/// A second line would be read as another message.
+fn on_one_line(text: &str) -> String {
+    text.replace(['\n', '\r'], " ")
 }
 
 fn notify(messages: &[NotifyState<'_>]) {

@@ -326,7 +326,8 @@ pub(crate) struct NodeHost {
     pub(crate) starvation: Starvation,
     /// How far the machine's clock is ahead, in milliseconds.
     pub(crate) clock_ahead_ms: Arc<AtomicI64>,
-    /// The setting of this name, from the node's next start on.
+    /// The settings of these names, from the node's next start on.
+    pub(crate) stop_wait_ms: u64,
     pub(crate) stop_pause_ms: u64,
     started: Arc<Mutex<Started>>,
     /// Stands for SIGTERM.
@@ -350,6 +351,7 @@ impl NodeHost {
             process: None,
             starvation: Starvation::default(),
             clock_ahead_ms: Arc::default(),
+            stop_wait_ms: 0,
             stop_pause_ms: 0,
             started: Arc::default(),
             shutdown: Arc::default(),
@@ -560,6 +562,7 @@ impl NodeHost {
                 founders as u32
             },
             shards: self.settings.shards,
+            stop_wait_ms: self.stop_wait_ms,
             stop_pause_ms: self.stop_pause_ms,
             ..ServerConfig::default()
         };

@@ -113,6 +113,11 @@ fn all_nodes_stop_together_without_delay() {
 }
 
 #[test]
+fn nodes_that_are_told_to_stop_together_take_turns() {
+    holds("stop-lease");
+}
+
+#[test]
 fn the_last_of_three_nodes_stops_without_delay() {
     holds("stop-last");
 }

@@ -15,6 +15,8 @@ x-cirrus: &cirrus
     CIRRUS_CREDENTIALS: /var/lib/cirrus-certs/admin
     # This name goes into the nodes' certificates.
     CIRRUS_HTTP_HOSTS: cirrus
+    # Compose stops all nodes together, so none of them should wait for the others.
+    CIRRUS_STOP_WAIT_MS: "0"
 
 x-node: &node
   <<: *cirrus

@@ -5,6 +5,7 @@ pub(super) mod init;
 pub(super) mod plan;
 pub(super) mod settings;
 mod split;
+mod stop;
 mod verify;
 
 use std::process::ExitCode;
@@ -79,6 +80,7 @@ pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Outcome {
         ClusterCommand::Events { limit } => events(global, limit).await,
         ClusterCommand::Pause => pause_moves(global, PauseMovesRequest { resume: false }).await,
         ClusterCommand::Resume => pause_moves(global, PauseMovesRequest { resume: true }).await,
+        ClusterCommand::Stop { yes } => stop::run(global, yes).await,
         ClusterCommand::Lift { incident } => lift(global, &incident).await,
         ClusterCommand::Settings { command } => settings::run(global, command).await,
         ClusterCommand::Verify(arguments) => verify::run(global, arguments).await,

@@ -91,6 +91,8 @@ fn set_environment(command: &mut Command, plan: &NodePlan) {
     if std::env::var_os("CIRRUS_STOP_PAUSE_MS").is_none() {
         command.env("CIRRUS_STOP_PAUSE_MS", "0");
     }
+    // They all stop together, and whoever stops two of them wants to see an outage.
+    command.env("CIRRUS_STOP_WAIT_MS", "0");
 }
 
 /// How a node's process ended.

@@ -23,7 +23,6 @@ mod pod;
 mod pre_stop;
 mod pre_upgrade;
 mod setup;
-mod stop_lock;
 
 use std::process::ExitCode;
 

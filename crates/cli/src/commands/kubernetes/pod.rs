@@ -43,10 +43,6 @@ impl Pod {
         Pod::parse(name)
     }
 
-    pub(super) fn name(&self) -> String {
-        format!("{}-{}", self.stateful_set, self.ordinal)
-    }
-
     /// Returns the id of the pod's present or next node.
     pub(super) fn node_id(&self, removed_node_ids: &[u64]) -> u64 {
         let mut node_id = self.ordinal + 1;

@@ -1,37 +1,41 @@
-//! `cirrus kubernetes pre-stop`: holds a pod's end back until it does no harm. Kubernetes waits for
-//! this until the grace period is over.
+//! `cirrus kubernetes pre-stop`: does what depends on why a pod ends, which its node cannot know.
 //!
-//! A readiness probe cannot do that: a StatefulSet replaces its last pod even while an earlier one
-//! is down, and removes pods unasked.
+//! | the StatefulSet | the hook |
+//! | --- | --- |
+//! | has shrunk below this pod | removes the node from the cluster, and waits for that |
+//! | has no pods any more | tells the node to stop without the stop lease |
+//! | will replace this pod | does nothing: after SIGTERM, the node itself waits for the lease |
+//!
+//! Kubernetes waits for the hook and for the node until the grace period is over.
 
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use cirrus_client::v1::{DrainNodeRequest, RemoveNodeRequest, StatusResponse, StatusScope};
+use cirrus_client::v1::{
+    DrainNodeRequest, RemoveNodeRequest, StatusResponse, StatusScope, StopNodeRequest,
+};
 use cirrus_client::{Client, ClientError};
 use cirrus_proto::Reason;
 use reqwest::StatusCode;
 
 use super::api::{Api, ApiError};
 use super::pod::Pod;
-use super::stop_lock::StopLock;
 use crate::arguments::Global;
 use crate::commands::cluster::plan;
-use crate::commands::upgrade::obstacles_to_stopping;
 use crate::failure::CommandError;
 use crate::output;
 use crate::target::DEFAULT_ENDPOINT;
 
 const PAUSE: Duration = Duration::from_millis(500);
-/// A node that has not been ready for this long stops without further checks. It serves nobody, and
-/// its restart may be the repair.
+/// A node that has not been ready for this long stops without being removed, which it could not do.
 const UNREADY_MAX: Duration = Duration::from_secs(10);
 
 /// The state of the pre-stop hook while it delays a pod's termination.
 struct Stop<'p> {
     pod: &'p Pod,
+    log: &'p Path,
     api: Api,
     /// Whether the StatefulSet has shrunk below this pod, as far as Kubernetes has said.
     is_surplus: bool,
@@ -44,6 +48,7 @@ struct Stop<'p> {
 pub(super) async fn run(global: &Global, pod: &Pod, log: &Path) -> Result<(), CommandError> {
     let mut stop = Stop {
         pod,
+        log,
         api: Api::of_this_pod()?,
         is_surplus: false,
         is_removing: false,
@@ -89,6 +94,22 @@ impl LocalNode {
             .await?;
         Ok(LocalNode { client, status })
     }
+
+    /// Tells the node to stop without the stop lease.
+    async fn stop_at_once(global: &Global) -> Result<(), ClientError> {
+        let LocalNode { client, status } = LocalNode::connect(global).await?;
+        // A lone node waits for nothing, and would end before this hook does.
+        if status.nodes.len() <= 1 {
+            return Ok(());
+        }
+
+        let request = StopNodeRequest {
+            node_id: status.answering_node_id,
+            starts: status.own_details().starts,
+        };
+        client.admin().stop_node(DEFAULT_ENDPOINT, request).await?;
+        Ok(())
+    }
 }
 
 impl Stop<'_> {
@@ -97,7 +118,12 @@ impl Stop<'_> {
     async fn obstacle(&mut self, global: &Global) -> Option<String> {
         match self.replicas().await {
             // All pods go, so there is no cluster to keep available.
-            Ok(0) => return None,
+            Ok(0) => {
+                if let Err(error) = LocalNode::stop_at_once(global).await {
+                    report(self.log, &format!("This node may stop late: {error}"));
+                }
+                return None;
+            }
             Ok(replicas) => self.is_surplus = self.pod.ordinal >= replicas,
             // Keep waiting. Without the number of replicas, a scale-down could be mistaken for a
             // restart, and several nodes would stop for good without having been removed.
@@ -107,6 +133,10 @@ impl Stop<'_> {
                     error.message
                 ));
             }
+        }
+
+        if !self.is_surplus && !self.is_removing {
+            return None;
         }
 
         let node = match LocalNode::connect(global).await {
@@ -154,8 +184,8 @@ impl Stop<'_> {
         Ok(stateful_set["spec"]["replicas"].as_u64().unwrap_or(1))
     }
 
-    /// Prepares a ready node for stopping: for its removal if the pod is surplus, and otherwise for
-    /// its restart. Returns the reasons why it cannot stop yet.
+    /// Begins, follows or cancels a ready node's removal. Returns the reasons why it cannot stop
+    /// yet.
     async fn prepare(
         &mut self,
         client: &Client,
@@ -165,7 +195,7 @@ impl Stop<'_> {
         if self.is_removing {
             obstacles_to_removal(client, node_id).await
         } else {
-            self.claim_restart(client, node_id).await
+            Ok(Vec::new())
         }
     }
 
@@ -187,22 +217,6 @@ impl Stop<'_> {
         }
         self.is_removing = self.is_surplus;
         Ok(())
-    }
-
-    /// Returns the obstacles to a restart. If there are none, takes the lock for it.
-    async fn claim_restart(
-        &self,
-        client: &Client,
-        node_id: u64,
-    ) -> Result<Vec<String>, CommandError> {
-        // The lock is read before the cluster is checked, so that taking it fails if another pod
-        // was allowed to stop in between.
-        let lock = StopLock::find_free(&self.api, self.pod).await?;
-        let obstacles = obstacles_to_stopping(client, node_id).await?;
-        if obstacles.is_empty() {
-            lock.take(&self.api).await?;
-        }
-        Ok(obstacles)
     }
 }
 

@@ -34,6 +34,16 @@ impl Admin<'_> {
         }
     }
 
+    /// Makes the node at `address` stop, even if the cluster loses its majority. Makes one attempt,
+    /// and returns when the stop has begun.
+    pub async fn stop_node(
+        self,
+        address: &str,
+        request: v1::StopNodeRequest,
+    ) -> Result<v1::StopNodeResponse, ClientError> {
+        self.send_once(address, request).await
+    }
+
     /// Creates a cluster from nodes that wait for one. Changes nothing if it exists.
     pub async fn init_cluster(
         self,

@@ -35,7 +35,7 @@ impl Admin<'_> {
         self.send_once(address, request).await
     }
 
-    async fn send_once<R: UnaryRequest>(
+    pub(super) async fn send_once<R: UnaryRequest>(
         self,
         address: &str,
         request: R,

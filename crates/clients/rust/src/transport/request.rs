@@ -304,6 +304,7 @@ unary_requests!([AddNodeRequest, DrainNodeRequest, RemoveNodeRequest, SplitShard
 
 unary_requests!([
     SetLogFilterRequest, InitClusterRequest, CreateBackupRequest, ChangeAccessRequest,
+    StopNodeRequest,
     RotateAuthorityRequest, RotateClusterKeysRequest, ForgetClusterKeyRequest, EraseUsersRequest,
 ] {
     no_request_id!();

@@ -2,22 +2,22 @@
 //!
 //! 1. While the code's thread waits, the node stores the incident, and warns the other nodes.
 //! 2. The request fails with QUARANTINED, as do its repetitions on any node.
-//! 3. The node waits until no other one is restarting, and after a stall also until its shards have
-//!    a majority without it (docs/decisions/0143). It then stops in the usual steps, and starts
-//!    again.
+//! 3. The node waits until no other one is restarting. After a stall, it also waits for the stop
+//!    lease, so that its shards keep their majority (docs/decisions/0143). It then stops in the
+//!    usual steps, and starts again.
 //!
 //! Nodes that have missed the warning learn of the incident later, since all who know of any keep
 //! exchanging their lists.
 
 mod file;
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::{Incident, IncidentList, IncidentListAnswer, execute_request};
-use cirrus_proto::v1::{LiftQuarantineRequest, LiftQuarantineResponse, ShardStatus};
+use cirrus_proto::v1::{LiftQuarantineRequest, LiftQuarantineResponse};
 use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_quarantine::{Incidents, Quarantine, Taint, describe};
 use cirrus_replication::{Node, Recipient};
@@ -27,6 +27,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 pub use self::file::QuarantineFile;
 use crate::status::LocalStatus;
+use crate::stops::lease::{StopLease, StopLeases};
 use cirrus_platform::tasks::{Cadence, Next, Task, Tasks};
 use cirrus_routing::{Answers, ClusterView, PeerClient, ask_all};
 
@@ -44,8 +45,6 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(30);
 const TURN_BACKOFF_MS: std::ops::Range<u64> = 100..600;
 /// For this long after its incident, a node that is not ready counts as restarting.
 const RESTART_WINDOW_MS: u64 = 60_000;
-/// A shard with fewer voters can never spare one, so waiting would not help it.
-const VOTERS_MIN: usize = 3;
 
 /// Spreads and lifts incidents, and lets nodes restart one at a time.
 pub struct Backstop {
@@ -54,7 +53,7 @@ pub struct Backstop {
     cluster: Arc<ClusterView>,
     peers: Arc<PeerClient>,
     status: Arc<LocalStatus>,
-    has_claimed_turn: AtomicBool,
+    leases: Arc<StopLeases>,
     postponements: AtomicU64,
 }
 
@@ -73,6 +72,7 @@ impl Backstop {
         cluster: &Arc<ClusterView>,
         peers: &Arc<PeerClient>,
         status: &Arc<LocalStatus>,
+        leases: &Arc<StopLeases>,
         tasks: &Tasks,
     ) -> Arc<Backstop> {
         let backstop = Arc::new(Backstop {
@@ -81,7 +81,7 @@ impl Backstop {
             cluster: cluster.clone(),
             peers: peers.clone(),
             status: status.clone(),
-            has_claimed_turn: AtomicBool::new(false),
+            leases: leases.clone(),
             postponements: AtomicU64::new(0),
         });
 
@@ -181,7 +181,7 @@ impl Backstop {
             .change(|incidents| incidents.merge(list.incidents));
         IncidentListAnswer {
             incidents: self.quarantine.incidents().all().to_vec(),
-            is_restarting: self.has_claimed_turn.load(Ordering::SeqCst),
+            is_restarting: self.status.holds_stop_lease(),
             is_ready: self.status.not_ready().is_none() && !self.status.is_stopping(),
         }
     }
@@ -226,10 +226,10 @@ impl Backstop {
     }
 
     /// Waits until code has been aborted in this process, and it is this node's turn to restart.
-    pub fn restart_due(&self) -> BoxFuture<'_, ()> {
+    pub fn restart_due(&self) -> BoxFuture<'_, StopLease> {
         Box::pin(async move {
             self.quarantine.tainted().await;
-            self.wait_for_turn().await;
+            let lease = self.wait_for_turn().await;
 
             let stored = match timeout(EXCHANGE_TIMEOUT, self.store()).await {
                 Ok(stored) => stored,
@@ -238,6 +238,7 @@ impl Backstop {
             if let Err(failure) = stored {
                 tracing::error!(%failure, "restarts although the incident is not stored");
             }
+            lease
         })
     }
 
@@ -248,9 +249,13 @@ impl Backstop {
     }
 
     /// Waits for the turn to restart. Only a crash limits the wait.
-    async fn wait_for_turn(&self) {
+    async fn wait_for_turn(&self) -> StopLease {
         let began = Instant::now();
-        while !self.try_claim_turn().await {
+        loop {
+            if let Some(lease) = self.try_claim_turn().await {
+                return lease;
+            }
+
             if self.quarantine.taint() == Taint::Stalled {
                 if self.postponements() == 0 {
                     tracing::warn!("puts off its restart until the cluster can spare this node");
@@ -258,8 +263,7 @@ impl Backstop {
                 self.postponements.fetch_add(1, Ordering::Relaxed);
             } else if began.elapsed() >= TURN_TIMEOUT {
                 tracing::warn!("restarts although another node may be restarting");
-                self.has_claimed_turn.store(true, Ordering::SeqCst);
-                return;
+                return self.leases.claim();
             }
             sleep(Duration::from_millis(rand::random_range(TURN_BACKOFF_MS))).await;
         }
@@ -268,24 +272,19 @@ impl Backstop {
     /// Claims the turn to restart, and withdraws the claim if this node must wait. The claim comes
     /// before the question, so of two nodes that do this at once, at least one sees the other's
     /// claim.
-    async fn try_claim_turn(&self) -> bool {
-        self.has_claimed_turn.store(true, Ordering::SeqCst);
+    async fn try_claim_turn(&self) -> Option<StopLease> {
+        // After a crash, the node's memory cannot be trusted, which is worse than a lost majority.
+        let lease = if self.quarantine.taint() == Taint::Crashed {
+            self.leases.claim()
+        } else {
+            self.leases.try_acquire().await.ok()?
+        };
+
         let peers = self.exchange(&self.peers).await;
-
-        let may_stop = self.quarantine.taint() == Taint::Crashed || self.can_be_spared(&peers);
-        let has_turn = may_stop && !self.is_any_restarting(&peers);
-        self.has_claimed_turn.store(has_turn, Ordering::SeqCst);
-        has_turn
-    }
-
-    /// Whether no shard needs this node for its majority.
-    fn can_be_spared(&self, peers: &Answers<PeerState>) -> bool {
-        let node_id = self.cluster.node_id();
-        let shards = self.status.status().shards;
-        shards
-            .iter()
-            .filter(|shard| shard.voters.len() >= VOTERS_MIN && shard.voters.contains(&node_id))
-            .all(|shard| have_majority(peers, shard))
+        if self.is_any_restarting(&peers) {
+            return None;
+        }
+        Some(lease)
     }
 
     /// Whether a node says that it is restarting, or does not serve shortly after an incident of
@@ -307,23 +306,6 @@ impl Backstop {
             .iter()
             .any(|incident| incident.at_ms >= since_ms && is_down(incident.node_id))
     }
-}
-
-/// Whether the other nodes can serve a shard in which this node votes.
-fn have_majority(peers: &Answers<PeerState>, shard: &ShardStatus) -> bool {
-    let is_working_voter = |&(node_id, state): &(&u64, &PeerState)| {
-        *state == PeerState::Ready
-            && shard.voters.contains(node_id)
-            && !shard.lost_voters.contains(node_id)
-            && !shard.voters_awaiting_snapshot.contains(node_id)
-    };
-    let working = peers.responses.iter().filter(is_working_voter).count();
-
-    // A change needs majorities of the old and of the new voters, which the status does not list.
-    if shard.changing {
-        return working == shard.voters.len() - 1;
-    }
-    working > shard.voters.len() / 2
 }
 
 /// Lifts expired incidents, stores the list and exchanges it with all nodes, after each change and

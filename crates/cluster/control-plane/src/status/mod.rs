@@ -11,7 +11,7 @@ pub(crate) mod warnings;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use cirrus_platform::cpu_clock;
 use cirrus_proto::internal::v1::StoredLayout;
@@ -49,6 +49,9 @@ pub struct LocalStatus {
     /// Whether the node was ready when that was last checked.
     was_ready: AtomicBool,
     is_stopping: AtomicBool,
+    /// The number of [`StopLease`](crate::StopLease)s that exist. A node may have several reasons to
+    /// stop at once.
+    stop_claims: AtomicUsize,
 }
 
 impl LocalStatus {
@@ -72,6 +75,7 @@ impl LocalStatus {
             split_reasons: split_reasons.clone(),
             was_ready: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
+            stop_claims: AtomicUsize::new(0),
         })
     }
 
@@ -79,12 +83,26 @@ impl LocalStatus {
     /// Only the node's details say so: clients give up their requests at a node whose status calls
     /// it not ready, and this one still answers them.
     pub fn note_stopping(&self) {
-        self.is_stopping.store(true, Ordering::Relaxed);
+        self.is_stopping.store(true, Ordering::SeqCst);
     }
 
     /// Whether the node has begun to stop.
     pub(crate) fn is_stopping(&self) -> bool {
-        self.is_stopping.load(Ordering::Relaxed)
+        self.is_stopping.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn add_stop_claim(&self) {
+        self.stop_claims.fetch_add(1, Ordering::SeqCst);
+    }
+
+    pub(crate) fn remove_stop_claim(&self) {
+        self.stop_claims.fetch_sub(1, Ordering::SeqCst);
+    }
+
+    /// Whether the node has claimed the stop lease, or has begun to stop.
+    pub(crate) fn holds_stop_lease(&self) -> bool {
+        // A claim ends after the stop has begun. In this order, no reader misses both.
+        self.stop_claims.load(Ordering::SeqCst) > 0 || self.is_stopping()
     }
 
     /// Returns the cluster's nodes and shards. Both lists are empty until the node belongs to a
@@ -214,6 +232,8 @@ impl LocalStatus {
             version: version.to_owned(),
             feature_level_max: feature_level::MAX,
             preserve_downgrade: true,
+            starts: self.replication.node().starts,
+            holds_stop_lease: self.holds_stop_lease(),
             would_found_alone: self.config.would_found_alone,
             not_ready: not_ready.to_owned(),
             damaged_shards: self.replication.damaged_shards(),

@@ -18,6 +18,7 @@ use super::LocalStatus;
 use super::warnings::{has_hung_disk, notes, warnings};
 use crate::catalog_watcher::CatalogWatcher;
 use crate::planning::{Draft, NodeFacts, Observed, ShardFacts};
+use crate::stops::reports::NodeReports;
 
 /// How long to wait for a node. A client's deadline may be as short as two seconds, and its request
 /// must have time left to act on the answers.
@@ -231,6 +232,11 @@ impl Surveyor {
 impl Survey {
     fn answers(&self) -> impl Iterator<Item = &StatusResponse> {
         self.others.values().chain([&self.local])
+    }
+
+    /// Returns the answers in the form that decides whether a node may stop.
+    pub(crate) fn node_reports(&self) -> NodeReports {
+        NodeReports::new(self.local.nodes.clone(), self.answers().cloned().collect())
     }
 
     fn answer_of(&self, node_id: u64) -> Option<&StatusResponse> {

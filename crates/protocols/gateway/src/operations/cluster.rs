@@ -92,6 +92,8 @@ operations! {
         |gateway, context, request| {
             gateway.node.placement().finalize_upgrade(request, context.deadline).await
         };
+    v1::StopNodeRequest => one, Need::LocalRight(Action::Cluster),
+        |gateway, _context, request| gateway.node.stop_orders().stop_node(request);
     v1::LiftQuarantineRequest => one, Need::Right(Action::Cluster),
         |gateway, _context, request| gateway.node.backstop().lift(request).await;
     v1::RecoverRequest => one, Need::LocalRight(Action::Cluster),

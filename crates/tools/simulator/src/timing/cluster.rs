@@ -227,6 +227,13 @@ impl Cluster {
         }
     }
 
+    /// Sets how long the nodes wait for the stop lease, from their next start on.
+    pub(super) fn set_stop_wait(&mut self, wait: Duration) {
+        for host in &mut self.nodes {
+            host.stop_wait_ms = wait.as_millis() as u64;
+        }
+    }
+
     /// Asks nodes to stop, all at the same time. Fails unless they all have within `bound`.
     pub(super) fn stop(&mut self, ids: &[usize], bound: Duration) -> Result<()> {
         ids.iter().for_each(|id| self.nodes[id - 1].terminate());

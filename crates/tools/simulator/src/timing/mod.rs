@@ -29,6 +29,7 @@ mod same_answers;
 mod slow_elections;
 mod slow_nodes;
 mod sorted_map;
+mod stop_lease;
 mod top;
 mod users;
 
@@ -105,6 +106,8 @@ pub(crate) enum Scenario {
     Readiness,
     /// All nodes stop at the same time.
     StopAll,
+    /// All nodes are told to stop at once, or while one is down, and wait for the stop lease.
+    StopLease,
     /// Two nodes die, and the third stops while requests wait there.
     StopLast,
     /// Two nodes die, and the third goes on.
@@ -298,6 +301,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::Users => users::run(cluster),
             Scenario::Drain => drain::run(cluster),
             Scenario::StopAll => stop_all(cluster),
+            Scenario::StopLease => stop_lease::run(cluster),
             Scenario::StopLast => stop_last(cluster),
             Scenario::Minority => minority(cluster),
             Scenario::Idle => idle(cluster),

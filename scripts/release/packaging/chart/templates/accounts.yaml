@@ -1,5 +1,5 @@
 {{- $name := include "cirrus.name" . -}}
-{{- /* A node only asks which pods stop, and takes its turn. The Job only writes the two objects with the credentials. */ -}}
+{{- /* A node only reads its StatefulSet; version 0.3 also needs the pods and the Lease to stop. The Job only writes the two objects with the credentials. */ -}}
 {{- $pods := list -}}
 {{- range until 100 }}{{ $pods = append $pods (printf "%s-%d" $name .) }}{{ end -}}
 {{- $nodeRules := list

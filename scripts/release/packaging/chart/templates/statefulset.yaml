@@ -64,6 +64,8 @@ spec:
             - { name: CIRRUS_REDIS_LISTEN, value: "{{ if .Values.redis.enabled }}{{ .Values.listenHost }}:6379{{ end }}" }
             - { name: CIRRUS_MEMCACHED_LISTEN, value: "{{ if .Values.memcached.enabled }}{{ .Values.listenHost }}:11211{{ end }}" }
             - { name: CIRRUS_HTTP_HOSTS, value: {{ concat $hosts (.Values.service.hosts | default list) | join "," | quote }} }
+            # The node waits until the cluster can spare it, and leaves a minute of the grace period for the stop itself.
+            - { name: CIRRUS_STOP_WAIT_MS, value: "{{ mul (min 86400 (sub .Values.terminationGracePeriodSeconds 60)) 1000 }}" }
             # Commands in this container act as the node.
             - { name: CIRRUS_CREDENTIALS, value: /var/lib/cirrus/data/tls }
             {{- range .Values.env }}
@@ -122,7 +124,7 @@ spec:
   selector:
     matchLabels: {{- include "cirrus.nodeLabels" . | nindent 6 }}
 ---
-# Pods that are deleted together take turns with this.
+# Only pods of version 0.3 use this. They would not stop without it during the upgrade from that version.
 apiVersion: coordination.k8s.io/v1
 kind: Lease
 metadata:

@@ -1,0 +1,147 @@
+//! `cirrus upgrade`: checks, shows and finalizes an upgrade.
+
+use cirrus_client::Client;
+use cirrus_client::v1::NodeStatus;
+use cirrus_proto::feature_level;
+use cirrus_proto::json::array;
+use cirrus_server::NodeReports;
+use serde_json::{Value, json};
+
+use super::node_reports::ask_cluster;
+use crate::arguments::{Format, Global, UpgradeCommand};
+use crate::failure::{CommandError, Outcome, success_if};
+use crate::output;
+use crate::version::VERSION;
+
+pub(crate) async fn run(global: &Global, command: UpgradeCommand) -> Outcome {
+    let client = global.client().await?;
+    match command {
+        UpgradeCommand::Check => check(global.output, &client).await,
+        UpgradeCommand::Status => status(global.output, &client).await,
+        UpgradeCommand::Finalize => finalize(global.output, &client).await,
+    }
+}
+
+/// Says whether any one node can be restarted with this program now. The exit status is 1 if not.
+async fn check(format: Format, client: &Client) -> Outcome {
+    let reports = NodeReports::after_catch_up(|| ask_cluster(client)).await?;
+    let mut problems = Vec::from_iter(feature_level::incompatibility(reports.feature_level()));
+    problems.extend(reports.problems());
+    problems.extend(downtime_warning(&reports));
+
+    match format {
+        Format::Json => output::json(&json!({ "version": VERSION, "problems": problems }))?,
+        Format::Table if problems.is_empty() => output::line(format!(
+            "You can restart one node with version {VERSION} now."
+        ))?,
+        Format::Table => output::line(format!(
+            "Do not restart a node now:\n- {}",
+            problems.join("\n- ")
+        ))?,
+    }
+    Ok(success_if(problems.is_empty()))
+}
+
+fn downtime_warning(reports: &NodeReports) -> Option<String> {
+    let shard_id = reports.shard_with_few_voters()?;
+    Some(format!(
+        "shard {shard_id} has fewer than three voters, and would stop until the node is back"
+    ))
+}
+
+async fn status(format: Format, client: &Client) -> Outcome {
+    let reports = ask_cluster(client).await?;
+    let level = reports.feature_level();
+    let next_step = next_step(&reports);
+
+    let mut table = output::table(["NODE", "VERSION", "HIGHEST LEVEL"]);
+    for member in reports.members() {
+        table.add_row(row(&reports, member));
+    }
+    let table = output::table_text(&table);
+    let text = format!("{table}\nThe cluster is at feature level {level}. {next_step}");
+
+    let object = json!({
+        "feature_level": level,
+        "next_step": next_step,
+        "nodes": array(reports.members(), |member| object(&reports, member)),
+    });
+    output::conclude(format, &text, &object)
+}
+
+fn row(reports: &NodeReports, member: &NodeStatus) -> Vec<String> {
+    let node_id = member.node_id.to_string();
+    match reports.details(member.node_id) {
+        Some(details) => vec![
+            node_id,
+            details.version,
+            details.feature_level_max.to_string(),
+        ],
+        None => vec![node_id, "unknown".to_owned()],
+    }
+}
+
+fn object(reports: &NodeReports, member: &NodeStatus) -> Value {
+    let details = reports.details(member.node_id);
+    let details = details.as_ref();
+    json!({
+        "node_id": member.node_id,
+        "version": details.map(|details| &details.version),
+        "feature_level_max": details.map(|details| details.feature_level_max),
+        "preserve_downgrade": details.map(|details| details.preserve_downgrade),
+    })
+}
+
+async fn finalize(format: Format, client: &Client) -> Outcome {
+    // A node of the previous version would report its own highest level as final.
+    if let Some(step) = missing_upgrade(&ask_cluster(client).await?) {
+        return Err(CommandError::local(format!(
+            "the upgrade cannot be finalized yet. {step}"
+        )));
+    }
+
+    let level = client.admin().finalize_upgrade().await?.feature_level;
+    let text = format!("The cluster is at feature level {level}.");
+    output::conclude(format, &text, &json!({ "feature_level": level }))
+}
+
+/// Says what to do about the next node that keeps the feature level from rising. A node that does
+/// not answer comes first, since no other one may be restarted meanwhile.
+fn missing_upgrade(reports: &NodeReports) -> Option<String> {
+    let mut outdated_id = None;
+    for member in reports.members() {
+        let node_id = member.node_id;
+        let Some(details) = reports.details(node_id) else {
+            return Some(format!(
+                "Node {node_id} does not answer: start it, or an empty node with its id."
+            ));
+        };
+        if details.feature_level_max < feature_level::MAX {
+            outdated_id.get_or_insert(node_id);
+        }
+    }
+
+    Some(format!(
+        "Run `cirrus upgrade check`, and restart node {} with version {VERSION}.",
+        outdated_id?
+    ))
+}
+
+fn next_step(reports: &NodeReports) -> String {
+    if let Some(step) = missing_upgrade(reports) {
+        return step;
+    }
+    if reports.feature_level() < feature_level::MAX {
+        return FINALIZE_REMINDER.to_owned();
+    }
+
+    let members = reports.members().iter();
+    let mut all_details = members.filter_map(|member| reports.details(member.node_id));
+    if all_details.any(|details| details.version != VERSION) {
+        return "Not all nodes run this program's version.".to_owned();
+    }
+    "The upgrade is complete.".to_owned()
+}
+
+const FINALIZE_REMINDER: &str = "The old version can still return. To give that up and switch on \
+                                 the new features: `cirrus upgrade finalize`.";

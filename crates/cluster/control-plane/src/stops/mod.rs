@@ -1,0 +1,12 @@
+//! Decides when a node may stop, and takes operators' requests to stop it
+//! ([decision 163](../../../../../docs/decisions/0163-the-cluster-decides-when-a-node-may-stop.md)).
+//!
+//! ```text
+//! SIGTERM (systemd, Kubernetes) ─┐
+//! `cirrus upgrade run` ──────────┼─► StopLeases ─► NodeReports: does every shard keep a majority?
+//! a stall of users' code ────────┘
+//! ```
+
+pub(crate) mod lease;
+pub(crate) mod orders;
+pub(crate) mod reports;

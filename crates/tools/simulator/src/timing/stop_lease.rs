@@ -1,0 +1,92 @@
+//! Nodes that are told to stop wait until the cluster can spare them, but not forever
+//! (docs/decisions/0163).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+
+use super::cluster::{Cluster, NODES};
+use super::{STOPS_WITHIN, check_outage, load};
+
+const STOP_WAIT: Duration = Duration::from_secs(40);
+/// How long a node stays off. That is longer than an election, so two absent nodes would show.
+const OFF_TIME: Duration = Duration::from_secs(4);
+/// The longest pause of the writes. It is well below [`OFF_TIME`].
+const OUTAGE_MAX: Duration = Duration::from_secs(2);
+/// The time until the next node has the lease, and has stopped.
+const TURN_WITHIN: Duration = Duration::from_secs(10);
+/// A node needs some seconds to notice that it has no majority, and then waits for ten more.
+const UNREADY_STOPS_WITHIN: Duration = Duration::from_secs(20);
+/// The nodes' claims collide only in some rounds.
+const ROUNDS: usize = 3;
+
+pub(super) fn run(cluster: &mut Cluster) -> Result<()> {
+    cluster.set_stop_wait(STOP_WAIT);
+    cluster.stop(&NODES, STOPS_WITHIN)?;
+    cluster.start_again(&NODES)?;
+
+    let running = load(cluster, &NODES)?;
+    for _ in 0..ROUNDS {
+        restart_all_at_once(cluster)?;
+    }
+    check_outage(cluster, running, OUTAGE_MAX)?;
+
+    check_waits_for_absent_node(cluster)?;
+    check_wait_is_bounded(cluster)
+}
+
+fn is_off(cluster: &Cluster, id: usize) -> bool {
+    cluster.host(id).process.is_none()
+}
+
+fn off_ids(cluster: &Cluster) -> Vec<usize> {
+    NODES
+        .into_iter()
+        .filter(|id| is_off(cluster, *id))
+        .collect()
+}
+
+/// Does what `systemctl restart` does on all machines at the same moment.
+fn restart_all_at_once(cluster: &mut Cluster) -> Result<()> {
+    for id in NODES {
+        cluster.host(id).terminate();
+    }
+
+    let mut restarted = BTreeSet::new();
+    while restarted.len() < NODES.len() {
+        let has_stopped = |cluster: &Cluster| !off_ids(cluster).is_empty();
+        cluster.within(TURN_WITHIN, "the next node has stopped", has_stopped)?;
+        cluster.run_for(OFF_TIME)?;
+
+        let off = off_ids(cluster);
+        ensure!(off.len() == 1, "nodes {off:?} are off at the same time");
+        let is_first_stop = restarted.insert(off[0]);
+        ensure!(is_first_stop, "node {} has stopped twice", off[0]);
+        cluster.switch_on(&off)?;
+    }
+    cluster.start_again(&[])
+}
+
+fn check_waits_for_absent_node(cluster: &mut Cluster) -> Result<()> {
+    let [absent, stopping, _] = NODES;
+    cluster.kill(absent, false);
+    cluster.host(stopping).terminate();
+    cluster.run_for(STOP_WAIT / 2)?;
+    ensure!(
+        !is_off(cluster, stopping) && cluster.not_ready(stopping).is_none(),
+        "node {stopping} does not serve while it should wait"
+    );
+
+    cluster.switch_on(&[absent])?;
+    let has_stopped = |cluster: &Cluster| is_off(cluster, stopping);
+    cluster.within(TURN_WITHIN, "the waiting node has stopped", has_stopped)?;
+    cluster.start_again(&[stopping])
+}
+
+fn check_wait_is_bounded(cluster: &mut Cluster) -> Result<()> {
+    let [absent, stopping, last] = NODES;
+    cluster.kill(absent, false);
+    cluster.stop(&[stopping], STOP_WAIT + STOPS_WITHIN)?;
+    cluster.stop(&[last], UNREADY_STOPS_WITHIN)
+}
