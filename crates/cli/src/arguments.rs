@@ -24,7 +24,8 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use crate::target::{DEFAULT_ENDPOINT, Target};
 use crate::version;
 pub(crate) use cluster::{
-    AddArgs, ChangeOptions, ClusterCommand, SettingsCommand, SplitArgs, UpgradeCommand, VerifyArgs,
+    AddArgs, ChangeOptions, ClusterCommand, SettingsCommand, SplitArgs, UpgradeCommand,
+    UpgradeRunArgs, VerifyArgs,
 };
 pub(crate) use debug::{DebugCommand, LogLevelArgs};
 pub(crate) use history::{

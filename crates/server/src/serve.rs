@@ -23,6 +23,7 @@ use tonic_health::server::HealthReporter;
 use crate::config::{ServerConfig, validation};
 use crate::descriptors::Descriptors;
 use crate::error::ServeError;
+use crate::lifecycle::installed::InstalledFile;
 use crate::lifecycle::running::Running;
 use crate::lifecycle::stop::{AfterStop, Stop};
 use crate::lifecycle::{certificate, liveness, readiness, restart, supervisor, web_certificate};
@@ -157,6 +158,9 @@ pub async fn run(
         config: config.clone(),
         recorder: recorder.clone(),
     }));
+    node.stop_orders().attach(Box::new(InstalledFile {
+        data_dir: config.data_dir.clone(),
+    }));
     restart::force_after_timeout(&node, stop.state.subscribe(), stuck.subscribe());
     let follow_readiness =
         readiness::follow(Arc::clone(&node), stop.state.clone(), stop.streams.clone());
@@ -238,11 +242,31 @@ pub async fn run(
     }
 
     // The node may have been asked to stop in the meantime.
-    if after == AfterStop::Restart && stop_requests.next().now_or_never().is_none() {
-        tracing::info!("restarting");
-        restart::restart_process();
+    let must_exit = stop_requests.next().now_or_never().is_some();
+    match after {
+        AfterStop::Restart if !must_exit => {
+            tracing::info!("restarting");
+            restart::restart_process()
+        }
+        AfterStop::RunInstalled if !must_exit => {
+            tracing::info!("restarting with the installed program");
+            restart::run_installed_program()
+        }
+        AfterStop::Exit | AfterStop::Restart | AfterStop::RunInstalled => {
+            tracing::info!("stopped");
+            Ok(())
+        }
     }
-    tracing::info!("stopped");
+}
+
+/// Checks what [`run`] would need beyond a valid configuration, as far as that is possible while
+/// another process runs as this node. Changes nothing.
+///
+/// # Errors
+/// The error with which the node would fail to start.
+pub fn check(config: &ServerConfig) -> Result<(), ServeError> {
+    cirrus_sql::initialize()?;
+    web_certificate::load(config)?;
     Ok(())
 }
 

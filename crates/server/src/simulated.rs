@@ -6,10 +6,12 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use cirrus_control_plane::{InstalledProgram, ProgramVersion};
 use cirrus_node::{ClusterNode, NodeConfig};
 use cirrus_platform::requesters::{self, Requester};
 use cirrus_platform::{Machine, Stream};
-use cirrus_proto::LINK_FIRST_BYTE;
+use cirrus_proto::{Failure, LINK_FIRST_BYTE, feature_level};
+use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
@@ -64,6 +66,7 @@ impl SimulatedNode {
         );
         adjust(&mut node_config);
         let node = ClusterNode::start(node_config).await?;
+        node.stop_orders().attach(Box::new(SameProgram));
         let stop = Stop::new(config);
         let running = Running::new(&node, config, stop, HealthReporter::new())?;
 
@@ -94,6 +97,18 @@ impl SimulatedNode {
         self.running
             .serve(UnboundedReceiverStream::new(connections), stop_requests)
             .await
+    }
+}
+
+/// A simulated machine has only one program, and its configuration does not change.
+struct SameProgram;
+
+impl InstalledProgram for SameProgram {
+    fn check(&self) -> BoxFuture<'_, Result<ProgramVersion, Failure>> {
+        Box::pin(std::future::ready(Ok(ProgramVersion {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            feature_level_max: feature_level::MAX,
+        })))
     }
 }
 

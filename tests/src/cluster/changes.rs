@@ -50,6 +50,24 @@ impl TestCluster {
         Ok(())
     }
 
+    /// Installs a program on a node's machine, as a package manager would. A running node keeps its
+    /// old program. From its next start on, the node is started from the place of installation.
+    pub fn install(&mut self, node_id: u64, binary: &Path) -> Result<()> {
+        let folder = self.directory()?.join(format!("bin-{node_id}"));
+        std::fs::create_dir_all(&folder)?;
+        let unfinished = folder.join("cirrus.new");
+        let installed = folder.join("cirrus");
+        std::os::unix::fs::symlink(binary, &unfinished)?;
+        std::fs::rename(&unfinished, &installed)?;
+
+        let node = self
+            .nodes
+            .get_mut(&node_id)
+            .with_context(|| format!("there is no node {node_id}"))?;
+        node.binary = installed;
+        Ok(())
+    }
+
     /// Leaves `--shards` out when nodes start from now on.
     pub fn omit_shards_flag(&mut self) {
         self.options.passes_shards = false;

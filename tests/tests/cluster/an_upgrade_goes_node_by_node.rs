@@ -3,9 +3,11 @@
 
 pub(super) mod secure_cluster;
 
+use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use cirrus_client::{Batch, Compare, Reason, Transaction, TransactionOutcome};
@@ -27,33 +29,56 @@ async fn old_cluster(config: &str) -> Result<(TestCluster, PathBuf)> {
         ..ClusterOptions::failover(4)
     })?;
     for node_id in cluster.node_ids() {
-        cluster.set_program(node_id, &old, &[])?;
+        cluster.install(node_id, &old)?;
     }
     cluster.start_all().await?;
     Ok((cluster, old))
 }
 
-/// Restarts all nodes in turn, as the documentation describes it.
-async fn roll(
+/// Installs a program on all machines, and runs `cirrus upgrade run`, as the documentation
+/// describes it. Returns the command's output.
+async fn roll(cluster: &mut TestCluster, load: &SteadyLoad, binary: &Path) -> Result<String> {
+    for node_id in cluster.node_ids() {
+        cluster.install(node_id, binary)?;
+    }
+
+    // Only this test can restart its processes, so the restart command asks it through a file.
+    let request = cluster.directory()?.join("restart");
+    let command = format!(
+        "echo $NODE_ID >{0}.new && mv {0}.new {0} && while [ -e {0} ]; do sleep 0.1; done",
+        request.display()
+    );
+    let cirrus = cluster.command_line();
+    let arguments = ["upgrade", "run", "--restart-command", &command];
+    let run = tokio::select! {
+        run = cirrus.run(&arguments) => run?,
+        Err(error) = serve_restart_commands(cluster, load, &request) => return Err(error),
+    };
+    ensure!(run.code == 0, "{run:?}");
+
+    load.goes_on().await?;
+    transfer_across_shards(cluster).await?;
+    Ok(run.output)
+}
+
+/// Restarts each node whose id appears in the file `request`, and checks that the two versions work
+/// together afterwards.
+async fn serve_restart_commands(
     cluster: &mut TestCluster,
     load: &SteadyLoad,
-    binary: &Path,
-    flags: &[&str],
-) -> Result<()> {
-    for node_id in cluster.node_ids() {
-        eventually("a node may be restarted", async || {
-            let run = cluster.command_line().run(&["upgrade", "check"]).await?;
-            ensure!(run.code == 0, "{run:?}");
-            Ok(())
-        })
-        .await?;
+    request: &Path,
+) -> Result<Infallible> {
+    loop {
+        while !request.exists() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        let node_id = std::fs::read_to_string(request)?.trim().parse()?;
         cluster.stop(node_id).await?;
-        cluster.set_program(node_id, binary, flags)?;
         cluster.restart(node_id).await?;
         load.goes_on().await?;
         transfer_across_shards(cluster).await?;
+        std::fs::remove_file(request)?;
     }
-    Ok(())
 }
 
 /// Moves money between two shards, in a batch and in a call.
@@ -117,18 +142,24 @@ async fn up_and_down_and_up_again_without_a_failed_request() -> TestResult {
         .zip(1..)
         .map(|(node, nth)| pinned(node, nth, ends.clone()))
         .collect();
-    roll(&mut cluster, &load, &new, &[]).await?;
+    let error = cirrus.fails(&["upgrade", "run"]).await?;
+    assert!(error.contains("--restart-command"), "{error}");
+
+    let output = roll(&mut cluster, &load, &new).await?;
     assert!(
-        cirrus
-            .succeeds(&["upgrade", "status"])
-            .await?
-            .contains("The old version can still return")
+        output.contains("The old version can still return"),
+        "{output}"
     );
     wait_for_level(&cluster, OLD_LEVEL).await?;
-    roll(&mut cluster, &load, &old, &[]).await?;
-    roll(&mut cluster, &load, &new, &[]).await?;
+    let output = roll(&mut cluster, &load, &old).await?;
+    assert!(output.starts_with("All nodes run version 0.3."), "{output}");
+    roll(&mut cluster, &load, &new).await?;
     finalize(&cluster).await?;
-    roll(&mut cluster, &load, &new, &[]).await?;
+
+    cluster.install(1, &old)?;
+    let error = cirrus.fails(&["upgrade", "run"]).await?;
+    assert!(error.contains("there is no way back"), "{error}");
+    roll(&mut cluster, &load, &new).await?;
     load.check(&cluster).await?;
     ends.store(true, Ordering::Relaxed);
     for found in futures::future::try_join_all(pinned).await? {
@@ -170,7 +201,7 @@ async fn either_version_refills_the_other_until_the_upgrade_is_final() -> TestRe
             cirrus
                 .fails(&["upgrade", "finalize"])
                 .await?
-                .contains(&format!("restart node {node_id}"))
+                .contains(&format!("Node {node_id} runs an older version"))
         );
         cluster.stop(node_id).await?;
         assert_eq!(cirrus.run(&["upgrade", "check"]).await?.code, 1);

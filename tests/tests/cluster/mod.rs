@@ -17,6 +17,7 @@ mod forwarded_requests_share_a_stream;
 mod metrics_show_the_process_and_its_memory;
 mod nodes_know_whom_they_reach;
 mod nodes_stop_one_at_a_time;
+mod one_command_rolls_the_cluster;
 pub(crate) mod operators_see_what_is_wrong;
 mod rolling_restarts_go_unnoticed;
 mod shards_split_while_they_serve;

@@ -179,14 +179,31 @@ pub(crate) enum SettingsCommand {
     },
 }
 
-#[derive(Clone, Copy, Debug, Subcommand)]
+#[derive(Debug, Subcommand)]
 pub(crate) enum UpgradeCommand {
-    /// Check that a node can be restarted with this program now; exit 1 if not. Run it with the new
-    /// version, before each restart.
+    /// Restart the nodes one at a time, with the program that is installed on their machines.
+    ///
+    /// Use this to upgrade, to go back, or to apply changed configuration files. Each node first
+    /// checks its configuration with the installed program. The command waits until a node has
+    /// caught up before it restarts the next one, and halts at the first problem.
+    Run(UpgradeRunArgs),
+    /// Check that any one node can be restarted with this program now; exit 1 if not.
     Check,
     /// Show each node's version, and the next step.
     Status,
     /// Switch on the new version's features, once all nodes run it. The old version cannot return
     /// afterwards.
     Finalize,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct UpgradeRunArgs {
+    /// A shell command that restarts a node of version 0.3, which cannot restart on request. It
+    /// runs on this machine, with the variables NODE_HOST and NODE_ID.
+    #[arg(long, value_name = "COMMAND")]
+    pub(crate) restart_command: Option<String>,
+    /// How long to wait until a node can be spared, and then until it has caught up.
+    #[arg(long, value_name = "DURATION", default_value = "10m")]
+    #[arg(value_parser = crate::moments::parse_duration)]
+    pub(crate) wait: u64,
 }

@@ -83,6 +83,10 @@ pub(crate) struct ServeArgs {
     /// both.
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
+    /// Only check the configuration, and exit. This changes nothing, and also works while the node
+    /// runs.
+    #[arg(long)]
+    pub(crate) check: bool,
     /// Stop when standard input ends, which happens when the parent process dies.
     #[arg(long, hide = true)]
     pub(crate) exit_with_parent: bool,

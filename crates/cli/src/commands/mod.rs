@@ -36,7 +36,7 @@ use crate::failure::Outcome;
 pub(crate) fn run(cli: Cli) -> Outcome {
     let Cli { global, command } = cli;
     match command {
-        Command::Serve(arguments) => serve::run(&arguments),
+        Command::Serve(arguments) => serve::run(&arguments, global.output),
         Command::Dev(arguments) => on_one_thread(dev::run(arguments, global.output)),
         Command::Cluster(command) => on_one_thread(cluster::run(&global, command)),
         Command::Upgrade(command) => on_one_thread(upgrade::run(&global, command)),

@@ -12,11 +12,12 @@ use cirrus_tls::Files;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _, stream};
 use nix::libc::EXIT_SUCCESS;
+use serde_json::json;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;
 
 use super::signals::StopSignals;
-use crate::arguments::ServeArgs;
+use crate::arguments::{Format, ServeArgs};
 use crate::failure::{CommandError, EXIT_ERROR, Outcome};
 use crate::first_certificates::{self, ADMIN_DIRECTORY, UNATTENDED_LIFETIME_MS};
 use crate::scheduling::worker_threads;
@@ -33,8 +34,11 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(50);
 /// How long the log gets to say that a stop has exceeded that.
 const LAST_LINE_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(crate) fn run(arguments: &ServeArgs) -> Outcome {
+pub(crate) fn run(arguments: &ServeArgs, format: Format) -> Outcome {
     let config = config(arguments)?;
+    if arguments.check {
+        return check(&config, format);
+    }
     if arguments.auto_tls && !config.insecure {
         create_certificates(&config)?;
     }
@@ -53,6 +57,14 @@ pub(crate) fn run(arguments: &ServeArgs) -> Outcome {
         exit_after(REPORT_TIMEOUT, EXIT_ERROR.into());
     }
     outcome
+}
+
+/// A running node reads this output before it restarts, also that of later versions.
+fn check(config: &ServerConfig, format: Format) -> Outcome {
+    cirrus_server::check(config).map_err(|error| CommandError::local(error.to_string()))?;
+
+    let object = json!({ "data_dir": config.data_dir.to_string_lossy() });
+    output::conclude(format, "The configuration is valid.", &object)
 }
 
 /// Ends the process with this status after a time, unless it has ended by then.

@@ -13,7 +13,7 @@
 //! | `placement` | [`Placement`], [`Planner`], [`Reconciler`] | move and split shards; settings and upgrades |
 //! | `debugging` | [`Debugging`] | changes the log's filter; collects a debug bundle |
 //! | `backstop` | [`Backstop`] | restarts a node whose users' code has crashed |
-//! | `stops` | [`StopLeases`], [`StopOrders`] | decide when this node may stop; stop it on request |
+//! | `stops` | [`StopLeases`], [`StopOrders`] | decide when this node may stop; stop or restart it on request |
 //! | `status`, `verification` | [`LocalStatus`], [`Surveyor`], [`Verifier`] | report on nodes; compare replicas |
 //! | `definitions`, `rollouts` | [`Definitions`], [`ScheduleRunner`], [`Rollouts`] | libraries, schedules and schemas |
 //! | `timers` | [`Timers`], [`TimerRunner`], [`TimerUpkeep`], [`TimerMonitor`] | timers and messages |
@@ -85,7 +85,7 @@ pub use status::metrics::StatusMetrics;
 pub use status::survey::{Survey, Surveyor};
 pub use status::{LocalStatus, ReportedConfig};
 pub use stops::lease::{StopLease, StopLeases};
-pub use stops::orders::{StopOrder, StopOrders};
+pub use stops::orders::{InstalledProgram, ProgramVersion, StopOrder, StopOrders};
 pub use stops::reports::NodeReports;
 pub use timers::Timers;
 pub use timers::controls::TimerUpkeep;

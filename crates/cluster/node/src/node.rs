@@ -169,7 +169,7 @@ impl ClusterNode {
         let verifier = Verifier::new(&cluster, &router, &replication, &peers, &status);
         let debugging = Debugging::new(&cluster, &replication, &peers, &surveyor);
         let stop_leases = StopLeases::new(&cluster, &status, &surveyor);
-        let stop_orders = StopOrders::new(&replication, &status);
+        let stop_orders = StopOrders::new(&replication, &status, &stop_leases);
 
         // The quarantine must be in force before any replica runs.
         let quarantine_file = QuarantineFile::open(

@@ -3,6 +3,7 @@
 
 pub(crate) mod certificate;
 mod delivery;
+pub(crate) mod installed;
 pub(crate) mod liveness;
 pub(crate) mod readiness;
 pub(crate) mod restart;

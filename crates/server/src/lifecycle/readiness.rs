@@ -32,6 +32,8 @@ pub(crate) enum State {
     Stopping,
     /// The node is stopping, and its process will then start again by itself.
     Restarting,
+    /// The same, since an operator has asked for that.
+    RestartingOnRequest,
     /// The node has failed, and a restart may help.
     Failed(String),
 }
@@ -48,12 +50,16 @@ impl State {
             State::Restarting => {
                 Some("restarting, since users' code has crashed or stalled".to_owned())
             }
+            State::RestartingOnRequest => Some("restarting".to_owned()),
             State::Failed(fault) => Some(format!("failed: {fault}")),
         }
     }
 
     fn is_final(&self) -> bool {
-        matches!(self, State::Stopping | State::Restarting)
+        matches!(
+            self,
+            State::Stopping | State::Restarting | State::RestartingOnRequest
+        )
     }
 
     /// Returns the node's problem if it has failed, and otherwise `None`.
@@ -109,7 +115,7 @@ pub(crate) fn advance(state: &watch::Sender<State>, next: State) {
             State::Ready => tracing::info!("ready"),
             State::NotReady(reason) => tracing::info!(reason, "not ready"),
             State::Failed(fault) => tracing::error!(%fault, "the node failed"),
-            State::Starting | State::Stopping | State::Restarting => {}
+            State::Starting | State::Stopping | State::Restarting | State::RestartingOnRequest => {}
         }
         *current = next;
         true

@@ -1,4 +1,5 @@
-//! Starts the node again after users' code was aborted in it (docs/decisions/0090).
+//! Starts the node again: after users' code was aborted in it (docs/decisions/0090), or on an
+//! operator's request (docs/decisions/0164).
 //!
 //! The process replaces its own program. It keeps its id, so the node comes back with or without a
 //! process manager.
@@ -13,6 +14,7 @@ use cirrus_node::ClusterNode;
 use cirrus_platform::threads;
 use tokio::sync::watch;
 
+use super::installed;
 use super::liveness::Stuck;
 use super::readiness::State;
 use crate::telemetry::logging;
@@ -59,19 +61,27 @@ fn wait_until_hung(node: &Weak<ClusterNode>, stuck: &watch::Receiver<Stuck>) {
     }
 }
 
-/// Runs the program again with the same arguments. Exits if that fails.
+/// Runs this version of the program again, with the same arguments. Exits if that fails.
 pub(crate) fn restart_process() -> ! {
     // Prefer the executable's own path, since it preserves the name of the process. If an upgrade
     // has replaced that file, the running version is only available through /proc.
     let path = std::env::current_exe().ok().filter(|path| path.exists());
     let mut command = Command::new(path.unwrap_or_else(|| PathBuf::from("/proc/self/exe")));
 
-    let mut arguments = std::env::args_os();
-    if let Some(name) = arguments.next() {
+    if let Some(name) = std::env::args_os().next() {
         command.arg0(name);
     }
+    replace_process(command)
+}
+
+/// Runs the installed program, with the same arguments. Exits if that fails.
+pub(crate) fn run_installed_program() -> ! {
+    replace_process(installed::command())
+}
+
+fn replace_process(mut command: Command) -> ! {
     logging::flush();
-    let error = command.args(arguments).exec();
+    let error = command.args(std::env::args_os().skip(1)).exec();
 
     tracing::error!(%error, "the node cannot start itself again");
     logging::flush();

@@ -2,15 +2,18 @@
 //! and simulated nodes share this.
 
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_auth::jwt::Provider;
+use cirrus_control_plane::StopOrder;
 use cirrus_gateway::{Deadlines, Gateway};
 use cirrus_grpc::Dispatcher;
 use cirrus_listener::RequestInfo;
 use cirrus_node::ClusterNode;
 use cirrus_security_admin::AuditLog;
+use futures::future::maybe_done;
 use futures::stream::FusedStream;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -100,8 +103,17 @@ impl Running {
             let turn = turn::wait(&self.node, self.stop.times, &mut stop_requests).await;
             let after = turn.after;
 
-            let hurry = stop_requests.next().map(drop);
-            self.stop.run(turn, &self.node, &self.gateway, hurry).await;
+            let mut hurry = pin!(maybe_done(stop_requests.next().map(drop)));
+            self.stop
+                .run(turn, &self.node, &self.gateway, hurry.as_mut())
+                .await;
+
+            // Whoever asks a restarting node to stop expects its process to end.
+            let has_signal = hurry.take_output().is_some();
+            let has_order = self.node.stop_orders().current() == Some(StopOrder::Exit);
+            if has_signal || has_order {
+                return AfterStop::Exit;
+            }
             after
         };
 

@@ -61,6 +61,8 @@ pub enum AfterStop {
     Exit,
     /// The process starts again, since users' code was aborted in it.
     Restart,
+    /// The process runs the installed program, since an operator has asked for that.
+    RunInstalled,
 }
 
 /// Whether a stop begins with the pause for load balancers.
@@ -102,6 +104,7 @@ impl Stop {
         let state = match turn.after {
             AfterStop::Exit => State::Stopping,
             AfterStop::Restart => State::Restarting,
+            AfterStop::RunInstalled => State::RestartingOnRequest,
         };
         readiness::advance(&self.state, state);
         node.status().note_stopping();

@@ -72,6 +72,7 @@ async fn wait_without_signal(node: &ClusterNode) -> Turn {
         order = node.stop_orders().wait() => Turn {
             after: match order {
                 StopOrder::Exit => AfterStop::Exit,
+                StopOrder::Restart => AfterStop::RunInstalled,
             },
             pause: Pause::Make,
             lease: None,

@@ -466,6 +466,7 @@ impl NodeHost {
                             metrics::counter!(RESTARTS_COUNTER).increment(1);
                             Started::Restarting
                         }
+                        AfterStop::RunInstalled => Started::Restarting,
                     }
                 }
                 Err(error) => Started::Failed(error.to_string()),

@@ -35,7 +35,7 @@ async fn no_request_fails_and_the_old_backup_restores() -> TestResult {
         ..ClusterOptions::failover(4)
     })?;
     for node_id in cluster.node_ids() {
-        cluster.set_program(node_id, &old, &[])?;
+        cluster.install(node_id, &old)?;
     }
     cluster.start_all().await?;
     wait_for_level(&cluster, OLD_LEVEL).await?;
@@ -136,7 +136,7 @@ async fn upgrade_under_load(cluster: &mut TestCluster, ada: &Client) -> Result<i
     let is_upgraded = AtomicBool::new(false);
 
     let upgrading = async {
-        roll(cluster, &load, &cirrus_binary()?, &[]).await?;
+        roll(cluster, &load, &cirrus_binary()?).await?;
         finalize(cluster).await?;
         load.goes_on().await?;
         is_upgraded.store(true, Ordering::Relaxed);

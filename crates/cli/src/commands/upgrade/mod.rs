@@ -1,4 +1,8 @@
-//! `cirrus upgrade`: checks, shows and finalizes an upgrade.
+//! `cirrus upgrade`: runs, checks, shows and finalizes an upgrade.
+
+mod plan;
+mod restart_command;
+mod roll;
 
 use cirrus_client::Client;
 use cirrus_client::v1::NodeStatus;
@@ -13,9 +17,13 @@ use crate::failure::{CommandError, Outcome, success_if};
 use crate::output;
 use crate::version::VERSION;
 
+const FINALIZE_REMINDER: &str = "The old version can still return. To give that up and switch on \
+                                 the new features: `cirrus upgrade finalize`.";
+
 pub(crate) async fn run(global: &Global, command: UpgradeCommand) -> Outcome {
     let client = global.client().await?;
     match command {
+        UpgradeCommand::Run(arguments) => roll::run(global.output, &client, arguments).await,
         UpgradeCommand::Check => check(global.output, &client).await,
         UpgradeCommand::Status => status(global.output, &client).await,
         UpgradeCommand::Finalize => finalize(global.output, &client).await,
@@ -122,7 +130,7 @@ fn missing_upgrade(reports: &NodeReports) -> Option<String> {
     }
 
     Some(format!(
-        "Run `cirrus upgrade check`, and restart node {} with version {VERSION}.",
+        "Node {} runs an older version: install version {VERSION}, and run `cirrus upgrade run`.",
         outdated_id?
     ))
 }
@@ -142,6 +150,3 @@ fn next_step(reports: &NodeReports) -> String {
     }
     "The upgrade is complete.".to_owned()
 }
-
-const FINALIZE_REMINDER: &str = "The old version can still return. To give that up and switch on \
-                                 the new features: `cirrus upgrade finalize`.";

@@ -34,6 +34,16 @@ impl Admin<'_> {
         }
     }
 
+    /// Makes the node at `address` restart with its installed program, unless the answer lists
+    /// obstacles. Makes one attempt, and returns when the restart has begun.
+    pub async fn restart_node(
+        self,
+        address: &str,
+        request: v1::RestartNodeRequest,
+    ) -> Result<v1::RestartNodeResponse, ClientError> {
+        self.send_once(address, request).await
+    }
+
     /// Makes the node at `address` stop, even if the cluster loses its majority. Makes one attempt,
     /// and returns when the stop has begun.
     pub async fn stop_node(

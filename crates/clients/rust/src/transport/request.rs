@@ -316,6 +316,16 @@ unary_requests!([
     }
 });
 
+impl UnaryRequest for v1::RestartNodeRequest {
+    no_request_id!();
+
+    const IS_SLOW: bool = true;
+
+    fn is_idempotent_write(&self) -> bool {
+        !self.dry_run
+    }
+}
+
 impl UnaryRequest for v1::RecoverRequest {
     no_request_id!();
 

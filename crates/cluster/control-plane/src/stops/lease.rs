@@ -71,17 +71,21 @@ impl StopLeases {
     /// # Errors
     /// The reasons why this node must not stop now, for people.
     pub(crate) async fn try_acquire(&self) -> Result<StopLease, Vec<String>> {
-        let node_id = self.cluster.node_id();
-
         // A node that cannot be spared anyway must not hold others back with its claim.
-        let ask = || async { Ok::<_, Infallible>(self.ask_nodes().await) };
-        let Ok(mut reports) = NodeReports::after_catch_up(ask).await;
-        reports.check_may_stop(node_id)?;
+        let mut reports = self.check().await?;
 
         let lease = self.claim();
         reports.update(self.ask_nodes().await);
-        reports.check_may_stop(node_id)?;
+        reports.check_may_stop(self.cluster.node_id())?;
         Ok(lease)
+    }
+
+    /// Like [`Self::try_acquire`], but claims nothing. Returns the answers that allow the stop.
+    pub(super) async fn check(&self) -> Result<NodeReports, Vec<String>> {
+        let ask = || async { Ok::<_, Infallible>(self.ask_nodes().await) };
+        let Ok(reports) = NodeReports::after_catch_up(ask).await;
+        reports.check_may_stop(self.cluster.node_id())?;
+        Ok(reports)
     }
 
     /// Waits for the lease, without a time limit. Also returns if this node has not been ready for

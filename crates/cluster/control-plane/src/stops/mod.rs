@@ -1,4 +1,4 @@
-//! Decides when a node may stop, and takes operators' requests to stop it
+//! Decides when a node may stop, and takes operators' requests to stop or restart it
 //! ([decision 163](../../../../../docs/decisions/0163-the-cluster-decides-when-a-node-may-stop.md)).
 //!
 //! ```text

@@ -92,6 +92,10 @@ operations! {
         |gateway, context, request| {
             gateway.node.placement().finalize_upgrade(request, context.deadline).await
         };
+    v1::RestartNodeRequest => one, Need::LocalRight(Action::Cluster),
+        |gateway, context, request| {
+            gateway.node.stop_orders().restart_node(request, context.deadline).await
+        };
     v1::StopNodeRequest => one, Need::LocalRight(Action::Cluster),
         |gateway, _context, request| gateway.node.stop_orders().stop_node(request);
     v1::LiftQuarantineRequest => one, Need::Right(Action::Cluster),

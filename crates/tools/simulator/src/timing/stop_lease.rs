@@ -5,9 +5,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use cirrus_client::Client;
+use cirrus_proto::v1::{RestartNodeRequest, StatusScope};
+use futures::future::try_join_all;
+use tokio::time::sleep;
 
 use super::cluster::{Cluster, NODES};
 use super::{STOPS_WITHIN, check_outage, load};
+use crate::network::address;
 
 const STOP_WAIT: Duration = Duration::from_secs(40);
 /// How long a node stays off. That is longer than an election, so two absent nodes would show.
@@ -18,6 +23,7 @@ const OUTAGE_MAX: Duration = Duration::from_secs(2);
 const TURN_WITHIN: Duration = Duration::from_secs(10);
 /// A node needs some seconds to notice that it has no majority, and then waits for ten more.
 const UNREADY_STOPS_WITHIN: Duration = Duration::from_secs(20);
+const REQUEST_PAUSE: Duration = Duration::from_millis(100);
 /// The nodes' claims collide only in some rounds.
 const ROUNDS: usize = 3;
 
@@ -29,6 +35,7 @@ pub(super) fn run(cluster: &mut Cluster) -> Result<()> {
     let running = load(cluster, &NODES)?;
     for _ in 0..ROUNDS {
         restart_all_at_once(cluster)?;
+        request_all_restarts_at_once(cluster)?;
     }
     check_outage(cluster, running, OUTAGE_MAX)?;
 
@@ -66,6 +73,46 @@ fn restart_all_at_once(cluster: &mut Cluster) -> Result<()> {
         cluster.switch_on(&off)?;
     }
     cluster.start_again(&[])
+}
+
+/// Three operators ask for three restarts. [`Cluster`] checks that they do not overlap.
+fn request_all_restarts_at_once(cluster: &mut Cluster) -> Result<()> {
+    let starts_of = |cluster: &Cluster| {
+        NODES.map(|id| {
+            cluster
+                .node(id)
+                .map(|node| node.replication().node().starts)
+        })
+    };
+    let expected = starts_of(cluster).map(|starts| Some(starts? + 1));
+
+    let client = cluster.connect()?;
+    cluster.block_on(async move {
+        try_join_all(NODES.map(|id| request_restart(&client, id))).await
+    })??;
+    let have_restarted = |cluster: &Cluster| starts_of(cluster) == expected;
+    cluster.within(TURN_WITHIN, "each node has restarted once", have_restarted)?;
+    cluster.start_again(&[])
+}
+
+/// Repeats the request until the node has begun to restart.
+async fn request_restart(client: &Client, id: usize) -> Result<()> {
+    let address = address(id);
+    let admin = client.admin();
+    let status = admin.status_in(&address, StatusScope::Node).await?;
+    let request = RestartNodeRequest {
+        node_id: id as u64,
+        starts: status.own_details().starts,
+        dry_run: false,
+    };
+
+    loop {
+        let answer = admin.restart_node(&address, request).await?;
+        if answer.obstacles.is_empty() {
+            return Ok(());
+        }
+        sleep(REQUEST_PAUSE).await;
+    }
 }
 
 fn check_waits_for_absent_node(cluster: &mut Cluster) -> Result<()> {

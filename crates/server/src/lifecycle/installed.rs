@@ -1,0 +1,124 @@
+//! The program that is installed where this node was started from, which may be another version by
+//! now (docs/decisions/0164).
+
+use std::ffi::OsString;
+use std::io;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+use cirrus_control_plane::{InstalledProgram, ProgramVersion};
+use cirrus_proto::{Failure, Reason};
+use futures::future::BoxFuture;
+use serde::Deserialize;
+
+/// The feature level of the first version that has `cirrus serve --check`.
+const CHECK_FLAG_LEVEL: u32 = 4;
+/// An error quotes this much of what the program has printed.
+const QUOTED_CHARS_MAX: usize = 1000;
+
+/// Runs the installed file in child processes.
+pub(crate) struct InstalledFile {
+    /// The directory with the running node's data.
+    pub(crate) data_dir: PathBuf,
+}
+
+/// What `cirrus version -o json` prints in all versions.
+#[derive(Deserialize)]
+struct VersionOutput {
+    version: String,
+    feature_level: u32,
+}
+
+/// What `cirrus serve --check -o json` prints.
+#[derive(Deserialize)]
+struct CheckOutput {
+    data_dir: PathBuf,
+}
+
+impl InstalledFile {
+    async fn check_configuration(&self) -> Result<(), Failure> {
+        let mut arguments = Vec::from_iter(std::env::args_os().skip(1));
+        arguments.extend(["--check", "-o", "json"].map(OsString::from));
+        let printed = run(&arguments, "refuses the configuration").await?;
+        let output: CheckOutput = serde_json::from_slice(&printed)
+            .map_err(|error| refusal("does not print the result of its check", error))?;
+
+        // A lone node would create an empty cluster there, and seem healthy.
+        if output.data_dir != self.data_dir {
+            let cause = format!(
+                "data_dir is now {}, but the node's data is in {}",
+                output.data_dir.display(),
+                self.data_dir.display()
+            );
+            return Err(refusal("would start without the node's data", cause));
+        }
+        Ok(())
+    }
+}
+
+impl InstalledProgram for InstalledFile {
+    fn check(&self) -> BoxFuture<'_, Result<ProgramVersion, Failure>> {
+        Box::pin(async {
+            let arguments = ["version", "-o", "json"].map(OsString::from);
+            let printed = run(&arguments, "does not run").await?;
+            let output: VersionOutput = serde_json::from_slice(&printed)
+                .map_err(|error| refusal("does not print its version", error))?;
+
+            if output.feature_level >= CHECK_FLAG_LEVEL {
+                self.check_configuration().await?;
+            }
+            Ok(ProgramVersion {
+                version: output.version,
+                feature_level_max: output.feature_level,
+            })
+        })
+    }
+}
+
+/// Returns a command that runs the installed program, without arguments.
+///
+/// That is the name with which this process was started. Unlike the path of its executable, the
+/// name follows a symbolic link that has been changed since.
+pub(super) fn command() -> Command {
+    Command::new(name())
+}
+
+fn name() -> OsString {
+    std::env::args_os().next().unwrap_or_default()
+}
+
+/// Returns the program's standard output. `symptom` says what its failure means.
+async fn run(arguments: &[OsString], symptom: &str) -> Result<Vec<u8>, Failure> {
+    let mut child = tokio::process::Command::from(command());
+    child
+        .args(arguments)
+        .stdin(Stdio::null())
+        .kill_on_drop(true);
+
+    let cannot_start = |error: io::Error| refusal("does not start", error);
+    let output = child.output().await.map_err(cannot_start)?;
+    if output.status.success() {
+        return Ok(output.stdout);
+    }
+
+    let printed = error_message(&output.stderr);
+    let cause = format!("{printed:.QUOTED_CHARS_MAX$} ({})", output.status);
+    Err(refusal(symptom, cause.trim_start()))
+}
+
+/// Returns the message of an error in JSON, or else all that was printed.
+fn error_message(stderr: &[u8]) -> String {
+    let json: serde_json::Value = serde_json::from_slice(stderr).unwrap_or_default();
+    match json["error"]["message"].as_str() {
+        Some(message) => message.to_owned(),
+        None => String::from_utf8_lossy(stderr).trim().to_owned(),
+    }
+}
+
+fn refusal(symptom: &str, cause: impl std::fmt::Display) -> Failure {
+    let text = format!(
+        "the installed program {} {symptom}: {cause}",
+        name().display()
+    );
+    Failure::new(Reason::ChangeRefused, text)
+}
