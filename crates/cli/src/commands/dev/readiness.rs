@@ -1,11 +1,11 @@
 //! Waits until a local cluster is ready: every node reports that every shard has a leader and all
-//! its voters.
+//! its voters, and that the features of this version are on.
 
 use std::time::Duration;
 
 use cirrus_client::v1::StatusResponse;
 use cirrus_client::{Client, ClientConfig, Credentials};
-use cirrus_proto::counted;
+use cirrus_proto::{counted, feature_level};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::layout::NodePlan;
@@ -64,6 +64,17 @@ async fn check_cluster(
         ready = Some(ReadyCluster {
             cluster_id: status.cluster_id.clone(),
             shard_count,
+        });
+    }
+
+    // A directory from the previous version should behave like a new one.
+    if statuses
+        .iter()
+        .any(|status| status.feature_level < feature_level::MAX)
+    {
+        return Err(match client.admin().finalize_upgrade().await {
+            Ok(_) => "finalizing the upgrade".to_owned(),
+            Err(error) => format!("the upgrade is not finalized: {error}"),
         });
     }
     ready.ok_or_else(|| "all nodes were removed from the cluster".to_owned())
