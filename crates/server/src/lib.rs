@@ -40,6 +40,7 @@ pub use cirrus_http::console::ConsoleFiles;
 pub use cirrus_security_admin::fuzz_audit_file;
 pub use config::{ConfigError, Flags, Scheduling, ServerConfig};
 pub use error::ServeError;
+pub use lifecycle::installed::DataSettings;
 pub use serve::{check, http_routes, run};
 pub use simulated::{AfterStop, Incoming, SimulatedNode};
 pub use telemetry::logging::LogGuard;

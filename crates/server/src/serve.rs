@@ -12,6 +12,7 @@ use cirrus_http::{Ingress, Routers, sphivedb};
 use cirrus_listener::{Connections, PortLifetime, Protocol, serve_each};
 use cirrus_node::{ClusterNode, NodeConfig};
 use cirrus_platform::Machine;
+use cirrus_proto::Failure;
 use cirrus_security_admin::SecurityConfig;
 use cirrus_tls::Tls;
 use futures::{FutureExt as _, Stream, StreamExt as _};
@@ -23,7 +24,7 @@ use tonic_health::server::HealthReporter;
 use crate::config::{ServerConfig, validation};
 use crate::descriptors::Descriptors;
 use crate::error::ServeError;
-use crate::lifecycle::installed::InstalledFile;
+use crate::lifecycle::installed::{DataSettings, InstalledFile};
 use crate::lifecycle::running::Running;
 use crate::lifecycle::stop::{AfterStop, Stop};
 use crate::lifecycle::{certificate, liveness, readiness, restart, supervisor, web_certificate};
@@ -41,12 +42,15 @@ const AUDIT_FLUSH_BOUND: Duration = Duration::from_secs(5);
 /// pause. If users' code crashes or stalls, the node stops without a pause, and the whole process
 /// then starts again.
 ///
+/// Calls `on_stop` when the wait is over, and a requested stop or restart begins.
+///
 /// # Errors
 /// Fails if the node cannot start. Only the probes report other problems.
 pub async fn run(
     config: ServerConfig,
     console: ConsoleFiles,
     stop_requests: impl Stream<Item = ()>,
+    on_stop: impl FnOnce(),
 ) -> Result<(), ServeError> {
     validation::validate(&config)?;
     // A shard would only find out with its first statement that SQLite lacks our patches.
@@ -159,7 +163,7 @@ pub async fn run(
         recorder: recorder.clone(),
     }));
     node.stop_orders().attach(Box::new(InstalledFile {
-        data_dir: config.data_dir.clone(),
+        running: DataSettings::of(&config),
     }));
     restart::force_after_timeout(&node, stop.state.subscribe(), stuck.subscribe());
     let follow_readiness =
@@ -229,7 +233,7 @@ pub async fn run(
     // The node must not be reported as ready before all its ports serve.
     background.spawn(follow_readiness);
 
-    let after = running.serve(accepted, &mut stop_requests).await;
+    let after = running.serve(accepted, &mut stop_requests, on_stop).await;
 
     let prunes = false;
     match tokio::time::timeout(AUDIT_FLUSH_BOUND, audit.flush(prunes)).await {
@@ -244,30 +248,40 @@ pub async fn run(
     // The node may have been asked to stop in the meantime.
     let must_exit = stop_requests.next().now_or_never().is_some();
     match after {
-        AfterStop::Restart if !must_exit => {
+        AfterStop::RestartAfterIncident if !must_exit => {
             tracing::info!("restarting");
             restart::restart_process()
         }
-        AfterStop::RunInstalled if !must_exit => {
+        AfterStop::RestartOnRequest if !must_exit => {
             tracing::info!("restarting with the installed program");
             restart::run_installed_program()
         }
-        AfterStop::Exit | AfterStop::Restart | AfterStop::RunInstalled => {
+        AfterStop::Exit | AfterStop::RestartAfterIncident | AfterStop::RestartOnRequest => {
             tracing::info!("stopped");
             Ok(())
         }
     }
 }
 
-/// Checks what [`run`] would need beyond a valid configuration, as far as that is possible while
-/// another process runs as this node. Changes nothing.
+/// Checks the program, the node's id and the certificates that [`run`] would use. Opens neither
+/// ports nor storage, so another process may run as this node.
 ///
 /// # Errors
 /// The error with which the node would fail to start.
-pub fn check(config: &ServerConfig) -> Result<(), ServeError> {
+pub fn check(config: &ServerConfig) -> Result<DataSettings, ServeError> {
     cirrus_sql::initialize()?;
+
+    if let Some(node_id) = config.node_id
+        && let Some((_cluster_id, owner_id)) = crate::directory_owner(&config.data_dir)?
+        && owner_id != node_id
+    {
+        let problem = format!("is {node_id}, but the data directory belongs to node {owner_id}");
+        return Err(Failure::invalid_field("node_id", problem).into());
+    }
+
     web_certificate::load(config)?;
-    Ok(())
+    certificate::check(config)?;
+    Ok(DataSettings::of(config))
 }
 
 /// Returns a router for the protocols that web pages of the listed `origins` may use, too.

@@ -95,7 +95,11 @@ impl SimulatedNode {
         // No second request follows, so the node makes its whole pause.
         let stop_requests = pin!(stream::once(shutdown).chain(stream::pending()).fuse());
         self.running
-            .serve(UnboundedReceiverStream::new(connections), stop_requests)
+            .serve(
+                UnboundedReceiverStream::new(connections),
+                stop_requests,
+                || {},
+            )
             .await
     }
 }

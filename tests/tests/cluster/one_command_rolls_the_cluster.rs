@@ -72,10 +72,17 @@ async fn a_broken_program_or_configuration_on_the_second_node_restarts_no_node()
     let mut cluster = start_cluster().await?;
     let cirrus = cluster.command_line();
 
-    configure(&cluster, 2, "stop_puase_ms = 0")?;
-    let error = cirrus.fails(&["upgrade", "run"]).await?;
-    for part in ["node 2", "refuses the configuration", "stop_puase_ms"] {
-        assert!(error.contains(part), "{error}");
+    for (settings, problem) in [
+        ("stop_puase_ms = 0", "stop_puase_ms"),
+        ("http_public_listen = '0.0.0.0:0'", "has no certificate"),
+        ("encryption.key_command = '/bin/true'", "encryption"),
+    ] {
+        configure(&cluster, 2, settings)?;
+        let error = cirrus.fails(&["upgrade", "run"]).await?;
+        assert!(
+            error.contains("node 2") && error.contains(problem),
+            "{error}"
+        );
     }
     configure(&cluster, 2, "")?;
 

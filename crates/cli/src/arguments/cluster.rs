@@ -36,8 +36,8 @@ pub(crate) enum ClusterCommand {
     },
     /// Stop all nodes at once. Their data stays, and the cluster continues when you start them.
     ///
-    /// The exit status is 1 if a node did not answer. Containers that restart by themselves must be
-    /// stopped with Docker or Kubernetes instead.
+    /// The exit status is 1 if a node could not be told. Containers that restart by themselves must
+    /// be stopped with Docker or Kubernetes instead.
     Stop {
         /// Do not ask for confirmation.
         #[arg(long)]

@@ -1,12 +1,19 @@
 //! Asks each node for its own status. Unlike a status of the whole cluster, that works the same
 //! with nodes of the previous version, and without a majority.
 
+use std::time::Duration;
+
 use cirrus_client::Client;
 use cirrus_client::v1::{NodeDetails, NodeStatus, StatusResponse, StatusScope};
+use cirrus_platform::retry::RetryPolicy;
 use cirrus_server::NodeReports;
 use futures::future::join_all;
 
 use crate::failure::CommandError;
+
+/// A lookup takes 5 s if the first name server is down, which is longer than one attempt waits.
+const SILENCE_MAX: Duration = Duration::from_secs(8);
+const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(500));
 
 /// Finds the cluster's nodes, and asks each of them.
 pub(super) async fn ask_cluster(client: &Client) -> Result<NodeReports, CommandError> {
@@ -18,6 +25,19 @@ pub(super) async fn ask_cluster(client: &Client) -> Result<NodeReports, CommandE
         )));
     }
     Ok(ask_members(client, &status.nodes).await)
+}
+
+/// Like [`ask_cluster`], but asks again for some seconds while a node does not answer.
+pub(super) async fn ask_cluster_patiently(client: &Client) -> Result<NodeReports, CommandError> {
+    let mut retries = RETRY.start_for(SILENCE_MAX);
+    loop {
+        let reports = ask_cluster(client).await?;
+        let has_answered = |member: &NodeStatus| reports.details(member.node_id).is_some();
+        if reports.members().iter().all(has_answered) || !retries.can_retry() {
+            return Ok(reports);
+        }
+        retries.pause().await;
+    }
 }
 
 /// Asks these nodes, once each.
@@ -37,8 +57,8 @@ async fn ask_member(client: &Client, member: &NodeStatus) -> Option<StatusRespon
         .filter(|answer| answer.answering_node_id == member.node_id)
 }
 
-/// Whether a node can be stopped and restarted through the API. Version 0.3 cannot, and does not
-/// count its starts there.
+/// Whether a node can be stopped and restarted through the API. The requests must name its number
+/// of starts. A node of version 0.3 does not report that, nor does one that lacks the catalog.
 pub(super) fn takes_orders(details: &NodeDetails) -> bool {
     details.starts > 0
 }

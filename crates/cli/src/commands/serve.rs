@@ -3,14 +3,12 @@
 use std::io::Read as _;
 use std::path::Path;
 use std::process::ExitCode;
-use std::task::{Poll, ready};
 use std::time::Duration;
 
 use cirrus_proto::feature_level;
 use cirrus_server::{Flags, LogGuard, ServerConfig};
 use cirrus_tls::Files;
-use futures::stream::BoxStream;
-use futures::{Stream, StreamExt as _, stream};
+use futures::{StreamExt as _, stream};
 use nix::libc::EXIT_SUCCESS;
 use serde_json::json;
 use tokio::runtime::{Builder, Runtime};
@@ -28,7 +26,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node that has stopped may take to close its files. That waits for all flushes that
 /// the stop has given up on. Ending without them loses nothing, since the log has all effects.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a stop may take after its wait and its pause. The time limits of its steps add up to
+/// How long a stop may take after its pause. The time limits of its steps add up to
 /// less, but they cannot end a step that blocks the runtime's only thread.
 const STOP_TIMEOUT: Duration = Duration::from_secs(50);
 /// How long the log gets to say that a stop has exceeded that.
@@ -59,11 +57,11 @@ pub(crate) fn run(arguments: &ServeArgs, format: Format) -> Outcome {
     outcome
 }
 
-/// A running node reads this output before it restarts, also that of later versions.
 fn check(config: &ServerConfig, format: Format) -> Outcome {
-    cirrus_server::check(config).map_err(|error| CommandError::local(error.to_string()))?;
+    let settings =
+        cirrus_server::check(config).map_err(|error| CommandError::local(error.to_string()))?;
 
-    let object = json!({ "data_dir": config.data_dir.to_string_lossy() });
+    let object = json!(settings);
     output::conclude(format, "The configuration is valid.", &object)
 }
 
@@ -80,23 +78,7 @@ fn exit_after(timeout: Duration, status: i32) {
     });
 }
 
-/// Passes the requests to stop on. From the first one, or from their end, the process has `timeout`
-/// to exit, and then ends with an error.
-fn with_stop_timeout(
-    mut requests: BoxStream<'static, ()>,
-    timeout: Duration,
-) -> impl Stream<Item = ()> {
-    let mut has_begun = false;
-    stream::poll_fn(move |context| {
-        let request = ready!(requests.poll_next_unpin(context));
-        if !has_begun {
-            has_begun = true;
-            give_up_stop_after(timeout);
-        }
-        Poll::Ready(request)
-    })
-}
-
+/// From now on, the process has `timeout` to exit or to restart, and then ends with an error.
 fn give_up_stop_after(timeout: Duration) {
     // Without this thread, the process only ends later.
     let _ = std::thread::Builder::new().spawn(move || {
@@ -215,13 +197,12 @@ async fn serve(config: ServerConfig, exit_with_parent: bool) -> Outcome {
         None => signals.boxed(),
         Some(parent_ended) => signals.take_until(parent_ended).boxed(),
     };
-    let stop_timeout =
-        Duration::from_millis(config.stop_wait_ms + config.stop_pause_ms) + STOP_TIMEOUT;
-    let stop_requests = with_stop_timeout(stop_requests, stop_timeout);
+    let stop_timeout = Duration::from_millis(config.stop_pause_ms).saturating_add(STOP_TIMEOUT);
+    let on_stop = || give_up_stop_after(stop_timeout);
 
     // The build script generates the list of the console's files.
     let console: cirrus_server::ConsoleFiles = include!(concat!(env!("OUT_DIR"), "/console.rs"));
-    cirrus_server::run(config, console, stop_requests)
+    cirrus_server::run(config, console, stop_requests, on_stop)
         .await
         .map_err(|error| CommandError::local(error.to_string()))?;
     Ok(ExitCode::SUCCESS)

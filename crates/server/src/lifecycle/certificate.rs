@@ -1,7 +1,7 @@
 //! Prepares a node's certificate and its other settings for security, before the node starts.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::Duration;
@@ -65,6 +65,37 @@ pub(crate) async fn prepare(
         cluster_id,
         ..without_tls(config)
     })
+}
+
+/// Checks that [`prepare`] would succeed, without listening, enrolling or changing anything.
+pub(crate) fn check(config: &ServerConfig) -> Result<(), ServeError> {
+    let files = config.tls_files();
+    if files.has_certificate() {
+        Tls::load(files).map_err(unusable)?;
+        return Ok(());
+    }
+    if !config.invitation.is_empty() {
+        return Ok(());
+    }
+
+    let addresses = [
+        &config.listen,
+        &config.http_listen,
+        &config.http_public_listen,
+        &config.redis.listen,
+        &config.memcached.listen,
+    ];
+    let mut listening = Vec::new();
+    for address in addresses.into_iter().filter(|address| !address.is_empty()) {
+        let resolved = address
+            .to_socket_addrs()
+            .map_err(|source| ServeError::Listen {
+                address: address.clone(),
+                source,
+            })?;
+        listening.extend(resolved);
+    }
+    check_may_run_without_tls(config, &files, &listening)
 }
 
 /// Refuses to start without a certificate if its directory is configured, or if other machines can

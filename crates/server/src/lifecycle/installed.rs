@@ -3,13 +3,14 @@
 
 use std::ffi::OsString;
 use std::io;
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use cirrus_control_plane::{InstalledProgram, ProgramVersion};
 use cirrus_proto::{Failure, Reason};
 use futures::future::BoxFuture;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
+
+use crate::config::ServerConfig;
 
 /// The feature level of the first version that has `cirrus serve --check`.
 const CHECK_FLAG_LEVEL: u32 = 4;
@@ -18,8 +19,8 @@ const QUOTED_CHARS_MAX: usize = 1000;
 
 /// Runs the installed file in child processes.
 pub(crate) struct InstalledFile {
-    /// The directory with the running node's data.
-    pub(crate) data_dir: PathBuf,
+    /// What the running node's configuration has said about its data.
+    pub(crate) running: DataSettings,
 }
 
 /// What `cirrus version -o json` prints in all versions.
@@ -29,10 +30,22 @@ struct VersionOutput {
     feature_level: u32,
 }
 
-/// What `cirrus serve --check -o json` prints.
-#[derive(Deserialize)]
-struct CheckOutput {
-    data_dir: PathBuf,
+/// The settings that must fit a node's stored data, and so cannot change in a restart on request.
+///
+/// `cirrus serve --check -o json` prints this, and a running node of an earlier version reads it.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct DataSettings {
+    data_dir: String,
+    encrypts: bool,
+}
+
+impl DataSettings {
+    pub(crate) fn of(config: &ServerConfig) -> DataSettings {
+        DataSettings {
+            data_dir: config.data_dir.to_string_lossy().into_owned(),
+            encrypts: config.encryption.sources(&config.data_dir).is_some(),
+        }
+    }
 }
 
 impl InstalledFile {
@@ -40,17 +53,20 @@ impl InstalledFile {
         let mut arguments = Vec::from_iter(std::env::args_os().skip(1));
         arguments.extend(["--check", "-o", "json"].map(OsString::from));
         let printed = run(&arguments, "refuses the configuration").await?;
-        let output: CheckOutput = serde_json::from_slice(&printed)
+        let next: DataSettings = serde_json::from_slice(&printed)
             .map_err(|error| refusal("does not print the result of its check", error))?;
 
         // A lone node would create an empty cluster there, and seem healthy.
-        if output.data_dir != self.data_dir {
+        if next.data_dir != self.running.data_dir {
             let cause = format!(
                 "data_dir is now {}, but the node's data is in {}",
-                output.data_dir.display(),
-                self.data_dir.display()
+                next.data_dir, self.running.data_dir
             );
             return Err(refusal("would start without the node's data", cause));
+        }
+        if next.encrypts != self.running.encrypts {
+            let cause = "encryption cannot be switched on or off in an existing cluster";
+            return Err(refusal("would refuse the node's data", cause));
         }
         Ok(())
     }

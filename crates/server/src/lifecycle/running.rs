@@ -89,6 +89,7 @@ impl Running {
         self,
         connections: impl Stream<Item = io::Result<C>>,
         mut stop_requests: impl FusedStream<Item = ()> + Unpin,
+        on_stop: impl FnOnce(),
     ) -> AfterStop
     where
         C: AsyncRead + AsyncWrite + Connected<ConnectInfo = RequestInfo> + Unpin + Send + 'static,
@@ -102,6 +103,10 @@ impl Running {
         let stopping = async {
             let turn = turn::wait(&self.node, self.stop.times, &mut stop_requests).await;
             let after = turn.after;
+            // The restart after an incident has a time limit of its own.
+            if after != AfterStop::RestartAfterIncident {
+                on_stop();
+            }
 
             let mut hurry = pin!(maybe_done(stop_requests.next().map(drop)));
             self.stop

@@ -60,9 +60,9 @@ pub enum AfterStop {
     /// The process ends.
     Exit,
     /// The process starts again, since users' code was aborted in it.
-    Restart,
+    RestartAfterIncident,
     /// The process runs the installed program, since an operator has asked for that.
-    RunInstalled,
+    RestartOnRequest,
 }
 
 /// Whether a stop begins with the pause for load balancers.
@@ -103,8 +103,8 @@ impl Stop {
     ) {
         let state = match turn.after {
             AfterStop::Exit => State::Stopping,
-            AfterStop::Restart => State::Restarting,
-            AfterStop::RunInstalled => State::RestartingOnRequest,
+            AfterStop::RestartAfterIncident => State::Restarting,
+            AfterStop::RestartOnRequest => State::RestartingOnRequest,
         };
         readiness::advance(&self.state, state);
         node.status().note_stopping();

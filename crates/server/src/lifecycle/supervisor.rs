@@ -37,15 +37,17 @@ pub(crate) async fn follow(mut state: watch::Receiver<State>) {
     }
 }
 
-/// Reports why the node does not stop yet, and asks for more time. So the service's own time limit
-/// (`TimeoutStopSec=`) need not know how long the node may wait.
-pub(crate) fn delay_stop(reason: &str, pause: Duration) {
-    let text = on_one_line(&format!("does not stop yet: {reason}"));
+/// Asks for the time that a stop with this pause needs from now on. So the service's own time limit
+/// (`TimeoutStopSec=`) need not know the node's settings.
+pub(crate) fn extend_stop_timeout(pause: Duration) {
     let extension_us = u32::try_from((pause + STOP_TIME_MAX).as_micros()).unwrap_or(u32::MAX);
-    notify(&[
-        NotifyState::Status(&text),
-        NotifyState::ExtendTimeoutUsec(extension_us),
-    ]);
+    notify(&[NotifyState::ExtendTimeoutUsec(extension_us)]);
+}
+
+/// Reports why the node does not stop yet.
+pub(crate) fn report_delayed_stop(reason: &str) {
+    let text = on_one_line(&format!("does not stop yet: {reason}"));
+    notify(&[NotifyState::Status(&text)]);
 }
 
 /// Tells the process manager regularly that the node is not stuck, if it has asked for that

@@ -54,6 +54,8 @@ pub(crate) async fn wait(
     if first_signal.is_none() {
         return Turn::to_exit(Pause::Skip, None);
     }
+
+    supervisor::extend_stop_timeout(times.pause);
     if times.wait.is_zero() {
         return Turn::to_exit(Pause::Make, None);
     }
@@ -72,14 +74,14 @@ async fn wait_without_signal(node: &ClusterNode) -> Turn {
         order = node.stop_orders().wait() => Turn {
             after: match order {
                 StopOrder::Exit => AfterStop::Exit,
-                StopOrder::Restart => AfterStop::RunInstalled,
+                StopOrder::Restart => AfterStop::RestartOnRequest,
             },
             pause: Pause::Make,
             lease: None,
         },
         // A node in which code was aborted cannot be trusted for long.
         lease = node.backstop().restart_due() => Turn {
-            after: AfterStop::Restart,
+            after: AfterStop::RestartAfterIncident,
             pause: Pause::Skip,
             lease: Some(lease),
         },
@@ -91,8 +93,9 @@ async fn wait_for_lease(node: &ClusterNode, times: StopTimes) -> Option<StopLeas
     let mut logged = String::new();
     let report = |obstacles: &[String]| {
         let reason = obstacles.join("; ");
-        supervisor::delay_stop(&reason, times.pause);
+        supervisor::extend_stop_timeout(times.pause);
         if reason != logged {
+            supervisor::report_delayed_stop(&reason);
             tracing::info!("this node does not stop yet: {reason}. Another signal stops it now");
             logged = reason;
         }

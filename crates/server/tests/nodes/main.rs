@@ -76,7 +76,7 @@ async fn start_with(node_id: u64, join: Vec<String>, config: ServerConfig) -> No
     };
     let (stop, stopped) = oneshot::channel();
     let stop_requests = futures::stream::once(async move { drop(stopped.await) });
-    let running = tokio::spawn(cirrus_server::run(config, &[], stop_requests));
+    let running = tokio::spawn(cirrus_server::run(config, &[], stop_requests, || {}));
     let channel = Channel::from_shared(format!("http://{address}"))
         .unwrap()
         .connect_lazy();

@@ -462,11 +462,11 @@ impl NodeHost {
                     tokio::task::spawn_local(stall_catalog(server.node.clone(), stall));
                     match server.serve(accepted, shutdown.notified()).await {
                         AfterStop::Exit => Started::Stopped,
-                        AfterStop::Restart => {
+                        AfterStop::RestartAfterIncident => {
                             metrics::counter!(RESTARTS_COUNTER).increment(1);
                             Started::Restarting
                         }
-                        AfterStop::RunInstalled => Started::Restarting,
+                        AfterStop::RestartOnRequest => Started::Restarting,
                     }
                 }
                 Err(error) => Started::Failed(error.to_string()),

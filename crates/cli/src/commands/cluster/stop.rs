@@ -8,11 +8,11 @@ use cirrus_client::v1::{NodeStatus, StopNodeRequest};
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::counted;
 use cirrus_server::NodeReports;
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
 use serde_json::json;
 
 use crate::arguments::{Format, Global};
-use crate::commands::node_reports::{ask_cluster, ask_members, takes_orders};
+use crate::commands::node_reports::{ask_cluster_patiently, takes_orders};
 use crate::commands::status::node_ids;
 use crate::confirmation::confirm;
 use crate::failure::{CommandError, Outcome, success_if};
@@ -28,11 +28,11 @@ struct Target {
     request: StopNodeRequest,
 }
 
-/// The exit status is 1 if a node has not answered, since that node may still run.
+/// The exit status is 1 if a node could not be told to stop.
 pub(super) async fn run(global: &Global, is_confirmed: bool) -> Outcome {
     let client = global.client().await?;
-    let reports = ask_cluster(&client).await?;
-    let targets = targets(&reports)?;
+    let reports = ask_cluster_patiently(&client).await?;
+    let targets = targets(&reports);
     if !is_confirmed {
         let nodes = counted(reports.members().len(), "node");
         confirm(&format!("stops the whole cluster, which has {nodes}"))?;
@@ -42,30 +42,27 @@ pub(super) async fn run(global: &Global, is_confirmed: bool) -> Outcome {
     for outcome in join_all(requests).await {
         outcome?;
     }
-    let members = Vec::from_iter(targets.into_iter().map(|target| target.member));
-    wait_until_closed(&client, &members).await?;
+    try_join_all(
+        targets
+            .iter()
+            .map(|target| wait_until_closed(&client, &target.member)),
+    )
+    .await?;
 
-    let all_ids = reports.members().iter().map(|member| member.node_id);
-    let (stopped, silent): (Vec<u64>, Vec<u64>) =
-        all_ids.partition(|node_id| reports.details(*node_id).is_some());
-    print(global.output, &stopped, &silent)?;
-    Ok(success_if(silent.is_empty()))
+    let stopped = Vec::from_iter(targets.iter().map(|target| target.member.node_id));
+    let mut others = Vec::from_iter(reports.members().iter().map(|member| member.node_id));
+    others.retain(|node_id| !stopped.contains(node_id));
+    print(global.output, &stopped, &others)?;
+    Ok(success_if(others.is_empty()))
 }
 
-fn targets(reports: &NodeReports) -> Result<Vec<Target>, CommandError> {
+fn targets(reports: &NodeReports) -> Vec<Target> {
     let mut targets = Vec::new();
     for member in reports.members() {
         let node_id = member.node_id;
-        let Some(details) = reports.details(node_id) else {
+        let Some(details) = reports.details(node_id).filter(takes_orders) else {
             continue;
         };
-        if !takes_orders(&details) {
-            return Err(CommandError::local(format!(
-                "node {node_id} runs version {}, which cannot stop on request. Stop that node \
-                 with SIGTERM, and then repeat this command",
-                details.version
-            )));
-        }
 
         let request = StopNodeRequest {
             node_id,
@@ -74,7 +71,7 @@ fn targets(reports: &NodeReports) -> Result<Vec<Target>, CommandError> {
         let member = member.clone();
         targets.push(Target { member, request });
     }
-    Ok(targets)
+    targets
 }
 
 async fn send(client: &Client, target: &Target) -> Result<(), CommandError> {
@@ -90,37 +87,40 @@ async fn send(client: &Client, target: &Target) -> Result<(), CommandError> {
     }
 }
 
-async fn wait_until_closed(client: &Client, members: &[NodeStatus]) -> Result<(), CommandError> {
+/// Waits until a node cannot be reached. One that is only slow to answer still runs.
+async fn wait_until_closed(client: &Client, member: &NodeStatus) -> Result<(), CommandError> {
     let mut retries = POLL.start_for(STOP_TIMEOUT);
-    loop {
-        let reports = ask_members(client, members).await;
-        let mut node_ids = members.iter().map(|member| member.node_id);
-        let Some(running_id) = node_ids.find(|id| reports.details(*id).is_some()) else {
+    while retries.can_retry() {
+        if let Err(error) = client.admin().status_of(&member.address).await
+            && error.is_unavailable()
+        {
             return Ok(());
-        };
-
-        if !retries.can_retry() {
-            return Err(CommandError::local(format!(
-                "node {running_id} still answers. If a process manager has started it again, stop \
-                 it there"
-            )));
         }
         retries.pause().await;
     }
+
+    Err(CommandError::local(format!(
+        "node {} has not closed its port. If a process manager has started it again, stop it there",
+        member.node_id
+    )))
 }
 
-fn print(format: Format, stopped: &[u64], silent: &[u64]) -> std::io::Result<()> {
+fn print(format: Format, stopped: &[u64], others: &[u64]) -> std::io::Result<()> {
     if format == Format::Json {
-        let object = json!({ "stopped_node_ids": stopped, "unreachable_node_ids": silent });
+        let object = json!({ "stopped_node_ids": stopped, "unreachable_node_ids": others });
         return output::json(&object);
     }
 
-    output::line(format!(
-        "These nodes have closed their ports, and end once their data is flushed: {}.",
-        node_ids(stopped)
-    ))?;
-    for node_id in silent {
-        output::line(format!("Node {node_id} did not answer, and may still run."))?;
+    if !stopped.is_empty() {
+        output::line(format!(
+            "These nodes have begun to stop, and no longer answer: {}.",
+            node_ids(stopped)
+        ))?;
+    }
+    for node_id in others {
+        output::line(format!(
+            "Node {node_id} does not answer, or cannot stop on request. If it runs, send it SIGTERM."
+        ))?;
     }
     Ok(())
 }

@@ -157,7 +157,6 @@ impl Api {
     fn url(&self, kind: &str, name: &str) -> String {
         let group = match kind {
             "StatefulSet" => "apis/apps",
-            "Lease" => "apis/coordination.k8s.io",
             _ => "api",
         };
         format!(

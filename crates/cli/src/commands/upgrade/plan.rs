@@ -108,7 +108,8 @@ fn answering_nodes(reports: &NodeReports) -> Result<Vec<Node<'_>>, CommandError>
     for member in reports.members() {
         let Some(details) = reports.details(member.node_id) else {
             return Err(CommandError::local(format!(
-                "node {} does not answer at {}; start it, or remove it from the cluster",
+                "node {} does not answer at {}; all nodes must run, and this machine must reach each \
+                 of them at that address",
                 member.node_id, member.address
             )));
         };
@@ -155,8 +156,8 @@ async fn check_node(client: &Client, node: &Node<'_>) -> Result<RestartNodeRespo
 
 fn needs_command(node_id: u64, version: &str) -> CommandError {
     CommandError::local(format!(
-        "node {node_id} runs version {version}, which cannot restart on request; add for example \
-         --restart-command 'ssh $NODE_HOST sudo systemctl restart cirrus'"
+        "node {node_id} runs version {version}, which cannot restart on request; to upgrade it, add \
+         for example --restart-command 'ssh $NODE_HOST sudo systemctl restart cirrus'"
     ))
 }
 

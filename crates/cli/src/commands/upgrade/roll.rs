@@ -18,14 +18,16 @@ use tokio::time::Instant;
 use super::plan::{Method, Plan, Step, request_restart};
 use super::{FINALIZE_REMINDER, restart_command};
 use crate::arguments::{Format, UpgradeRunArgs};
-use crate::commands::node_reports::{ask_cluster, ask_members};
+use crate::commands::node_reports::{
+    ask_cluster, ask_cluster_patiently, ask_members, takes_orders,
+};
 use crate::failure::{CommandError, Outcome};
 use crate::output;
 
 const POLL: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(300));
-/// A wait is only explained once it has lasted this long, since each restart passes through several
-/// brief ones.
-const EXPLAINED_AFTER: Duration = Duration::from_secs(3);
+/// A wait is only explained once it has lasted this long. A healthy restart takes less, with its
+/// pause for load balancers, and passes through states that would look alarming.
+const EXPLAINED_AFTER: Duration = Duration::from_secs(10);
 
 /// The result of looking once whether a wait is over.
 enum Progress {
@@ -46,7 +48,7 @@ struct Roll<'a> {
 }
 
 pub(super) async fn run(format: Format, client: &Client, arguments: UpgradeRunArgs) -> Outcome {
-    let reports = ask_cluster(client).await?;
+    let reports = ask_cluster_patiently(client).await?;
     let plan = Plan::make(client, &reports, arguments.restart_command.as_deref())
         .await
         .map_err(|error| error.map_message(|cause| format!("{cause}. No node was restarted")))?;
@@ -119,6 +121,12 @@ impl Roll<'_> {
             let reports = self.ask_nodes().await?;
             self.check_restarted_nodes(&reports)?;
 
+            // A large cluster could spare the next node, too, but the new program may be at fault.
+            let mut restarted_ids = self.restarted.keys();
+            if let Some(problem) = restarted_ids.find_map(|id| reports.problem_of(*id)) {
+                return Ok(Progress::Waiting(problem));
+            }
+
             let verdict = match step.method {
                 Method::Request => request_restart(self.client, step).await?,
                 Method::Command(_) => reports.check_may_stop(step.node_id()),
@@ -137,11 +145,14 @@ impl Roll<'_> {
         let mut returned = NodeDetails::default();
         self.wait_until(async || {
             let reports = self.ask_nodes().await?;
+            returned = reports.details(node_id).unwrap_or_default();
+            if takes_orders(&step.details) && returned.starts > step.details.starts + 1 {
+                return Err(restarted_again(node_id));
+            }
+
             if let Some(problem) = reports.problem_of(node_id) {
                 return Ok(Progress::Waiting(problem));
             }
-
-            returned = reports.details(node_id).unwrap_or_default();
             if returned.starts == step.details.starts {
                 return Ok(Progress::Waiting(format!(
                     "node {node_id} still runs as before, with version {}",
@@ -160,16 +171,20 @@ impl Roll<'_> {
         for (&node_id, &starts) in &self.restarted {
             let details = reports.details(node_id);
             if details.is_some_and(|details| details.starts != starts) {
-                return Err(CommandError::local(format!(
-                    "node {node_id} has restarted once more, and may have crashed; see its log"
-                )));
+                return Err(restarted_again(node_id));
             }
         }
         Ok(())
     }
 
     async fn ask_nodes(&self) -> Result<NodeReports, CommandError> {
-        let ask = || async { Ok(ask_members(self.client, self.members).await) };
+        // A node may return at another address. But while a lone node restarts, nobody can tell.
+        let ask = || async {
+            match ask_cluster(self.client).await {
+                Ok(reports) => Ok(reports),
+                Err(_no_members) => Ok(ask_members(self.client, self.members).await),
+            }
+        };
         NodeReports::after_catch_up(ask).await
     }
 
@@ -216,6 +231,7 @@ impl Roll<'_> {
         let settled = self.wait_until(async || {
             let reports = self.ask_nodes().await?;
             self.check_restarted_nodes(&reports)?;
+            check_versions(&reports, &plan.version)?;
             level = reports.feature_level();
 
             let problems = reports.problems();
@@ -225,7 +241,7 @@ impl Roll<'_> {
             Ok(Progress::Waiting(problems.join("; ")))
         });
         settled.await.map_err(|error| {
-            error.map_message(|cause| format!("all nodes were restarted, but {cause}"))
+            error.map_message(|cause| format!("the restarts are done, but {cause}"))
         })?;
 
         let can_finalize = level < plan.feature_level_max;
@@ -248,4 +264,25 @@ impl Roll<'_> {
             output::explain(text);
         }
     }
+}
+
+/// Fails if a node runs another version, for example because it has joined during the roll.
+fn check_versions(reports: &NodeReports, version: &str) -> Result<(), CommandError> {
+    for member in reports.members() {
+        if let Some(details) = reports.details(member.node_id)
+            && details.version != version
+        {
+            return Err(CommandError::local(format!(
+                "node {} runs version {} instead of {version}",
+                member.node_id, details.version
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn restarted_again(node_id: u64) -> CommandError {
+    CommandError::local(format!(
+        "node {node_id} has restarted once more, and may have crashed; see its log"
+    ))
 }

@@ -19,6 +19,8 @@ use cirrus_proto::v1::{HotUser, NodeDetails, NodeStatus, ShardStatus, SlotRange,
 use cirrus_proto::{CATALOG_SHARD, feature_level};
 use cirrus_replication::{Replication, Shard};
 use cirrus_routing::{ClusterView, Router};
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::health::HealthSource;
 use crate::replicas::split_reasons::SplitReasons;
@@ -46,8 +48,8 @@ pub struct LocalStatus {
     replication: Arc<Replication>,
     trends: Arc<Trends>,
     split_reasons: Arc<SplitReasons>,
-    /// Whether the node was ready when that was last checked.
-    was_ready: AtomicBool,
+    /// Since when each check has found the node not ready; `None` if the last one found it ready.
+    unready_since: Mutex<Option<Instant>>,
     is_stopping: AtomicBool,
     /// The number of [`StopLease`](crate::StopLease)s that exist. A node may have several reasons to
     /// stop at once.
@@ -73,7 +75,7 @@ impl LocalStatus {
             replication: replication.clone(),
             trends: trends.clone(),
             split_reasons: split_reasons.clone(),
-            was_ready: AtomicBool::new(false),
+            unready_since: Mutex::new(Some(Instant::now())),
             is_stopping: AtomicBool::new(false),
             stop_claims: AtomicUsize::new(0),
         })

@@ -7,13 +7,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cirrus_proto::CATALOG_SHARD;
 use cirrus_proto::internal::v1::{ShardLayout, StoredLayout};
 use cirrus_replication::Shard;
 use cirrus_routing::ClusterInfo;
+use tokio::time::Instant;
 
 use super::LocalStatus;
 use crate::planning::{FIRST_DATA_VOTERS_MAX, first_voters_max};
@@ -40,14 +40,29 @@ impl LocalStatus {
     /// none of them is lost or without a leader, and it can call the leaders. Otherwise returns the
     /// reason as readable text. The answer is remembered, since the next one depends on it.
     pub fn not_ready(&self) -> Option<String> {
-        let phase = if self.was_ready.load(Ordering::Relaxed) {
+        let phase = if self.unready_since.lock().is_none() {
             Phase::StayingReady
         } else {
             Phase::BecomingReady
         };
         let reason = self.unmet_condition(phase);
-        self.was_ready.store(reason.is_none(), Ordering::Relaxed);
+
+        let mut unready_since = self.unready_since.lock();
+        if reason.is_none() {
+            *unready_since = None;
+        } else if unready_since.is_none() {
+            *unready_since = Some(Instant::now());
+        }
         reason
+    }
+
+    /// Returns for how long the node has not been ready; zero if it is ready.
+    pub(crate) fn unready_for(&self) -> Duration {
+        if self.not_ready().is_none() {
+            return Duration::ZERO;
+        }
+        let unready_since = *self.unready_since.lock();
+        unready_since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Returns the first reason why the node is not ready.

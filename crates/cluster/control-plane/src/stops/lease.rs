@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_routing::ClusterView;
-use tokio::time::Instant;
 
 use super::reports::NodeReports;
 use crate::status::LocalStatus;
@@ -19,8 +18,8 @@ use crate::status::survey::Surveyor;
 
 /// Nodes that claim the lease at the same time all withdraw, each for a random time.
 const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(600)).with_jitter();
-/// A node that has not been ready for this long stops without the lease. It serves nobody, and its
-/// restart may be the repair.
+/// A node that has not been ready for this long gets the lease without asking. It serves nobody,
+/// and its restart may be the repair.
 const UNREADY_MAX: Duration = Duration::from_secs(10);
 
 /// This node's claim to be the one that stops. Dropping it withdraws the claim, unless the node has
@@ -66,13 +65,18 @@ impl StopLeases {
     }
 
     /// Takes the lease if no other node has it, and every shard keeps a majority without this node.
-    /// This takes a few seconds at most.
+    /// A node that has been removed, or has not been ready for ten seconds, always gets it. This
+    /// takes a few seconds at most.
     ///
     /// # Errors
     /// The reasons why this node must not stop now, for people.
     pub(crate) async fn try_acquire(&self) -> Result<StopLease, Vec<String>> {
+        if self.serves_nobody() {
+            return Ok(self.claim());
+        }
+
         // A node that cannot be spared anyway must not hold others back with its claim.
-        let mut reports = self.check().await?;
+        let mut reports = self.ask_and_check().await?;
 
         let lease = self.claim();
         reports.update(self.ask_nodes().await);
@@ -80,36 +84,37 @@ impl StopLeases {
         Ok(lease)
     }
 
-    /// Like [`Self::try_acquire`], but claims nothing. Returns the answers that allow the stop.
-    pub(super) async fn check(&self) -> Result<NodeReports, Vec<String>> {
-        let ask = || async { Ok::<_, Infallible>(self.ask_nodes().await) };
-        let Ok(reports) = NodeReports::after_catch_up(ask).await;
-        reports.check_may_stop(self.cluster.node_id())?;
-        Ok(reports)
+    /// Returns why [`Self::try_acquire`] would fail now, without claiming anything.
+    pub(super) async fn obstacles(&self) -> Vec<String> {
+        if self.serves_nobody() {
+            return Vec::new();
+        }
+        self.ask_and_check().await.err().unwrap_or_default()
     }
 
-    /// Waits for the lease, without a time limit. Also returns if this node has not been ready for
-    /// ten seconds, or has been removed. Passes the reasons for each delay to `report`.
+    /// Waits for the lease, without a time limit. Passes the reasons for each delay to `report`.
     pub async fn acquire(&self, mut report: impl FnMut(&[String])) -> StopLease {
         let mut retries = RETRY.start();
-        let mut last_ready = Instant::now();
         loop {
-            if self.cluster.check_speaks_for_cluster().is_err() {
-                return self.claim();
-            }
             match self.try_acquire().await {
                 Ok(lease) => return lease,
                 Err(obstacles) => report(&obstacles),
             }
-
-            if self.status.not_ready().is_none() {
-                last_ready = Instant::now();
-            } else if last_ready.elapsed() >= UNREADY_MAX {
-                tracing::info!("stops without waiting any longer, since this node is not ready");
-                return self.claim();
-            }
             retries.pause().await;
         }
+    }
+
+    fn serves_nobody(&self) -> bool {
+        let is_shut_out = self.cluster.check_speaks_for_cluster().is_err();
+        is_shut_out || self.status.unready_for() >= UNREADY_MAX
+    }
+
+    /// Returns the nodes' answers if they allow this node to stop, and otherwise the obstacles.
+    async fn ask_and_check(&self) -> Result<NodeReports, Vec<String>> {
+        let ask = || async { Ok::<_, Infallible>(self.ask_nodes().await) };
+        let Ok(reports) = NodeReports::after_catch_up(ask).await;
+        reports.check_may_stop(self.cluster.node_id())?;
+        Ok(reports)
     }
 
     /// Returns answers that all nodes have given after this call.

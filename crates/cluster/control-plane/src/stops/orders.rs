@@ -138,7 +138,7 @@ impl StopOrders {
             Vec::new()
         } else if request.dry_run {
             self.check_is_not_stopping()?;
-            self.leases.check().await.err().unwrap_or_default()
+            self.leases.obstacles().await
         } else {
             self.try_begin_restart().await?
         };

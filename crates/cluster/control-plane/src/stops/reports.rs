@@ -102,20 +102,20 @@ impl NodeReports {
         }
 
         let problems = self.problems_by_node(stopping_id);
-        let mut needed_ids = BTreeSet::new();
+        let mut awaited_ids = BTreeSet::new();
         let mut leaderless = None;
         for shard in self.shards() {
             if !shard.voters.contains(&stopping_id) || voter_count(shard) < VOTERS_MIN {
                 continue;
             }
-            needed_ids.extend(needed_voters(shard, stopping_id, &problems));
+            awaited_ids.extend(awaited_voters(shard, stopping_id, &problems));
             if !self.has_leader(shard.shard_id) {
                 leaderless.get_or_insert(shard.shard_id);
             }
         }
 
         let mut obstacles = Vec::new();
-        for node_id in needed_ids {
+        for node_id in awaited_ids {
             // Only a lost voter may lack a problem of its own, if its leader has not answered.
             let problem = problems
                 .get(&node_id)
@@ -288,7 +288,7 @@ fn voter_count(shard: &ShardStatus) -> usize {
 
 /// Returns the voters with `problems` for which a stopping voter must wait. There are none if the
 /// shard has a majority without all of them.
-fn needed_voters(
+fn awaited_voters(
     shard: &ShardStatus,
     stopping_id: u64,
     problems: &BTreeMap<u64, String>,

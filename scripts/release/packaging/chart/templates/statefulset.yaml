@@ -64,8 +64,10 @@ spec:
             - { name: CIRRUS_REDIS_LISTEN, value: "{{ if .Values.redis.enabled }}{{ .Values.listenHost }}:6379{{ end }}" }
             - { name: CIRRUS_MEMCACHED_LISTEN, value: "{{ if .Values.memcached.enabled }}{{ .Values.listenHost }}:11211{{ end }}" }
             - { name: CIRRUS_HTTP_HOSTS, value: {{ concat $hosts (.Values.service.hosts | default list) | join "," | quote }} }
-            # The node waits until the cluster can spare it, and leaves a minute of the grace period for the stop itself.
-            - { name: CIRRUS_STOP_WAIT_MS, value: "{{ mul (min 86400 (sub .Values.terminationGracePeriodSeconds 60)) 1000 }}" }
+            {{- if not (hasKey (.Values.config | default dict) "stop_wait_ms") }}
+            # The node waits until the cluster can spare it, for as long as Kubernetes allows.
+            - { name: CIRRUS_STOP_WAIT_MS, value: "{{ mul (min 86400 .Values.terminationGracePeriodSeconds) 1000 }}" }
+            {{- end }}
             # Commands in this container act as the node.
             - { name: CIRRUS_CREDENTIALS, value: /var/lib/cirrus/data/tls }
             {{- range .Values.env }}
