@@ -35,9 +35,23 @@ async fn old_cluster(config: &str) -> Result<(TestCluster, PathBuf)> {
     Ok((cluster, old))
 }
 
-/// Installs a program on all machines, and runs `cirrus upgrade run`, as the documentation
-/// describes it. Returns the command's output.
+/// Like [`install_and_roll`], and checks that the load and transactions across shards go on.
 async fn roll(cluster: &mut TestCluster, load: &SteadyLoad, binary: &Path) -> Result<String> {
+    install_and_roll(cluster, binary, async |cluster| {
+        load.goes_on().await?;
+        transfer_across_shards(cluster).await
+    })
+    .await
+}
+
+/// Installs a program on all machines, and runs `cirrus upgrade run`, as the documentation
+/// describes it. Calls `check` after each restart of an old node, and at the end. Returns the
+/// command's output.
+pub(super) async fn install_and_roll(
+    cluster: &mut TestCluster,
+    binary: &Path,
+    mut check: impl AsyncFnMut(&TestCluster) -> Result<()>,
+) -> Result<String> {
     for node_id in cluster.node_ids() {
         cluster.install(node_id, binary)?;
     }
@@ -52,21 +66,19 @@ async fn roll(cluster: &mut TestCluster, load: &SteadyLoad, binary: &Path) -> Re
     let arguments = ["upgrade", "run", "--restart-command", &command];
     let run = tokio::select! {
         run = cirrus.run(&arguments) => run?,
-        Err(error) = serve_restart_commands(cluster, load, &request) => return Err(error),
+        Err(error) = serve_restart_commands(cluster, &request, &mut check) => return Err(error),
     };
     ensure!(run.code == 0, "{run:?}");
 
-    load.goes_on().await?;
-    transfer_across_shards(cluster).await?;
+    check(cluster).await?;
     Ok(run.output)
 }
 
-/// Restarts each node whose id appears in the file `request`, and checks that the two versions work
-/// together afterwards.
+/// Restarts each node whose id appears in the file `request`.
 async fn serve_restart_commands(
     cluster: &mut TestCluster,
-    load: &SteadyLoad,
     request: &Path,
+    check: &mut impl AsyncFnMut(&TestCluster) -> Result<()>,
 ) -> Result<Infallible> {
     loop {
         while !request.exists() {
@@ -75,8 +87,7 @@ async fn serve_restart_commands(
         let node_id = std::fs::read_to_string(request)?.trim().parse()?;
         cluster.stop(node_id).await?;
         cluster.restart(node_id).await?;
-        load.goes_on().await?;
-        transfer_across_shards(cluster).await?;
+        check(cluster).await?;
         std::fs::remove_file(request)?;
     }
 }

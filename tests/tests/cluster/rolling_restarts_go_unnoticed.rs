@@ -15,7 +15,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cirrus_client::Client;
-use cirrus_tests::cluster::{ClusterOptions, TestCluster};
+use cirrus_tests::cluster::{ClusterOptions, TestCluster, cirrus_binary};
+use cirrus_tests::command_line::provided_by;
 use cirrus_tests::haproxy::LoadBalancer;
 use cirrus_tests::http::http_post;
 use cirrus_tests::node_client::NodeClient;
@@ -28,6 +29,8 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::net::TcpStream;
 use tokio::process::Command;
 use tokio::task::{JoinHandle, LocalSet};
+
+use super::an_upgrade_goes_node_by_node::install_and_roll;
 
 const RESTARTS: u64 = 10;
 /// The number of clients of each kind, so that each node has one.
@@ -43,21 +46,60 @@ async fn ten_rolling_restarts_behind_haproxy_lose_and_repeat_nothing() -> TestRe
     LocalSet::new().run_until(restart_under_load()).await
 }
 
-async fn restart_under_load() -> TestResult {
+#[tokio::test]
+#[ignore = "long: builds the previous release"]
+async fn an_upgrade_and_the_way_back_lose_and_repeat_nothing() -> TestResult {
+    LocalSet::new().run_until(upgrade_under_load()).await
+}
+
+fn prepare_cluster() -> Result<TestCluster> {
+    TestCluster::prepare(ClusterOptions {
+        // Other tests make no pause for load balancers, and wait for no stop lease. These do both.
+        environment: vec![
+            ("CIRRUS_STOP_PAUSE_MS".to_owned(), "5000".to_owned()),
+            ("CIRRUS_STOP_WAIT_MS".to_owned(), "300000".to_owned()),
+        ],
+        ..ClusterOptions::failover(4)
+    })
+}
+
+async fn start_load(cluster: &TestCluster, balancer: &LoadBalancer) -> Result<Load> {
     node_js::install_modules(Path::new(ORMS)).await?;
     node_js::install_modules(Path::new(JOB_QUEUES)).await?;
-    let options = ClusterOptions {
-        // Other tests make no pause for load balancers. This one makes that of production.
-        environment: vec![("CIRRUS_STOP_PAUSE_MS".to_owned(), "5000".to_owned())],
-        ..ClusterOptions::failover(4)
-    };
-    let mut cluster = TestCluster::start(options).await?;
-    let balancer = LoadBalancer::start(&cluster).await?;
 
     let mut load = Load::default();
-    load.start_all(&cluster.client(true).await?, &balancer)
+    load.start_all(&cluster.client(true).await?, balancer)
         .await?;
     load.wait_for_progress().await?;
+    Ok(load)
+}
+
+async fn upgrade_under_load() -> TestResult {
+    let old = provided_by("build-previous").await?;
+    let mut cluster = prepare_cluster()?;
+    for node_id in cluster.node_ids() {
+        cluster.install(node_id, &old)?;
+    }
+    cluster.start_all().await?;
+    let balancer = LoadBalancer::start(&cluster).await?;
+    let mut load = start_load(&cluster, &balancer).await?;
+
+    for binary in [cirrus_binary()?, old] {
+        install_and_roll(&mut cluster, &binary, async |_| {
+            load.wait_for_progress().await
+        })
+        .await?;
+    }
+
+    load.finish().await?;
+    Ok(())
+}
+
+async fn restart_under_load() -> TestResult {
+    let mut cluster = prepare_cluster()?;
+    cluster.start_all().await?;
+    let balancer = LoadBalancer::start(&cluster).await?;
+    let mut load = start_load(&cluster, &balancer).await?;
 
     for restart in 0..RESTARTS {
         let node_id = restart % 3 + 1;
