@@ -12,7 +12,8 @@ use cirrus_tests::wait::eventually;
 async fn patient_cluster() -> Result<TestCluster> {
     TestCluster::start(ClusterOptions {
         environment: vec![("CIRRUS_STOP_WAIT_MS".to_owned(), "3600000".to_owned())],
-        ..ClusterOptions::failover(1)
+        shards: 1,
+        ..ClusterOptions::default()
     })
     .await
 }

@@ -17,7 +17,10 @@ use serde_json::json;
 
 /// Starts three nodes, each with an installed program and a configuration file of its own.
 async fn start_cluster() -> Result<TestCluster> {
-    let mut cluster = TestCluster::prepare(ClusterOptions::failover(1))?;
+    let mut cluster = TestCluster::prepare(ClusterOptions {
+        shards: 1,
+        ..ClusterOptions::default()
+    })?;
     for node_id in cluster.node_ids() {
         let config = configure(&cluster, node_id, "")?;
         let config = config.to_str().context("a path that is text")?;

@@ -51,8 +51,7 @@ pub struct LocalStatus {
     /// Since when each check has found the node not ready; `None` if the last one found it ready.
     unready_since: Mutex<Option<Instant>>,
     is_stopping: AtomicBool,
-    /// The number of [`StopLease`](crate::StopLease)s that exist. A node may have several reasons to
-    /// stop at once.
+    /// The number of claims to the stop lease. A node may have several reasons to stop at once.
     stop_claims: AtomicUsize,
 }
 

@@ -1,5 +1,5 @@
 //! Decides when a node may stop, and takes operators' requests to stop or restart it
-//! ([decision 163](../../../../../docs/decisions/0163-the-cluster-decides-when-a-node-may-stop.md)).
+//! (docs/decisions/0163).
 //!
 //! ```text
 //! SIGTERM (systemd, Kubernetes) ─┐

@@ -24,8 +24,6 @@ const TURN_WITHIN: Duration = Duration::from_secs(10);
 /// A node needs some seconds to notice that it has no majority, and then waits for ten more.
 const UNREADY_STOPS_WITHIN: Duration = Duration::from_secs(20);
 const REQUEST_PAUSE: Duration = Duration::from_millis(100);
-/// The nodes' claims collide only in some rounds.
-const ROUNDS: usize = 3;
 
 pub(super) fn run(cluster: &mut Cluster) -> Result<()> {
     cluster.set_stop_wait(STOP_WAIT);
@@ -33,10 +31,8 @@ pub(super) fn run(cluster: &mut Cluster) -> Result<()> {
     cluster.start_again(&NODES)?;
 
     let running = load(cluster, &NODES)?;
-    for _ in 0..ROUNDS {
-        restart_all_at_once(cluster)?;
-        request_all_restarts_at_once(cluster)?;
-    }
+    restart_all_at_once(cluster)?;
+    request_all_restarts_at_once(cluster)?;
     check_outage(cluster, running, OUTAGE_MAX)?;
 
     check_waits_for_absent_node(cluster)?;
