@@ -193,7 +193,7 @@ impl Default for ServerConfig {
             zone: String::new(),
             preserve_downgrade: false,
             founding_level: cirrus_proto::feature_level::MAX,
-            stop_wait_ms: 300_000,
+            stop_wait_ms: 60_000,
             stop_pause_ms: 5000,
             memory_mib: 0,
             worker_threads: 0,

@@ -57,7 +57,7 @@ fn prepare_cluster() -> Result<TestCluster> {
         // Other tests make no pause for load balancers, and wait for no stop lease. These do both.
         environment: vec![
             ("CIRRUS_STOP_PAUSE_MS".to_owned(), "5000".to_owned()),
-            ("CIRRUS_STOP_WAIT_MS".to_owned(), "300000".to_owned()),
+            ("CIRRUS_STOP_WAIT_MS".to_owned(), "60000".to_owned()),
         ],
         ..ClusterOptions::failover(4)
     })
