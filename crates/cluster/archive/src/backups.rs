@@ -9,7 +9,6 @@ use cirrus_proto::v1::Backup;
 use cirrus_proto::{Failure, Reason};
 
 use crate::blocks::{self, Block, HEADER_BYTES_MAX};
-use crate::listing::Listing;
 use crate::{Archive, Swap};
 
 pub(crate) const BACKUPS: &str = "backups";
@@ -185,10 +184,10 @@ impl Archive {
         let (written, precondition) = self.read_for_swap(&name).await?;
         if let Some(written) = written {
             *manifest = written;
-            return Listing::new(self).check_complete(manifest).await.map(drop);
+            return self.check_complete(manifest).await.map(drop);
         }
 
-        manifest.bytes = Listing::new(self).check_complete(manifest).await?;
+        manifest.bytes = self.check_complete(manifest).await?;
         match self
             .compare_and_swap(&name, precondition, manifest.clone())
             .await?

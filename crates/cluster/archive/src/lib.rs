@@ -19,6 +19,7 @@
 //!   the way that a restore takes.
 //! - Segments hold only committed entries. Two segments may overlap, and then agree. Readers take
 //!   each entry once.
+//! - Segments sort in the order of the log, so only the part that is needed is ever listed.
 //!
 //! `cirrus-history` decides what to write (`backup/`), and restores from these files (`restore/`).
 
@@ -27,6 +28,8 @@ mod blocks;
 mod directory;
 mod format;
 mod listing;
+#[cfg(test)]
+mod listing_tests;
 mod location;
 mod log;
 mod prune;
@@ -39,7 +42,7 @@ mod verify;
 pub use backups::{base_of, end_of, included_by, usable_from_ms};
 pub use format::fuzz_file;
 pub use location::normal_url;
-pub use log::{ArchivedLog, SEGMENT_BYTES, SegmentName, small_end};
+pub use log::{ArchivedLog, SEGMENT_BYTES, SegmentName};
 pub use prune::Pruned;
 pub use restorable::{Restorable, Span};
 pub use store::{Archive, Stores, Swap, VersionedEnd};

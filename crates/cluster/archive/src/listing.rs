@@ -1,4 +1,4 @@
-//! The names of an archive's files. Each folder is listed once, however many backups need it.
+//! The names of an archive's files. Backups in ascending order share one listing of each folder.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,27 @@ pub(crate) struct Listing<'a> {
     archive: &'a Archive,
     /// By shard, in ascending order.
     chunks: BTreeMap<u32, Vec<String>>,
-    segments: BTreeMap<u32, Arc<[SegmentName]>>,
+    segments: BTreeMap<u32, ListedLog>,
+    /// By shard: its log is not needed beyond this entry. That of other shards is, to its end.
+    last_indexes: BTreeMap<u32, u64>,
+}
+
+/// A shard's segments that have entries after an index.
+struct ListedLog {
+    after_index: u64,
+    segments: Arc<[SegmentName]>,
+}
+
+impl Archive {
+    /// Checks that all files of a backup exist, and returns their size. Lists only the part of the
+    /// log that the backup needs.
+    pub(crate) async fn check_complete(&self, manifest: &Manifest) -> Result<u64, Failure> {
+        let mut listing = Listing::new(self);
+        for end in manifest.shards.iter().map(end_of) {
+            listing.last_indexes.insert(end.shard_id, end.index);
+        }
+        listing.check_complete(manifest).await
+    }
 }
 
 impl<'a> Listing<'a> {
@@ -23,16 +43,35 @@ impl<'a> Listing<'a> {
             archive,
             chunks: BTreeMap::new(),
             segments: BTreeMap::new(),
+            last_indexes: BTreeMap::new(),
         }
     }
 
-    /// Returns a shard's segments, sorted by their last entries.
-    pub(crate) async fn segments(&mut self, shard_id: u32) -> Result<Arc<[SegmentName]>, Failure> {
-        if !self.segments.contains_key(&shard_id) {
-            let listed = self.archive.segments(shard_id).await?;
-            self.segments.insert(shard_id, listed.into());
+    /// Returns a shard's segments that have entries after an index, and maybe earlier ones. They
+    /// are sorted by their last entries.
+    pub(crate) async fn segments_after(
+        &mut self,
+        shard_id: u32,
+        after_index: u64,
+    ) -> Result<Arc<[SegmentName]>, Failure> {
+        if let Some(listed) = self.segments.get(&shard_id)
+            && listed.after_index <= after_index
+        {
+            return Ok(listed.segments.clone());
         }
-        Ok(self.segments[&shard_id].clone())
+
+        let last_index = self.last_indexes.get(&shard_id).copied();
+        let segments: Arc<[SegmentName]> = self
+            .archive
+            .segments_between(shard_id, after_index, last_index.unwrap_or(u64::MAX))
+            .await?
+            .into();
+        let listed = ListedLog {
+            after_index,
+            segments: segments.clone(),
+        };
+        self.segments.insert(shard_id, listed);
+        Ok(segments)
     }
 
     /// Checks that all files of a backup exist, and returns their size.
@@ -58,7 +97,7 @@ impl<'a> Listing<'a> {
             }
         }
 
-        let segments = self.segments(end.shard_id).await?;
+        let segments = self.segments_after(end.shard_id, start.index).await?;
         if let Some(index) = first_gap(&segments, start.index, end.index) {
             return Err(self.missing_entry(end.shard_id, index));
         }

@@ -7,6 +7,7 @@ use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
 use crate::Archive;
+use crate::store::Listed;
 
 pub(crate) const LOG: &str = "log";
 /// A segment takes no further entries once it has this size before compression.
@@ -16,6 +17,8 @@ const SMALL_BYTES: u64 = 64 << 10;
 const READ_AT_ONCE: usize = 16;
 /// Small files are merged once this many follow each other.
 const MERGED_AT_ONCE: usize = 64;
+/// A merged file sorts next to the last of its parts, so it is within this many files of the first.
+const OVERLAPPING_MAX: usize = 2 * MERGED_AT_ONCE;
 /// A reader tries the listing that it has, and then up to two new ones.
 const READ_ATTEMPTS: usize = 3;
 
@@ -104,8 +107,7 @@ fn segment_after(segments: &[SegmentName], index: u64) -> Option<SegmentName> {
     let later = &segments[passed_count..];
     let has_next_entry = |segment: &&SegmentName| segment.after_index <= index;
 
-    // A merged file sorts next to the last of its parts, so it is among the nearest files.
-    let nearest = later.iter().take(2 * MERGED_AT_ONCE);
+    let nearest = later.iter().take(OVERLAPPING_MAX);
     let furthest_reaching = nearest
         .filter(has_next_entry)
         .max_by_key(|segment| segment.last_index);
@@ -127,25 +129,35 @@ pub(crate) fn first_gap(
     (reached < last_index).then_some(reached + 1)
 }
 
-/// Returns the small segments with which a shard's log ends, for [`Archive::merge_small`].
-pub fn small_end(segments: &[SegmentName]) -> Vec<SegmentName> {
-    let mut newest_first: Vec<SegmentName> = Vec::new();
-    for segment in segments.iter().rev() {
-        let adjoins = newest_first
-            .last()
-            .is_none_or(|next| segment.last_index == next.after_index);
-        if !segment.is_small() || !adjoins {
-            break;
-        }
-        newest_first.push(*segment);
-    }
-    newest_first.into_iter().rev().collect()
-}
-
 impl Archive {
-    /// Returns a shard's segments, sorted by their last entries.
-    pub async fn segments(&self, shard_id: u32) -> Result<Vec<SegmentName>, Failure> {
-        let files = self.list(&segment_folder(shard_id)).await?;
+    /// Returns a shard's segments that have entries after `after_index`, sorted by their last
+    /// entries. The earlier part of the log costs nothing, however long it is.
+    pub async fn segments_after(
+        &self,
+        shard_id: u32,
+        after_index: u64,
+    ) -> Result<Vec<SegmentName>, Failure> {
+        self.segments_between(shard_id, after_index, u64::MAX).await
+    }
+
+    /// Like [`Self::segments_after`], but may leave out segments that begin after `last_index`.
+    pub(crate) async fn segments_between(
+        &self,
+        shard_id: u32,
+        after_index: u64,
+        last_index: u64,
+    ) -> Result<Vec<SegmentName>, Failure> {
+        let folder = segment_folder(shard_id);
+        // This sorts just before the names of the segments that end with an entry.
+        let name_before = |index: u64| format!("{folder}/{index:020}");
+        let start = name_before(after_index.saturating_add(1));
+        let end = name_before(last_index.saturating_add(1));
+        let is_enough = |files: &[Listed]| {
+            let wanted_count = files.partition_point(|file| file.name < end);
+            files.len() - wanted_count > OVERLAPPING_MAX
+        };
+
+        let files = self.list_part(&folder, Some(&start), is_enough).await?;
         Ok(files
             .iter()
             .filter_map(|file| SegmentName::parse(&file.name, file.bytes))
@@ -238,8 +250,8 @@ impl Archive {
     }
 }
 
-/// Reads the archived log. It lists a shard's files when it first needs them, and again when it has
-/// reached their end.
+/// Reads the archived log. It lists the next files of a shard when it first needs them, and again
+/// when it has reached their end.
 pub struct ArchivedLog {
     archive: Archive,
     listed: HashMap<u32, Vec<SegmentName>>,
@@ -267,7 +279,10 @@ impl ArchivedLog {
         for attempt in 0..READ_ATTEMPTS {
             let has_new_listing = attempt > 0;
             if has_new_listing {
-                let segments = self.archive.segments(cursor.shard_id).await?;
+                let segments = self
+                    .archive
+                    .segments_between(cursor.shard_id, cursor.index, cursor.index + 1)
+                    .await?;
                 self.listed.insert(cursor.shard_id, segments);
             }
             let Some(listed) = self.listed.get(&cursor.shard_id) else {

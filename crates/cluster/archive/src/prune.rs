@@ -8,10 +8,8 @@ use cirrus_proto::v1::Retention;
 use cirrus_proto::v1::retention::Rule;
 
 use crate::backups::{BASES, backup_of_chunk, chunk_name, manifest_name};
-use crate::listing::Listing;
-use crate::log::LOG;
 use crate::store::Listed;
-use crate::{Archive, ArchivedLog, SegmentName, base_of, end_of};
+use crate::{Archive, ArchivedLog, base_of, end_of};
 
 /// What was deleted.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -64,16 +62,6 @@ impl NeededFiles {
         !self.chunk_names.contains(&file.name)
             && backup_of_chunk(&file.name).is_some_and(|number| number <= newest_number)
     }
-
-    /// Whether a file is a segment that ends before the needed part of its log.
-    fn is_obsolete_segment(&self, file: &Listed) -> bool {
-        let Some(segment) = SegmentName::parse(&file.name, file.bytes) else {
-            return false;
-        };
-        self.log_after_index
-            .get(&segment.shard_id)
-            .is_some_and(|after_index| segment.last_index <= *after_index)
-    }
 }
 
 /// Returns the position of the oldest backup to keep. All later ones are kept as well.
@@ -105,6 +93,10 @@ impl Archive {
     /// every backup that is still listed is complete.
     pub async fn prune(&self, keep: Retention, dry_run: bool) -> Result<Pruned, Failure> {
         self.required_marker().await?;
+        self.with_retries().prune_files(keep, dry_run).await
+    }
+
+    async fn prune_files(&self, keep: Retention, dry_run: bool) -> Result<Pruned, Failure> {
         let (manifests, damaged_numbers) = self.manifests().await?;
         let Some(newest) = manifests.last() else {
             return Ok(Pruned::default());
@@ -125,7 +117,7 @@ impl Archive {
 
         // Delete older backups only if the oldest retained one has all its files.
         let oldest_retained = &retained[0];
-        Listing::new(self).check_complete(oldest_retained).await?;
+        self.check_complete(oldest_retained).await?;
         let needed = NeededFiles::of(retained);
         let mut obsolete_files = self.list(BASES).await?;
         obsolete_files.retain(|file| needed.is_obsolete_chunk(file, newest.number));
@@ -136,9 +128,7 @@ impl Archive {
                 .await?;
         }
 
-        let mut obsolete_segments = self.list(LOG).await?;
-        obsolete_segments.retain(|file| needed.is_obsolete_segment(file));
-        obsolete_files.extend(obsolete_segments);
+        obsolete_files.extend(self.obsolete_segments(&needed).await?);
 
         let mut backups: Vec<u64> = expired.iter().map(|manifest| manifest.number).collect();
         backups.extend(damaged_numbers);
@@ -152,6 +142,26 @@ impl Archive {
             self.delete_backups(&pruned.backups, obsolete_files).await?;
         }
         Ok(pruned)
+    }
+
+    /// Returns the segments that end before the needed parts of their logs. Does not list those
+    /// parts, which are far longer.
+    async fn obsolete_segments(&self, needed: &NeededFiles) -> Result<Vec<Listed>, Failure> {
+        let mut obsolete = Vec::new();
+        for (&shard_id, &last_unneeded_index) in &needed.log_after_index {
+            let segments = self
+                .segments_between(shard_id, 0, last_unneeded_index)
+                .await?;
+            for segment in segments {
+                if segment.last_index <= last_unneeded_index {
+                    obsolete.push(Listed {
+                        name: segment.path(),
+                        bytes: segment.bytes,
+                    });
+                }
+            }
+        }
+        Ok(obsolete)
     }
 
     /// Verifies a retained backup's chunks by reading them, for each shard whose older chunks are

@@ -214,7 +214,10 @@ impl Walk<'_> {
         next_backup_ms: u64,
         pending: &mut Vec<PendingLog>,
     ) -> Result<Followed, Failure> {
-        let segments = self.listing.segments(cursor.shard_id).await?;
+        let segments = self
+            .listing
+            .segments_after(cursor.shard_id, cursor.index)
+            .await?;
         let names: Vec<SegmentName> = continuation(&segments, cursor.index).collect();
         for name in names {
             if name.has_split {
@@ -251,7 +254,7 @@ impl Walk<'_> {
         }
 
         let recorded_end = self.end.shards.get(&shard_id).copied().unwrap_or_default();
-        let segments = self.listing.segments(shard_id).await?;
+        let segments = self.listing.segments_after(shard_id, cursor.index).await?;
         let last_listed_index = segments.last().map_or(0, |last| last.last_index);
         if cursor.index >= recorded_end.index.max(last_listed_index) {
             return Ok(recorded_end.until_ms);

@@ -5,12 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_platform::retry::RetryPolicy;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::{ArchiveEnd, ArchiveMarker};
 use cirrus_proto::{Failure, Reason};
+use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt as _, PutMode, UpdateVersion};
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode, UpdateVersion};
 use prost::Message;
 use tokio::sync::Semaphore;
 
@@ -25,6 +27,15 @@ const OPERATION_BOUND: Duration = Duration::from_secs(120);
 const OPERATIONS_MAX: usize = 128;
 /// Maximum number of files that one operation deletes.
 const DELETED_AT_ONCE: usize = 1000;
+/// A listing reads this many names in one operation, as S3 does in one request.
+const PAGE_FILES: usize = 1000;
+/// Nodes repeat their work by themselves, and people want to see the reason for a failure soon.
+const NO_RETRIES: RetryPolicy = RetryPolicy::fixed(Duration::ZERO).with_attempts_max(1);
+/// These pauses add up to between 10 and 20 seconds.
+const RETRIES: RetryPolicy =
+    RetryPolicy::exponential(Duration::from_millis(100), Duration::from_secs(2))
+        .with_jitter()
+        .with_attempts_max(15);
 /// Without credentials in the environment, `object_store` asks a cloud's instance for them, at this
 /// address.
 const INSTANCE_METADATA_ADDRESS: &str = "169.254.169.254";
@@ -39,6 +50,8 @@ pub struct Archive {
     store: Arc<dyn ObjectStore>,
     root: Path,
     is_directory: bool,
+    /// For reads, listings and deletions.
+    retry: RetryPolicy,
 }
 
 /// Where archives are. By default, a URL says so itself.
@@ -61,6 +74,7 @@ impl Stores {
                 url,
                 store,
                 is_directory: false,
+                retry: NO_RETRIES,
             });
         }
 
@@ -74,6 +88,7 @@ impl Stores {
             url,
             store,
             root,
+            retry: NO_RETRIES,
         })
     }
 }
@@ -83,6 +98,16 @@ pub(crate) struct Listed {
     /// Its path below the archive's URL.
     pub(crate) name: String,
     pub(crate) bytes: u64,
+}
+
+/// The rest of a listing, which the store sends as it is read.
+type Unlisted = BoxStream<'static, object_store::Result<ObjectMeta>>;
+
+/// A part of a listing.
+struct Page {
+    /// Fewer than [`PAGE_FILES`] only at the end of the listing.
+    files: Vec<ObjectMeta>,
+    rest: Unlisted,
 }
 
 /// One version of the file END, for [`Archive::replace_end`].
@@ -120,6 +145,16 @@ impl Archive {
     /// Like [`Stores::open`], in the store that the URL names.
     pub async fn open(url: &str) -> Result<Archive, Failure> {
         Stores::default().open(url).await
+    }
+
+    /// Returns a handle that repeats each failed read, listing and deletion for 10 to 20 seconds.
+    /// That is for work with thousands of requests, of which a store will refuse some.
+    #[must_use]
+    pub fn with_retries(&self) -> Archive {
+        Archive {
+            retry: RETRIES,
+            ..self.clone()
+        }
     }
 
     /// Returns the URL in its normal form.
@@ -243,6 +278,15 @@ impl Archive {
             Err(_) => format!("no answer in {} s", OPERATION_BOUND.as_secs()),
         };
         Err(self.unavailable(&problem))
+    }
+
+    /// Repeats an operation while the store fails, if this handle [retries](Self::with_retries).
+    async fn retrying<T, F: Future<Output = Result<T, Failure>>>(
+        &self,
+        operation: impl FnMut() -> F,
+    ) -> Result<T, Failure> {
+        let is_outage = |failure: &Failure| failure.reason == Reason::ArchiveUnavailable;
+        self.retry.start().run(operation, is_outage).await
     }
 
     /// Returns the failure for an operation that the store did not carry out.
@@ -388,6 +432,10 @@ impl Archive {
 
     /// Reads a file without decoding it. Returns `None` if it is missing.
     async fn fetch(&self, name: &str) -> Result<Option<Fetched>, Failure> {
+        self.retrying(|| self.fetch_once(name)).await
+    }
+
+    async fn fetch_once(&self, name: &str) -> Result<Option<Fetched>, Failure> {
         let store = self.store.clone();
         let path = self.path(name);
         let request = self.bounded(async move { if_found(store.get(&path).await) });
@@ -464,35 +512,103 @@ impl Archive {
 
     /// Returns the files in a folder and below it, sorted by name.
     pub(crate) async fn list(&self, folder: &str) -> Result<Vec<Listed>, Failure> {
-        let found: Vec<_> = self
-            .bounded(self.store.list(Some(&self.path(folder))).try_collect())
-            .await?;
-        let mut files = Vec::with_capacity(found.len());
-        for file in found {
-            let relative_path: Path = match file.location.prefix_match(&self.root) {
-                Some(parts) => parts.collect(),
-                None => Path::default(),
+        self.list_part(folder, None, |_| false).await
+    }
+
+    /// Like [`Self::list`], but skips the names up to `after`, and may stop once `is_enough`
+    /// accepts the first files. It only stops if the store lists in the order of the names, as S3
+    /// does, and a directory does not.
+    ///
+    /// Each page has a time limit of its own, so a listing may have any length.
+    pub(crate) async fn list_part(
+        &self,
+        folder: &str,
+        after: Option<&str>,
+        is_enough: impl Fn(&[Listed]) -> bool,
+    ) -> Result<Vec<Listed>, Failure> {
+        let start = after.map(|name| self.path(name));
+        let mut last_path = start.clone();
+        let mut unlisted = self.begin_listing(folder, start.as_ref());
+        let mut is_in_order = !self.is_directory;
+        let mut retries = self.retry.start();
+        let mut files = Vec::new();
+        loop {
+            let page = match self.next_page(unlisted).await {
+                Ok(page) => page,
+                Err(failure) if !retries.can_retry() => return Err(failure),
+                Err(_) => {
+                    retries.pause().await;
+                    // Only a listing in order can continue after its last name.
+                    if !is_in_order {
+                        files.clear();
+                        last_path.clone_from(&start);
+                    }
+                    unlisted = self.begin_listing(folder, last_path.as_ref());
+                    continue;
+                }
             };
-            files.push(Listed {
-                name: relative_path.to_string(),
-                bytes: file.size,
-            });
+
+            let is_last_page = page.files.len() < PAGE_FILES;
+            for file in page.files {
+                is_in_order &= last_path.as_ref() < Some(&file.location);
+                files.push(self.listed(&file));
+                last_path = Some(file.location);
+            }
+            if is_last_page || (is_in_order && is_enough(&files)) {
+                break;
+            }
+            if is_in_order {
+                retries.reset();
+            }
+            unlisted = page.rest;
         }
+
         files.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         Ok(files)
+    }
+
+    fn begin_listing(&self, folder: &str, after: Option<&Path>) -> Unlisted {
+        let folder = self.path(folder);
+        match after {
+            Some(after) => self.store.list_with_offset(Some(&folder), after),
+            None => self.store.list(Some(&folder)),
+        }
+    }
+
+    async fn next_page(&self, mut rest: Unlisted) -> Result<Page, Failure> {
+        self.bounded(async move {
+            let files = rest.by_ref().take(PAGE_FILES).try_collect().await?;
+            Ok(Page { files, rest })
+        })
+        .await
+    }
+
+    fn listed(&self, file: &ObjectMeta) -> Listed {
+        let relative_path: Path = match file.location.prefix_match(&self.root) {
+            Some(parts) => parts.collect(),
+            None => Path::default(),
+        };
+        Listed {
+            name: relative_path.to_string(),
+            bytes: file.size,
+        }
     }
 
     /// Deletes files. Those that are gone already count as deleted.
     pub(crate) async fn delete(&self, names: &[String]) -> Result<(), Failure> {
         for batch in names.chunks(DELETED_AT_ONCE) {
-            let paths: Vec<_> = batch.iter().map(|name| Ok(self.path(name))).collect();
-            let deleted = self
-                .store
-                .delete_stream(futures::stream::iter(paths).boxed())
-                .map(|outcome| if_found(outcome).map(drop));
-            self.bounded(deleted.try_collect::<()>()).await?;
+            self.retrying(|| self.delete_batch(batch)).await?;
         }
         Ok(())
+    }
+
+    async fn delete_batch(&self, names: &[String]) -> Result<(), Failure> {
+        let paths: Vec<_> = names.iter().map(|name| Ok(self.path(name))).collect();
+        let deleted = self
+            .store
+            .delete_stream(futures::stream::iter(paths).boxed())
+            .map(|outcome| if_found(outcome).map(drop));
+        self.bounded(deleted.try_collect::<()>()).await
     }
 }
 

@@ -29,7 +29,7 @@ async fn new_archive() -> (tempfile::TempDir, Archive) {
 }
 
 /// Entry N has the time 10 N.
-fn segment(after_index: u64, last_index: u64) -> LogSegment {
+pub(crate) fn segment(after_index: u64, last_index: u64) -> LogSegment {
     let entry = |index| LoggedProposal {
         index,
         proposal: Some(Proposal {
@@ -48,7 +48,7 @@ fn segment(after_index: u64, last_index: u64) -> LogSegment {
     }
 }
 
-fn cursor(index: u64) -> LogCursor {
+pub(crate) fn cursor(index: u64) -> LogCursor {
     LogCursor {
         shard_id: 1,
         index,
@@ -107,7 +107,12 @@ async fn read_all(log: &mut ArchivedLog, after: u64, since_ms: u64) -> Result<Ve
 }
 
 /// Writes a backup with a new base after entry `start`, and the log up to `last`.
-async fn back_up(archive: &Archive, number: u64, (start, last): (u64, u64), automatic: bool) {
+pub(crate) async fn back_up(
+    archive: &Archive,
+    number: u64,
+    (start, last): (u64, u64),
+    automatic: bool,
+) {
     let mut base = Base {
         backup_number: number,
         start: Some(cursor(start)),
@@ -172,7 +177,7 @@ async fn small_segments_are_merged_while_a_reader_goes_on() {
             assert_eq!(read_all(&mut log, 40, 0).await, Ok((41..=51).collect()));
         }
     }
-    assert_eq!(archive.segments(1).await.unwrap().len(), 4);
+    assert_eq!(archive.segments_after(1, 0).await.unwrap().len(), 4);
     assert_eq!(read_all(&mut log, 20, 0).await, Ok((21..=130).collect()));
 }
 

@@ -54,16 +54,19 @@ impl Archive {
     /// Checks the whole archive, while a cluster may write to it. Calls `progress` with the bytes
     /// read and their total.
     pub async fn verify(&self, mut progress: impl FnMut(u64, u64)) -> Result<Verified, Failure> {
-        let verified = self.verify_once(&mut progress).await?;
+        // The first request has no retries, so that wrong credentials are reported at once.
+        self.backup_numbers().await?;
+        let archive = self.with_retries();
+        let verified = archive.verify_once(&mut progress).await?;
 
         // If a backup was pruned meanwhile, its files only seemed to be missing.
-        let remaining = self.backup_numbers().await?;
+        let remaining = archive.backup_numbers().await?;
         let was_pruned = verified
             .backups
             .iter()
             .any(|number| !remaining.contains(number));
         if was_pruned && !verified.damage.is_empty() {
-            return self.verify_once(progress).await;
+            return archive.verify_once(progress).await;
         }
         Ok(verified)
     }

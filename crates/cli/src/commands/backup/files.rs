@@ -18,6 +18,7 @@ use crate::output::{self, on_one_line, size, time_with_ms};
 pub(super) async fn list(global: &Global, url: &str) -> Outcome {
     let archive = Archive::open(url).await?;
     let cluster_id = archive.required_marker().await?.cluster_id;
+    let archive = archive.with_retries();
     let (manifests, damaged_numbers) = archive.manifests().await?;
     for number in &damaged_numbers {
         output::explain(format!(

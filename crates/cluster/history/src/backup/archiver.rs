@@ -64,7 +64,7 @@ pub(super) struct ShardNotes {
 /// What this node's tasks for one URL share.
 pub(crate) struct Archiver {
     pub(super) archive_id: u64,
-    url: String,
+    pub(super) url: String,
     stores: Stores,
     archive: OnceCell<Archive>,
     /// The progress of the shards that this node leads.

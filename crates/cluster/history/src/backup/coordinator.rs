@@ -1,6 +1,7 @@
 //! On the catalog's leader: records how far an archive reaches, begins the backups that are due,
 //! and completes the running one.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -121,11 +122,57 @@ impl Coordinator {
         if let Some(manifest) = manifest {
             return self.complete(target, manifest).await;
         }
-        self.coverage.audit_if_due(&self.archiver).await?;
+        if self.coverage.is_audit_due() {
+            self.audit().await?;
+        }
         if let Some(backup) = self.due_backup(target, &reports) {
             self.begin_next(target, backup).await?;
         }
         Ok(())
+    }
+
+    /// Finds out from the archive's files what can be restored. If that fails, the next round tries
+    /// again.
+    async fn audit(&mut self) -> Result<(), Failure> {
+        let archiver = self.archiver.clone();
+        let outcome = match archiver.checked().await {
+            Ok(archive) => {
+                let auditing = self.coverage.audit(archive.with_retries());
+                self.while_recording(auditing).await
+            }
+            Err(failure) => Err(failure),
+        };
+        let audit = outcome.inspect_err(|_| self.coverage.suspect_loss())?;
+        self.coverage.conclude_audit(&archiver, audit);
+        Ok(())
+    }
+
+    /// Runs work whose duration grows with the archive, and keeps the file END current meanwhile.
+    /// Gives the work up if this node no longer leads the catalog.
+    async fn while_recording<T>(
+        &mut self,
+        work: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        let mut work = pin!(work);
+        loop {
+            let interval = self.archive_interval();
+            let pause = interval.max(QUIET_INTERVAL);
+            if let Ok(outcome) = tokio::time::timeout(pause, &mut work).await {
+                return outcome;
+            }
+
+            let request = ArchivingRequest {
+                is_completing: false,
+            };
+            let reports = self
+                .archivers
+                .archiving_reports(self.archiver.archive_id, request)
+                .await;
+            match self.record_coverage(&reports, interval).await {
+                Err(failure) if !self.cluster.leads_catalog() => return Err(failure),
+                recorded => self.archiver.note_outcome(Self::NAME, recorded),
+            }
+        }
     }
 
     fn archive_interval(&self) -> Duration {
@@ -215,7 +262,7 @@ impl Coordinator {
         target: &BackupTarget,
         mut manifest: Manifest,
     ) -> Result<(), Failure> {
-        let archive = self.archiver.checked().await?;
+        let archive = self.archiver.checked().await?.with_retries();
         let number = target.last_number;
         let running = target.running.unwrap_or_default();
         let previous = previous_manifest(&archive, number).await?;
@@ -226,7 +273,8 @@ impl Coordinator {
             .map(|shard| new_bytes(shard, number, &previous))
             .sum();
 
-        match archive.write_manifest(&mut manifest).await {
+        let writing = archive.write_manifest(&mut manifest);
+        match self.while_recording(writing).await {
             Err(failure) if failure.reason == Reason::ArchiveDamaged => {
                 tracing::warn!(
                     %failure,
@@ -241,12 +289,12 @@ impl Coordinator {
             other => other?,
         }
 
-        self.coverage.audit(&self.archiver).await?;
+        self.audit().await?;
         self.record_completion(target, archive.summary(&manifest))
             .await?;
 
         // The backup is complete even if pruning fails.
-        let pruned = prune(&archive, target).await;
+        let pruned = self.while_recording(prune(&archive, target)).await;
         self.archiver.note_outcome(PRUNING, pruned);
         Ok(())
     }

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cirrus_archive::{Swap, usable_from_ms};
+use cirrus_archive::{Archive, Swap, usable_from_ms};
 use cirrus_proto::internal::v1::{
-    ArchiveEnd, ArchiveGap, ArchivedLogProgress, RunningBackup, ShardArchiving, ShardEnd,
+    ArchiveEnd, ArchiveGap, ArchivedLogProgress, Manifest, RunningBackup, ShardArchiving, ShardEnd,
 };
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, ShardMap};
 use cirrus_replication::Shard;
@@ -27,12 +27,17 @@ const EXPECTED_CONFLICTS_MAX: u32 = 3;
 /// since a store may charge for listings.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(60);
 const AUDIT_INTERVAL_PER_SHARD: Duration = Duration::from_secs(1);
+/// The time between two audits is at least this multiple of the last one's duration. An audit lists
+/// the whole log since the shards' last copies, which may have millions of files.
+const AUDIT_PAUSE_FACTOR: u32 = 20;
 
 #[derive(Default)]
 pub(super) struct Coverage {
     written: Option<WrittenEnd>,
     /// `None`: the last audit may be outdated.
     audits_at: Option<Instant>,
+    /// How often something has suggested a loss. An audit that has begun before does not count.
+    suspicions: u64,
     /// The backup that the last audit has found to be necessary.
     remedy: Option<RunningBackup>,
     /// The first moment that the newest backup restores. A clock that is behind can leave the
@@ -40,6 +45,16 @@ pub(super) struct Coverage {
     restorable_from_ms: u64,
     /// The number of writes in a row that found the file END changed.
     conflicts: u32,
+}
+
+/// What an audit has found.
+pub(super) struct Audit {
+    /// `None` if the archive has no intact backup.
+    newest: Option<Manifest>,
+    found: cirrus_archive::Restorable,
+    duration: Duration,
+    /// As in [`Coverage`], when the audit began.
+    suspicions: u64,
 }
 
 /// The file END as this leader has last written it.
@@ -66,7 +81,8 @@ impl Coverage {
     /// Returns the kind of backup that the last audit found necessary to make the latest changes
     /// restorable again; `None` if none is needed.
     pub(super) fn remedy(&self) -> Option<RunningBackup> {
-        self.remedy
+        // An outdated audit may ask for a backup that has been made since.
+        self.remedy.filter(|_| self.audits_at.is_some())
     }
 
     /// Writes the file END if a shard has archived entries, or if the file is older than `age_max`.
@@ -97,13 +113,13 @@ impl Coverage {
             catalog
                 .read_barrier(Instant::now() + REQUEST_TIMEOUT)
                 .await?;
-            self.audits_at = None;
+            self.suspect_loss();
         }
         let end = advanced(plausible, reports);
 
         // Either another leader has written the file, or the store has gone back in time.
         if known != Some(&stored.end) || end.gaps != stored.end.gaps {
-            self.audits_at = None;
+            self.suspect_loss();
         }
 
         let swap = archive.replace_end(stored, end.clone()).await?;
@@ -126,25 +142,46 @@ impl Coverage {
         Ok(())
     }
 
-    pub(super) async fn audit_if_due(&mut self, archiver: &Archiver) -> Result<(), Failure> {
-        if self.audits_at.is_some_and(|at| Instant::now() < at) {
-            Ok(())
-        } else {
-            self.audit(archiver).await
+    /// Makes an audit due. Until then, the time that can be restored stands still.
+    pub(super) fn suspect_loss(&mut self) {
+        self.audits_at = None;
+        self.suspicions += 1;
+    }
+
+    pub(super) fn is_audit_due(&self) -> bool {
+        self.audits_at.is_none_or(|due_at| Instant::now() >= due_at)
+    }
+
+    /// Follows the archive's files from the newest backup on. The future does not borrow this, so
+    /// that [`Self::record`] can go on meanwhile.
+    pub(super) fn audit(
+        &self,
+        archive: Archive,
+    ) -> impl Future<Output = Result<Audit, Failure>> + use<> {
+        let suspicions = self.suspicions;
+        async move {
+            let began = Instant::now();
+            let newest = match archive.nearest_manifest(u64::MAX).await {
+                Err(failure) if failure.reason == Reason::ArchiveDamaged => None,
+                other => other?,
+            };
+            let found = archive.restorable(newest.as_slice()).await?;
+            Ok(Audit {
+                newest,
+                found,
+                duration: began.elapsed(),
+                suspicions,
+            })
         }
     }
 
-    /// Follows the archive's files from the newest backup on. Publishes up to when they can be
-    /// restored, and notes which backup would mend them.
-    pub(super) async fn audit(&mut self, archiver: &Archiver) -> Result<(), Failure> {
-        // If this audit fails, the next round tries again.
-        self.audits_at = None;
-        let archive = archiver.checked().await?;
-        let newest = match archive.nearest_manifest(u64::MAX).await {
-            Err(failure) if failure.reason == Reason::ArchiveDamaged => None,
-            other => other?,
-        };
-        let found = archive.restorable(newest.as_slice()).await?;
+    /// Publishes up to when the archive can be restored, and notes which backup would mend it.
+    pub(super) fn conclude_audit(&mut self, archiver: &Archiver, audit: Audit) {
+        // The audit may have missed the loss, so another one stays due.
+        if audit.suspicions != self.suspicions {
+            return;
+        }
+        let Audit { newest, found, .. } = audit;
 
         // After a gap, the shards copy their states again by themselves. But they do not know of
         // lost files, which therefore take a full backup.
@@ -158,7 +195,7 @@ impl Coverage {
         let was_interrupted = archiver.restorable.lock().interruption.is_some();
         if !was_interrupted && let Some(problem) = &found.interruption {
             tracing::warn!(
-                url = archive.url(),
+                url = archiver.url,
                 problem,
                 "the present cannot be restored until the next backup"
             );
@@ -170,9 +207,9 @@ impl Coverage {
         self.restorable_from_ms = newest.as_ref().map_or(0, usable_from_ms);
 
         let shard_count = newest.map_or(0, |newest| newest.shards.len() as u32);
-        self.audits_at =
-            Some(Instant::now() + AUDIT_INTERVAL + AUDIT_INTERVAL_PER_SHARD * shard_count);
-        Ok(())
+        let interval = AUDIT_INTERVAL + AUDIT_INTERVAL_PER_SHARD * shard_count;
+        let pause = interval.max(audit.duration * AUDIT_PAUSE_FACTOR);
+        self.audits_at = Some(Instant::now() + pause);
     }
 }
 

@@ -40,6 +40,7 @@ struct ShardProgress {
     /// Whether a listing has shown that the archive has no entries beyond the shard's note.
     has_listed: bool,
     has_failed: bool,
+    /// The small files that wait to be merged. Those that an earlier leader has left stay small.
     small_segments: Vec<SegmentName>,
 }
 
@@ -380,7 +381,7 @@ impl Round<'_> {
 
     /// Returns the entries after `cursor` that are in the archive already, because a leader wrote
     /// them but failed to store that progress. If there are none, marks the archive as listed in
-    /// `progress`, and remembers its last small segments for merging.
+    /// `progress`.
     async fn unnoted(
         &self,
         shard: &Shard,
@@ -388,11 +389,12 @@ impl Round<'_> {
         progress: &mut ShardProgress,
     ) -> Result<Option<LogSegment>, Failure> {
         let archive = self.archive().await?;
-        let segments = archive.segments(cursor.shard_id).await?;
+        let segments = archive
+            .segments_after(cursor.shard_id, cursor.index)
+            .await?;
         let last_archived_index = segments.last().map_or(0, |last| last.last_index);
         if last_archived_index <= cursor.index {
             progress.has_listed = true;
-            progress.small_segments = cirrus_archive::small_end(&segments);
             return Ok(None);
         }
 
