@@ -223,8 +223,7 @@ fn warnings(answer: &RecoverResponse) -> Vec<String> {
     if answer.rights_are_behind {
         lines.push(
             "SOME OF THEM CONCERNED RIGHTS OR KEYS. Revoked roles, accounts and tokens may work \
-             again: repeat your latest changes, and copy the key ring again if the cluster has \
-             one."
+             again: repeat your latest changes."
                 .to_owned(),
         );
     }

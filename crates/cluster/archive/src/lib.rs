@@ -8,6 +8,7 @@
 //! END                              how far each shard's log is archived
 //! backups/N                        the manifest of backup N
 //! bases/SHARD/N-ID                 a chunk of a shard's state, copied for backup N
+//! keyrings/VERSION-NODE-KEY        a node's copy of the key ring, if the cluster encrypts
 //! log/SHARD/LAST-AFTER-TIME[-split]  the shard's log entries after AFTER, up to LAST
 //! ```
 //!
@@ -27,6 +28,7 @@ mod backups;
 mod blocks;
 mod directory;
 mod format;
+mod key_rings;
 mod listing;
 #[cfg(test)]
 mod listing_tests;
@@ -41,6 +43,7 @@ mod verify;
 
 pub use backups::{base_of, end_of, included_by, usable_from_ms};
 pub use format::fuzz_file;
+pub use key_rings::KeyRingName;
 pub use location::normal_url;
 pub use log::{ArchivedLog, SEGMENT_BYTES, SegmentName};
 pub use prune::Pruned;

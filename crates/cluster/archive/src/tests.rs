@@ -630,3 +630,54 @@ async fn a_reader_of_blocks_notices_a_changed_short_misplaced_or_missing_chunk()
     std::fs::write(path_of(&other), intact).unwrap();
     assert_damaged(&other).await;
 }
+
+#[tokio::test]
+async fn a_late_write_replaces_no_key_ring_and_a_missing_one_is_damage() {
+    let (directory, archive) = new_archive().await;
+    archive.write_segment(segment(0, 10)).await.unwrap();
+    write_end(&archive, &[10], vec![]).await;
+    let mut manifest = Manifest {
+        number: 1,
+        key_ring_version: 2,
+        ..Default::default()
+    };
+    archive.write_manifest(&mut manifest).await.unwrap();
+
+    let store = async |node_id, version, key_id: &str| {
+        let ring = WrappedKeyRing {
+            cluster_key_id: key_id.to_owned(),
+            wrapped: "secret".into(),
+        };
+        archive
+            .store_key_ring(node_id, version, &ring)
+            .await
+            .unwrap();
+    };
+    store(1, 1, "first/1").await;
+    store(2, 1, "first/2").await;
+    let damage = archive.verify(|_, _| {}).await.unwrap().damage;
+    assert!(damage[0].contains("lacks the key ring of version 2"));
+
+    store(1, 2, "second/1").await;
+    assert_eq!(archive.key_rings().await.unwrap().len(), 2);
+    store(1, 1, "first/1").await;
+    let verified = archive.verify(|_, _| {}).await.unwrap();
+    assert_eq!(verified.damage, [""; 0]);
+    assert_eq!(verified.cluster_key_ids, ["second/1"]);
+
+    // A node's next check mends its copy.
+    for file in std::fs::read_dir(directory.path().join("a b/keyrings")).unwrap() {
+        std::fs::write(file.unwrap().path(), "damaged").unwrap();
+    }
+    assert!(
+        archive
+            .verify(|_, _| {})
+            .await
+            .unwrap()
+            .cluster_key_ids
+            .is_empty()
+    );
+    store(1, 2, "second/1").await;
+    store(2, 2, "second/2").await;
+    assert_eq!(archive.verify(|_, _| {}).await.unwrap().damage, [""; 0]);
+}

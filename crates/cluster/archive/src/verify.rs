@@ -5,6 +5,7 @@ use cirrus_proto::{Failure, Reason};
 use futures::StreamExt as _;
 
 use crate::backups::{BASES, backup_of_chunk, manifest_name};
+use crate::key_rings::KEY_RINGS;
 use crate::log::LOG;
 use crate::store::Listed;
 use crate::{Archive, SegmentName};
@@ -27,6 +28,9 @@ pub struct Verified {
     /// Why the newest backup does not lead to the archive's end. A restore of everything would
     /// fail.
     pub interruption: Option<String>,
+    /// The cluster keys that open the newest key ring. A restore needs one of them. Empty if the
+    /// backups are not encrypted, or were made by version 0.3.
+    pub cluster_key_ids: Vec<String>,
 }
 
 /// The result of reading one chunk or segment.
@@ -92,6 +96,9 @@ impl Archive {
         verified.gaps = restorable.gaps;
         verified.interruption = restorable.interruption;
 
+        let needed_version = manifests.last().map_or(0, |last| last.key_ring_version);
+        self.verify_key_rings(needed_version, &mut verified).await?;
+
         let mut files = self.list(BASES).await?;
         files.extend(self.list(LOG).await?);
         let total_bytes = files.iter().map(|file| file.bytes).sum();
@@ -105,6 +112,40 @@ impl Archive {
             progress(verified.bytes, total_bytes);
         }
         Ok(verified)
+    }
+
+    /// Checks that there is an intact key ring with at least this version, unless that is 0.
+    async fn verify_key_rings(
+        &self,
+        needed_version: u64,
+        verified: &mut Verified,
+    ) -> Result<(), Failure> {
+        let mut newest_version = 0;
+        let mut names = self.key_rings().await?;
+        names.reverse();
+        while let Some(name) = names.pop() {
+            match verified.note(self.key_ring(name).await)? {
+                Some(Some(ring)) if name.version >= newest_version => {
+                    newest_version = name.version;
+                    verified.cluster_key_ids.push(ring.cluster_key_id);
+                }
+                // An erasure has just replaced the file.
+                Some(None) => {
+                    let mut newer = self.key_rings().await?;
+                    newer.retain(|other| other.version > name.version.max(newest_version));
+                    names.extend(newer.first());
+                }
+                Some(Some(_)) | None => {}
+            }
+        }
+
+        if newest_version < needed_version {
+            let problem = format!("lacks the key ring of version {needed_version} or later");
+            verified
+                .damage
+                .push(self.damaged(KEY_RINGS, problem).message);
+        }
+        Ok(())
     }
 
     /// Reads and decodes a chunk or a segment. A file that has vanished since the listing was

@@ -132,6 +132,7 @@ impl ClusterNode {
         let mut security = Security::new(
             &security_config,
             disk,
+            stores,
             &cluster,
             &router,
             &reader,
@@ -246,7 +247,7 @@ impl ClusterNode {
         let restored_security = RestoredSecurity::new(&security, &evaluators);
         let cluster_restore = ClusterRestore::new(
             stores.clone(),
-            keys,
+            keys.clone(),
             restored_security,
             &cluster,
             &router,
@@ -289,7 +290,7 @@ impl ClusterNode {
         timer_monitor.start(&tasks);
         features.start(&tasks, cluster.now_ms());
         tasks.start(BackupSupervisor::new(
-            &cluster, &router, &reader, &archivers, &backups,
+            keys, &cluster, &router, &reader, &archivers, &backups,
         ));
         tasks.spawn(
             "cleaning up after calls and queries",

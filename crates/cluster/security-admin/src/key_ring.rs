@@ -11,7 +11,7 @@ use cirrus_evaluator::Evaluators;
 use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::security_request::Kind as Question;
-use cirrus_proto::internal::v1::{Blank, StoredEncryption};
+use cirrus_proto::internal::v1::{Blank, KeyRingFile, StoredEncryption};
 use cirrus_proto::v1::NodeSecurity;
 use cirrus_routing::ClusterView;
 use tokio::time::Instant;
@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use crate::abandoned_keys::{Attempts, KeyRegistry};
 use crate::peers::SecurityPeers;
 use crate::records::{OWN_CHANGE_TIMEOUT, Records};
+use crate::ring_backup::RingBackup;
 use crate::ring_file::RingFile;
 use crate::rotation::add_erasures;
 use crate::state::{Credential, FILE_CHECKS, SecurityState};
@@ -26,6 +27,7 @@ use crate::state::{Credential, FILE_CHECKS, SecurityState};
 /// The task that keeps this node's key ring current.
 pub(crate) struct KeyRingKeeper {
     file: RingFile,
+    backup: RingBackup,
     cluster: Arc<ClusterView>,
     evaluators: Arc<Evaluators>,
     records: Arc<Records>,
@@ -38,8 +40,11 @@ pub(crate) struct KeyRingKeeper {
 }
 
 impl KeyRingKeeper {
+    // Each argument is a part that the task uses. A struct would only hide the list.
+    #[allow(clippy::too_many_arguments)]
     pub(crate) fn new(
         file: RingFile,
+        backup: RingBackup,
         cluster: &Arc<ClusterView>,
         evaluators: &Arc<Evaluators>,
         records: &Arc<Records>,
@@ -49,6 +54,7 @@ impl KeyRingKeeper {
     ) -> Self {
         KeyRingKeeper {
             file,
+            backup,
             cluster: cluster.clone(),
             evaluators: evaluators.clone(),
             records: records.clone(),
@@ -79,8 +85,8 @@ impl KeyRingKeeper {
                 let wanted = &record.key_ring_id;
                 return Err(Failure::internal(format!(
                     "{path} has key ring {own}, but the cluster has {wanted}: move the file \
-                     aside. To restore a backup with it, begin a new cluster with only this file \
-                     in its data directory"
+                     aside. To restore a backup of version 0.3 with it, begin a new cluster with \
+                     only this file in its data directory"
                 )));
             }
             Some(ring) if !is_foreign(&ring) => {}
@@ -108,25 +114,50 @@ impl KeyRingKeeper {
         // Until a copy from another cluster is in force, it has that cluster's version, which says
         // nothing about this one's erasures.
         let key_ring_version = if is_in_force { ring.version() } else { 0 };
-        let contents = self.file.keep(&ring, key_ring_version).await?;
+        let mut contents = self.file.keep(&ring, key_ring_version).await?;
+        let stored = NodeSecurity {
+            key_ring_id: ring.id().to_owned(),
+            key_ring_version,
+            cluster_key_id: contents.cluster_key_id.clone(),
+            warning: self.file.warning().unwrap_or_default(),
+            ..NodeSecurity::default()
+        };
+
         if is_in_force {
-            if self.registry.register_cluster_key(&contents).await? {
-                self.file.forget_retired().await?;
+            if let Err(failure) = self.back_up(&contents).await {
+                if contents.retired_key_ids.is_empty() {
+                    self.state.note_key_ring_stored(stored);
+                }
+                return Err(failure);
             }
-            self.registry
-                .destroy_abandoned_keys(self.file.keys(), &mut self.attempts)
-                .await?;
+            self.destroy_old_keys(&mut contents).await?;
         }
 
         // An erasure waits for this, so it comes after all old keys are destroyed.
-        self.state.note_key_ring_stored(NodeSecurity {
-            key_ring_id: ring.id().to_owned(),
-            key_ring_version,
-            cluster_key_id: contents.cluster_key_id,
-            warning: self.file.warning().unwrap_or_default(),
-            ..NodeSecurity::default()
-        });
+        self.state.note_key_ring_stored(stored);
         self.publish_key_ring(&record, &ring, Instant::now() + OWN_CHANGE_TIMEOUT)
+            .await
+    }
+
+    /// Stores the key ring with the backups. Their earlier copies need the old cluster keys.
+    async fn back_up(&mut self, contents: &KeyRingFile) -> Result<(), Failure> {
+        // After a restart, this node's catalog may lack a URL at which the node has a copy.
+        if !contents.retired_key_ids.is_empty() {
+            let deadline = Instant::now() + OWN_CHANGE_TIMEOUT;
+            self.records.learn_rights(deadline).await?;
+        }
+        let backups = self.records.backups()?;
+        self.backup.keep(&backups, contents).await
+    }
+
+    /// Destroys this node's retired keys and the abandoned keys of others, and tells the catalog.
+    async fn destroy_old_keys(&mut self, contents: &mut KeyRingFile) -> Result<(), Failure> {
+        self.file.destroy_retired_keys(contents).await?;
+        if self.registry.register_cluster_key(contents).await? {
+            self.file.forget_retired().await?;
+        }
+        self.registry
+            .destroy_abandoned_keys(self.file.keys(), &mut self.attempts)
             .await
     }
 

@@ -12,7 +12,8 @@
 //! ```
 //!
 //! [`Security`] builds these parts. `cluster_keys` and `ring_file` hold the key ring's file and the
-//! keys that wrap it. [`AuditLog`] keeps and streams the node's decisions.
+//! keys that wrap it, and `ring_backup` stores a copy with the backups. [`AuditLog`] keeps and
+//! streams the node's decisions.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod abandoned_keys;
@@ -25,6 +26,7 @@ mod erasure;
 mod key_ring;
 mod peers;
 mod records;
+mod ring_backup;
 mod ring_file;
 mod rotation;
 mod security;

@@ -8,7 +8,7 @@ use cirrus_catalog::{self as catalog, Record};
 use cirrus_evaluator::Evaluators;
 use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{ReplaceRecord, StoredSecrets};
+use cirrus_proto::internal::v1::{ReplaceRecord, StoredBackups, StoredSecrets};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
 use cirrus_replication::Replication;
 use cirrus_routing::{ClusterView, ReplicaReader, Router};
@@ -74,6 +74,15 @@ impl Records {
         };
         let (record, _encoded) = catalog::record(&shard.view())?;
         Ok(record)
+    }
+
+    /// Returns where the backups are, from this node's replica of the catalog. The cluster's view
+    /// may be older than the key ring that is in force.
+    pub(crate) fn backups(&self) -> Result<StoredBackups, Failure> {
+        match self.replication.shard(CATALOG_SHARD) {
+            Some(shard) => catalog::backups(&shard.view()),
+            None => Err(self.router.elsewhere(CATALOG_SHARD)),
+        }
     }
 
     /// Puts all changes of rights that have been acknowledged into force on this node. Returns the

@@ -1,6 +1,6 @@
 //! The node's file with the key ring, and the life of the cluster keys that wrap it.
 //!
-//! An operator's copy of the file needs these keys, and every backup needs that copy. So a key is
+//! Every backup needs a copy of the key ring, and each copy needs one of these keys. So a key is
 //! only destroyed when an erasure or a rotation has made its key ring outdated. A key that cannot
 //! be reached may still exist: the node then adds another one, and keeps both.
 
@@ -98,8 +98,7 @@ impl RingFile {
         let id = self.unreached.first()?;
         Some(format!(
             "cluster key {id} cannot be reached, so a copy of the key ring that needs it may open \
-             no backup. The node has made a new key: run `cirrus key rotate`, and copy the key \
-             ring again"
+             no backup. The node has made a new key: run `cirrus key rotate`"
         ))
     }
 
@@ -177,7 +176,7 @@ impl RingFile {
         self.checks_at = Instant::now() + self.keys.check_interval();
     }
 
-    /// Makes sure that the file has this key ring, under a key that exists, and destroys the keys
+    /// Makes sure that the file has this key ring, under a key that exists, and retires the keys
     /// of outdated key rings. `version` is 0 while the key ring is not in force. Returns the file's
     /// contents.
     pub(crate) async fn keep(
@@ -202,9 +201,7 @@ impl RingFile {
             self.is_stored = false;
         }
 
-        // The file must be stored under its new key before any old one is destroyed.
         self.store(&contents).await?;
-        self.destroy_retired_keys(&mut contents).await?;
         Ok(contents)
     }
 
@@ -254,8 +251,12 @@ impl RingFile {
         Ok(self.wrap_anew(new, ring, key))
     }
 
-    /// Destroys the retired keys, and notes in the file what has become of each.
-    async fn destroy_retired_keys(&mut self, contents: &mut KeyRingFile) -> Result<(), Failure> {
+    /// Destroys the retired keys, and notes in the file what has become of each. `contents` must
+    /// come from [`Self::keep`], which has stored the key ring under its new key.
+    pub(crate) async fn destroy_retired_keys(
+        &mut self,
+        contents: &mut KeyRingFile,
+    ) -> Result<(), Failure> {
         while let Some(id) = contents.retired_key_ids.pop() {
             // An earlier attempt may have destroyed the key although it seemed to fail.
             let was_found_before = self.found.as_ref() == Some(&id);
@@ -377,7 +378,7 @@ impl RingFile {
         }
         tracing::warn!(
             %failure,
-            "cannot get the cluster key, and adds another one: copy the key ring again"
+            "cannot get the cluster key, and adds another one"
         );
         let with_spares = KeyRingFile {
             spares: wrappings(&file),

@@ -168,9 +168,7 @@ impl KeyRings {
             .iter()
             .any(|(leaf, generation)| known.get(leaf) < Some(generation))
         {
-            tracing::warn!(
-                "the catalog has lost an erasure, and repeats it: copy the key ring again"
-            );
+            tracing::warn!("the catalog has lost an erasure, and repeats it");
             self.next_key_ring(|record| add_erasures(record, generations.iter().copied()))
                 .await?;
         }

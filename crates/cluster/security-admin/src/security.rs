@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use cirrus_archive::Stores;
 use cirrus_control_plane::Timers;
 use cirrus_evaluator::Evaluators;
 use cirrus_platform::Disk;
@@ -17,6 +18,7 @@ use crate::erasure::Erasure;
 use crate::key_ring::KeyRingKeeper;
 use crate::peers::SecurityPeers;
 use crate::records::{Records, RightsCatchUp};
+use crate::ring_backup::RingBackup;
 use crate::ring_file::RingFile;
 use crate::rotation::KeyRings;
 use crate::state::SecurityState;
@@ -46,6 +48,7 @@ impl Security {
     pub fn new(
         config: &Arc<SecurityConfig>,
         disk: &Arc<dyn Disk>,
+        stores: &Stores,
         cluster: &Arc<ClusterView>,
         router: &Arc<Router>,
         reader: &Arc<ReplicaReader>,
@@ -75,8 +78,9 @@ impl Security {
                 path,
                 replication.node().incarnation.to_bytes(),
             );
+            let backup = RingBackup::new(stores.clone(), cluster.node_id());
             KeyRingKeeper::new(
-                file, cluster, evaluators, &records, &peers, &registry, &state,
+                file, backup, cluster, evaluators, &records, &peers, &registry, &state,
             )
         });
         Security {

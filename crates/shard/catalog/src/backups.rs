@@ -97,6 +97,7 @@ pub(super) fn stop_after_recovery(
     transaction: &mut Transaction<'_>,
 ) -> Result<(), Failure> {
     let mut backups = read(transaction)?;
+    // `newest_place` stays, so that an erasure leaves the last backup readable.
     let stopped = std::mem::take(&mut backups.targets);
     let texts: Vec<_> = stopped
         .iter()
@@ -127,7 +128,7 @@ mod tests {
             let backups = StoredBackups {
                 version,
                 targets: vec![pb::BackupTarget::default(); urls],
-                recent: Vec::new(),
+                ..StoredBackups::default()
             };
             pb::ChangeBackups {
                 backups: Some(backups),

@@ -352,6 +352,18 @@ impl StoredBackups {
     pub fn archive(&self) -> Option<&BackupTarget> {
         self.targets.iter().find(|target| target.is_archive)
     }
+
+    /// Returns the URLs that must have the current key ring: those to which the cluster writes, and
+    /// that of the newest backup.
+    pub fn key_ring_targets(&self) -> Vec<&BackupTarget> {
+        let mut targets: Vec<&BackupTarget> = self.targets.iter().collect();
+        if let Some(newest) = &self.newest_place
+            && targets.iter().all(|target| target.url != newest.url)
+        {
+            targets.push(newest);
+        }
+        targets
+    }
 }
 
 #[cfg(test)]

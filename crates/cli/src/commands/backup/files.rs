@@ -121,13 +121,21 @@ fn verified_object(verified: &Verified) -> Value {
         bytes,
         damage,
         gaps,
-        interruption
+        interruption,
+        cluster_key_ids
     })
 }
 
 fn print_findings(verified: &Verified) -> io::Result<()> {
     for finding in verified.damage.iter().chain(&verified.gaps) {
         output::line(on_one_line(finding))?;
+    }
+
+    if !verified.cluster_key_ids.is_empty() {
+        output::line(format!(
+            "A restore needs one of these cluster keys, or a newer key ring: {}.",
+            on_one_line(&verified.cluster_key_ids.join(", "))
+        ))?;
     }
 
     let is_intact = verified.damage.is_empty() && verified.interruption.is_none();

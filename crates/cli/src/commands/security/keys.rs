@@ -16,8 +16,8 @@ use crate::failure::{CommandError, Outcome, success_if};
 use crate::output::{self, argument_bytes, cell, on_one_line, time};
 
 const COPY_AGAIN: &str = "\n\n\
-                          Backups need the new key ring: copy a node's KEYRING and its cluster \
-                          key again, and destroy earlier copies.";
+                          Backups now need a new cluster key. Without a key service, copy a \
+                          node's key directory again, and destroy earlier copies.";
 
 /// Returns a paragraph that asks an operator to destroy a key, with the blank line before it.
 fn abandoned_key_paragraph(key: &AbandonedKey) -> String {

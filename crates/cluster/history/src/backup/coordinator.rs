@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_archive::{Archive, end_of};
+use cirrus_encryption::Keys;
 use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::internal::v1::{
     ArchivingRequest, BackupTarget, Manifest, RunningBackup, ShardBackup,
@@ -50,6 +51,7 @@ impl Reports {
 
 /// The task for one URL on the catalog's leader. The next leader begins anew.
 pub(super) struct Coordinator {
+    keys: Keys,
     cluster: Arc<ClusterView>,
     archivers: Arc<Archivers>,
     archiver: Arc<Archiver>,
@@ -63,12 +65,14 @@ pub(super) struct Coordinator {
 
 impl Coordinator {
     pub(super) fn new(
+        keys: Keys,
         cluster: &Arc<ClusterView>,
         archivers: &Arc<Archivers>,
         archiver: &Arc<Archiver>,
         backups: &Arc<Backups>,
     ) -> Self {
         Coordinator {
+            keys,
             cluster: cluster.clone(),
             archivers: archivers.clone(),
             archiver: archiver.clone(),
@@ -267,6 +271,7 @@ impl Coordinator {
         let running = target.running.unwrap_or_default();
         let previous = previous_manifest(&archive, number).await?;
         manifest.automatic = running.automatic;
+        manifest.key_ring_version = self.archived_key_ring_version(&archive).await?;
         manifest.new_bytes = manifest
             .shards
             .iter()
@@ -299,11 +304,32 @@ impl Coordinator {
         Ok(())
     }
 
+    /// Returns the version of the cluster's key ring; 0 if the cluster does not encrypt. Fails
+    /// unless a node has stored it in the archive, since nobody could read the backup.
+    async fn archived_key_ring_version(&self, archive: &Archive) -> Result<u64, Failure> {
+        let Some(ring) = self.keys.ring()? else {
+            return Ok(0);
+        };
+        let version = ring.version();
+        let stored = archive.key_rings().await?;
+        if stored.iter().any(|name| name.version >= version) {
+            return Ok(version);
+        }
+
+        let text = format!(
+            "no node has stored version {version} of the key ring at {} yet: see `cirrus key \
+             status`",
+            archive.url()
+        );
+        Err(Failure::new(Reason::ArchiveUnavailable, text))
+    }
+
     /// Records in the catalog that the target's last backup is complete, unless it is no longer
     /// running.
     async fn record_completion(&self, seen: &BackupTarget, summary: Backup) -> Result<(), Failure> {
         let archive_id = seen.archive_id;
         let number = seen.last_number;
+        let encrypts = self.keys.encrypts();
         self.backups
             .change_backups(Instant::now() + REQUEST_TIMEOUT, move |backups, events| {
                 let still_running = backups.targets.iter_mut().find(|target| {
@@ -315,6 +341,12 @@ impl Coordinator {
                 };
                 target.running = None;
                 target.last_completed_at_ms = summary.at_ms;
+
+                // Beside an archive, a single backup can take its key ring from there.
+                let completed = target.clone();
+                if encrypts && (completed.is_archive || backups.archive().is_none()) {
+                    backups.newest_place = Some(completed);
+                }
 
                 // The cluster stops writing to the URL of a single backup.
                 backups

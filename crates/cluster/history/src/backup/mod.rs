@@ -25,6 +25,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_encryption::Keys;
 use cirrus_kv::archiving;
 use cirrus_platform::tasks::{Cadence, Next, Task, Tasks, log_failure};
 use cirrus_proto::Failure;
@@ -45,6 +46,7 @@ const FORGET_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The task that starts and stops the tasks for each URL as the catalog changes.
 pub struct BackupSupervisor {
+    keys: Keys,
     cluster: Arc<ClusterView>,
     router: Arc<Router>,
     reader: Arc<ReplicaReader>,
@@ -57,6 +59,7 @@ pub struct BackupSupervisor {
 impl BackupSupervisor {
     /// Creates the task. It does nothing until it is started.
     pub fn new(
+        keys: Keys,
         cluster: &Arc<ClusterView>,
         router: &Arc<Router>,
         reader: &Arc<ReplicaReader>,
@@ -65,6 +68,7 @@ impl BackupSupervisor {
     ) -> Self {
         describe_metrics();
         BackupSupervisor {
+            keys,
             cluster: cluster.clone(),
             router: router.clone(),
             reader: reader.clone(),
@@ -77,6 +81,7 @@ impl BackupSupervisor {
 
     fn start_tasks(&self, target: &BackupTarget) -> Tasks {
         let BackupSupervisor {
+            keys,
             cluster,
             router,
             reader,
@@ -90,7 +95,13 @@ impl BackupSupervisor {
             cluster, router, reader, archivers, &archiver,
         ));
         tasks.start(BaseCopy::new(cluster, archivers, &archiver));
-        tasks.start(Coordinator::new(cluster, archivers, &archiver, backups));
+        tasks.start(Coordinator::new(
+            keys.clone(),
+            cluster,
+            archivers,
+            &archiver,
+            backups,
+        ));
         tasks
     }
 

@@ -471,11 +471,19 @@ impl Backups {
                 Some(url) => *url == target.url,
                 None => target.is_archive,
             };
-            let Some(position) = backups.targets.iter().position(is_requested) else {
+            let position = backups.targets.iter().position(is_requested);
+            let target = position.map(|position| backups.targets.remove(position));
+
+            // The place of the newest backup would still get each new key ring.
+            let target_url = target.map(|target| target.url);
+            let named_url = target_url.as_ref().or(requested_url.as_ref());
+            let newest_place = backups
+                .newest_place
+                .take_if(|place| Some(&place.url) == named_url);
+
+            let Some(url) = target_url.or(newest_place.map(|place| place.url)) else {
                 return Ok(StopBackupsResponse::default());
             };
-
-            let url = backups.targets.remove(position).url;
             events.push(format!("the cluster no longer writes to {url}"));
             Ok(StopBackupsResponse { url })
         })

@@ -42,9 +42,10 @@ impl Node {
     /// Does what the node does when its next check is due.
     async fn keep(&mut self, version: u64) -> Result<KeyRingFile, Failure> {
         self.file.checks_at = Instant::now();
-        self.file
-            .keep(&Arc::new(self.ring.advanced(version, [])), version)
-            .await
+        let ring = Arc::new(self.ring.advanced(version, []));
+        let mut contents = self.file.keep(&ring, version).await?;
+        self.file.destroy_retired_keys(&mut contents).await?;
+        Ok(contents)
     }
 
     fn rename(&self, from: &str, to: &str) {
