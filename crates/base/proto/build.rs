@@ -51,6 +51,7 @@ const BOXED: &[&str] = &[
     "SqlCommit.step.change",
     "LinkFrame.body.ping",
     "RedisExecute.audience",
+    "ExecuteRequest.kind.load_chunk",
     "ExecuteRequest.kind.redis",
     "ExecuteResponse.kind.redis",
     "ExecuteRequest.kind.redis_reply",

@@ -305,6 +305,10 @@ async fn a_flipped_byte_in_any_file_is_found_and_refused() -> TestResult {
             "{name} is missing"
         );
         cirrus.fails(&["restore", &url]).await?;
+        // The next restore would continue this one, and not read the loaded files again.
+        if let Some(job) = restore_job(&new).await? {
+            cirrus.json(&["jobs", "cancel", &job]).await?;
+        }
         std::fs::write(&path, whole)?;
     }
     cirrus.json(&["backup", "verify", &url]).await?;

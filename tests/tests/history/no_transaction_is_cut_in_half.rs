@@ -177,10 +177,10 @@ async fn every_restore_of_a_bank_has_the_right_total() -> TestResult {
     let url = cluster.begin_archive().await?;
     let cirrus = cluster.command_line();
     let request = |backup_number, until| RestoreRequest {
-        pause_timers: false,
         url: url.clone(),
         backup_number,
         until,
+        ..RestoreRequest::default()
     };
     let first_ms = moment().await?;
     writers.wait_for(size(30, 300)).await?;

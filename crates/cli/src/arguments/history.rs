@@ -96,6 +96,10 @@ pub(crate) struct RestoreArgs {
     /// Set the restored timers and messages aside, until `cirrus proc timers retry` lets them run.
     #[arg(long)]
     pub(crate) pause_timers: bool,
+    /// Take the key ring from these newer backups of the same cluster. That is needed if the
+    /// cluster has erased users or rotated its keys since it last wrote to the URL.
+    #[arg(long, value_name = "URL", value_parser = url)]
+    pub(crate) key_ring_from: Option<String>,
 }
 
 #[derive(Debug, Args)]

@@ -70,7 +70,7 @@ pub use placement::reconciler::Reconciler;
 pub use planning::check_zone;
 pub use recovery::peers::RecoveryPeers;
 pub use recovery::reconciliation::{Reconciliation, SecurityRecovery};
-pub use recovery::restore_lock::{NO_TOKEN, RestoreLock};
+pub use recovery::restore_lock::{NO_TOKEN, RestoreChange, RestoreLock};
 pub use recovery::{ArchiveProbe, Recovery};
 pub use replicas::creation::ReplicaCreator;
 pub use replicas::expiry::ExpirySweep;

@@ -34,6 +34,6 @@ pub use changes::ChangeFeed;
 pub use changes::position::fuzz_position;
 pub use changes::subscription::{HasRoom, Subscription};
 pub use past::Past;
-pub use restore::{ClusterRestore, RestoreProgress, SecurityRestore};
+pub use restore::{ChunkLoader, ClusterRestore, RestoreRunner, SecurityRestore};
 pub use transactions::torn::TornSearch;
 pub use user_restore::UserRestore;

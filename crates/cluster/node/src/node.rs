@@ -14,7 +14,8 @@ use cirrus_control_plane::{
 };
 use cirrus_evaluator::Evaluators;
 use cirrus_history::{
-    Archivers, BackupSupervisor, Backups, ChangeFeed, ClusterRestore, Past, TornSearch, UserRestore,
+    Archivers, BackupSupervisor, Backups, ChangeFeed, ClusterRestore, Past, RestoreRunner,
+    TornSearch, UserRestore,
 };
 use cirrus_platform::tasks::Tasks;
 use cirrus_proto::Failure;
@@ -252,6 +253,7 @@ impl ClusterNode {
             &cluster,
             &router,
             &reader,
+            &peers,
             &restore_lock,
         );
 
@@ -292,6 +294,7 @@ impl ClusterNode {
         tasks.start(BackupSupervisor::new(
             keys, &cluster, &router, &reader, &archivers, &backups,
         ));
+        tasks.start(RestoreRunner::new(&cluster_restore));
         tasks.spawn(
             "cleaning up after calls and queries",
             evaluators.clone().evict_periodically(),

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use cirrus_control_plane::HealthSource as _;
+use cirrus_encryption::KeyRing;
 use cirrus_evaluator::Evaluators;
 use cirrus_history::SecurityRestore;
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{StoredAccess, StoredEncryption};
-use cirrus_security_admin::{AccessControl, KeyRings, Security, SecurityState};
+use cirrus_proto::internal::v1::{StoredAccess, StoredEncryption, WrappedKeyRing};
+use cirrus_security_admin::{AccessControl, KeyRings, Security, SecurityPeers, SecurityState};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
@@ -15,6 +16,7 @@ pub(crate) struct RestoredSecurity {
     state: Arc<SecurityState>,
     access: Arc<AccessControl>,
     key_rings: Arc<KeyRings>,
+    peers: Arc<SecurityPeers>,
     evaluators: Arc<Evaluators>,
 }
 
@@ -24,6 +26,7 @@ impl RestoredSecurity {
             state: security.state().clone(),
             access: security.access().clone(),
             key_rings: security.key_rings().clone(),
+            peers: security.peers().clone(),
             evaluators: evaluators.clone(),
         })
     }
@@ -36,6 +39,13 @@ impl SecurityRestore for RestoredSecurity {
 
     fn checks_rights(&self) -> bool {
         self.evaluators.rights().policy().is_enforced()
+    }
+
+    fn open_key_ring<'s>(
+        &'s self,
+        ring: &'s WrappedKeyRing,
+    ) -> BoxFuture<'s, Result<KeyRing, Failure>> {
+        Box::pin(self.peers.open_key_ring(ring))
     }
 
     fn inherit_key_ring<'s>(

@@ -151,8 +151,7 @@ impl KeyRegistry {
         Ok(true)
     }
 
-    /// Lists the keys of a former cluster with the same key ring, so that the next erasure names
-    /// them.
+    /// Lists the keys of a former cluster, so that the next erasure names them.
     pub(crate) async fn inherit_cluster_keys(
         &self,
         theirs: &StoredEncryption,

@@ -5,13 +5,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_encryption::KeyRing;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::security_request::Kind as Question;
 use cirrus_proto::internal::v1::{
-    RequireCatalog, SecurityAnswer, SecurityRequest, StoredEncryption, execute_request,
+    RequireCatalog, SecurityAnswer, SecurityRequest, StoredEncryption, WrappedKeyRing,
+    execute_request,
 };
 use cirrus_proto::v1::{GetSecurityStatusRequest, GetSecurityStatusResponse, NodeSecurity};
-use cirrus_routing::{Answers, ClusterView, PeerClient, Router};
+use cirrus_routing::{Answers, ClusterView, PeerClient, REQUEST_TIMEOUT, Router};
 use tokio::time::Instant;
 
 use crate::abandoned_keys::KeyRegistry;
@@ -137,11 +139,35 @@ impl SecurityPeers {
                 answer.node = Some(self.state.describe_security());
             }
             Question::FetchKeyRing(_) => answer.key_ring = self.state.share_key_ring()?,
+            Question::OpenKeyRing(wrapped) => {
+                answer.key_ring = Some(self.state.open_key_ring(&wrapped).await?);
+            }
             Question::Usage(request) => {
                 answer.usage = self.meter.local_usage(&request.user).await?
             }
         }
         Ok(answer)
+    }
+
+    /// Decrypts a key ring from an archive. If this node cannot, asks the others: an operator may
+    /// have put the old cluster's key into only one node's key directory.
+    ///
+    /// # Errors
+    /// The reason why this node cannot.
+    pub async fn open_key_ring(&self, wrapped: &WrappedKeyRing) -> Result<KeyRing, Failure> {
+        let own_failure = match self.state.open_key_ring(wrapped).await {
+            Ok(ring) => return KeyRing::from_stored(&ring),
+            Err(failure) => failure,
+        };
+
+        let question = Question::OpenKeyRing(wrapped.clone());
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let answers = self.ask_security(question, deadline).await;
+        let mut responses = answers.responses.into_values();
+        match responses.find_map(|answer| answer.key_ring) {
+            Some(ring) => KeyRing::from_stored(&ring),
+            None => Err(own_failure),
+        }
     }
 
     /// Describes all nodes, after they have put the catalog up to an index into force.

@@ -51,6 +51,19 @@ fn wrapped(ring: &KeyRing, key: &SecretKey) -> Bytes {
     wrap(key, &[], CONTEXT, &ring.to_stored().encode_to_vec()).into()
 }
 
+/// Decrypts a key ring. Also returns its cluster key.
+pub(crate) async fn unwrapped(
+    keys: &ClusterKeys,
+    disk: &Arc<dyn Disk>,
+    wrapping: &WrappedKeyRing,
+) -> Result<(Arc<KeyRing>, SecretKey), Failure> {
+    let key = keys.get(disk, &wrapping.cluster_key_id).await?;
+    let plain = unwrap(&key, CONTEXT, &wrapping.wrapped);
+    let plain = plain.ok_or_else(|| Failure::internal("its cluster key does not fit"))?;
+    let stored = StoredKeyRing::decode(&plain[..]).map_err(Failure::internal)?;
+    Ok((Arc::new(KeyRing::from_stored(&stored)?), key))
+}
+
 /// Returns all forms of the key ring in a file, the current one first.
 fn wrappings(file: &KeyRingFile) -> Vec<WrappedKeyRing> {
     let current = WrappedKeyRing {
@@ -126,7 +139,7 @@ impl RingFile {
         let mut unreached = Vec::new();
         // The keys after the first one that works are tried, too, for the warning.
         for (position, wrapping) in all.iter().enumerate() {
-            match self.unwrapped(wrapping).await {
+            match unwrapped(&self.keys, &self.disk, wrapping).await {
                 Ok((ring, key)) => {
                     first_opened.get_or_insert((position, ring, key));
                 }
@@ -157,17 +170,6 @@ impl RingFile {
         self.unreached = unreached;
         self.note_opened(ring.clone(), key);
         Ok(ring)
-    }
-
-    async fn unwrapped(
-        &self,
-        wrapping: &WrappedKeyRing,
-    ) -> Result<(Arc<KeyRing>, SecretKey), Failure> {
-        let key = self.keys.get(&self.disk, &wrapping.cluster_key_id).await?;
-        let plain = unwrap(&key, CONTEXT, &wrapping.wrapped);
-        let plain = plain.ok_or_else(|| Failure::internal("its cluster key does not fit"))?;
-        let stored = StoredKeyRing::decode(&plain[..]).map_err(Failure::internal)?;
-        Ok((Arc::new(KeyRing::from_stored(&stored)?), key))
     }
 
     fn note_opened(&mut self, ring: Arc<KeyRing>, key: SecretKey) {

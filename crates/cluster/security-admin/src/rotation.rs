@@ -127,8 +127,8 @@ impl KeyRings {
         Ok(status)
     }
 
-    /// Takes over from a former cluster with the same key ring: repeats its erasures if this
-    /// cluster began with an older copy, and lists its cluster keys.
+    /// Takes over from a former cluster: repeats its erasures if this cluster began with an older
+    /// copy of its key ring, and lists its cluster keys, which open its backups.
     pub async fn inherit_key_ring(&self, theirs: &StoredEncryption) -> Result<(), Failure> {
         let ring = self.key_ring()?;
         let generations = || {
@@ -137,20 +137,13 @@ impl KeyRings {
                 .iter()
                 .map(|(leaf, generation)| (*leaf, *generation))
         };
-        if theirs.key_ring_id != ring.id() {
-            return Ok(());
-        }
-        if generations().any(|(leaf, generation)| ring.generation(leaf) < generation) {
+        let lacks_erasure = |(leaf, generation)| ring.generation(leaf) < generation;
+        if theirs.key_ring_id == ring.id() && generations().any(lacks_erasure) {
             tracing::warn!(
                 "the key ring is older than an erasure in the archive: repeats the erasure. \
                  Destroy the copy of this key ring"
             );
             self.next_key_ring(|record| add_erasures(record, generations()))
-                .await?;
-            // `next_key_ring` does not wait for slow nodes, so make sure that this one has caught
-            // up. With the old keys, it would decrypt the erased values and store them again.
-            self.records
-                .learn_rights(Instant::now() + REQUEST_TIMEOUT)
                 .await?;
         }
         self.registry

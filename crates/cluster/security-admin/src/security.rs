@@ -57,7 +57,7 @@ impl Security {
         evaluators: &Arc<Evaluators>,
         timers: &Arc<Timers>,
     ) -> Security {
-        let state = SecurityState::new(config, cluster, evaluators);
+        let state = SecurityState::new(config, disk, cluster, evaluators);
         let records = Records::new(cluster, router, replication, evaluators, reader);
         let meter = UsageMeter::new(router, replication, evaluators);
         let registry = KeyRegistry::new(disk.clone(), cluster, &records);

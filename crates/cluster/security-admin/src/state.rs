@@ -6,14 +6,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use cirrus_control_plane::HealthSource;
 use cirrus_evaluator::Evaluators;
+use cirrus_platform::Disk;
 use cirrus_platform::tasks::{Cadence, Next};
-use cirrus_proto::internal::v1::StoredKeyRing;
+use cirrus_proto::internal::v1::{StoredKeyRing, WrappedKeyRing};
 use cirrus_proto::v1::{NodeDetails, NodeSecurity};
 use cirrus_proto::{Failure, Reason};
 use cirrus_routing::ClusterView;
 use parking_lot::Mutex;
 
 use crate::config::SecurityConfig;
+use crate::ring_file::unwrapped;
 
 /// How often the files are checked. A change of the catalog is noticed at once.
 pub(crate) const FILE_CHECKS: Cadence = Cadence::every_ms(500).at_once();
@@ -28,6 +30,7 @@ pub(crate) enum Credential {
 /// The state of this node's certificate and key ring.
 pub struct SecurityState {
     config: Arc<SecurityConfig>,
+    disk: Arc<dyn Disk>,
     cluster: Arc<ClusterView>,
     evaluators: Arc<Evaluators>,
     /// The fields about the key ring on the disk.
@@ -41,11 +44,13 @@ pub struct SecurityState {
 impl SecurityState {
     pub(crate) fn new(
         config: &Arc<SecurityConfig>,
+        disk: &Arc<dyn Disk>,
         cluster: &Arc<ClusterView>,
         evaluators: &Arc<Evaluators>,
     ) -> Arc<Self> {
         Arc::new(SecurityState {
             config: config.clone(),
+            disk: disk.clone(),
             cluster: cluster.clone(),
             evaluators: evaluators.clone(),
             stored_ring: Mutex::default(),
@@ -103,6 +108,21 @@ impl SecurityState {
             }
             held => Ok(held.map(|ring| ring.to_stored())),
         }
+    }
+
+    /// Decrypts a key ring from an archive, if this node can reach its cluster key.
+    pub(crate) async fn open_key_ring(
+        &self,
+        wrapped: &WrappedKeyRing,
+    ) -> Result<StoredKeyRing, Failure> {
+        let Some((keys, _)) = &self.config.encryption else {
+            return Err(Failure::new(
+                Reason::ChangeRefused,
+                "this node does not encrypt",
+            ));
+        };
+        let (ring, _key) = unwrapped(keys, &self.disk, wrapped).await?;
+        Ok(ring.to_stored())
     }
 
     pub(crate) fn describe_security(&self) -> NodeSecurity {

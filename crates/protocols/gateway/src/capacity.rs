@@ -56,7 +56,7 @@ impl Capacity {
             migrations: Limiter::with_metric("migrations", MIGRATIONS_MAX),
             fleet_queries: Limiter::with_metric("queries over all users", FLEET_QUERIES_MAX),
             past: Limiter::with_metric("reads of the past", READS_OF_THE_PAST_MAX),
-            restores: Limiter::with_metric("restores", 1),
+            restores: Limiter::with_metric("restores", 8),
             // More would not be faster, because a node hashes only one replica at a time.
             verifications: Limiter::with_metric("verifications", 1),
             library_tests: Limiter::with_metric("test runs", 1),

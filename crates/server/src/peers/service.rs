@@ -176,6 +176,10 @@ impl NodeService {
                 let response = Box::pin(peers.answer_recovery(shard_id, request, deadline)).await?;
                 execute_response::Kind::Recovery(response)
             }
+            Some(execute_request::Kind::LoadChunk(request)) => {
+                Box::pin(node.cluster_restore().chunks().load_chunk(&request)).await?;
+                return Ok(ExecuteResponse::default());
+            }
             Some(execute_request::Kind::Redis(request)) => {
                 let response = Box::pin(node.redis_peers().answer(*request)).await;
                 execute_response::Kind::Redis(Box::new(response))

@@ -1,8 +1,63 @@
 //! What the layout says about restores and recoveries, each of which begins a new branch of the
 //! cluster's history.
 
-use crate::internal::v1::{StoredBranch, StoredLayout};
-use crate::v1::Origin;
+use crate::internal::v1::{StoredBranch, StoredLayout, StoredRestore};
+use crate::v1::{Origin, RestoreState, RestoreStatus};
+
+impl RestoreStatus {
+    /// Returns the name by which `cirrus jobs` knows the restore with an id.
+    pub fn job_name_of(job_id: u64) -> String {
+        format!("restore-{job_id:016x}")
+    }
+}
+
+impl StoredRestore {
+    /// Whether the cluster works on the restore, or on removing its data.
+    pub fn is_active(&self) -> bool {
+        matches!(
+            self.state(),
+            RestoreState::Running | RestoreState::Cancelling
+        )
+    }
+
+    /// Returns the name by which `cirrus jobs` knows the restore.
+    pub fn job_name(&self) -> String {
+        RestoreStatus::job_name_of(self.job_id)
+    }
+
+    /// Returns the URL of the archive.
+    pub fn url(&self) -> &str {
+        self.request.as_ref().map_or("", |request| &request.url)
+    }
+
+    /// Returns the entry of an old shard's log up to which its users' data is loaded.
+    pub fn loaded_index(&self, shard_id: u32) -> u64 {
+        self.loaded_indexes.get(&shard_id).copied().unwrap_or(0)
+    }
+
+    /// Whether another restore can continue from this one's progress.
+    pub fn loads_the_same_as(&self, other: &StoredRestore) -> bool {
+        let backup_number = |job: &Self| job.origin.as_ref().map(|origin| origin.backup_number);
+        self.request == other.request
+            && self.archive_id == other.archive_id
+            && backup_number(self) == backup_number(other)
+            && self.moment == other.moment
+            && self.stops_at_backup == other.stops_at_backup
+    }
+
+    /// Describes the restore for clients.
+    pub fn status(&self) -> RestoreStatus {
+        RestoreStatus {
+            job_id: self.job_id,
+            url: self.url().to_owned(),
+            state: self.state,
+            begun_at_ms: self.begun_at_ms,
+            read_bytes: self.read_bytes,
+            total_bytes: self.total_bytes,
+            problem: self.problem.clone(),
+        }
+    }
+}
 
 impl StoredLayout {
     /// Returns the token of the running restore; 0 if there is none.
@@ -10,6 +65,16 @@ impl StoredLayout {
         self.branch
             .as_ref()
             .map_or(0, |branch| branch.restore_token)
+    }
+
+    /// Returns the latest restore, even if it has ended.
+    pub fn restore(&self) -> Option<&StoredRestore> {
+        self.branch.as_ref()?.restore.as_ref()
+    }
+
+    /// Returns the restore that keeps the cluster closed.
+    pub fn unfinished_restore(&self) -> Option<&StoredRestore> {
+        self.restore().filter(|_| self.restore_token() != 0)
     }
 
     /// Returns how often the cluster was recovered from a minority.

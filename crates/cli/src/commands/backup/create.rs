@@ -9,7 +9,7 @@ use cirrus_client::v1::{Backup, BackupTargetStatus, CreateBackupRequest, CreateB
 use cirrus_proto::json::ToJson;
 use serde_json::json;
 
-use super::progress_bar;
+use super::{LINE_INTERVAL, progress_bar};
 use crate::arguments::{Format, Global};
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, size, time_with_ms};
@@ -17,8 +17,6 @@ use crate::output::{self, size, time_with_ms};
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// After the nodes have reported problems and no progress for this long, the command stops waiting.
 const STUCK_MAX: Duration = Duration::from_secs(30);
-/// How often to print the progress if standard error is no terminal.
-const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Begins a backup, and returns at once.
 pub(super) async fn begin(global: &Global, request: CreateBackupRequest) -> Outcome {

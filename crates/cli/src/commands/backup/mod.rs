@@ -5,6 +5,8 @@ mod files;
 pub(super) mod restore;
 mod status;
 
+use std::time::Duration;
+
 use cirrus_client::v1::{BackupSchedule, CreateBackupRequest, Retention};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
@@ -12,6 +14,9 @@ use serde_json::json;
 use crate::arguments::{BackupCommand, Global};
 use crate::failure::{CommandError, Outcome};
 use crate::output;
+
+/// How often to print the progress if standard error is no terminal.
+const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) async fn run(global: &Global, command: BackupCommand) -> Outcome {
     match command {

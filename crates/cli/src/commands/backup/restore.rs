@@ -1,18 +1,21 @@
-//! `cirrus restore`: fills an empty cluster from an archive.
+//! `cirrus restore`: fills an empty cluster from an archive. The cluster does the work, so ending
+//! this command does not end the restore.
 
+use std::io::IsTerminal as _;
 use std::process::ExitCode;
+use std::time::Instant;
 
-use cirrus_client::ClientError;
 use cirrus_client::v1::restore_request::Until;
-use cirrus_client::v1::{Origin, RestoreRequest};
+use cirrus_client::v1::{Origin, RestoreRequest, RestoreResponse, RestoreStatus};
+use cirrus_client::{Client, ClientError};
 use cirrus_proto::change_json::transaction_text;
-use cirrus_proto::counted;
+use cirrus_proto::{Reason, counted};
 
-use super::progress_bar;
 use super::status::origin_object;
-use crate::arguments::{Global, RestoreArgs};
+use super::{LINE_INTERVAL, progress_bar};
+use crate::arguments::{Format, Global, RestoreArgs};
 use crate::failure::{CommandError, Outcome};
-use crate::output::{self, on_one_line, time_with_ms};
+use crate::output::{self, on_one_line, size, time_with_ms};
 
 /// Runs the command. The exit status is 1 if transactions may have been restored only in part.
 pub(crate) async fn run(global: &Global, arguments: RestoreArgs) -> Outcome {
@@ -26,23 +29,18 @@ pub(crate) async fn run(global: &Global, arguments: RestoreArgs) -> Outcome {
         backup_number: arguments.backup.unwrap_or(0),
         until,
         pause_timers: arguments.pause_timers,
+        key_ring_url: arguments.key_ring_from.unwrap_or_default(),
+        ..RestoreRequest::default()
     };
 
     let client = global.client().await?;
-    let show_progress = progress_bar();
-    let outcome = client
-        .admin()
-        .restore(request, move |progress| {
-            show_progress(progress.read_bytes, progress.total_bytes)
-        })
-        .await;
-    let origin = outcome.map_err(restore_error)?;
-
-    let text = origin_text(&origin, arguments.pause_timers);
-    let mut object = origin_object(&origin);
-    object["torn_users"] = torn_user_names(&origin).into();
-    object["torn_users_problem"] = origin.torn_users_problem.as_str().into();
-    output::conclude(global.output, &text, &object)?;
+    let origin = wait(global, &client, request).await?;
+    let timers = if arguments.pause_timers {
+        Timers::Paused
+    } else {
+        Timers::Running
+    };
+    let outcome = describe(global, &origin, timers);
 
     if arguments.at.is_some_and(|at_ms| origin.at_ms < at_ms) {
         output::explain(
@@ -50,23 +48,109 @@ pub(crate) async fn run(global: &Global, arguments: RestoreArgs) -> Outcome {
              transaction.",
         );
     }
+    outcome
+}
+
+/// Waits for a restore that has begun already, and describes it as [`run`] does.
+pub(crate) async fn follow(global: &Global, client: &Client, job_id: u64) -> Outcome {
+    let request = RestoreRequest {
+        job_id,
+        ..RestoreRequest::default()
+    };
+    let origin = wait(global, client, request).await?;
+    describe(global, &origin, Timers::Unknown)
+}
+
+/// What a restore has done with the timers and messages.
+#[derive(Clone, Copy)]
+enum Timers {
+    Paused,
+    Running,
+    /// Another command has begun the restore.
+    Unknown,
+}
+
+/// Sends the request, and shows the restore's progress and problems until it has ended.
+async fn wait(
+    global: &Global,
+    client: &Client,
+    request: RestoreRequest,
+) -> Result<Origin, CommandError> {
+    let show_bar = progress_bar();
+    let mut shown = RestoreResponse {
+        job_id: request.job_id,
+        ..RestoreResponse::default()
+    };
+    let mut printed_at = Instant::now();
+    let show = |latest: &RestoreResponse| {
+        show_bar(latest.read_bytes, latest.total_bytes);
+        if global.output != Format::Table || latest.restored.is_some() || latest.job_id == 0 {
+            return;
+        }
+
+        explain_news(&shown, latest);
+        shown = latest.clone();
+        if printed_at.elapsed() >= LINE_INTERVAL && !std::io::stderr().is_terminal() {
+            printed_at = Instant::now();
+            output::explain(progress_text(latest.read_bytes, latest.total_bytes));
+        }
+    };
+    let outcome = client.admin().restore(request, show).await;
+    outcome.map_err(restore_error)
+}
+
+/// Tells a person at a terminal that the restore has begun, and anybody of a new problem.
+fn explain_news(shown: &RestoreResponse, latest: &RestoreResponse) {
+    if latest.job_id != shown.job_id && std::io::stderr().is_terminal() {
+        let name = RestoreStatus::job_name_of(latest.job_id);
+        output::explain(format!(
+            "The cluster continues if this command ends: see `cirrus jobs follow {name}`."
+        ));
+    }
+    if latest.problem != shown.problem && !latest.problem.is_empty() {
+        let problem = on_one_line(&latest.problem);
+        output::explain(format!("The last attempt has failed: {problem}"));
+    }
+}
+
+/// Says how far a restore is.
+pub(crate) fn progress_text(read_bytes: u64, total_bytes: u64) -> String {
+    if read_bytes < total_bytes {
+        format!("{} of {} loaded", size(read_bytes), size(total_bytes))
+    } else {
+        format!("{} loaded; the log follows", size(total_bytes))
+    }
+}
+
+/// Prints what was restored. The exit status is 1 if transactions may be torn.
+fn describe(global: &Global, origin: &Origin, timers: Timers) -> Outcome {
+    let text = origin_text(origin, timers);
+    let mut object = origin_object(origin);
+    object["torn_users"] = torn_user_names(origin).into();
+    object["torn_users_problem"] = origin.torn_users_problem.as_str().into();
+    output::conclude(global.output, &text, &object)?;
+
     if origin.torn_transaction_count > 0 {
-        explain_torn_transactions(&origin);
+        explain_torn_transactions(origin);
         return Ok(ExitCode::FAILURE);
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Converts a restore's error. Unless a node has reported a failure, adds the advice to try again.
+/// Converts a restore's error. Unless the restore has failed or was refused, it may be running.
 fn restore_error(error: ClientError) -> CommandError {
-    if error.failure.is_some() {
+    let is_final = error.failure.as_ref().is_some_and(|failure| {
+        failure.is_permanent() || failure.reason == Reason::ArchiveUnavailable
+    });
+    if is_final {
         return error.into();
     }
-    CommandError::from(error)
-        .map_message(|message| format!("{message}. Repeat the command to begin again"))
+    CommandError::from(error).map_message(|message| {
+        format!("{message}. If the restore has begun, the cluster continues it: see `cirrus jobs`")
+    })
 }
 
-fn origin_text(origin: &Origin, timers_are_paused: bool) -> String {
+fn origin_text(origin: &Origin, timers: Timers) -> String {
     let mut lines = vec![format!(
         "Restored cluster {} as of {}, from backup {} and the log.",
         on_one_line(&origin.cluster_id),
@@ -75,15 +159,13 @@ fn origin_text(origin: &Origin, timers_are_paused: bool) -> String {
     )];
 
     let count = origin.timer_count;
-    if count > 0 && timers_are_paused {
-        lines.push(format!(
-            "Timers and messages: {count}, paused. To run them: `cirrus proc timers retry --state \
-             paused`."
-        ));
-    } else if count > 0 {
-        lines.push(format!(
-            "Timers and messages: {count}. Those that are due run now: see `cirrus proc timers`."
-        ));
+    if count > 0 {
+        let advice = match timers {
+            Timers::Paused => ", paused. To run them: `cirrus proc timers retry --state paused`.",
+            Timers::Running => ". Those that are due run now: see `cirrus proc timers`.",
+            Timers::Unknown => ". See `cirrus proc timers`.",
+        };
+        lines.push(format!("Timers and messages: {count}{advice}"));
     }
 
     lines.push("Back this cluster up to a new place: `cirrus backup create URL`.".to_owned());

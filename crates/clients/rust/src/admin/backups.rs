@@ -1,5 +1,8 @@
 //! Backups and restores.
 
+use std::time::Duration;
+
+use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::v1::{
     self, RestoreRequest, RestoreResponse, RestoreUsersRequest, RestoreUsersResponse,
 };
@@ -7,6 +10,10 @@ use tonic::Code;
 
 use super::Admin;
 use crate::ClientError;
+
+/// How a client finds another node that reports on a restore.
+const FOLLOW_RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(500));
+const FOLLOW_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Admin<'_> {
     /// Begins a backup. [`Admin::backup_status`] shows its progress.
@@ -36,23 +43,61 @@ impl Admin<'_> {
         self.raw.send(v1::StopBackupsRequest { url }).await
     }
 
-    /// Fills this empty cluster from an archive. The client's timeout applies to the time between
-    /// two reports of progress. Dropping the future cancels the restore.
+    /// Fills this empty cluster from an archive, and waits until that is complete. With only a
+    /// `job_id`, waits for the restore that has this id.
+    ///
+    /// The cluster does the work, so dropping the future does not end the restore. If a node fails,
+    /// this continues with another one, and gives up after a minute without any report.
     pub async fn restore(
         self,
-        request: RestoreRequest,
+        mut request: RestoreRequest,
         mut progress: impl FnMut(&RestoreResponse),
     ) -> Result<v1::Origin, ClientError> {
-        let mut restored = None;
-        self.raw
-            .run_job(&request, |message| {
+        if request.job_id == 0 {
+            request.job_id = rand::random_range(1..=u64::MAX);
+        }
+
+        let mut has_begun = request.url.is_empty();
+        let mut retries = FOLLOW_RETRY.start_for(FOLLOW_TIMEOUT);
+        loop {
+            let mut latest = None;
+            let received = |message: RestoreResponse| {
                 progress(&message);
-                restored = message.restored;
-            })
-            .await?;
-        restored.ok_or_else(|| {
-            ClientError::new(Code::Unavailable, "the restore ended before it was done")
-        })
+                latest = Some(message);
+            };
+            let outcome = self.raw.run_job(&request, received).await;
+
+            if let Some(latest) = latest {
+                if let Some(origin) = latest.restored {
+                    return Ok(origin);
+                }
+                // From now on, no retry may begin another restore.
+                if latest.job_id != 0 {
+                    has_begun = true;
+                    request.job_id = latest.job_id;
+                    request.url.clear();
+                }
+                retries = FOLLOW_RETRY.start_for(FOLLOW_TIMEOUT);
+            }
+
+            let ended = || ClientError::new(Code::Unavailable, "the node has ended its reports");
+            let error = outcome.err().unwrap_or_else(ended);
+            let may_pass = match &error.failure {
+                Some(failure) => has_begun && !failure.is_permanent(),
+                None => true,
+            };
+            if !may_pass || !retries.can_retry() {
+                return Err(error);
+            }
+            retries.pause().await;
+        }
+    }
+
+    /// Makes the cluster remove what an unfinished restore has loaded, and serve again. Returns
+    /// once that has begun.
+    pub async fn cancel_restore(self, job_id: u64) -> Result<(), ClientError> {
+        self.raw.send(v1::CancelRestoreRequest { job_id }).await?;
+        Ok(())
     }
 
     /// Returns users to a past moment, or copies them. Calls `received` with what the request's

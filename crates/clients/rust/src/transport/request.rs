@@ -277,7 +277,7 @@ unary_requests!([
 unary_requests!([
     CancelTimerJobRequest, PauseTimersRequest, ResumeTimersRequest, StopShadowRequest,
     PauseMovesRequest, ChangeSettingsRequest, FinalizeUpgradeRequest, ScheduleBackupsRequest,
-    StopBackupsRequest,
+    StopBackupsRequest, CancelRestoreRequest,
 ] {
     no_request_id!();
 

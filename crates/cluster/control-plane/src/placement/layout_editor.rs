@@ -23,7 +23,8 @@ use crate::catalog_watcher::CatalogWatcher;
 use crate::planning::{Draft, SPLIT_REASON_BYTES_MAX, check_zone};
 use crate::status::survey::Surveyor;
 
-const BRANCH_BYTES_MAX: usize = 16 * 1024;
+/// A restore stores about 40 bytes for each old shard.
+const BRANCH_BYTES_MAX: usize = 96 * 1024;
 const RETRY: RetryPolicy =
     RetryPolicy::fixed(Duration::from_millis(100)).with_margin(Duration::from_secs(1));
 

@@ -1,12 +1,13 @@
-//! Closes the cluster for a restore, and opens it again.
+//! Closes the cluster for a restore, stores that restore, and opens the cluster again.
 //!
 //! While the layout has a restore's token, no shard splits, and all shards refuse requests without
 //! that token ([`ClusterView::check_not_restoring`]).
 
 use std::sync::Arc;
 
-use cirrus_proto::v1::Origin;
-use cirrus_proto::{Failure, Reason, time_with_ms};
+use cirrus_proto::internal::v1::{StoredLayout, StoredRestore};
+use cirrus_proto::v1::RestoreState;
+use cirrus_proto::{Failure, Reason};
 use cirrus_routing::{ClusterView, REQUEST_TIMEOUT};
 use tokio::time::Instant;
 
@@ -17,6 +18,19 @@ use crate::status::survey::Surveyor;
 
 /// The token in the layout while no restore holds the lock.
 pub const NO_TOKEN: u64 = 0;
+
+/// A compare-and-swap of the stored restore.
+#[derive(Clone)]
+pub struct RestoreChange {
+    /// The token that the layout must have. [`NO_TOKEN`] closes the cluster.
+    pub from_token: u64,
+    /// The token that it gets, which may be the same. [`NO_TOKEN`] opens the cluster.
+    pub to_token: u64,
+    /// Replaces the stored restore.
+    pub job: StoredRestore,
+    /// Describes the change for operators.
+    pub event: Option<String>,
+}
 
 /// The lock that a restore holds on the whole cluster.
 pub struct RestoreLock {
@@ -42,75 +56,74 @@ impl RestoreLock {
         })
     }
 
-    /// Returns the token of the restore that holds the lock, or has been interrupted; 0 if there is
-    /// none.
+    /// Returns a layout that has all acknowledged changes.
     ///
     /// # Errors
     /// NOT_READY, DEADLINE_EXCEEDED.
-    pub async fn token(&self) -> Result<u64, Failure> {
+    pub async fn latest_layout(&self) -> Result<Arc<StoredLayout>, Failure> {
         self.surveyor
             .catch_up(Instant::now() + REQUEST_TIMEOUT)
             .await?;
-        Ok(self.cluster.layout().restore_token())
+        Ok(self.cluster.layout())
     }
 
-    /// Takes, takes over or releases the restore lock, by replacing the token `from` in the layout
-    /// with `to`, and waits until the nodes know it. 0 stands for no token, so a `from` of 0 takes
-    /// the lock, and a `to` of 0 releases it. `origin` records a complete restore.
+    /// Stores a change, and waits until the nodes know its new token.
     ///
     /// # Errors
     /// CHANGE_REFUSED if the layout has neither token, or splits are planned; those of a catalog
     /// command.
-    pub async fn change_token(
-        &self,
-        from: u64,
-        to: u64,
-        origin: Option<Origin>,
-    ) -> Result<(), Failure> {
+    pub async fn change(&self, change: RestoreChange) -> Result<(), Failure> {
+        let replaced_token = (change.to_token != change.from_token).then_some(change.from_token);
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         self.editor
-            .change_layout(EditMode::Store, deadline, move |draft| {
-                replace_token(draft, from, to, origin.as_ref())
-            })
+            .change_layout(EditMode::Store, deadline, move |draft| change.apply(draft))
             .await?;
-        self.survivors
-            .await_nodes(deadline, |answer| answer.restore_token == to)
-            .await;
+
+        // The catalog's leader may replace the new token at once, so any other than the old one
+        // will do.
+        if let Some(old_token) = replaced_token {
+            self.survivors
+                .await_nodes(deadline, |answer| answer.restore_token != old_token)
+                .await;
+        }
         Ok(())
+    }
+
+    /// Waits until every node that answers serves again, but for ten seconds at most.
+    pub async fn await_open_nodes(&self) {
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        self.survivors
+            .await_nodes(deadline, |answer| answer.restore_token == NO_TOKEN)
+            .await;
     }
 }
 
-/// Makes the change of [`RestoreLock::change_token`] in a draft.
-fn replace_token(
-    draft: &mut Draft,
-    from: u64,
-    to: u64,
-    origin: Option<&Origin>,
-) -> Result<(), Failure> {
-    let refused = |text: &str| Err(Failure::new(Reason::ChangeRefused, text));
-    // The new token is there already if this change is a repetition.
-    let current = draft.layout.restore_token();
-    if current != from && current != to {
-        return refused("another restore has begun");
-    }
-    if from == NO_TOKEN && !draft.layout.planned_splits.is_empty() {
-        return refused("shards are being split: wait until `cirrus cluster plan` shows no splits");
-    }
+impl RestoreChange {
+    fn apply(&self, draft: &mut Draft) -> Result<(), Failure> {
+        let refused = |text: &str| Err(Failure::new(Reason::ChangeRefused, text));
+        let current_token = draft.layout.restore_token();
+        if current_token != self.from_token {
+            // Another restore may have opened the cluster, too, so the job must match as well.
+            let is_repetition =
+                current_token == self.to_token && draft.layout.restore() == Some(&self.job);
+            if is_repetition {
+                return Ok(());
+            }
+            return refused("the restore was changed concurrently: see `cirrus jobs`");
+        }
+        if self.from_token == NO_TOKEN && !draft.layout.planned_splits.is_empty() {
+            return refused(
+                "shards are being split: wait until `cirrus cluster plan` shows no splits",
+            );
+        }
 
-    if let Some(origin) = origin {
-        let time = time_with_ms(origin.at_ms);
-        let event = format!("restored from {}, up to {time}", origin.url);
-        draft.events.push(event);
-    } else if from == NO_TOKEN {
-        draft.events.push("a restore has begun".to_owned());
-    } else if to == NO_TOKEN {
-        draft.events.push("the restore was undone".to_owned());
+        draft.events.extend(self.event.clone());
+        let branch = draft.layout.branch_mut();
+        branch.restore_token = self.to_token;
+        branch.restore = Some(self.job.clone());
+        if self.job.state() == RestoreState::Done {
+            branch.origin.clone_from(&self.job.origin);
+        }
+        Ok(())
     }
-
-    let branch = draft.layout.branch_mut();
-    branch.restore_token = to;
-    if let Some(origin) = origin {
-        branch.origin = Some(origin.clone());
-    }
-    Ok(())
 }

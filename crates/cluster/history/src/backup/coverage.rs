@@ -103,6 +103,7 @@ impl Coverage {
         let archive = archiver.checked().await?;
         let stored = archive.versioned_end().await?;
         let known = self.written.as_ref().map(|written| &written.end);
+        let is_known = known == Some(&stored.end);
         let combined = merged(stored.end.clone(), known);
 
         // Read the clock only now, since reading the file may take long. Before resetting times
@@ -118,7 +119,7 @@ impl Coverage {
         let end = advanced(plausible, reports);
 
         // Either another leader has written the file, or the store has gone back in time.
-        if known != Some(&stored.end) || end.gaps != stored.end.gaps {
+        if !is_known || end.gaps != stored.end.gaps {
             self.suspect_loss();
         }
 

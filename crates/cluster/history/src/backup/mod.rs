@@ -232,6 +232,11 @@ fn describe_metrics() {
         "Size of the chunks and segments that this node has written"
     );
     metrics::describe_counter!(
+        "cirrus_restore_bytes_total",
+        Unit::Bytes,
+        "Size of the chunks that this node has loaded for a restore"
+    );
+    metrics::describe_counter!(
         "cirrus_archive_failures_total",
         "Failed attempts to write a backup or the archive"
     );

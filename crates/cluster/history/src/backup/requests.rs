@@ -9,7 +9,7 @@ use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
     ArchiveMarker, ArchivingRequest, BackupTarget, ChangeBackups, Command, RunningBackup,
-    StoredBackups,
+    StoredBackups, StoredRestore,
 };
 use cirrus_proto::v1::retention::Rule;
 use cirrus_proto::v1::{
@@ -399,10 +399,12 @@ impl Backups {
             targets.push(target_status(target, reports));
         }
 
+        let layout = self.cluster.layout();
         Ok(GetBackupStatusResponse {
             targets,
             recent: backups.recent,
-            origin: self.cluster.layout().origin().cloned(),
+            origin: layout.origin().cloned(),
+            restore: layout.unfinished_restore().map(StoredRestore::status),
         })
     }
 

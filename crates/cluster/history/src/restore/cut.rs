@@ -58,6 +58,25 @@ pub(super) struct Ends {
 }
 
 impl Ends {
+    /// The reverse of [`Self::first_addresses_left_out`].
+    pub(super) fn before(addresses: &[ChangeAddress]) -> Ends {
+        let mut ends = Ends::default();
+        for address in addresses {
+            ends.set_before(*address);
+        }
+        ends
+    }
+
+    /// Returns the form in which the ends are stored.
+    pub(super) fn first_addresses_left_out(&self) -> Vec<ChangeAddress> {
+        let address = |(shard_id, place): (&u32, &Place)| ChangeAddress {
+            shard_id: *shard_id,
+            index: place.index,
+            number: place.number,
+        };
+        self.first_left_out.iter().map(address).collect()
+    }
+
     pub(super) fn include(&self, address: ChangeAddress) -> bool {
         self.first_left_out
             .get(&address.shard_id)

@@ -5,15 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_kv::tables;
+use cirrus_kv::tables::tag_keys::is_tag_entry;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, Effect, Load, reply};
+use cirrus_proto::internal::v1::{Command, Effect, Load, LogCursor, reply};
 use cirrus_proto::v1::{RequestId, SlotRange};
 use cirrus_proto::{CATALOG_SHARD, Failure, ShardMap};
 use cirrus_replication::Executed;
 use cirrus_routing::{REQUEST_TIMEOUT, Router};
 use prost::Message as _;
 use tokio::time::Instant;
+
+use super::archive_keys::ArchiveKeys;
 
 /// A command takes no further effect once it has this size. Each effect counts as a little more
 /// than its size.
@@ -32,13 +36,14 @@ struct Batch {
     bytes: usize,
 }
 
-/// Sends effects in order. Request ids keep a late copy of a command from undoing a later one.
+/// Sends effects in order.
 pub(super) struct Loader<'n> {
     router: &'n Router,
     restore_token: u64,
     /// No shard splits during a restore.
     pub(super) map: Arc<ShardMap>,
-    client_id: Bytes,
+    /// Request ids keep a late copy of a command from undoing a later one.
+    client_id: Option<Bytes>,
     sequence: u64,
     /// By shard.
     waiting: BTreeMap<u32, Batch>,
@@ -48,10 +53,19 @@ impl<'n> Loader<'n> {
     pub(super) fn new(router: &'n Router, restore_token: u64) -> Result<Self, Failure> {
         let client_id = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
         Ok(Loader {
+            client_id: Some(client_id),
+            ..Loader::unordered(router, restore_token)?
+        })
+    }
+
+    /// Creates a loader for effects that all have different keys. It needs no request ids, and so
+    /// leaves no session in the shards.
+    pub(super) fn unordered(router: &'n Router, restore_token: u64) -> Result<Self, Failure> {
+        Ok(Loader {
             router,
             restore_token,
             map: router.shard_map()?,
-            client_id,
+            client_id: None,
             sequence: 0,
             waiting: BTreeMap::new(),
         })
@@ -64,6 +78,29 @@ impl<'n> Loader<'n> {
         batch.effects.push(effect);
         if batch.bytes >= COMMAND_BYTES {
             self.send(shard_id, ANY_REVISION).await?;
+        }
+        Ok(())
+    }
+
+    /// Decrypts the users' data among an old shard's pairs or effects, and adds it to what waits
+    /// for the shards that have its slots now. `cursor` has the old shard's slots.
+    pub(super) async fn push_user_data(
+        &mut self,
+        effects: &[Effect],
+        cursor: &LogCursor,
+        keys: &ArchiveKeys,
+    ) -> Result<(), Failure> {
+        for effect in effects {
+            // The new shards index the keys that they load.
+            if is_tag_entry(effect.table(), &effect.key) {
+                continue;
+            }
+            // After a split, a shard has leftovers in slots that are no longer its own.
+            let slot = tables::slot_of(effect.table(), &effect.key);
+            if let Some(slot) = slot.filter(|slot| cursor.follows(*slot)) {
+                self.push(self.shard_of(slot), keys.open_effect(effect)?)
+                    .await?;
+            }
         }
         Ok(())
     }
@@ -87,17 +124,17 @@ impl<'n> Loader<'n> {
     pub(super) async fn send(&mut self, shard_id: u32, revision: u64) -> Result<u64, Failure> {
         let batch = self.waiting.remove(&shard_id).unwrap_or_default();
         self.sequence += 1;
-        let request_id = RequestId {
-            client_id: self.client_id.clone(),
+        let request_id = self.client_id.clone().map(|client_id| RequestId {
+            client_id,
             sequence: self.sequence,
             acknowledged_below: self.sequence,
             sent_at_ms: 0,
-        };
+        });
 
         let load = Load {
             effects: batch.effects,
             revision,
-            request_id: Some(request_id),
+            request_id,
             ..Load::default()
         };
         let executed = self.execute(shard_id, load).await?;

@@ -3,10 +3,12 @@
 
 use cirrus_archive::{Archive, ArchivedLog, Stores, end_of, included_by};
 use cirrus_proto::history::LoggedCommand;
-use cirrus_proto::internal::v1::{ArchiveEnd, LogCursor, LogSegment, Manifest};
+use cirrus_proto::internal::v1::{ArchiveEnd, LogCursor, LogSegment, Manifest, StoredRestore};
 use cirrus_proto::v1::restore_request::Until;
 use cirrus_proto::v1::{ChangeAddress, Moment, Origin, RequestId, RestoreRequest};
 use cirrus_proto::{Failure, Reason, time_with_ms};
+
+use super::chunks::{bytes_of, chunks_of};
 
 /// How far a restore may move its cut from the wanted moment, in either direction, to keep
 /// transactions whole. This is well above the distance between the clocks of two nodes.
@@ -18,6 +20,7 @@ pub(super) struct RestorePlan {
     pub(super) archive: Archive,
     pub(super) manifest: Manifest,
     pub(super) origin: Origin,
+    archive_id: u64,
     end: ArchiveEnd,
     stop: Stop,
 }
@@ -38,6 +41,22 @@ impl Stop {
             None if request.backup_number == ANY_BACKUP => Stop::AtArchiveEnd,
             None => Stop::AtBackup,
         })
+    }
+
+    fn of_job(job: &StoredRestore) -> Stop {
+        match job.moment {
+            Some(moment) => Stop::At(moment),
+            None if job.stops_at_backup => Stop::AtBackup,
+            None => Stop::AtArchiveEnd,
+        }
+    }
+
+    /// Returns how far the archive reaches. A backup alone can be restored without the file END.
+    async fn end_of(self, archive: &Archive) -> Result<ArchiveEnd, Failure> {
+        match self {
+            Stop::AtBackup => Ok(ArchiveEnd::default()),
+            Stop::At(_) | Stop::AtArchiveEnd => archive.required_end().await,
+        }
     }
 
     /// Whether the wanted moment is exactly the backup's time, so that the backup alone can restore
@@ -98,7 +117,10 @@ impl RestorePlan {
         request: &RestoreRequest,
     ) -> Result<RestorePlan, Failure> {
         let archive = stores.open(&request.url).await?;
-        let cluster_id = archive.required_marker().await?.cluster_id;
+        // The first request has no retries, so that wrong credentials are reported at once.
+        let marker = archive.required_marker().await?;
+        let archive = archive.with_retries();
+
         let number = request.backup_number;
         let numbers = archive.backup_numbers().await?;
         if number != ANY_BACKUP && !numbers.contains(&number) {
@@ -118,17 +140,12 @@ impl RestorePlan {
             stop = Stop::AtBackup;
         }
 
-        // A backup alone can be restored without the file END.
-        let end = match stop {
-            Stop::AtBackup => ArchiveEnd::default(),
-            Stop::At(_) | Stop::AtArchiveEnd => archive.required_end().await?,
-        };
+        let end = stop.end_of(&archive).await?;
         let reached_ms = end.reached_ms().max(manifest.at_ms);
         stop.check_reached(&archive, reached_ms)?;
 
         let origin = Origin {
-            timer_count: 0,
-            cluster_id,
+            cluster_id: marker.cluster_id,
             url: archive.url().to_owned(),
             backup_number: manifest.number,
             at_ms: reached_ms.min(latest_ms),
@@ -138,6 +155,49 @@ impl RestorePlan {
             archive,
             manifest,
             origin,
+            archive_id: marker.archive_id,
+            end,
+            stop,
+        })
+    }
+
+    /// Returns what the layout must store so that every attempt follows this plan.
+    pub(super) fn to_job(&self, request: RestoreRequest) -> StoredRestore {
+        let moment = match self.stop {
+            Stop::At(moment) => Some(moment),
+            Stop::AtBackup | Stop::AtArchiveEnd => None,
+        };
+        StoredRestore {
+            request: Some(request),
+            archive_id: self.archive_id,
+            origin: Some(self.origin.clone()),
+            moment,
+            stops_at_backup: matches!(self.stop, Stop::AtBackup),
+            total_bytes: chunks_of(&self.manifest).iter().map(bytes_of).sum(),
+            ..StoredRestore::default()
+        }
+    }
+
+    /// The reverse of [`Self::to_job`].
+    pub(super) async fn of_job(
+        stores: &Stores,
+        job: &StoredRestore,
+    ) -> Result<RestorePlan, Failure> {
+        let archive = open_archive_of(stores, job).await?;
+        let mut origin = job.origin.clone().unwrap_or_default();
+        let manifest = archive.manifest(origin.backup_number).await?;
+        let stop = Stop::of_job(job);
+        let end = stop.end_of(&archive).await?;
+
+        // The old cluster may still be running, and everything includes its latest changes.
+        if matches!(stop, Stop::AtArchiveEnd) {
+            origin.at_ms = origin.at_ms.max(end.reached_ms());
+        }
+        Ok(RestorePlan {
+            archive,
+            manifest,
+            origin,
+            archive_id: job.archive_id,
             end,
             stop,
         })
@@ -265,6 +325,26 @@ impl RestorePlan {
         let reached_ms = end.until_ms.max(cursor.clock_ms).max(self.manifest.at_ms);
         self.stop.check_reached(&self.archive, reached_ms)
     }
+}
+
+/// Opens the archive of a stored restore. Checks that this node sees the same one as the node that
+/// has begun the restore, since its files would otherwise seem to be lost.
+pub(super) async fn open_archive_of(
+    stores: &Stores,
+    job: &StoredRestore,
+) -> Result<Archive, Failure> {
+    let archive = stores.open(job.url()).await?.with_retries();
+    let marker = archive.marker().await?;
+    if marker.is_some_and(|marker| marker.archive_id == job.archive_id) {
+        return Ok(archive);
+    }
+
+    let text = format!(
+        "this node does not see the backups at {}. All nodes must share the directory: check its \
+         mount",
+        archive.url()
+    );
+    Err(Failure::new(Reason::ArchiveUnavailable, text))
 }
 
 /// Returns the backup with a number, or for [`ANY_BACKUP`], the newest one up to `latest_ms`. Fails

@@ -1,14 +1,14 @@
 //! Backups, and restores of the whole cluster.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cirrus_auth::Action;
-use cirrus_history::{ClusterRestore, RestoreProgress};
+use cirrus_history::ClusterRestore;
 use cirrus_limiter::Permit;
+use cirrus_proto::Failure;
 use cirrus_proto::v1::{self, RestoreRequest, RestoreResponse};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use crate::authorization::Need;
 use crate::streams::{Messages, Stopping, messages_of};
@@ -39,48 +39,49 @@ operations! {
             let restore = gateway.node.cluster_restore().clone();
             Ok(start_restore(restore, gateway.stopping.clone(), permit, request))
         };
+    v1::CancelRestoreRequest => one, Need::Right(Action::Backup),
+        |gateway, context, request| {
+            Box::pin(gateway.node.cluster_restore().cancel(request, context.deadline)).await
+        };
 }
 
-/// Runs the restore in a task of its own, so that it can empty the cluster after the client has
-/// left.
+/// Begins and follows the restore in a task of its own, so that it begins even if the client leaves
+/// while its request is being checked.
 fn start_restore(
     restore: Arc<ClusterRestore>,
-    mut stopping: Stopping,
+    stopping: Stopping,
     permit: Permit,
     request: RestoreRequest,
 ) -> Messages<RestoreResponse> {
     let (messages, stream) = mpsc::channel(1);
     tokio::spawn(async move {
-        let progress = RestoreProgress::default();
-        let report = |restored| RestoreResponse {
-            read_bytes: progress.read_bytes.load(Ordering::Relaxed),
-            total_bytes: progress.total_bytes.load(Ordering::Relaxed),
-            restored,
-        };
-        let cancelled = async {
+        let progress = watch::Sender::new(RestoreResponse::default());
+        let following = async {
+            let job_id = restore.begin(&request).await?;
+            progress.send_modify(|latest| latest.job_id = job_id);
             tokio::select! {
-                () = messages.closed() => {}
-                _ = stopping.wait() => {}
+                outcome = restore.follow(job_id, &progress) => outcome.map(Some),
+                () = messages.closed() => Ok::<_, Failure>(None),
             }
         };
 
-        let mut restoring = Box::pin(restore.restore(request, &progress, cancelled));
+        let latest = || progress.borrow().clone();
+        let mut following = Box::pin(stopping.or(following));
         let outcome = loop {
-            match tokio::time::timeout(PROGRESS_INTERVAL, &mut restoring).await {
+            match tokio::time::timeout(PROGRESS_INTERVAL, &mut following).await {
                 Ok(outcome) => break outcome,
                 // If this fails, the client still has an earlier message to read, or has left.
-                Err(_) => drop(messages.try_send(Ok(report(None)))),
+                Err(_) => drop(messages.try_send(Ok(latest()))),
             }
         };
         drop(permit);
 
-        if let Err(failure) = &outcome {
-            tracing::warn!(%failure, "a restore failed");
-        }
+        let last_message = outcome.map(|restored| RestoreResponse {
+            restored,
+            ..latest()
+        });
         // If this fails, the client has left and needs no answer.
-        let _ = messages
-            .send(outcome.map(|origin| report(Some(origin))))
-            .await;
+        let _ = messages.send(last_message).await;
     });
     messages_of(stream)
 }

@@ -199,10 +199,10 @@ impl Backups {
 
         // Backup number 0 names no backup. Without a moment either, everything is restored.
         let request = |backup_number, at_ms: Option<u64>| RestoreRequest {
-            pause_timers: false,
             url: URL.to_owned(),
             backup_number,
             until: at_ms.map(Until::AtMs),
+            ..RestoreRequest::default()
         };
         let offered: Vec<&Manifest> = last
             .manifests

@@ -1,0 +1,209 @@
+//! Finds the keys that open an encrypted archive
+//! ([decision 166](../../../../../docs/decisions/0166-the-key-ring-is-stored-with-the-backups.md)).
+//!
+//! A new cluster has a key ring of its own. A restore decrypts each value with the archive's key
+//! ring, and the shards encrypt the value again.
+
+use std::sync::Arc;
+
+use cirrus_archive::{Archive, Stores};
+use cirrus_encryption::{KeyRing, Keys, is_sealed};
+use cirrus_proto::internal::v1::{Effect, StoredEncryption};
+use cirrus_proto::{Failure, Reason};
+
+use super::SecurityRestore;
+use super::erasures::latest_erasures;
+
+/// For the users' keys that a restore has derived.
+const KEY_CACHE_BYTES: usize = 16 << 20;
+
+/// What opens the values of one archive.
+pub(super) struct ArchiveKeys {
+    /// They lack the keys of all users whom the archive names as erased, even after the restored
+    /// moment. For an archive that is not encrypted, they have no key ring.
+    keys: Keys,
+    /// The old cluster's latest record about its keys. Empty if it did not encrypt.
+    pub(super) record: StoredEncryption,
+    destination: Destination,
+}
+
+/// How the cluster that is being filled stores values.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Destination {
+    Plain,
+    /// An operator has given it the old cluster's key ring.
+    SameKeyRing,
+    OwnKeyRing,
+}
+
+impl ArchiveKeys {
+    /// Returns an effect with its plain value. If its user was erased, the effect deletes the value
+    /// instead.
+    pub(super) fn open_effect(&self, effect: &Effect) -> Result<Effect, Failure> {
+        match self.keys.open_effect(effect) {
+            Ok(opened) => Ok(opened.into_owned()),
+            Err(failure) => {
+                let text = format!("the archive's key ring does not fit: {}", failure.message);
+                Err(Failure::new(Reason::ChangeRefused, text))
+            }
+        }
+    }
+
+    /// Whether a session's stored reply can be restored. Only its encryption tells which user a
+    /// reply belongs to. Under another key ring, no erasure could remove it, so it is dropped. The
+    /// request id is restored, and still keeps the request from running twice.
+    pub(super) fn keeps_reply(&self, stored: &[u8]) -> bool {
+        match self.destination {
+            Destination::Plain => true,
+            Destination::SameKeyRing => is_sealed(stored),
+            Destination::OwnKeyRing => false,
+        }
+    }
+
+    /// Returns the archive's key ring; `None` if the archive is not encrypted.
+    pub(super) fn ring(&self) -> Option<Arc<KeyRing>> {
+        self.keys.held()
+    }
+}
+
+/// Gets the keys of archives.
+#[derive(Clone)]
+pub(super) struct KeySource {
+    stores: Stores,
+    own_keys: Keys,
+    security: Arc<dyn SecurityRestore>,
+}
+
+impl KeySource {
+    pub(super) fn new(stores: &Stores, keys: &Keys, security: &Arc<dyn SecurityRestore>) -> Self {
+        KeySource {
+            stores: stores.clone(),
+            own_keys: keys.clone(),
+            security: security.clone(),
+        }
+    }
+
+    /// Returns the keys of an archive. Takes the key ring from `key_ring_url`, unless that is
+    /// empty. Fails with ARCHIVE_UNAVAILABLE if no node can decrypt it, since a key service that is
+    /// down cannot be told from one that lacks the key.
+    pub(super) async fn keys_of(
+        &self,
+        archive: &Archive,
+        key_ring_url: &str,
+    ) -> Result<ArchiveKeys, Failure> {
+        let own_ring = self.own_keys.ring()?;
+        let mut record = latest_erasures(archive).await?;
+        if record.key_ring_id.is_empty() {
+            let destination = match own_ring {
+                Some(_) => Destination::OwnKeyRing,
+                None => Destination::Plain,
+            };
+            return Ok(ArchiveKeys {
+                keys: Keys::default(),
+                record,
+                destination,
+            });
+        }
+
+        let Some(own_ring) = own_ring else {
+            let text = format!(
+                "{} is encrypted with a key ring. Restore it into a new cluster that has \
+                 `encryption.key_command` or --key-dir",
+                archive.url()
+            );
+            return Err(Failure::new(Reason::ChangeRefused, text));
+        };
+
+        let mut ring_archive = archive.clone();
+        if !key_ring_url.is_empty() {
+            ring_archive = self.stores.open(key_ring_url).await?.with_retries();
+            record = newer_record(record, &ring_archive).await?;
+        }
+
+        let destination = if own_ring.id() == record.key_ring_id {
+            Destination::SameKeyRing
+        } else {
+            Destination::OwnKeyRing
+        };
+        // Even this node's own key ring is copied: it may not have the archive's erasures yet.
+        let ring = match destination {
+            Destination::SameKeyRing => KeyRing::from_stored(&own_ring.to_stored())?,
+            _ => self.newest_key_ring(&ring_archive, &mut record).await?,
+        };
+
+        let keys = Keys::encrypting(KEY_CACHE_BYTES);
+        keys.hold(ring);
+        keys.follow(record.clone());
+        Ok(ArchiveKeys {
+            keys,
+            record,
+            destination,
+        })
+    }
+
+    /// Returns the newest key ring in an archive that some node can decrypt. Adds the cluster keys
+    /// that it has tried to the record, which may be too old to name them.
+    async fn newest_key_ring(
+        &self,
+        archive: &Archive,
+        record: &mut StoredEncryption,
+    ) -> Result<KeyRing, Failure> {
+        let mut first_problem = None;
+        for name in archive.key_rings().await? {
+            let wrapped = match archive.key_ring(name).await {
+                Ok(Some(wrapped)) => wrapped,
+                Ok(None) => continue,
+                Err(failure) if failure.reason == Reason::ArchiveDamaged => {
+                    first_problem.get_or_insert(failure.message);
+                    continue;
+                }
+                Err(failure) => return Err(failure),
+            };
+
+            let key_id = wrapped.cluster_key_id.clone();
+            record.cluster_keys.entry(key_id).or_default();
+            match self.security.open_key_ring(&wrapped).await {
+                Ok(ring) if ring.id() == record.key_ring_id => return Ok(ring),
+                Ok(_) => first_problem.get_or_insert("it is another cluster's".to_owned()),
+                Err(failure) => first_problem.get_or_insert(failure.message),
+            };
+        }
+        Err(no_key_ring(archive, first_problem))
+    }
+}
+
+/// Returns the record in the archive that has the key ring, if it is newer than this one.
+async fn newer_record(
+    record: StoredEncryption,
+    ring_archive: &Archive,
+) -> Result<StoredEncryption, Failure> {
+    let other = latest_erasures(ring_archive).await?;
+    if other.key_ring_id != record.key_ring_id {
+        let problem = format!("{} has no backups with this key ring", ring_archive.url());
+        return Err(Failure::invalid_field("key_ring_url", problem));
+    }
+    if other.version > record.version {
+        Ok(other)
+    } else {
+        Ok(record)
+    }
+}
+
+/// Returns the failure for an archive without a key ring that opens. `problem` is that of the
+/// newest one; `None` if it has none.
+fn no_key_ring(archive: &Archive, problem: Option<String>) -> Failure {
+    let url = archive.url();
+    let text = match problem {
+        Some(problem) => format!(
+            "no node can open the key ring at {url}: {problem}. Check that the nodes reach the old \
+             cluster's keys. If the old cluster has erased users or rotated keys since it last \
+             wrote there, name its newest backups with --key-ring-from"
+        ),
+        None => format!(
+            "{url} is encrypted, and has no key ring, as backups of version 0.3 do not. Name \
+             newer backups with --key-ring-from, or start a new cluster with a copy of the old \
+             key ring (docs/operations/security.md)"
+        ),
+    };
+    Failure::new(Reason::ArchiveUnavailable, text)
+}
