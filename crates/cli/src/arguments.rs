@@ -4,6 +4,7 @@ mod cluster;
 mod debug;
 mod history;
 mod import;
+mod jobs;
 mod kubernetes;
 mod procedures;
 mod projects;
@@ -32,6 +33,7 @@ pub(crate) use history::{
     BackupCommand, ForkUserArgs, HistoryArgs, RestoreArgs, RestoreUserArgs, WatchArgs,
 };
 pub(crate) use import::{ImportCommand, ImportOptions, KeyOptions, Notation};
+pub(crate) use jobs::{JobsArgs, JobsCommand};
 pub(crate) use kubernetes::{BackupOptions, KubernetesCommand};
 
 pub(crate) use procedures::{
@@ -243,6 +245,8 @@ pub(crate) enum Command {
     Backup(BackupCommand),
     /// Fill a new, empty cluster from backups, up to any moment.
     Restore(RestoreArgs),
+    /// List, follow or cancel long operations: backups, a restore, rollouts, jobs on timers, moves.
+    Jobs(JobsArgs),
     /// Show what changed, when, and by which procedure and request.
     History(HistoryArgs),
     /// Return single users to a past moment, while the cluster serves.

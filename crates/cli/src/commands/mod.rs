@@ -9,6 +9,7 @@ mod export;
 mod health;
 mod history;
 pub(crate) mod import;
+mod jobs;
 mod keys;
 mod kubernetes;
 mod manual;
@@ -46,6 +47,7 @@ pub(crate) fn run(cli: Cli) -> Outcome {
         Command::Kubernetes(command) => on_one_thread(kubernetes::run(&global, command)),
         Command::Backup(command) => on_one_thread(backup::run(&global, command)),
         Command::Restore(arguments) => on_one_thread(backup::restore::run(&global, arguments)),
+        Command::Jobs(arguments) => on_one_thread(jobs::run(&global, arguments)),
         Command::History(arguments) => on_one_thread(history::run(&global, arguments)),
         Command::RestoreUser(arguments) => {
             on_one_thread(history::users::restore(&global, arguments))

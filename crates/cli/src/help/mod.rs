@@ -37,6 +37,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
             "serve",
             "status",
             "top",
+            "jobs",
             "health",
             "cluster",
             "upgrade",

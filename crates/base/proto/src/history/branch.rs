@@ -9,6 +9,12 @@ impl RestoreStatus {
     pub fn job_name_of(job_id: u64) -> String {
         format!("restore-{job_id:016x}")
     }
+
+    /// The reverse of [`Self::job_name_of`]. Returns `None` for the name of any other job.
+    pub fn job_id_of(name: &str) -> Option<u64> {
+        let digits = name.strip_prefix("restore-")?;
+        u64::from_str_radix(digits, 16).ok().filter(|id| *id != 0)
+    }
 }
 
 impl StoredRestore {

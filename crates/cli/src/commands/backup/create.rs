@@ -40,7 +40,16 @@ pub(super) async fn begin_and_wait(global: &Global, request: CreateBackupRequest
     if begun.was_running && global.output == Format::Table {
         output::explain(format!("Backup {} was running already.", begun.number));
     }
-    let backup = wait(global, &client, &begun).await?;
+    wait_and_describe(global, &client, &begun).await
+}
+
+/// Waits for a running backup, and describes it when it is complete.
+pub(crate) async fn wait_and_describe(
+    global: &Global,
+    client: &Client,
+    begun: &CreateBackupResponse,
+) -> Outcome {
+    let backup = wait(global, client, begun).await?;
 
     let mut text = format!(
         "Backup {} is complete: {}, of which {} are new, as of {}.",

@@ -1,6 +1,6 @@
 //! The `cirrus backup` commands, and `cirrus restore`.
 
-mod create;
+pub(super) mod create;
 mod files;
 pub(super) mod restore;
 mod status;

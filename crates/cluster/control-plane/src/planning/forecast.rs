@@ -47,6 +47,7 @@ impl Draft {
             moves: forecast.moves,
             nodes: nodes.map(|(id, node)| (*id, node.state)).collect(),
             removed_node_ids: self.layout.removed_node_ids.clone(),
+            paused: self.layout.paused,
             splits,
             shard_count: self.observed.first_shard_count + self.layout.splits.len() as u32,
             silent_node_ids: silent.map(|(id, _)| *id).collect(),
