@@ -13,7 +13,7 @@ pub struct Definition {
     pub name: &'static str,
     /// The allowed values.
     pub range: RangeInclusive<u64>,
-    /// The value while the setting is not set. `None`: each node uses its own configuration.
+    /// The value while the setting is not set. `None`: each node chooses its own.
     pub default: Option<u64>,
     /// A description, for a table.
     pub meaning: &'static str,
@@ -97,11 +97,12 @@ pub const SPLIT_SPARE_SECONDS: Definition = Definition {
     default: Some(600),
     meaning: "wait before a shard splits for a node without data; 0: never",
 };
-/// Each node's budget for copying its shards to a backup.
+/// Each node's budget for copying its shards to a backup. While it is not set, each node follows
+/// the speed of its own machine.
 pub const BACKUP_MIB_PER_SECOND: Definition = Definition {
     name: "backup_mib_per_second",
     range: 1..=65_536,
-    default: Some(4),
+    default: None,
     meaning: "rate at which each node reads its data for a backup",
 };
 /// How often each shard's new log entries are written to the archive.

@@ -18,6 +18,7 @@ use cirrus_proto::internal::v1::{
 use cirrus_proto::settings::BACKUP_MIB_PER_SECOND;
 use cirrus_replication::Shard;
 use cirrus_routing::{ClusterView, read_page};
+use futures::StreamExt as _;
 use tokio::time::Instant;
 
 use super::archiver::{Archiver, Archivers, ShardNotes, store_progress};
@@ -25,6 +26,35 @@ use super::archiver::{Archiver, Archivers, ShardNotes, store_progress};
 /// A note lists all chunks so far, and each read of the past passes the notes in the log. So a
 /// large base is only noted after this many chunks, which a failover may cause to be copied again.
 const CHUNKS_PER_NOTE: usize = 8;
+/// Without a configured rate, a chunk gets this multiple of the time that reading it has taken.
+/// Compressing takes about as long as reading, so a copy uses about a quarter of a processor.
+const TIME_PER_READ_TIME: u32 = 8;
+/// Even a machine that is very busy copies this fast, so that its backup ends.
+const BYTES_PER_SECOND_MIN: u64 = 4 << 20;
+/// Without a configured rate, a node copies one shard at a time for this many worker threads.
+const THREADS_PER_COPY: usize = 2;
+/// Each takes about 12 MiB of memory.
+const COPIES_MAX: usize = 8;
+
+/// What reading one page of a shard's state has taken.
+#[derive(Clone, Copy)]
+struct PageCost {
+    bytes: usize,
+    read_time: Duration,
+}
+
+impl PageCost {
+    /// Returns the time from this page's beginning to that of the next one. The upload counts
+    /// towards it.
+    fn period(self, configured_mib_per_second: Option<u64>) -> Duration {
+        let at_rate =
+            |bytes_per_second| Duration::from_secs_f64(self.bytes as f64 / bytes_per_second as f64);
+        match configured_mib_per_second {
+            Some(mib_per_second) => at_rate(mib_per_second << 20),
+            None => at_rate(BYTES_PER_SECOND_MIN).min(self.read_time * TIME_PER_READ_TIME),
+        }
+    }
+}
 
 /// Returns the base if the archived log continues it. It does not after a gap, nor if the shard has
 /// inherited the base in a split.
@@ -113,18 +143,29 @@ impl BaseCopy {
         };
         while !is_complete(&base) {
             let began = Instant::now();
-            let read_bytes = self.copy_page(shard, &mut base).await?;
+            let cost = self.copy_page(shard, &mut base).await?;
             self.archiver.note_outcome(Self::NAME, Ok(()));
 
-            // Pause, so that the copy stays within the configured rate.
-            let bytes_per_second = self.cluster.layout().setting(&BACKUP_MIB_PER_SECOND) << 20;
-            let page_time = Duration::from_secs_f64(read_bytes as f64 / bytes_per_second as f64);
-            tokio::time::sleep_until(began + page_time).await;
+            let period = cost.period(self.configured_mib_per_second());
+            tokio::time::sleep_until(began + period).await;
         }
 
         // The backup now only waits for the log up to the last chunk.
         self.archiver.awaited.lock().insert(shard.id());
         Ok(())
+    }
+
+    fn configured_mib_per_second(&self) -> Option<u64> {
+        self.cluster.layout().set_value(BACKUP_MIB_PER_SECOND.name)
+    }
+
+    /// Returns how many shards this node copies at the same time.
+    fn copies_at_once(&self) -> usize {
+        let threads = tokio::runtime::Handle::current().metrics().num_workers();
+        match self.configured_mib_per_second() {
+            Some(_) => 1,
+            None => (threads / THREADS_PER_COPY).clamp(1, COPIES_MAX),
+        }
     }
 
     /// Returns a base without chunks, which begins at a shard's present position.
@@ -147,16 +188,17 @@ impl BaseCopy {
         })
     }
 
-    /// Writes the next page of a shard's state as a chunk, and moves the base past it. Returns how
-    /// many bytes were read.
-    async fn copy_page(&self, shard: &Arc<Shard>, base: &mut Base) -> Result<usize, Failure> {
+    /// Writes the next page of a shard's state as a chunk, and moves the base past it.
+    async fn copy_page(&self, shard: &Arc<Shard>, base: &mut Base) -> Result<PageCost, Failure> {
         let table = base.next_table();
         let request = ReadState {
             table: table.into(),
             start: base.next_key.clone(),
             ..ReadState::default()
         };
-        let (mut page, read_bytes) = read_page(shard.clone(), request).await?;
+        let began = Instant::now();
+        let (mut page, bytes) = read_page(shard.clone(), request).await?;
+        let read_time = began.elapsed();
         base.last_index = base.last_index.max(page.index);
         let next_key = page.next_key.take();
 
@@ -187,7 +229,7 @@ impl BaseCopy {
         if is_complete(base) || (!has_finished_table && is_note_due(base)) {
             self.note_progress(shard, base).await?;
         }
-        Ok(read_bytes)
+        Ok(PageCost { bytes, read_time })
     }
 
     async fn has_unnoted_chunks(&self, shard: &Arc<Shard>, base: &Base) -> Result<bool, Failure> {
@@ -222,20 +264,22 @@ impl Task for BaseCopy {
             _ => return Ok(Next::Period),
         };
 
+        let mut shards = self.archivers.led_shards();
+        shards.retain(|_, shard| !self.is_ready(&target, shard));
+        let copies: Vec<_> = shards
+            .values()
+            .map(|shard| self.copy(&target, shard))
+            .collect();
+
         // A shard that fails does not hold up the others. The first failure is reported.
-        let mut outcome = Ok(Next::Period);
-        for shard in self.archivers.led_shards().into_values() {
-            if self.is_ready(&target, &shard) {
-                continue;
-            }
-            let copied = self.copy(&target, &shard).await;
-            if let Err(failure) = copied
-                && outcome.is_ok()
-            {
-                outcome = Err(failure);
-            }
+        let outcomes: Vec<Result<(), Failure>> = futures::stream::iter(copies)
+            .buffer_unordered(self.copies_at_once())
+            .collect()
+            .await;
+        match outcomes.into_iter().find_map(Result::err) {
+            Some(failure) => Err(failure),
+            None => Ok(Next::Period),
         }
-        outcome
     }
 
     fn report(&mut self, failure: Option<&Failure>, _has_changed: bool) {
@@ -244,5 +288,25 @@ impl Task for BaseCopy {
             None => Ok(()),
         };
         self.archiver.note_outcome(Self::NAME, outcome);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_follows_the_machine_unless_an_operator_sets_its_rate() {
+        let period_ms = |read_ms, configured| {
+            let cost = PageCost {
+                bytes: 4 << 20,
+                read_time: Duration::from_millis(read_ms),
+            };
+            cost.period(configured).as_millis()
+        };
+        assert_eq!(period_ms(5, None), 40);
+        assert_eq!(period_ms(50, None), 400);
+        assert_eq!(period_ms(900, None), 1000);
+        assert_eq!(period_ms(5, Some(2)), 2000);
     }
 }
