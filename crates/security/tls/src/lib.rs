@@ -4,7 +4,7 @@
 //! authority (`authority`) and its invitations (`invitation`), the directory in which a process
 //! keeps its certificate (`files`), and the TLS on both ends of a connection (`tls`, `verifier`).
 //! Browsers may get a certificate that has nothing to do with the cluster (`web`).
-//! It knows nothing about roles.
+//! A node remembers its clients' certificates (`clients`), but knows nothing about roles.
 //!
 //! Invariants:
 //! - A certificate names its holder by one URI: `cirrus://CLUSTER/node/ID` or
@@ -15,6 +15,7 @@
 
 mod authority;
 mod certificate;
+mod clients;
 mod files;
 pub mod invitation;
 #[cfg(test)]
@@ -25,6 +26,7 @@ mod web;
 
 pub use authority::{Authority, NewKey, Order};
 pub use certificate::{Certificate, Holder};
+pub use clients::ClientCertificate;
 pub use files::Files;
 pub use tls::{Certified, Listener, Tls};
 pub use web::WebCertificate;

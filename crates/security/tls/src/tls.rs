@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use cirrus_platform::{Connector, Stream};
 use futures::FutureExt as _;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject as _;
@@ -20,9 +20,10 @@ use tokio_rustls::server::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::certificate::certificates;
+use crate::clients::{ClientCertificate, ClientCertificates, InUse};
 use crate::files::Contents;
 use crate::verifier::{NodeVerifier, provider};
-use crate::{Certificate, Files, invalid};
+use crate::{Certificate, Files, Holder, invalid};
 
 /// Size of the buffer below TLS. Without it, rustls makes a system call for every 4 KiB that it
 /// reads.
@@ -46,6 +47,7 @@ pub struct Tls {
     loaded: RwLock<Arc<Loaded>>,
     /// Increases whenever other files are loaded.
     loads: AtomicU64,
+    clients: Mutex<ClientCertificates>,
 }
 
 struct Loaded {
@@ -67,6 +69,8 @@ pub struct Certified {
     /// The value of `Tls::loads` at which the chain was last verified.
     verified_at: AtomicU64,
     accepted_at: UnixTime,
+    /// Only for the certificate of an account.
+    _in_use: Option<InUse>,
 }
 
 impl Tls {
@@ -80,6 +84,7 @@ impl Tls {
             files,
             loaded,
             loads: AtomicU64::new(0),
+            clients: Mutex::default(),
         }))
     }
 
@@ -171,13 +176,29 @@ impl Tls {
         let Some(chain @ [end_entity, ..]) = connection.peer_certificates() else {
             return Ok((stream, None));
         };
+        let certificate = Certificate::from_der(end_entity)?;
         let certified = Certified {
-            certificate: Certificate::from_der(end_entity)?,
+            _in_use: self.note_use(&certificate),
+            certificate,
             chain: chain.to_vec(),
             verified_at,
             accepted_at: UnixTime::now(),
         };
         Ok((stream, Some(certified)))
+    }
+
+    fn note_use(&self, certificate: &Certificate) -> Option<InUse> {
+        let Some((_, Holder::Account { name, .. })) = &certificate.names else {
+            return None;
+        };
+        let mut clients = self.clients.lock();
+        Some(clients.note(name, certificate.expires_at_ms, now_ms()))
+    }
+
+    /// Returns the accounts' certificates that clients use with this node, in the order of their
+    /// expiry. An open connection only counts as a use when this is called, so call it regularly.
+    pub fn client_certificates(&self) -> Vec<ClientCertificate> {
+        self.clients.lock().refresh(now_ms())
     }
 
     /// Whether the authority of a connection's certificate is still trusted. This is cheap unless
@@ -348,6 +369,11 @@ impl Loaded {
         }
         Ok(Box::new(stream))
     }
+}
+
+/// Returns the time by which TLS judges certificates, in Unix milliseconds.
+fn now_ms() -> u64 {
+    UnixTime::now().as_secs() * 1000
 }
 
 /// Explains why a client's handshake has failed. If the other side has sent something other than
