@@ -1,50 +1,93 @@
-# For `promtool test rules`: all is well for ten minutes, and then everything goes wrong.
+# For `promtool test rules`.
 rule_files: [../docs/monitoring/alerts.yml]
+evaluation_interval: 15s
 tests:
-  - interval: 1m
+  - name: a condition that lasts raises one alert with its severity
+    interval: 15s
     input_series:
-      - { series: 'up{job="cirrus"}', values: 1x9 0x20 }
-      - { series: 'cirrus_shard_has_leader{job="cirrus"}', values: 1x9 0x20 }
-      - { series: 'cirrus_shard_missing_replicas{job="cirrus"}', values: 0x9 1x20 }
-      - { series: 'cirrus_moves_paused{job="cirrus"}', values: 0x9 1x20 }
-      - { series: 'cirrus_quarantine_incidents{job="cirrus"}', values: 0x9 1x20 }
-      - { series: 'cirrus_message_queues_blocked{job="cirrus"}', values: 0x9 1x20 }
-      - { series: 'cirrus_timers_stuck{job="cirrus",state="failed"}', values: 0x9 1x20 }
-      - { series: 'cirrus_timer_pauses{job="cirrus"}', values: 0x9 1x20 }
-      - { series: 'cirrus_replica_lag_entries{job="cirrus"}', values: 900x9 20000x20 }
-      - { series: 'cirrus_oldest_lock_seconds{job="cirrus"}', values: 1x9 40x20 }
-      - { series: 'cirrus_disk_free_bytes{job="cirrus"}', values: 21x9 19x20 }
-      - { series: 'cirrus_disk_size_bytes{job="cirrus"}', values: 100x30 }
-      - { series: 'cirrus_log_failures_total{job="cirrus"}', values: 0x9 1x20 }
-      - { series: 'cirrus_state_damages_total{job="cirrus"}', values: 0x9 1x20 }
-      - { series: 'cirrus_node_slow{job="cirrus",resource="disk"}', values: 0x9 1x20 }
-      - { series: 'cirrus_group_failures_total{job="cirrus"}', values: 0x9 1x20 }
-      - { series: 'cirrus_clock_skew_seconds{job="cirrus"}', values: 0.1x9 -2x20 }
-      - { series: 'cirrus_archive_lag_seconds{job="cirrus"}', values: 4x9 100x20 }
-      - { series: 'cirrus_archive_gaps_total{job="cirrus"}', values: 0x9 1x20 }
-      - { series: 'cirrus_backup_age_seconds{job="cirrus"}', values: 4000x9 8000x20 }
-      - { series: 'cirrus_backup_interval_seconds{job="cirrus"}', values: 3600x30 }
+      - { series: 'up{job="cirrus",instance="1"}', values: 1x40 }
+      - { series: 'up{job="cirrus",instance="2"}', values: 1x40 }
+      - { series: 'up{job="cirrus",instance="3"}', values: 1x40 }
+      - { series: 'cirrus_health_condition{job="cirrus",instance="1",condition="disks_full",severity="critical"}', values: 0x3 1x36 }
+      - { series: 'cirrus_health_condition{job="cirrus",instance="2",condition="disks_full",severity="critical"}', values: 0x3 1x36 }
+      - { series: 'cirrus_health_condition{job="cirrus",instance="2",condition="clock_skew",severity="warning"}', values: 0x3 1x36 }
+      - { series: 'cirrus_health_condition{job="cirrus",instance="3",condition="no_leader",severity="critical"}', values: 0x40 }
     promql_expr_test:
-      - { expr: ALERTS, eval_time: 9m, exp_samples: [] }
-      - expr: count by (alertname) (ALERTS{alertstate="firing"})
-        eval_time: 28m
+      - expr: count by (alertname, severity, condition) (ALERTS{alertstate="firing"})
+        eval_time: 105s
+        exp_samples: []
+      - expr: count by (alertname, severity, condition) (ALERTS{alertstate="firing"})
+        eval_time: 7m
         exp_samples:
-          - { labels: '{alertname="CirrusNodeDown"}', value: 1 }
-          - { labels: '{alertname="CirrusShardWithoutLeader"}', value: 1 }
-          - { labels: '{alertname="CirrusReplicaMissing"}', value: 1 }
-          - { labels: '{alertname="CirrusMovesPaused"}', value: 1 }
-          - { labels: '{alertname="CirrusCodeQuarantined"}', value: 1 }
-          - { labels: '{alertname="CirrusMessagesBlocked"}', value: 1 }
-          - { labels: '{alertname="CirrusTimersFailed"}', value: 1 }
-          - { labels: '{alertname="CirrusTimersPaused"}', value: 1 }
-          - { labels: '{alertname="CirrusReplicaBehind"}', value: 1 }
-          - { labels: '{alertname="CirrusLockOld"}', value: 1 }
-          - { labels: '{alertname="CirrusDiskFilling"}', value: 1 }
-          - { labels: '{alertname="CirrusDiskFailed"}', value: 1 }
-          - { labels: '{alertname="CirrusReplicaDamaged"}', value: 1 }
-          - { labels: '{alertname="CirrusNodeSlow"}', value: 1 }
-          - { labels: '{alertname="CirrusGroupFailed"}', value: 1 }
-          - { labels: '{alertname="CirrusClockSkew"}', value: 1 }
-          - { labels: '{alertname="CirrusArchiveBehind"}', value: 1 }
-          - { labels: '{alertname="CirrusArchiveGap"}', value: 1 }
-          - { labels: '{alertname="CirrusBackupOld"}', value: 1 }
+          - { labels: '{alertname="CirrusCritical",severity="critical",condition="disks_full"}', value: 1 }
+          - { labels: '{alertname="CirrusWarning",severity="warning",condition="clock_skew"}', value: 1 }
+  - name: a rolling restart raises nothing critical, even if it is slow, or a node samples an election
+    interval: 15s
+    input_series:
+      - { series: 'up{job="cirrus",instance="1"}', values: 1 0x7 1x31 }
+      - { series: 'up{job="cirrus",instance="2"}', values: 1x12 0x7 1x19 }
+      - { series: 'up{job="cirrus",instance="3"}', values: 1x24 0x7 1x7 }
+      - { series: 'cirrus_health_condition{job="cirrus",instance="1",condition="not_ready",severity="warning"}', values: 0 stale _x7 1x3 0x27 }
+      - { series: 'cirrus_health_condition{job="cirrus",instance="2",condition="not_ready",severity="warning"}', values: 0x12 stale _x7 1x3 0x15 }
+      - { series: 'cirrus_health_condition{job="cirrus",instance="3",condition="no_leader",severity="critical"}', values: 0x12 1 0x26 }
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertstate="firing",severity="critical"}[10m])
+        eval_time: 10m
+        exp_samples: []
+      - expr: count by (alertname, severity, condition) (ALERTS{alertstate="firing"})
+        eval_time: 90s
+        exp_samples:
+          - { labels: '{alertname="CirrusNodeDown",severity="warning"}', value: 1 }
+  - name: all nodes are down
+    interval: 15s
+    input_series:
+      - { series: 'up{job="cirrus",instance="1"}', values: 1 0x9 }
+      - { series: 'up{job="cirrus",instance="2"}', values: 1 0x9 }
+      - { series: 'up{job="cirrus",instance="3"}', values: 1 0x9 }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing",severity="critical"})
+        eval_time: 2m
+        exp_samples:
+          - { labels: '{alertname="CirrusMajorityDown"}', value: 1 }
+  - name: one node is down, and another one is not ready
+    interval: 15s
+    input_series:
+      - { series: 'up{job="cirrus",instance="1"}', values: 1 0x9 }
+      - { series: 'up{job="cirrus",instance="2"}', values: 1x10 }
+      - { series: 'up{job="cirrus",instance="3"}', values: 1x10 }
+      - { series: 'cirrus_health_condition{job="cirrus",instance="2",condition="not_ready",severity="warning"}', values: 1x10 }
+      - { series: 'cirrus_health_condition{job="cirrus",instance="3",condition="not_ready",severity="warning"}', values: 0x10 }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing",severity="critical"})
+        eval_time: 2m
+        exp_samples:
+          - { labels: '{alertname="CirrusMajorityDown"}', value: 1 }
+  - name: no node is found
+    interval: 15s
+    input_series: []
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing",severity="critical"})
+        eval_time: 2m
+        exp_samples:
+          - { labels: '{alertname="CirrusMajorityDown"}', value: 1 }
+  - name: nodes of version 0.3 report no conditions
+    interval: 15s
+    input_series:
+      - { series: 'up{job="cirrus",instance="1"}', values: 1x10 }
+      - { series: 'up{job="cirrus",instance="2"}', values: 1x10 }
+      - { series: 'up{job="cirrus",instance="3"}', values: 1x10 }
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 2m
+        exp_samples: []
+  - name: a node sheds load
+    interval: 15s
+    input_series:
+      - { series: 'up{job="cirrus",instance="1"}', values: 1x40 }
+      - { series: 'cirrus_requests_shed_total{job="cirrus",instance="1"}', values: 0+100x40 }
+      - { series: 'cirrus_requests_too_late_total{job="cirrus",instance="1"}', values: 0x40 }
+    promql_expr_test:
+      - expr: count by (alertname, severity, condition) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - { labels: '{alertname="CirrusOverloaded",severity="warning"}', value: 1 }

@@ -16,14 +16,13 @@ use cirrus_http::Routes;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::sync::watch;
 
-use crate::lifecycle::liveness::Stuck;
+use crate::lifecycle::liveness::Liveness;
 use crate::lifecycle::readiness::State;
 use crate::telemetry;
 
 #[derive(Clone)]
 pub(crate) struct Pages {
-    state: watch::Receiver<State>,
-    stuck: watch::Receiver<Stuck>,
+    liveness: Liveness,
     recorder: PrometheusHandle,
 }
 
@@ -34,16 +33,8 @@ pub(crate) fn routes() -> Routes<Pages> {
         .get("/readyz", ready)
 }
 
-pub(crate) fn router(
-    state: watch::Receiver<State>,
-    stuck: watch::Receiver<Stuck>,
-    recorder: PrometheusHandle,
-) -> Router {
-    let pages = Pages {
-        state,
-        stuck,
-        recorder,
-    };
+pub(crate) fn router(liveness: Liveness, recorder: PrometheusHandle) -> Router {
+    let pages = Pages { liveness, recorder };
     routes().into_router().with_state(pages)
 }
 
@@ -72,23 +63,15 @@ async fn metrics(Shared(pages): Shared<Pages>) -> impl IntoResponse {
 }
 
 async fn live(Shared(pages): Shared<Pages>) -> (StatusCode, String) {
-    if let Some(reason) = &*pages.stuck.borrow() {
-        return (
-            StatusCode::SERVICE_UNAVAILABLE,
-            format!("stuck: {reason}\n"),
-        );
-    }
-    match pages.state.borrow().fault() {
-        None => (StatusCode::OK, "ok\n".to_owned()),
-        Some(fault) => (
-            StatusCode::SERVICE_UNAVAILABLE,
-            format!("failed: {fault}\n"),
-        ),
-    }
+    answer(pages.liveness.not_live())
 }
 
 async fn ready(Shared(pages): Shared<Pages>) -> (StatusCode, String) {
-    match pages.state.borrow().not_ready() {
+    answer(pages.liveness.state.borrow().not_ready())
+}
+
+fn answer(problem: Option<String>) -> (StatusCode, String) {
+    match problem {
         None => (StatusCode::OK, "ok\n".to_owned()),
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
     }
@@ -152,9 +135,12 @@ mod tests {
     async fn probes_follow_the_nodes_state_and_metrics_are_prometheus_text() {
         let (state, seen) = watch::channel(State::Starting);
         let stuck = watch::Sender::new(None);
+        let liveness = Liveness {
+            state: seen,
+            stuck: stuck.subscribe(),
+        };
         let address = start(router(
-            seen,
-            stuck.subscribe(),
+            liveness,
             crate::telemetry::metrics::recorder().unwrap().clone(),
         ))
         .await;

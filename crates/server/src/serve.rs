@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use cirrus_control_plane::Condition;
 use cirrus_gateway::drain::Drain;
 use cirrus_http::console::{self, Console, ConsoleFiles};
 use cirrus_http::{Ingress, Routers, sphivedb};
@@ -25,6 +26,7 @@ use crate::config::{ServerConfig, validation};
 use crate::descriptors::Descriptors;
 use crate::error::ServeError;
 use crate::lifecycle::installed::{DataSettings, InstalledFile};
+use crate::lifecycle::liveness::Liveness;
 use crate::lifecycle::running::Running;
 use crate::lifecycle::stop::{AfterStop, Stop};
 use crate::lifecycle::{certificate, liveness, readiness, restart, supervisor, web_certificate};
@@ -110,7 +112,13 @@ pub async fn run(
     background.spawn(metrics::drain_samples(recorder.clone()));
     background.spawn(supervisor::follow(stop.state.subscribe()));
     let stuck = watch::Sender::new(None);
-    background.spawn(supervisor::feed_watchdog(stuck.subscribe()));
+    let liveness = Liveness {
+        state: stop.state.subscribe(),
+        stuck: stuck.subscribe(),
+    };
+    background.spawn(supervisor::feed_watchdog(liveness.clone()));
+    // Opening the storage may take minutes, in which nothing else records the conditions.
+    Condition::NotReady.record(true);
     if let Some(certificate) = &web_certificate {
         background.spawn(web_certificate::follow(Arc::clone(certificate)));
     }
@@ -126,7 +134,7 @@ pub async fn run(
     ));
     let api = cross_origin_router(&ingress, &config.http_origins);
     let public = probes::public_router(stop.state.subscribe()).merge(api.clone());
-    let main = probes::router(stop.state.subscribe(), stuck.subscribe(), recorder.clone())
+    let main = probes::router(liveness.clone(), recorder.clone())
         .merge(api)
         .merge(console::router(Console {
             files: console,
@@ -157,6 +165,7 @@ pub async fn run(
     );
     descriptors.limit_storage(&mut node_config);
     node_config.health_sources.push(descriptors.health_source());
+    node_config.health_sources.push(Arc::new(liveness));
     let node = ClusterNode::start(node_config).await?;
     node.debugging().attach(Arc::new(ProcessTelemetry {
         config: config.clone(),

@@ -7,6 +7,7 @@ mod a_joining_node_lets_commands_wait;
 pub(crate) mod a_node_starts_only_on_its_own_data;
 mod a_shard_requires_no_catalog_that_never_was;
 mod a_trace_follows_a_request;
+mod alerts_fire_when_clients_fail;
 mod an_outage_leaves_events;
 mod an_unread_log_stops_nothing;
 mod an_upgrade_goes_node_by_node;

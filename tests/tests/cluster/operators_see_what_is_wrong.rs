@@ -1,16 +1,13 @@
-//! The status, the metrics, the alerts and the log show what is wrong, and the remedies that they
-//! name work.
+//! The status, the metrics and the log show what is wrong, and the remedies that they name work.
 
-use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster, cirrus_binary};
-use cirrus_tests::command_line::{finish, provided_by};
-use cirrus_tests::http::http_get;
+use cirrus_tests::command_line::CommandLine;
 use cirrus_tests::loose_node::LooseNode;
 use cirrus_tests::outcome::TestResult;
-use cirrus_tests::wait::{eventually, eventually_with_backoff};
+use cirrus_tests::wait::eventually;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
@@ -155,87 +152,72 @@ async fn a_low_limit_on_open_files_is_logged_at_the_start() -> TestResult {
     Ok(())
 }
 
+/// Waits until the metric of node 1 shows a condition.
+async fn wait_for_condition(cluster: &TestCluster, condition: &str) -> Result<()> {
+    let label = format!("condition=\"{condition}\"");
+    eventually(&format!("the metric shows {condition}"), async || {
+        let (_, metrics) = cluster.http_get(1, "/metrics").await?;
+        let holds = |line: &str| line.contains(&label) && line.ends_with(" 1");
+        ensure!(metrics.lines().any(holds), "{metrics}");
+        Ok(())
+    })
+    .await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn prometheus_accepts_the_metrics_the_dashboard_and_the_alerts() -> TestResult {
-    let programs = provided_by("fetch-prometheus").await?;
-    let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let shipped = tests.join("../docs/monitoring");
-    let promtool = async |arguments: &[&str], input: &str| {
-        let mut command = Command::new(programs.join("promtool"));
-        command.args(arguments).current_dir(tests);
-        let run = finish(command, input).await?;
-        ensure!(run.code == 0, "{run:?}");
-        Ok(run.output)
+async fn only_operators_learn_whose_certificate_expires() -> TestResult {
+    let cluster = TestCluster::secure(1, 1, "").await?;
+    let cirrus = cluster.command_line();
+    cluster.account("webshop", &["allow read,write"]).await?;
+    let files = cluster.certificates("webshop")?.display().to_string();
+    let issue = ["cert", "issue", "webshop", &files, "--ttl", "1h"];
+    cirrus.succeeds(&issue).await?;
+
+    let webshop = CommandLine {
+        environment: vec![("CIRRUS_CREDENTIALS".to_owned(), files)],
+        ..cluster.command_line()
     };
-    promtool(&["test", "rules", "alerts.yml"], "").await?;
-    let mut cluster = TestCluster::three_nodes().await?;
-    cluster.client(true).await?.put("key", "value").await?;
-    promtool(
-        &["check", "metrics"],
-        &cluster.http_get(1, "/metrics").await?.1,
-    )
+    let public = webshop.succeeds(&["status", "-o", "json"]).await?;
+    assert!(!public.contains("webshop"), "{public}");
+
+    let status = cirrus.succeeds(&["status"]).await?;
+    let names_it = |line: &str| {
+        line.contains("account webshop") && line.ends_with("[client_certificate_expiring]")
+    };
+    assert!(status.lines().any(names_it), "{status}");
+    Ok(wait_for_condition(&cluster, "client_certificate_expiring").await?)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_with_an_expired_certificate_is_live_but_not_ready() -> TestResult {
+    const EXPIRY: &str = "cirrus_certificate_expiry_timestamp_seconds";
+    let mut cluster = TestCluster::secure(1, 1, "").await?;
+    let long_lived_until = cluster.metric(1, EXPIRY).await?;
+    let short_lived = "[tls]\ncertificate_lifetime_ms = 6000";
+    cluster.reconfigure(1, short_lived).await?;
+    eventually("the node has a short-lived certificate", async || {
+        ensure!((1.0..long_lived_until).contains(&cluster.metric(1, EXPIRY).await?));
+        Ok(())
+    })
     .await?;
 
-    let spare = TestCluster::prepare(ClusterOptions {
-        nodes: 1,
-        ..ClusterOptions::default()
-    })?;
-    let address = spare.http_address(1)?;
-    let directory = spare.directory()?;
-    let config = serde_json::json!({
-        "global": { "scrape_interval": "1s", "evaluation_interval": "1s" },
-        "rule_files": [shipped.join("alerts.yml")],
-        "scrape_configs": [{ "job_name": "cirrus", "static_configs": [{ "targets": [cluster.http_address(1)?, cluster.http_address(2)?] }] }],
-    });
-    std::fs::write(directory.join("prometheus.yml"), config.to_string())?;
-    let mut prometheus = Command::new(programs.join("prometheus"));
-    prometheus.args([
-        "--config.file=prometheus.yml",
-        "--storage.tsdb.path=data",
-        &format!("--web.listen-address={address}"),
-    ]);
-    let _running = prometheus
-        .current_dir(directory)
-        .kill_on_drop(true)
-        .spawn()?;
+    let config = cluster.directory()?.join("no-renewal.toml");
+    std::fs::write(&config, "[tls]\ncertificate_lifetime_ms = 0")?;
+    cluster.stop(1).await?;
+    cluster.set_program(
+        1,
+        &cirrus_binary()?,
+        &["--config", &config.to_string_lossy()],
+    )?;
+    cluster.start_again(1)?;
 
-    // Every panel has data, and every metric in the alerts exists before anything has gone wrong.
-    let dashboard: Value =
-        serde_json::from_str(&std::fs::read_to_string(shipped.join("dashboard.json"))?)?;
-    let panels = dashboard["panels"]
-        .as_array()
-        .context("panels")?
-        .iter()
-        .map(|panel| panel["targets"][0]["expr"].as_str().unwrap_or("?"));
-    let alerts = std::fs::read_to_string(shipped.join("alerts.yml"))?;
-    let metrics = alerts
-        .split(|letter: char| !letter.is_alphanumeric() && letter != '_')
-        .filter(|word| word.starts_with("cirrus_"));
-    for query in panels.chain(metrics) {
-        eventually_with_backoff(&format!("{query} has data"), async || {
-            ensure!(
-                promtool(
-                    &["query", "instant", &format!("http://{address}"), query],
-                    ""
-                )
-                .await?
-                .contains("=>")
-            );
-            Ok(())
-        })
-        .await?;
-    }
-    for (node_id, alert) in [(2, "CirrusReplicaMissing"), (3, "CirrusShardWithoutLeader")] {
-        cluster.kill9(node_id).await?;
-        eventually_with_backoff(&format!("{alert} is pending"), async || {
-            let (_, alerts) = http_get(address, "/api/v1/alerts").await?;
-            ensure!(
-                alerts.contains(alert) && alerts.contains("CirrusNodeDown"),
-                "{alerts}"
-            );
-            Ok(())
-        })
-        .await?;
-    }
+    wait_for_condition(&cluster, "certificate_expired").await?;
+    eventually("the node says why it is not ready", async || {
+        let (code, reason) = cluster.http_get(1, "/readyz").await?;
+        ensure!(code == 503 && reason.contains("expired"), "{reason}");
+        Ok(())
+    })
+    .await?;
+    assert_eq!(cluster.http_get(1, "/livez").await?.0, 200);
     Ok(())
 }

@@ -131,8 +131,9 @@ async fn by_kind() -> TestResult {
     at_least("cirrus_sql_pages_written_total", 7.0)?;
     at_least(r#"cirrus_sql_write_bytes_total{request="execute"}"#, 500.0)?;
     at_least("cirrus_sql_open_bytes", 10_000.0)?;
+    let mut samples = text.lines().filter(|line| !line.starts_with('#'));
     assert!(
-        !text.contains("book") && !text.contains("ada"),
+        !samples.any(|line| line.contains("book") || line.contains("ada")),
         "what clients choose is no label"
     );
     Ok(())

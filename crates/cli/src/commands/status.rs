@@ -6,6 +6,7 @@ use std::time::Duration;
 use cirrus_client::v1::{NodeDetails, NodeStatus, ShardStatus, StatusResponse, StatusScope};
 use cirrus_client::{Client, ClientError};
 use cirrus_proto::json::ToJson;
+use cirrus_proto::status::{CRITICAL, WARNING};
 
 use crate::arguments::{Format, Global};
 use crate::failure::{CommandError, Outcome, success_if};
@@ -13,6 +14,8 @@ use crate::output::{self, size};
 
 pub(super) const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[2J";
+const RED: &str = "\x1b[1;31m";
+const YELLOW: &str = "\x1b[1;33m";
 const SECONDS_PER_DAY: u64 = 86_400;
 
 pub(crate) async fn run(global: &Global, watch: bool, check: bool) -> Outcome {
@@ -88,7 +91,7 @@ fn print(format: Format, status: &StatusResponse) -> io::Result<()> {
     print_shards(&status.shards)?;
     print_contention(&status.shards)?;
     print_notes(&status.notes)?;
-    print_warnings(status)
+    print_findings(status)
 }
 
 fn headline(status: &StatusResponse) -> String {
@@ -156,26 +159,36 @@ fn print_notes(notes: &[String]) -> io::Result<()> {
     Ok(())
 }
 
-fn print_warnings(status: &StatusResponse) -> io::Result<()> {
-    let label = if output::is_coloured(&io::stdout()) {
-        "\x1b[1;33mwarning:\x1b[0m"
-    } else {
-        "warning:"
-    };
-
-    if !status.warnings.is_empty() {
-        output::line("")?;
-        for warning in &status.warnings {
-            output::line(format!("{label} {}", output::on_one_line(warning)))?;
-        }
-    } else if !status.not_ready.is_empty() {
-        // Only operators get the warnings.
-        output::line(format!(
-            "\n{label} node {} is not ready: {}",
-            status.answering_node_id, status.not_ready
-        ))?;
+fn print_findings(status: &StatusResponse) -> io::Result<()> {
+    let mut lines = Vec::new();
+    for finding in &status.findings {
+        let text = format!("{} [{}]", finding.message, finding.condition);
+        lines.push(labelled(&finding.severity, &text));
     }
-    Ok(())
+
+    if !lines.is_empty() {
+        lines.push("docs/operations/runbook.md has a section for each name in brackets.".into());
+    } else if !status.warnings.is_empty() {
+        // A node of version 0.3 sends only the messages.
+        lines.extend(status.warnings.iter().map(|text| labelled(WARNING, text)));
+    } else if !status.not_ready.is_empty() {
+        // End users get no findings.
+        let node_id = status.answering_node_id;
+        let text = format!("node {node_id} is not ready: {}", status.not_ready);
+        lines.push(labelled(WARNING, &text));
+    } else {
+        return Ok(());
+    }
+    output::line(format!("\n{}", lines.join("\n")))
+}
+
+fn labelled(severity: &str, text: &str) -> String {
+    let text = output::on_one_line(text);
+    if !output::is_coloured(&io::stdout()) {
+        return format!("{severity}: {text}");
+    }
+    let colour = if severity == CRITICAL { RED } else { YELLOW };
+    format!("{colour}{severity}:\x1b[0m {text}")
 }
 
 fn node_row(node: &NodeStatus) -> [String; 13] {

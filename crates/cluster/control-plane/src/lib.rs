@@ -18,6 +18,7 @@
 //! | `definitions`, `rollouts` | [`Definitions`], [`ScheduleRunner`], [`Rollouts`] | libraries, schedules and schemas |
 //! | `timers` | [`Timers`], [`TimerRunner`], [`TimerUpkeep`], [`TimerMonitor`] | timers and messages |
 //! | `replicas`, `catalog_watcher` | the sweeps, [`CatalogWatcher`] | create, clean and remove this node's replicas |
+//! | `health` | [`Condition`] | lists what can be wrong |
 //! | `planning` | | pure functions that choose moves and splits |
 //!
 //! Where a part needs something from `cirrus-history` or `cirrus-security-admin`, which are above
@@ -59,7 +60,7 @@ pub use definitions::canary_rollback::CanaryRollback;
 pub use definitions::schedule_runner::ScheduleRunner;
 pub use definitions::schema_catch_up::SchemaCatchUp;
 pub use forwarded_commands::ForwardedCommands;
-pub use health::HealthSource;
+pub use health::{Condition, Fault, HealthSource};
 pub use identity::{FORMAT_VERSION as DATA_FORMAT, IdentityFile, directory_owner};
 pub use membership::registrar::Registrar;
 pub use membership::{CertifiedCluster, Membership, MembershipConfig};

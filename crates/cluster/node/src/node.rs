@@ -282,7 +282,14 @@ impl ClusterNode {
         tasks.start(ExpirySweep::new(&cluster, &replication));
         tasks.start(TagIndexBackfill::new(&replication));
         tasks.start(Resolver::new(&router, &replication));
-        tasks.start(StatusMetrics::new(&cluster, &router, &replication));
+        tasks.start(StatusMetrics::new(
+            &cluster,
+            &router,
+            &replication,
+            &status,
+            &surveyor,
+            &backstop,
+        ));
         tasks.start(ScheduleRunner::new(&cluster, &router, &replication));
         tasks.start(RolloutRunner::new(&router, &databases, &replication));
         tasks.start(SchemaCatchUp::new(&evaluators, &reader));

@@ -38,8 +38,6 @@ const INVITATIONS_MAX: usize = 256;
 const PUBLIC_KEY_BYTES_MAX: usize = 2048;
 /// The life of an invited node's first certificate, if the inviting node has no setting.
 const FIRST_LIFETIME_MS: u64 = 90 * DAY_MS;
-/// A certificate that the node does not renew itself is reported this long before it expires.
-const WARNED_BEFORE_MS: u64 = 7 * DAY_MS;
 
 /// The life of something whose request states none, and the longest that it may state.
 struct TtlLimits {
@@ -446,30 +444,13 @@ impl Certificates {
             Some(authority) if renews_itself && authority.number() >= certificate.authority => {
                 authority
             }
-            _ => {
-                self.check_expiry(&certificate, now_ms)?;
-                return reloaded.map(drop);
-            }
+            _ => return reloaded.map(drop),
         };
 
         let needs_renewal = self.needs_renewal(&certificate, &authority, now_ms);
         let (_, trusted_pem) = tls.authorities();
         if needs_renewal || reloaded.is_err() || trusted_pem != authority.trusted() {
             self.renew(tls, authority, now_ms).await?;
-        }
-        Ok(())
-    }
-
-    /// Fails if a certificate that an operator must replace expires soon.
-    fn check_expiry(&self, certificate: &Certificate, now_ms: u64) -> Result<(), Failure> {
-        let left_ms = certificate.expires_at_ms.saturating_sub(now_ms);
-        let is_from_other_authority = certificate.authority == 0;
-        let needs_operator = self.config.certificate_lifetime_ms == 0 || is_from_other_authority;
-        if left_ms < WARNED_BEFORE_MS && needs_operator {
-            return Err(Failure::internal(format!(
-                "the certificate expires at {}: replace it",
-                time(certificate.expires_at_ms)
-            )));
         }
         Ok(())
     }

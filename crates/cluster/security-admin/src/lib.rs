@@ -13,7 +13,7 @@
 //!
 //! [`Security`] builds these parts. `cluster_keys` and `ring_file` hold the key ring's file and the
 //! keys that wrap it, and `ring_backup` stores a copy with the backups. [`AuditLog`] keeps and
-//! streams the node's decisions.
+//! streams the node's decisions. `expiry` reports the certificates that need an operator.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod abandoned_keys;
@@ -23,6 +23,7 @@ mod certificates;
 mod cluster_keys;
 mod config;
 mod erasure;
+mod expiry;
 mod key_ring;
 mod peers;
 mod records;

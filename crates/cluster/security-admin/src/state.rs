@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use cirrus_control_plane::HealthSource;
+use cirrus_control_plane::{Condition, Fault, HealthSource};
 use cirrus_evaluator::Evaluators;
 use cirrus_platform::Disk;
 use cirrus_platform::tasks::{Cadence, Next};
@@ -15,6 +15,7 @@ use cirrus_routing::ClusterView;
 use parking_lot::Mutex;
 
 use crate::config::SecurityConfig;
+use crate::expiry;
 use crate::ring_file::unwrapped;
 
 /// How often the files are checked. A change of the catalog is noticed at once.
@@ -142,25 +143,27 @@ impl SecurityState {
     /// Returns the problems that keep the node's certificate or key ring from being up to date, as
     /// one text; empty if there are none.
     fn security_problem(&self) -> String {
-        let problems = self.problems.lock();
-        problems
-            .iter()
-            .filter(|problem| !problem.is_empty())
-            .cloned()
-            .collect::<Vec<_>>()
-            .join("; ")
+        let expiry = self.expired().or_else(|| self.expiring());
+        self.problems_with(expiry.unwrap_or_default())
     }
 
-    /// Like [`Self::security_problem`], but also with what only an operator can put right.
-    fn security_warning(&self) -> String {
-        let both = [
-            self.security_problem(),
-            self.stored_ring.lock().warning.clone(),
-        ];
-        both.into_iter()
-            .filter(|text| !text.is_empty())
-            .collect::<Vec<_>>()
-            .join("; ")
+    /// Returns the failures of the tasks and a further problem, which may be empty, as one text.
+    fn problems_with(&self, further: String) -> String {
+        let mut problems = self.problems.lock().to_vec();
+        problems.push(further);
+        problems.retain(|problem| !problem.is_empty());
+        problems.join("; ")
+    }
+
+    fn expired(&self) -> Option<String> {
+        let own = self.config.tls.as_ref()?.certificate()?;
+        expiry::own_expired(&own, self.cluster.now_ms())
+    }
+
+    fn expiring(&self) -> Option<String> {
+        let own = self.config.tls.as_ref()?.certificate()?;
+        let lifetime_ms = self.config.certificate_lifetime_ms;
+        expiry::own_expiring(&own, lifetime_ms, self.cluster.now_ms())
     }
 
     /// Returns the reason why security keeps the node from serving clients; `None` if it is ready.
@@ -183,8 +186,42 @@ impl SecurityState {
 
 impl HealthSource for SecurityState {
     fn describe(&self, details: &mut NodeDetails) {
-        details.security_problem = self.security_warning();
+        let warning = self.stored_ring.lock().warning.clone();
+        details.security_problem = self.problems_with(warning);
         details.accepts_plain_despite_tls = self.config.tls.is_some() && !self.config.needs_tls;
+
+        let found = &mut details.findings;
+        let policy = self.evaluators.rights().policy();
+        found.extend(Condition::RoleTooWide.findings(policy.warnings(&self.config.jwt_roles)));
+
+        if let Some(problem) = self.expiring() {
+            let message = format!("node {}: {problem}", self.cluster.node_id());
+            found.push(Condition::CertificateExpiring.finding(message));
+        }
+        if let Some(tls) = &self.config.tls {
+            let now_ms = self.cluster.now_ms();
+            let (authorities, _pem) = tls.authorities();
+            found.extend(expiry::authority_finding(&authorities, now_ms));
+            found.extend(expiry::client_findings(&tls.client_certificates(), now_ms));
+        }
+    }
+
+    fn fault(&self) -> Option<Fault> {
+        if let Some(reason) = self.expired() {
+            let condition = Condition::CertificateExpired;
+            return Some(Fault { condition, reason });
+        }
+
+        // Every node that starts or joins lacks its key ring for a moment, without any failure.
+        let lacks_ring = self.evaluators.rights().keys().ring().is_err();
+        let has_failed = !self.problems.lock()[Credential::KeyRing as usize].is_empty();
+        if !lacks_ring || !has_failed || self.cluster.info().is_none() {
+            return None;
+        }
+        Some(Fault {
+            condition: Condition::KeysUnavailable,
+            reason: self.security_not_ready()?,
+        })
     }
 
     fn not_ready(&self) -> Option<String> {

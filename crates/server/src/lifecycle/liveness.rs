@@ -9,8 +9,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_control_plane::{Condition, Fault, HealthSource};
 use cirrus_replication::Replication;
 use tokio::sync::watch;
+
+use super::readiness::State;
 
 /// Time is counted in looks, so that a process that was paused does not seem to be stuck.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
@@ -21,6 +24,36 @@ const EXECUTOR_LOOKS_MAX: u32 = 30;
 
 /// Why the node is stuck, if it is.
 pub(crate) type Stuck = Option<String>;
+
+/// Says whether only a restart helps the node. `/livez` and systemd's watchdog both ask this.
+#[derive(Clone)]
+pub(crate) struct Liveness {
+    pub(crate) state: watch::Receiver<State>,
+    pub(crate) stuck: watch::Receiver<Stuck>,
+}
+
+impl Liveness {
+    /// Returns why the node is not live, in one line; `None` if it is.
+    pub(crate) fn not_live(&self) -> Option<String> {
+        // The state no longer changes once the node stops, and a stop can get stuck, too.
+        if let Some(fault) = self.fault() {
+            return Some(fault.reason);
+        }
+        match &*self.state.borrow() {
+            failed @ State::Failed(_) => failed.not_ready(),
+            _ => None,
+        }
+    }
+}
+
+impl HealthSource for Liveness {
+    fn fault(&self) -> Option<Fault> {
+        self.stuck.borrow().as_ref().map(|reason| Fault {
+            condition: Condition::NodeFailed,
+            reason: format!("stuck: {reason}"),
+        })
+    }
+}
 
 /// A part of the node that must make progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

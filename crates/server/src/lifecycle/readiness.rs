@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_control_plane::Condition;
 use cirrus_node::ClusterNode;
 use tokio::sync::watch;
 use tonic_health::ServingStatus;
@@ -61,15 +62,6 @@ impl State {
             State::Stopping | State::Restarting | State::RestartingOnRequest
         )
     }
-
-    /// Returns the node's problem if it has failed, and otherwise `None`.
-    pub(crate) fn fault(&self) -> Option<&str> {
-        if let State::Failed(fault) = self {
-            Some(fault)
-        } else {
-            None
-        }
-    }
 }
 
 /// Updates the state regularly, until the node stops. If the node is shut out of its cluster, ends
@@ -84,12 +76,10 @@ pub(crate) async fn follow(
             ends_streams.send_replace(true);
         }
 
-        let observed = match node.replication().failed() {
-            Some(fault) => State::Failed(fault),
-            None => node
-                .status()
-                .not_ready()
-                .map_or(State::Ready, State::NotReady),
+        let status = node.status();
+        let observed = match status.fault() {
+            Some(fault) if fault.condition == Condition::NodeFailed => State::Failed(fault.reason),
+            _ => status.not_ready().map_or(State::Ready, State::NotReady),
         };
         if state.borrow().is_final() {
             return;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 use tokio::sync::watch;
 
-use super::liveness::Stuck;
+use super::liveness::Liveness;
 use super::readiness::State;
 
 const WATCHDOG_MESSAGES_PER_TIMEOUT: u32 = 10;
@@ -50,14 +50,14 @@ pub(crate) fn report_delayed_stop(reason: &str) {
     notify(&[NotifyState::Status(&text)]);
 }
 
-/// Tells the process manager regularly that the node is not stuck, if it has asked for that
+/// Tells the process manager regularly that the node is live, if it has asked for that
 /// (`WatchdogSec=`).
-pub(crate) async fn feed_watchdog(stuck: watch::Receiver<Stuck>) {
+pub(crate) async fn feed_watchdog(liveness: Liveness) {
     let Some(timeout) = sd_notify::watchdog_enabled() else {
         return;
     };
     loop {
-        if stuck.borrow().is_none() {
+        if liveness.not_live().is_none() {
             notify(&[NotifyState::Watchdog]);
         }
         tokio::time::sleep(timeout / WATCHDOG_MESSAGES_PER_TIMEOUT).await;

@@ -31,10 +31,16 @@ messages! {
         feature_level,
         answering_node_id,
         not_ready,
+        findings,
         warnings,
         notes,
         nodes,
         shards,
+    }
+    HealthFinding {
+        condition,
+        severity,
+        message,
     }
     NodeStatus as node {
         node_id,

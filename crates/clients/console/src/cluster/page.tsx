@@ -34,7 +34,11 @@ export function ClusterPage({ status }: { status: Query<StatusResponse> }) {
       </Page>
     );
   const isOutdated = status.error !== undefined;
-  const warnings = data.notReady ? [`this node is not ready: ${data.notReady}`, ...data.warnings] : data.warnings;
+  const textsOf = (severity: string) =>
+    data.findings.filter((finding) => finding.severity === severity).map(({ message, condition }) => `${message} [${condition}]`);
+  const critical = textsOf("critical");
+  // End users get no findings.
+  const warnings = data.notReady && data.findings.length === 0 ? [`this node is not ready: ${data.notReady}`] : textsOf("warning");
   const summary = (
     <>
       <span class="muted">
@@ -42,6 +46,8 @@ export function ClusterPage({ status }: { status: Query<StatusResponse> }) {
       </span>
       {isOutdated ? (
         <Badge tone="bad">Unknown</Badge>
+      ) : critical.length > 0 ? (
+        <Badge tone="bad">Critical</Badge>
       ) : warnings.length > 0 ? (
         <Badge tone="warning">{counted(warnings.length, "warning")}</Badge>
       ) : (
@@ -51,6 +57,7 @@ export function ClusterPage({ status }: { status: Query<StatusResponse> }) {
   );
   return (
     <Page title="Cluster" actions={summary}>
+      <Findings tone="bad" texts={critical} />
       <Findings tone="warning" texts={warnings} />
       <Findings tone="info" texts={data.notes} />
       <Upgrade status={data} />

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::{Incident, IncidentList, IncidentListAnswer, execute_request};
-use cirrus_proto::v1::{LiftQuarantineRequest, LiftQuarantineResponse};
+use cirrus_proto::v1::{HealthFinding, LiftQuarantineRequest, LiftQuarantineResponse};
 use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_quarantine::{Incidents, Quarantine, Taint, describe};
 use cirrus_replication::{Node, Recipient};
@@ -26,6 +26,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 pub use self::file::QuarantineFile;
+use crate::health::Condition;
 use crate::status::LocalStatus;
 use crate::stops::lease::{StopLease, StopLeases};
 use cirrus_platform::tasks::{Cadence, Next, Task, Tasks};
@@ -186,10 +187,9 @@ impl Backstop {
         }
     }
 
-    /// Returns a warning for each incident in force. They name callers and users, so they are only
-    /// for operators.
-    pub fn warnings(&self) -> Vec<String> {
-        self.quarantine.incidents().active().map(describe).collect()
+    /// Returns a finding for each incident in force.
+    pub fn findings(&self) -> Vec<HealthFinding> {
+        Condition::CodeQuarantined.findings(self.quarantine.incidents().active().map(describe))
     }
 
     /// Lifts an incident on all nodes that answer. The others follow when they are back.

@@ -18,7 +18,7 @@ use cirrus_routing::{ClusterView, PeerClient};
 use tokio::time::Instant;
 
 use crate::status::survey::{Surveyor, no_catalog};
-use crate::status::warnings::{notes, warnings};
+use crate::status::warnings::{findings, notes};
 
 /// Stands for the node that gets a request. With this id, a request is never passed on again.
 const RECEIVER: u64 = 0;
@@ -128,7 +128,7 @@ impl Debugging {
         let mut status = self.surveyor.shared_survey().await.merged();
         redaction::redact_status(&mut status);
         let layout = self.cluster.layout();
-        status.warnings = warnings(&status, &layout);
+        status.add_findings(findings(&status, &layout));
         status.notes = notes(&status);
         response.status = Some(status);
 

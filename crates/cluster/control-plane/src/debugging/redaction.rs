@@ -2,6 +2,8 @@
 
 use cirrus_proto::v1::StatusResponse;
 
+use crate::health::Condition;
+
 /// Stands for a text that was left out.
 pub const REDACTED: &str = "[redacted]";
 
@@ -29,6 +31,7 @@ pub fn without_cause(text: &str) -> String {
 
 /// Removes users' names and the texts of errors. It remains visible that there is an error.
 pub(super) fn redact_status(status: &mut StatusResponse) {
+    status.retain_findings(|finding| !Condition::is_for_operators(finding));
     status.not_ready = without_cause(&status.not_ready);
     for shard in &mut status.shards {
         redact(&mut shard.problem);
@@ -47,6 +50,9 @@ pub(super) fn redact_status(status: &mut StatusResponse) {
         redact(&mut details.accept_problem);
         redact(&mut details.security_problem);
         details.backup_problems.iter_mut().for_each(redact);
+        for finding in &mut details.findings {
+            finding.message = without_cause(&finding.message);
+        }
     }
 }
 
@@ -78,6 +84,7 @@ mod tests {
             accept_problem: "planted".into(),
             security_problem: "planted".into(),
             backup_problems: vec!["planted".into()],
+            findings: vec![Condition::NodeFailed.finding("node 1 is not ready: planted".into())],
             ..Default::default()
         };
         let mut status = StatusResponse {

@@ -1,16 +1,26 @@
-//! Metrics for the size and the health of this node's replicas, and for their disk.
+//! Metrics for the health conditions, for this node's replicas, and for their disk.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 
 use cirrus_platform::tasks::{Cadence, Next, Task};
+use cirrus_proto::v1::HealthFinding;
 use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_replication::{Replication, ShardReport};
 use cirrus_routing::{ClusterView, Router};
 use metrics::Unit;
 
+use super::LocalStatus;
+use super::survey::Surveyor;
+use crate::backstop::Backstop;
+use crate::health::Condition;
+
 /// Describes the metrics of this module.
 fn describe() {
+    metrics::describe_gauge!(
+        "cirrus_health_condition",
+        "Whether this node sees a condition of the runbook"
+    );
     metrics::describe_gauge!(
         "cirrus_disk_size_bytes",
         Unit::Bytes,
@@ -86,6 +96,9 @@ pub struct StatusMetrics {
     cluster: Arc<ClusterView>,
     router: Arc<Router>,
     replication: Arc<Replication>,
+    status: Arc<LocalStatus>,
+    surveyor: Arc<Surveyor>,
+    backstop: Arc<Backstop>,
     /// The shards that had a replica here in the last round.
     recorded: HashSet<u32>,
 }
@@ -96,6 +109,9 @@ impl StatusMetrics {
         cluster: &Arc<ClusterView>,
         router: &Arc<Router>,
         replication: &Arc<Replication>,
+        status: &Arc<LocalStatus>,
+        surveyor: &Arc<Surveyor>,
+        backstop: &Arc<Backstop>,
     ) -> Self {
         describe();
         metrics::gauge!("cirrus_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1);
@@ -103,7 +119,28 @@ impl StatusMetrics {
             cluster: cluster.clone(),
             router: router.clone(),
             replication: replication.clone(),
+            status: status.clone(),
+            surveyor: surveyor.clone(),
+            backstop: backstop.clone(),
             recorded: HashSet::new(),
+        }
+    }
+
+    /// Records what this node finds wrong. Some conditions only show in the answers of all nodes,
+    /// for which the catalog's leader alone asks.
+    async fn record_conditions(&self) {
+        let mut found = Vec::new();
+        if self.cluster.leads_catalog() {
+            found = self.surveyor.judge(&self.surveyor.survey().await).findings;
+            // An alert counts the nodes that are not ready, so each one speaks only for itself.
+            found.retain(|finding| finding.condition != Condition::NotReady.name());
+        }
+        found.extend(self.status.own_findings());
+        found.extend(self.backstop.findings());
+
+        for condition in Condition::ALL {
+            let is_this = |finding: &HealthFinding| finding.condition == condition.name();
+            condition.record(found.iter().any(is_this));
         }
     }
 
@@ -183,6 +220,7 @@ impl Task for StatusMetrics {
                 self.record_health(shard_id);
             }
         }
+        self.record_conditions().await;
         Ok(Next::Period)
     }
 }

@@ -1,8 +1,9 @@
 //! Reports the cluster's status from this node's point of view.
 //!
 //! `readiness` says whether the node can serve, `survey` combines the answers of all nodes,
-//! `warnings` finds what is wrong in them, and `metrics` records the health of the shards.
+//! `warnings` finds what is wrong in them, and `metrics` records that for alerts.
 
+pub(crate) mod majority;
 pub(crate) mod metrics;
 mod readiness;
 pub(crate) mod survey;
@@ -15,16 +16,20 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use cirrus_platform::cpu_clock;
 use cirrus_proto::internal::v1::StoredLayout;
-use cirrus_proto::v1::{HotUser, NodeDetails, NodeStatus, ShardStatus, SlotRange, StatusResponse};
+use cirrus_proto::v1::{
+    HealthFinding, HotUser, NodeDetails, NodeStatus, ShardStatus, SlotRange, StatusResponse,
+};
 use cirrus_proto::{CATALOG_SHARD, feature_level};
 use cirrus_replication::{Replication, Shard};
 use cirrus_routing::{ClusterView, Router};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::health::HealthSource;
+use self::warnings::{findings, not_ready_message};
+use crate::health::{Condition, HealthSource};
 use crate::replicas::split_reasons::SplitReasons;
 use crate::replicas::trends::Trends;
+use crate::wording::named_shards;
 
 /// Maximum number of hot users that the status names for each shard.
 const HOT_USERS_MAX: usize = 5;
@@ -129,6 +134,7 @@ impl LocalStatus {
                 .unwrap_or_default(),
             answering_node_id: self.cluster.node_id(),
             feature_level: self.replication.feature_level().number(),
+            findings: Vec::new(),
             warnings: Vec::new(),
             notes: Vec::new(),
             nodes,
@@ -227,6 +233,22 @@ impl LocalStatus {
         status
     }
 
+    /// Returns what this node finds wrong without asking another one, so also without a quorum.
+    pub fn own_findings(&self) -> Vec<HealthFinding> {
+        let mut status = self.detailed_status();
+
+        // The rules take a node without details for one that does not answer.
+        for node in status.nodes.iter_mut().filter(|node| node.reachable) {
+            node.details.get_or_insert_default();
+        }
+        // Only a voter can tell that a shard's leader is overdue.
+        for shard in &mut status.shards {
+            let has_replica = self.replication.shard(shard.shard_id).is_some();
+            shard.electing |= !has_replica || !shard.voters.contains(&status.answering_node_id);
+        }
+        findings(&status, &self.cluster.layout())
+    }
+
     /// Returns what only this node knows about itself.
     fn details(&self, version: &str, not_ready: &str) -> NodeDetails {
         let mut details = NodeDetails {
@@ -251,6 +273,22 @@ impl LocalStatus {
         for (name, configured) in &self.config.shared_settings {
             let in_force = layout.set_value(name).unwrap_or(*configured);
             details.shared_settings.insert(name.clone(), in_force);
+        }
+
+        let id = self.cluster.node_id();
+        if let Some(fault) = self.fault() {
+            let message = not_ready_message(id, &fault.reason);
+            details.findings.push(fault.condition.finding(message));
+        }
+        let failed_ids = self.replication.recently_failed_shards();
+        if !failed_ids.is_empty() {
+            let shards = named_shards(&failed_ids);
+            let message = format!(
+                "{shards} failed on node {id} in the last 30 minutes. The node's log has the reason"
+            );
+            details
+                .findings
+                .push(Condition::ReplicaFailed.finding(message));
         }
 
         for source in &self.sources {

@@ -16,6 +16,7 @@ use cirrus_routing::ClusterInfo;
 use tokio::time::Instant;
 
 use super::LocalStatus;
+use crate::health::{Condition, Fault};
 use crate::planning::{FIRST_DATA_VOTERS_MAX, first_voters_max};
 use crate::wording::{listed, named_nodes, named_shards};
 
@@ -68,7 +69,7 @@ impl LocalStatus {
     /// Returns the first reason why the node is not ready.
     fn unmet_condition(&self, phase: Phase) -> Option<String> {
         if let Some(fault) = self.fault() {
-            return Some(fault);
+            return Some(fault.reason);
         }
 
         let layout = self.cluster.layout();
@@ -115,22 +116,29 @@ impl LocalStatus {
         (!is_in_force).then(|| CATALOG_NOT_IN_FORCE.to_owned())
     }
 
-    /// Returns a fault that keeps the whole node from serving, whatever the state of its shards is:
-    /// outdated data, a failure that needs a restart, or a disk that hangs.
-    fn fault(&self) -> Option<String> {
-        if let Some(reason) = self.replication.outdated() {
-            return Some(reason);
-        }
+    /// Returns a fault that keeps the whole node from serving, whatever the state of its shards is.
+    /// A fault that needs a restart comes first.
+    pub fn fault(&self) -> Option<Fault> {
+        let reported = self.sources.iter().filter_map(|source| source.fault());
+        let faults = self.storage_fault().into_iter().chain(reported);
+        faults.min_by_key(|fault| fault.condition != Condition::NodeFailed)
+    }
+
+    fn storage_fault(&self) -> Option<Fault> {
+        let fault = |condition, reason| Some(Fault { condition, reason });
         if let Some(reason) = self.replication.failed() {
-            return Some(format!("{reason}. Remove the cause, and restart the node"));
+            let reason = format!("{reason}. Remove the cause, and restart the node");
+            return fault(Condition::NodeFailed, reason);
+        }
+        if let Some(reason) = self.replication.outdated() {
+            return fault(Condition::DataOutdated, reason);
         }
 
         let disk = self.replication.disk();
         if disk.hangs() {
-            return Some(format!(
-                "the disk with the log has not responded for {} s",
-                disk.wait.as_secs()
-            ));
+            let seconds = disk.wait.as_secs();
+            let reason = format!("the disk with the log has not responded for {seconds} s");
+            return fault(Condition::DiskFailed, reason);
         }
         None
     }

@@ -15,8 +15,10 @@ use cirrus_routing::{Answers, ClusterView, PeerClient, ask_all};
 use tokio::time::{Instant, timeout};
 
 use super::LocalStatus;
-use super::warnings::{has_hung_disk, notes, warnings};
+use super::majority::has_majority;
+use super::warnings::{findings, has_hung_disk, notes};
 use crate::catalog_watcher::CatalogWatcher;
+use crate::health::Condition;
 use crate::planning::{Draft, NodeFacts, Observed, ShardFacts};
 use crate::stops::reports::NodeReports;
 
@@ -80,22 +82,20 @@ impl Surveyor {
         match scope {
             StatusScope::Unspecified => self.status.status(),
             StatusScope::Node => self.status.detailed_status(),
-            StatusScope::Cluster => {
-                let survey = self.shared_survey().await;
-                let layout = self.cluster.layout();
-                let status = survey.merged();
-                let draft = Draft::new((*layout).clone(), survey.observed());
-
-                let mut warnings = warnings(&status, &layout);
-                warnings.extend(draft.split_warnings());
-                let notes = notes(&status);
-                StatusResponse {
-                    warnings,
-                    notes,
-                    ..status
-                }
-            }
+            StatusScope::Cluster => self.judge(&*self.shared_survey().await),
         }
+    }
+
+    /// Returns the status of the whole cluster, with what is wrong in it.
+    pub(super) fn judge(&self, survey: &Survey) -> StatusResponse {
+        let layout = self.cluster.layout();
+        let draft = Draft::new((*layout).clone(), survey.observed());
+
+        let mut status = survey.merged();
+        status.add_findings(findings(&status, &layout));
+        status.add_findings(Condition::SplitBlocked.findings(draft.split_warnings()));
+        status.notes = notes(&status);
+        status
     }
 
     /// Surveys the nodes, and waits until this node's layout includes every change that the
@@ -307,14 +307,14 @@ impl Survey {
             return false;
         }
 
-        // A voter only helps if it works from the leader's point of view.
+        // A voter only helps if it works from the leader's point of view. Unlike for a stop, it
+        // need not be ready, since it may be waiting for this very node.
         let leaders_answer = self.answer_of(report.leader_node_id);
-        let other_voters = report.voters.iter().filter(|id| **id != node_id);
-        let working = other_voters
-            .filter_map(|id| leaders_answer?.node(*id))
-            .filter(|voter| works(voter))
-            .count();
-        working * 2 <= report.voters.len() + report.lost_voters.len()
+        let helps = |id| {
+            let voter = leaders_answer.and_then(|answer| answer.node(id));
+            id != node_id && voter.is_some_and(works)
+        };
+        !has_majority(report, helps)
     }
 
     /// Returns this node's status, completed with what the other nodes and the shards' leaders
@@ -667,7 +667,9 @@ mod tests {
     }
 
     fn warnings_in(survey: &Survey) -> String {
-        warnings(&survey.merged(), &StoredLayout::default()).join("\n")
+        let mut status = survey.merged();
+        status.add_findings(findings(&status, &StoredLayout::default()));
+        status.warnings.join("\n")
     }
 
     fn warnings_of(asked_id: u64, reports: &[ShardStatus; 4]) -> String {

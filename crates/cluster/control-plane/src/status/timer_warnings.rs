@@ -1,15 +1,21 @@
 //! Warns of timers and messages that do not run, and names the remedy. Every account may see the
 //! status, so these warnings name no user.
 
-use cirrus_proto::v1::{StatusResponse, TimerHealth};
+use cirrus_proto::v1::{HealthFinding, StatusResponse, TimerHealth};
 
+use crate::health::Condition;
 use crate::timers::monitor::add_counts;
 
-/// Returns the warnings for the status of a whole cluster.
-pub(super) fn timer_warnings(status: &StatusResponse) -> Vec<String> {
+/// Returns the findings for the status of a whole cluster.
+pub(super) fn timer_findings(status: &StatusResponse) -> Vec<HealthFinding> {
     let health = cluster_health(status);
-    let mut warnings = failure_warnings(&health);
+    let mut found = Condition::TimersFailing.findings(failure_warnings(&health));
+    found.extend(Condition::TimersPaused.findings(pause_warnings(&health)));
+    found
+}
 
+fn pause_warnings(health: &TimerHealth) -> Vec<String> {
+    let mut warnings = Vec::new();
     if health.is_all_paused {
         warnings.push(
             "all timers and messages are paused: see `cirrus proc timers pauses`, and end that \
@@ -22,15 +28,6 @@ pub(super) fn timer_warnings(status: &StatusResponse) -> Vec<String> {
              `cirrus proc timers resume --pause NAME`",
             counted(health.pauses.into(), "pause", "pauses")
         ));
-    }
-
-    if health.slow_jobs > 0 {
-        warnings.push(
-            "a retry or a drop of timers and messages has not finished yet. The cluster goes on \
-             with it while their shards have leaders: see `cirrus proc timers jobs`, and \
-             `cirrus proc timers cancel --job ID`"
-                .to_owned(),
-        );
     }
     warnings
 }
@@ -81,6 +78,14 @@ fn failure_warnings(health: &TimerHealth) -> Vec<String> {
             timers(health.set_aside_by_restore)
         ));
     }
+    if health.slow_jobs > 0 {
+        warnings.push(
+            "a retry or a drop of timers and messages has not finished yet. The cluster goes on \
+             with it while their shards have leaders: see `cirrus proc timers jobs`, and \
+             `cirrus proc timers cancel --job ID`"
+                .to_owned(),
+        );
+    }
     warnings
 }
 
@@ -120,7 +125,7 @@ mod tests {
             ..StatusResponse::default()
         };
 
-        let warnings = timer_warnings(&status).join("\n");
+        let warnings = format!("{:?}", timer_findings(&status));
         for expected in [
             "2 queues with 10 messages blocked",
             "2 timers and messages failed",

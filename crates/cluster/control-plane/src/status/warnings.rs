@@ -1,15 +1,17 @@
-//! Finds what is wrong in the status of a whole cluster, and names the remedy.
+//! The rules that find which [conditions](Condition) hold in a status, and name the remedies.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cirrus_proto::internal::v1::StoredLayout;
 use cirrus_proto::settings::{self, REPLACE_AFTER_SECONDS, REPLICATION_FACTOR};
-use cirrus_proto::v1::{NodeState, NodeStatus, ShardStatus, StatusResponse};
+use cirrus_proto::v1::{HealthFinding, NodeState, NodeStatus, ShardStatus, StatusResponse};
 use cirrus_proto::{CATALOG_SHARD, feature_level};
 use cirrus_replication::DiskHealth;
 
-use super::timer_warnings::timer_warnings;
+use super::majority::{has_majority, voter_count};
+use super::timer_warnings::timer_findings;
+use crate::health::Condition;
 use crate::wording::{named_nodes, named_shards};
 
 /// A node whose system clock differs by more than this from the median of all nodes' clocks uses a
@@ -28,46 +30,57 @@ const SYNC_LATENCY_USUAL_MAX_US: u64 = 30_000;
 /// What a shard reports as its leader if it knows none.
 const NO_LEADER: u64 = 0;
 
-/// Returns all warnings: about links and shards, then about each node, then about the cluster.
-pub(crate) fn warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<String> {
-    let mut warnings = link_warnings(status);
-    warnings.extend(leader_warnings(status));
-    warnings.extend(replica_warnings(status, layout));
-    warnings.extend(lost_data_warnings(status, layout));
-    warnings.extend(damage_warnings(status));
-    warnings.extend(lock_warning(status));
+/// Returns all findings: about links and shards, then about each node, then about the cluster.
+pub(crate) fn findings(status: &StatusResponse, layout: &StoredLayout) -> Vec<HealthFinding> {
+    let mut found = vec![
+        Condition::LinkBroken.findings(link_warnings(status)),
+        Condition::NoLeader.findings(leader_warnings(status)),
+        Condition::DisksFull.findings(space_warning(status)),
+        Condition::ReplicaMissing.findings(replica_warnings(status, layout)),
+        Condition::ReplicaFailed.findings(lost_data_warnings(status, layout)),
+        damage_findings(status),
+        Condition::LockStuck.findings(lock_warning(status)),
+    ];
 
     for node in &status.nodes {
-        warnings.extend(presence_warning(node, status, layout));
-        warnings.extend(accept_warning(node));
-        warnings.extend(disk_warning(node));
-        warnings.extend(slow_disk_warning(node));
-        warnings.extend(slow_processor_warning(node));
-        warnings.extend(clock_warning(node, status));
-        warnings.extend(command_line_warning(node, status));
+        found.extend([
+            reported_findings(node),
+            Vec::from_iter(presence_finding(node, status, layout)),
+            Condition::ConnectionsRefused.findings(accept_warning(node)),
+            Condition::DiskFailed.findings(failed_disk_warning(node)),
+            Condition::DiskFilling.findings(filling_disk_warning(node)),
+            Condition::NodeSlow.findings(slow_disk_warning(node)),
+            Condition::NodeSlow.findings(slow_processor_warning(node)),
+            Condition::ClockSkew.findings(clock_warning(node, status)),
+            Condition::Misconfigured.findings(command_line_warning(node, status)),
+        ]);
     }
-    let is_missed =
-        |node: &NodeStatus| node.details.is_none() && node.state() != NodeState::Drained;
-    if status.nodes.iter().any(is_missed) {
-        warnings.push(
-            "if a node runs but does not answer, its log and its page /readyz say why".to_owned(),
-        );
-    }
-
-    warnings.extend(setting_warnings(status));
-    warnings.extend(backup_warnings(status));
-    warnings.extend(security_warnings(status));
-    warnings.extend(timer_warnings(status));
-    warnings.extend(unfinished_work_warnings(status, layout));
 
     let is_answering_node_listed = status.node(status.answering_node_id).is_some();
     if !is_answering_node_listed {
-        warnings.push(format!(
-            "node {} is not ready: {}",
-            status.answering_node_id, status.not_ready
-        ));
+        let message = not_ready_message(status.answering_node_id, &status.not_ready);
+        found.push(vec![Condition::NotReady.finding(message)]);
     }
-    warnings
+
+    found.extend([
+        Condition::NodeDown.findings(silence_hint(status)),
+        Condition::Misconfigured.findings(setting_warnings(status)),
+        timer_findings(status),
+        unfinished_work_findings(layout),
+        Condition::UpgradeUnfinished.findings(upgrade_warning(status)),
+    ]);
+    found.concat()
+}
+
+pub(super) fn not_ready_message(node_id: u64, reason: &str) -> String {
+    format!("node {node_id} is not ready: {reason}")
+}
+
+fn silence_hint(status: &StatusResponse) -> Option<String> {
+    const HINT: &str = "if a node runs but does not answer, its log and its page /readyz say why";
+    let is_missed =
+        |node: &NodeStatus| node.details.is_none() && node.state() != NodeState::Drained;
+    status.nodes.iter().any(is_missed).then(|| HINT.to_owned())
 }
 
 /// Returns what may explain slow requests. Unlike a warning, a note fails no check, since it may be
@@ -76,69 +89,80 @@ pub(crate) fn notes(status: &StatusResponse) -> Vec<String> {
     status.nodes.iter().filter_map(slow_disk_note).collect()
 }
 
-fn backup_warnings(status: &StatusResponse) -> Vec<String> {
-    let mut warnings = Vec::new();
-    for node in &status.nodes {
-        let Some(details) = &node.details else {
-            continue;
-        };
-        for problem in &details.backup_problems {
-            warnings.push(format!(
-                "node {} cannot write backups: {problem}. See `cirrus backup status`",
-                node.node_id
-            ));
-        }
+/// Returns the problems that a node's details name.
+fn reported_findings(node: &NodeStatus) -> Vec<HealthFinding> {
+    let Some(details) = &node.details else {
+        return Vec::new();
+    };
+
+    let id = node.node_id;
+    let mut found = details.findings.clone();
+    for problem in &details.backup_problems {
+        found.push(Condition::BackupsStopped.finding(format!(
+            "node {id} cannot write backups: {problem}. See `cirrus backup status`"
+        )));
     }
-    warnings
+    if !details.security_problem.is_empty() {
+        found.push(Condition::CredentialsOutdated.finding(format!(
+            "node {id}: {}. See `cirrus cert status` and `cirrus key status`",
+            details.security_problem
+        )));
+    }
+    if details.accepts_plain_despite_tls {
+        found.push(Condition::Misconfigured.finding(format!(
+            "node {id} still lets anybody in without TLS: restart it without --insecure"
+        )));
+    }
+    if !details.new_replica_problem.is_empty() {
+        found.push(Condition::ReplicaFailed.finding(format!(
+            "node {id} cannot create a replica ({}). Repair that, or `cirrus cluster drain {id}`",
+            details.new_replica_problem
+        )));
+    }
+    if !details.foreign_node.is_empty() {
+        found.push(Condition::ForeignCluster.finding(format!(
+            "{} belongs to another cluster, and expects one of its nodes at the address of node \
+             {id}. If nodes have started without their disks and created this cluster, stop them \
+             now: clients write to the wrong cluster",
+            details.foreign_node
+        )));
+    }
+    found
 }
 
-fn security_warnings(status: &StatusResponse) -> Vec<String> {
-    let mut warnings = Vec::new();
-    for node in &status.nodes {
-        let Some(details) = &node.details else {
-            continue;
-        };
-        let node_id = node.node_id;
-        if !details.security_problem.is_empty() {
-            warnings.push(format!(
-                "node {node_id}: {}. See `cirrus cert status` and `cirrus key status`",
-                details.security_problem
-            ));
-        }
-        if details.accepts_plain_despite_tls {
-            warnings.push(format!(
-                "node {node_id} still lets anybody in without TLS: restart it without --insecure"
-            ));
-        }
-    }
-    warnings
-}
-
-/// Warns of a restore, a recovery, a pause or an upgrade that an operator has begun and not ended.
-fn unfinished_work_warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<String> {
-    let mut warnings = Vec::new();
+/// Warns of a restore, a recovery or a pause that an operator has begun and not ended.
+fn unfinished_work_findings(layout: &StoredLayout) -> Vec<HealthFinding> {
+    let mut found = Vec::new();
     if layout.restore_token() != 0 {
-        warnings.push(
-            "the cluster is being restored, and refuses requests. If no `cirrus restore` is \
-             running, repeat it"
-                .to_owned(),
-        );
+        found.push(Condition::RestoreUnfinished.finding(restore_text(layout)));
     }
     if layout.is_recovering() {
-        warnings.push(
-            "a recovery is not complete, so shards may not serve. If no `cirrus recover` is \
-             running, repeat it"
-                .to_owned(),
-        );
+        let text = "a recovery is not complete, so shards may not serve. If no `cirrus recover` is \
+                    running, repeat it";
+        found.push(Condition::RecoveryUnfinished.finding(text.to_owned()));
     }
     if layout.paused {
-        warnings.push(
-            "moves are paused, so no dead node is replaced: `cirrus cluster resume`".to_owned(),
-        );
+        let text = "moves are paused, so no dead node is replaced: `cirrus cluster resume`";
+        found.push(Condition::MovesPaused.finding(text.to_owned()));
     }
+    found
+}
 
-    warnings.extend(upgrade_warning(status));
-    warnings
+/// Says why the cluster is closed.
+fn restore_text(layout: &StoredLayout) -> String {
+    let Some(job) = layout.restore() else {
+        return "a restore of version 0.3 keeps the cluster closed. If no `cirrus restore` is \
+                running, repeat it"
+            .to_owned();
+    };
+    if job.is_active() {
+        return "the cluster is being restored, and refuses requests: see `cirrus jobs`".to_owned();
+    }
+    format!(
+        "the restore has failed, and the cluster refuses requests. Repeat the restore, or run \
+         `cirrus jobs cancel {}`",
+        job.job_name()
+    )
 }
 
 /// Reminds of an upgrade until it is finalized.
@@ -209,11 +233,6 @@ fn has_leader(shard: &ShardStatus) -> bool {
     shard.leader_node_id != NO_LEADER
 }
 
-/// Returns the number of replicas from which a shard determines its majority.
-fn voter_count(shard: &ShardStatus) -> usize {
-    shard.voters.len() + shard.lost_voters.len()
-}
-
 /// Names the shards that meet a condition; `None` if there are none.
 fn name_shards_where(
     status: &StatusResponse,
@@ -231,18 +250,21 @@ fn name_shards_where(
 fn leader_warnings(status: &StatusResponse) -> Vec<String> {
     let mut warnings = Vec::new();
 
+    // A routine election needs no warning.
+    let is_overdue = |shard: &ShardStatus| !has_leader(shard) && !shard.electing;
+    let runs = |shard: &ShardStatus| has_majority(shard, |id| is_up(id, status));
+
     // A recovery gives up data, and is no remedy for a majority that runs behind a broken link.
-    let needs_links = |shard: &ShardStatus| !has_leader(shard) && is_partitioned(shard, status);
+    let needs_links = |shard: &ShardStatus| is_overdue(shard) && is_partitioned(shard, status);
     if let Some(shards) = name_shards_where(status, &needs_links) {
         warnings.push(format!(
             "no leader is known for {shards}, so requests fail: repair the broken links"
         ));
     }
 
-    // Nor is it a remedy for a majority that only needs time. A routine election needs no warning.
-    let is_leaderless =
-        |shard: &ShardStatus| !has_leader(shard) && !shard.electing && !needs_links(shard);
-    let is_electing = |shard: &ShardStatus| is_leaderless(shard) && has_majority(shard, status);
+    // Nor is it a remedy for a majority that only needs time.
+    let is_leaderless = |shard: &ShardStatus| is_overdue(shard) && !needs_links(shard);
+    let is_electing = |shard: &ShardStatus| is_leaderless(shard) && runs(shard);
     if let Some(shards) = name_shards_where(status, &is_electing) {
         warnings.push(format!(
             "there is no leader for {shards} yet, but a majority runs, and is electing one. If \
@@ -250,7 +272,7 @@ fn leader_warnings(status: &StatusResponse) -> Vec<String> {
         ));
     }
 
-    let needs_nodes = |shard: &ShardStatus| is_leaderless(shard) && !has_majority(shard, status);
+    let needs_nodes = |shard: &ShardStatus| is_leaderless(shard) && !runs(shard);
     if let Some(shards) = name_shards_where(status, &needs_nodes) {
         warnings.push(format!(
             "there is no leader for {shards}, so requests fail: if nodes are down, start them. If \
@@ -262,16 +284,27 @@ fn leader_warnings(status: &StatusResponse) -> Vec<String> {
 
 /// Whether a majority of a shard's voters runs, and some of them have a broken link.
 fn is_partitioned(shard: &ShardStatus, status: &StatusResponse) -> bool {
-    let mut running = 0;
-    let mut is_any_link_broken = false;
-    for voter in shard.voters.iter().filter_map(|id| status.node(*id)) {
-        let is_link_broken = has_broken_link(voter, status);
-        is_any_link_broken |= is_link_broken;
-        if is_heard(voter) || is_link_broken {
-            running += 1;
-        }
-    }
-    is_any_link_broken && running * 2 > voter_count(shard)
+    let is_cut_off = |id| {
+        status
+            .node(id)
+            .is_some_and(|node| has_broken_link(node, status))
+    };
+    let runs = |id| is_cut_off(id) || status.node(id).is_some_and(is_heard);
+    shard.voters.iter().any(|id| is_cut_off(*id)) && has_majority(shard, runs)
+}
+
+/// Warns of the shards that refuse writes, since too few of their running voters have free space.
+fn space_warning(status: &StatusResponse) -> Option<String> {
+    let has_space = |id| status.node(id).is_some_and(|node| !node.disk_low);
+    let is_full = |shard: &ShardStatus| {
+        has_majority(shard, |id| is_up(id, status))
+            && !has_majority(shard, |id| is_up(id, status) && has_space(id))
+    };
+    let shards = name_shards_where(status, &is_full)?;
+    Some(format!(
+        "writes to {shards} fail, since no majority of the replicas has free space: free some \
+         space, or enlarge the disks"
+    ))
 }
 
 /// Warns of the shards that have fewer working replicas than they should.
@@ -328,13 +361,6 @@ fn misses_voter(shard: &ShardStatus, status: &StatusResponse) -> bool {
     !shard.lost_voters.is_empty() || !all_are_up
 }
 
-/// Whether a majority of a shard's voters has its data, runs, and can write.
-fn has_majority(shard: &ShardStatus, status: &StatusResponse) -> bool {
-    // The survey has moved the voters without data to `lost_voters`.
-    let running = shard.voters.iter().filter(|id| is_up(**id, status));
-    running.count() * 2 > voter_count(shard)
-}
-
 /// Whether a node runs, and can write.
 fn is_up(node_id: u64, status: &StatusResponse) -> bool {
     status
@@ -361,8 +387,8 @@ fn lost_data_warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<Str
 }
 
 /// Warns of the shards that have replicas with damaged blocks.
-fn damage_warnings(status: &StatusResponse) -> Vec<String> {
-    let mut warnings = Vec::new();
+fn damage_findings(status: &StatusResponse) -> Vec<HealthFinding> {
+    let mut found = Vec::new();
     for shard in &status.shards {
         let shard_id = shard.shard_id;
         let has_damage = |node: &&NodeStatus| {
@@ -375,20 +401,22 @@ fn damage_warnings(status: &StatusResponse) -> Vec<String> {
             continue;
         }
 
+        let nodes = named_nodes(&node_ids);
+        let damage = format!("shard {shard_id} has a damaged block on {nodes}");
         let has_intact_voter = shard.voters.iter().any(|id| !node_ids.contains(id));
-        let remedy = if has_intact_voter {
-            "it is rebuilt once an intact replica leads. Check the disk, and do not stop another \
-             node"
+        found.push(if has_intact_voter {
+            Condition::ReplicaFailed.finding(format!(
+                "{damage}: it is rebuilt once an intact replica leads. Check the disk, and do not \
+                 stop another node"
+            ))
         } else {
-            "no replica is intact, so requests for that block fail. Check the disk, and use \
-             `cirrus restore` to fill a new cluster from a backup"
-        };
-        warnings.push(format!(
-            "shard {shard_id} has a damaged block on {}: {remedy}",
-            named_nodes(&node_ids)
-        ));
+            Condition::DataDamaged.finding(format!(
+                "{damage}: no replica is intact, so requests for that block fail. Check the disk, \
+                 and use `cirrus restore` to fill a new cluster from a backup"
+            ))
+        });
     }
-    warnings
+    found
 }
 
 /// Warns of locks that are held for too long. Names no user, since every account may read the
@@ -405,30 +433,31 @@ fn lock_warning(status: &StatusResponse) -> Option<String> {
 }
 
 /// Warns of a node that refuses the answering one, does not answer, is not ready, or lags.
-fn presence_warning(
+fn presence_finding(
     node: &NodeStatus,
     status: &StatusResponse,
     layout: &StoredLayout,
-) -> Option<String> {
+) -> Option<HealthFinding> {
     let id = node.node_id;
     if !node.refusal.is_empty() {
-        return Some(format!(
+        return Some(Condition::LinkBroken.finding(format!(
             "node {id} refuses node {}: {}",
             status.answering_node_id, node.refusal
-        ));
+        )));
     }
     let Some(details) = &node.details else {
-        return silence_warning(node, status, layout);
+        let message = silence_warning(node, status, layout)?;
+        return Some(Condition::NodeDown.finding(message));
     };
 
     if !details.not_ready.is_empty() {
-        return Some(format!("node {id} is not ready: {}", details.not_ready));
+        return Some(Condition::NotReady.finding(not_ready_message(id, &details.not_ready)));
     }
     if node.lag_entries > LAG_ENTRIES_MAX {
-        return Some(format!(
+        return Some(Condition::ReplicaBehind.finding(format!(
             "node {id} is {} entries behind. If it does not catch up: `cirrus cluster drain {id}`",
             node.lag_entries
-        ));
+        )));
     }
     None
 }
@@ -480,18 +509,10 @@ fn silence_warning(
     Some(warning)
 }
 
-/// Warns of a node whose command line has led to a second cluster, could do so, or lacks a zone.
+/// Warns of a node whose command line could lead to a second cluster, or lacks a zone.
 fn command_line_warning(node: &NodeStatus, status: &StatusResponse) -> Option<String> {
     let id = node.node_id;
     let details = node.details.as_ref()?;
-    if !details.foreign_node.is_empty() {
-        return Some(format!(
-            "{} belongs to another cluster, and expects one of its nodes at the address of node \
-             {id}. If nodes have started without their disks and created this cluster, stop them \
-             now: clients write to the wrong cluster",
-            details.foreign_node
-        ));
-    }
     if details.would_found_alone && status.nodes.len() > 1 {
         return Some(format!(
             "node {id} would create a second cluster if it lost its disk: restart it with --join \
@@ -522,9 +543,7 @@ fn accept_warning(node: &NodeStatus) -> Option<String> {
     ))
 }
 
-/// Warns of the gravest problem with a node's disk.
-fn disk_warning(node: &NodeStatus) -> Option<String> {
-    const REMEDY: &str = "Free some space, or `cirrus cluster add`";
+fn failed_disk_warning(node: &NodeStatus) -> Option<String> {
     let id = node.node_id;
     if node.disk_failed {
         return Some(format!(
@@ -538,6 +557,13 @@ fn disk_warning(node: &NodeStatus) -> Option<String> {
              `cirrus cluster drain {id}`"
         ));
     }
+    None
+}
+
+/// Warns of the gravest lack of space on a node's disk.
+fn filling_disk_warning(node: &NodeStatus) -> Option<String> {
+    const REMEDY: &str = "Free some space, or `cirrus cluster add`";
+    let id = node.node_id;
     if node.disk_low && node.reachable {
         return Some(format!(
             "the disk of node {id} is nearly full: it stores no new data. {REMEDY}"
@@ -545,13 +571,6 @@ fn disk_warning(node: &NodeStatus) -> Option<String> {
     }
 
     let details = node.details.as_ref()?;
-    if !details.new_replica_problem.is_empty() {
-        let problem = &details.new_replica_problem;
-        return Some(format!(
-            "node {id} cannot create a replica ({problem}). Repair that, or `cirrus cluster drain \
-             {id}`"
-        ));
-    }
     // 0 seconds means that there is no forecast.
     if (1..DISK_FULL_IN_SECONDS_MIN).contains(&details.disk_full_in_seconds) {
         let hours = details.disk_full_in_seconds.div_ceil(3600);
@@ -694,6 +713,74 @@ mod tests {
     use cirrus_proto::v1::NodeDetails;
 
     use super::*;
+
+    fn warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<String> {
+        let found = findings(status, layout).into_iter();
+        found.map(|finding| finding.message).collect()
+    }
+
+    /// Returns the critical conditions of three healthy nodes with one shard, after a change.
+    fn critical_after(change: impl FnOnce(&mut [NodeStatus])) -> Vec<String> {
+        let node = |node_id| NodeStatus {
+            node_id,
+            reachable: true,
+            details: Some(NodeDetails::default()),
+            ..Default::default()
+        };
+        let shard = ShardStatus {
+            leader_node_id: 1,
+            voters: vec![1, 2, 3],
+            ..Default::default()
+        };
+        let mut status = StatusResponse {
+            answering_node_id: 1,
+            nodes: [1, 2, 3].map(node).to_vec(),
+            shards: vec![shard],
+            ..Default::default()
+        };
+        change(&mut status.nodes);
+
+        let found = findings(&status, &StoredLayout::default()).into_iter();
+        let critical = found.filter(HealthFinding::is_critical);
+        critical.map(|finding| finding.condition).collect()
+    }
+
+    fn switch_off(node: &mut NodeStatus) {
+        node.reachable = false;
+        node.details = None;
+    }
+
+    #[test]
+    fn a_full_disk_is_critical_only_if_no_majority_has_space() {
+        assert_eq!(critical_after(|nodes| nodes[1].disk_low = true), [""; 0]);
+        assert_eq!(critical_after(|nodes| switch_off(&mut nodes[2])), [""; 0]);
+        let both = critical_after(|nodes| {
+            nodes[1].disk_low = true;
+            switch_off(&mut nodes[2]);
+        });
+        assert_eq!(both, ["disks_full"]);
+    }
+
+    #[test]
+    fn a_damaged_block_is_critical_only_if_no_replica_is_intact() {
+        let with_damage_on = |count| {
+            critical_after(|nodes| {
+                for node in nodes.iter_mut().take(count) {
+                    node.details.as_mut().unwrap().damaged_shards = vec![0];
+                }
+            })
+        };
+        assert_eq!(with_damage_on(2), [""; 0]);
+        assert_eq!(with_damage_on(3), ["data_damaged"]);
+    }
+
+    #[test]
+    fn stopped_backups_are_critical_also_on_a_node_that_sends_no_findings() {
+        let found = critical_after(|nodes| {
+            nodes[1].details.as_mut().unwrap().backup_problems = vec!["403".to_owned()];
+        });
+        assert_eq!(found, ["backups_stopped"]);
+    }
 
     #[test]
     fn nobody_is_advised_to_replace_a_node_that_a_majority_needs() {

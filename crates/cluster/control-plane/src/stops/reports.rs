@@ -7,6 +7,8 @@ use std::time::Duration;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::v1::{NodeDetails, NodeState, NodeStatus, ShardStatus, StatusResponse};
 
+use crate::status::majority::{has_majority, voter_count};
+
 /// A voter that needs longer than this to apply what the others have would hold up writes if
 /// another voter stopped. The number of entries does not tell, since a few may be very large.
 const CATCH_UP_MAX: Duration = Duration::from_secs(2);
@@ -281,11 +283,6 @@ fn missing_leader(shard_id: u32) -> String {
     format!("shard {shard_id} has no leader")
 }
 
-/// Returns the number of votes in a shard. A replica that has lost its data still has one.
-fn voter_count(shard: &ShardStatus) -> usize {
-    shard.voters.len() + shard.lost_voters.len()
-}
-
 /// Returns the voters with `problems` for which a stopping voter must wait. There are none if the
 /// shard has a majority without all of them.
 fn awaited_voters(
@@ -293,17 +290,15 @@ fn awaited_voters(
     stopping_id: u64,
     problems: &BTreeMap<u64, String>,
 ) -> Vec<u64> {
-    let others = shard.voters.iter().filter(|id| **id != stopping_id);
-    let (mut unhealthy, healthy): (Vec<u64>, Vec<u64>) =
-        others.partition(|id| problems.contains_key(id));
-    unhealthy.extend(&shard.lost_voters);
-
     // A change needs majorities of the old and of the new voters, which the status does not list.
-    let has_majority = healthy.len() * 2 > voter_count(shard) && !shard.changing;
-    if has_majority {
+    let stands_in = |id| id != stopping_id && !problems.contains_key(&id);
+    if has_majority(shard, stands_in) && !shard.changing {
         return Vec::new();
     }
-    unhealthy
+
+    let is_awaited = |id: &&u64| **id != stopping_id && problems.contains_key(*id);
+    let unhealthy = shard.voters.iter().filter(is_awaited);
+    unhealthy.chain(&shard.lost_voters).copied().collect()
 }
 
 #[cfg(test)]

@@ -222,6 +222,8 @@ pub struct Archivers {
     replication: Arc<Replication>,
     peers: Arc<PeerClient>,
     archivers: Mutex<BTreeMap<ArchiveKey, Arc<Archiver>>>,
+    /// What is late in the cluster's archive, if anything is.
+    pub(super) delay: Mutex<Option<String>>,
 }
 
 impl Archivers {
@@ -238,6 +240,7 @@ impl Archivers {
             replication: replication.clone(),
             peers: peers.clone(),
             archivers: Mutex::default(),
+            delay: Mutex::default(),
         })
     }
 
@@ -344,6 +347,9 @@ impl HealthSource for Archivers {
             .values()
             .filter_map(|archiver| archiver.problems().pop_first())
             .collect();
+        if details.backup_problems.is_empty() {
+            details.backup_problems.extend(self.delay.lock().clone());
+        }
     }
 }
 

@@ -18,6 +18,7 @@ mod base;
 mod coordinator;
 mod coverage;
 mod cut;
+mod delay;
 mod log;
 pub(crate) mod requests;
 
@@ -126,7 +127,7 @@ impl BackupSupervisor {
         Ok(())
     }
 
-    /// Sets the gauges about the cluster's archive. Without one, they are 0.
+    /// Sets the gauges about the cluster's archive, which are 0 without one, and notes its delay.
     fn record_metrics(&self, archive: Option<&BackupTarget>) {
         let archived_until_ms = archive.and_then(|target| self.archived_until_ms(target));
         let last_backup_ms = archive.map(|target| match target.last_completed_at_ms {
@@ -145,6 +146,10 @@ impl BackupSupervisor {
         metrics::gauge!("cirrus_archive_lag_seconds").set(seconds_since(archived_until_ms));
         metrics::gauge!("cirrus_backup_age_seconds").set(seconds_since(last_backup_ms));
         metrics::gauge!("cirrus_backup_interval_seconds").set(every_ms as f64 / 1000.0);
+
+        *self.archivers.delay.lock() = archive.and_then(|archive| {
+            delay::describe(&self.cluster, archive, archived_until_ms, last_backup_ms)
+        });
     }
 
     /// Returns the time up to which an archive has all shards that this node leads; `None` if the

@@ -1,6 +1,7 @@
 //! The cluster's state, its nodes and its settings.
 
 use cirrus_auth::Action;
+use cirrus_control_plane::Condition;
 use cirrus_control_plane::redaction::REDACTED;
 use cirrus_proto::{Failure, v1};
 
@@ -175,16 +176,8 @@ async fn status(
     }
 
     if scope == v1::StatusScope::Cluster {
-        let incidents = gateway.node.backstop().warnings();
-        if !incidents.is_empty() && is_operator() {
-            status.warnings.extend(incidents);
-        }
-
-        let policy = gateway.authorizer.rights().policy();
-        let open_rules = policy.warnings(gateway.authenticator.roles_of_all_jwts());
-        if !open_rules.is_empty() && is_operator() {
-            status.warnings.extend(open_rules);
-        }
+        status.add_findings(gateway.node.backstop().findings());
     }
+    status.retain_findings(|finding| !Condition::is_for_operators(finding) || is_operator());
     Ok(status)
 }

@@ -363,6 +363,11 @@ impl Replication {
         is_busy.then(|| log.last_record())
     }
 
+    /// Returns the shards whose groups have failed on this node in the last 30 minutes.
+    pub fn recently_failed_shards(&self) -> Vec<u32> {
+        self.restarts.recent()
+    }
+
     /// Returns the reason why the node cannot continue, if it failed.
     pub fn failed(&self) -> Option<String> {
         if let Some(failure) = self.restarts.failure() {

@@ -1,6 +1,6 @@
 //! Restarts groups that fail, and stops all groups if the node must not go on.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -19,6 +19,8 @@ use crate::transport::peers::Peers;
 /// node counts as failed.
 const RESTARTS_MAX: usize = 5;
 const RESTART_WINDOW: Duration = Duration::from_secs(60);
+/// How long the status names a group that has failed. That is long enough for an alert.
+const REPORTED_FOR: Duration = Duration::from_secs(30 * 60);
 
 /// How often to check whether the log has failed.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
@@ -27,7 +29,7 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Default)]
 pub(super) struct Restarts {
     /// The times at which each group was restarted within [`RESTART_WINDOW`].
-    times: Mutex<HashMap<u32, Vec<Instant>>>,
+    times: Mutex<BTreeMap<u32, Vec<Instant>>>,
     failure: Mutex<Option<String>>,
 }
 
@@ -35,6 +37,17 @@ impl Restarts {
     /// Returns the failure of a group that will not be restarted any more.
     pub(super) fn failure(&self) -> Option<String> {
         self.failure.lock().clone()
+    }
+
+    /// Returns the shards whose groups have needed a restart within [`REPORTED_FOR`], in order.
+    pub(super) fn recent(&self) -> Vec<u32> {
+        let mut shard_ids = Vec::new();
+        for (shard_id, times) in self.times.lock().iter() {
+            if times.last().is_some_and(|at| at.elapsed() < REPORTED_FOR) {
+                shard_ids.push(*shard_id);
+            }
+        }
+        shard_ids
     }
 
     fn give_up(&self, failure: String) {
