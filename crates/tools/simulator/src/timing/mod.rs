@@ -16,6 +16,7 @@ mod deploys;
 mod disconnects;
 mod drain;
 mod growth;
+mod health;
 mod lagging_catalog;
 mod large_units;
 mod lent_snapshots;
@@ -485,7 +486,7 @@ fn rolling_restart(cluster: &mut Cluster) -> Result<()> {
             has_handed_over,
             "node {id} still led a shard when its process ended"
         );
-        cluster.start_again(&[id])?;
+        health::start_without_alarm(cluster, id)?;
     }
     // Clients of the stopping node itself must not delay it either.
     let _running = load(cluster, &NODES)?;

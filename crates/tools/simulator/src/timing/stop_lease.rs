@@ -11,7 +11,7 @@ use futures::future::try_join_all;
 use tokio::time::sleep;
 
 use super::cluster::{Cluster, NODES};
-use super::{STOPS_WITHIN, check_outage, load};
+use super::{STOPS_WITHIN, check_outage, health, load};
 use crate::network::address;
 
 const STOP_WAIT: Duration = Duration::from_secs(40);
@@ -21,8 +21,8 @@ const OFF_TIME: Duration = Duration::from_secs(4);
 const OUTAGE_MAX: Duration = Duration::from_secs(2);
 /// The time until the next node has the lease, and has stopped.
 const TURN_WITHIN: Duration = Duration::from_secs(10);
-/// A node needs some seconds to notice that it has no majority, and then waits for ten more.
-const UNREADY_STOPS_WITHIN: Duration = Duration::from_secs(20);
+/// A node that has noticed that it has no majority waits for ten seconds.
+const UNREADY_STOPS_WITHIN: Duration = Duration::from_secs(14);
 const REQUEST_PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) fn run(cluster: &mut Cluster) -> Result<()> {
@@ -131,5 +131,6 @@ fn check_wait_is_bounded(cluster: &mut Cluster) -> Result<()> {
     let [absent, stopping, last] = NODES;
     cluster.kill(absent, false);
     cluster.stop(&[stopping], STOP_WAIT + STOPS_WITHIN)?;
+    health::check_raises_no_leader(cluster, last)?;
     cluster.stop(&[last], UNREADY_STOPS_WITHIN)
 }
