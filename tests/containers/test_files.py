@@ -33,6 +33,13 @@ class Files(unittest.TestCase):
             self.assertNotIn(f"name: {name}", closed)
             self.assertIn(f'CIRRUS_{name.upper()}_LISTEN, value: ""', closed)
 
+    def test_encryption_gives_each_node_a_volume_for_its_key(self):
+        plain = run("helm", "template", PACKAGING / "chart").stdout
+        encrypted = run("helm", "template", PACKAGING / "chart", "--set", "encryption.enabled=true").stdout
+        for part in ["CIRRUS_ENCRYPTION_KEY_DIR, value: /var/lib/cirrus-keys/", "name: keys, mountPath: /var/lib/cirrus-keys ", "name: keys\n"]:
+            self.assertIn(part, encrypted)
+            self.assertNotIn(part, plain)
+
     def test_prometheus_reads_the_charts_alerts(self):
         shown = ["--set", "monitoring.alerts=true", "--show-only", "templates/monitoring.yaml", "--namespace", "shop"]
         rules = run("helm", "template", "cirrus", PACKAGING / "chart", *shown).stdout.split("\nspec:\n")[1]

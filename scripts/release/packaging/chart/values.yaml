@@ -15,6 +15,14 @@ storage:
   # Empty: the default class.
   className: ""
 
+# Encryption at rest, with a second volume for each node's cluster key. Choose this at the installation: an upgrade cannot change it.
+# For a key management service, leave this off, and set config.encryption.key_command.
+encryption:
+  enabled: false
+  size: 1Gi
+  # Empty: the default class. Choose one whose volumes are not copied together with those of the data.
+  className: ""
+
 # A node sizes its caches by the limit on memory, and its threads by the limit on processors, if there is one.
 resources:
   requests: { cpu: 500m, memory: 2Gi }

@@ -1,6 +1,8 @@
 {{- $name := include "cirrus.name" . -}}
 {{- $service := printf "%s.%s" $name .Release.Namespace -}}
 {{- $hosts := list $name $service (printf "%s.svc" $service) (printf "%s.svc.%s" $service .Values.clusterDomain) -}}
+{{- /* With --reuse-values, an upgrade from version 0.3 has no such value. */ -}}
+{{- $encryption := .Values.encryption | default dict -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -68,6 +70,9 @@ spec:
             # The node waits until the cluster can spare it, for as long as Kubernetes allows.
             - { name: CIRRUS_STOP_WAIT_MS, value: "{{ mul (min 86400 .Values.terminationGracePeriodSeconds) 1000 }}" }
             {{- end }}
+            {{- if $encryption.enabled }}
+            - { name: CIRRUS_ENCRYPTION_KEY_DIR, value: /var/lib/cirrus-keys/keys }
+            {{- end }}
             # Commands in this container act as the node.
             - { name: CIRRUS_CREDENTIALS, value: /var/lib/cirrus/data/tls }
             {{- range .Values.env }}
@@ -91,6 +96,9 @@ spec:
           resources: {{ toJson .Values.resources }}
           volumeMounts:
             - { name: data, mountPath: /var/lib/cirrus }
+            {{- if $encryption.enabled }}
+            - { name: keys, mountPath: /var/lib/cirrus-keys }
+            {{- end }}
             - { name: config, mountPath: /etc/cirrus/config, readOnly: true }
             - { name: tmp, mountPath: /tmp }
             {{- range .Values.volumeMounts }}
@@ -114,6 +122,17 @@ spec:
         {{- end }}
         resources:
           requests: { storage: {{ .Values.storage.size | quote }} }
+    {{- if $encryption.enabled }}
+    - metadata:
+        name: keys
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with $encryption.className }}
+        storageClassName: {{ . | quote }}
+        {{- end }}
+        resources:
+          requests: { storage: {{ $encryption.size | quote }} }
+    {{- end }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
