@@ -1,5 +1,6 @@
 //! An S3 server on loopback, which a test can cut off in the middle of its requests.
 
+use std::net::SocketAddr;
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
@@ -13,13 +14,28 @@ use crate::http::exchange;
 use crate::python;
 
 /// Serves until its standard input ends, which happens when the test ends. Moto's own server would
-/// search all its services for each request.
+/// search all its services for each request. `PUT /faults/NAME?VALUE` changes a fault.
 const SERVER: &str = "
-import logging, sys, threading
+import itertools, logging, sys, threading, time
 from moto.moto_server.werkzeug_app import create_backend_app
 from werkzeug.serving import make_server
 logging.disable()
-server = make_server('127.0.0.1', 0, create_backend_app('s3'), threaded=True)
+s3, numbers, faults = create_backend_app('s3'), itertools.count(1), {'refuse': '', 'hold': ''}
+
+def answer(request, respond):
+    path = request['PATH_INFO']
+    if path.startswith('/faults/'):
+        faults[path.removeprefix('/faults/')] = request['QUERY_STRING']
+        respond('200 OK', [('Content-Length', '0')])
+        return []
+    if faults['refuse'] and next(numbers) % int(faults['refuse']) == 0:
+        respond('503 Slow Down', [('Content-Length', '0')])
+        return []
+    while faults['hold'] and faults['hold'] in path:
+        time.sleep(0.05)
+    return s3(request, respond)
+
+server = make_server('127.0.0.1', 0, answer, threaded=True)
 threading.Thread(target=server.serve_forever, daemon=True).start()
 print(server.server_address[1], flush=True)
 sys.stdin.read()
@@ -30,6 +46,7 @@ sys.stdin.read()
 pub struct ObjectStore {
     /// The variables with which `cirrus` reaches it.
     pub environment: Vec<(String, String)>,
+    address: SocketAddr,
     is_up: watch::Sender<bool>,
     _server: Child,
     _relay: JoinSet<()>,
@@ -96,10 +113,27 @@ impl ObjectStore {
             .into();
         Ok(ObjectStore {
             environment,
+            address,
             is_up,
             _server: server,
             _relay: relay,
         })
+    }
+
+    /// Answers every so many requests with "503 Slow Down".
+    pub async fn refuse_one_request_in(&self, count: u32) -> Result<()> {
+        self.set_fault(&format!("refuse?{count}")).await
+    }
+
+    /// Lets the requests whose paths contain a text wait. An empty text releases them.
+    pub async fn hold(&self, text: &str) -> Result<()> {
+        self.set_fault(&format!("hold?{text}")).await
+    }
+
+    async fn set_fault(&self, fault: &str) -> Result<()> {
+        let answer = exchange(self.address, "PUT", &format!("/faults/{fault}"), &[], b"").await?;
+        ensure!(answer.code == 200, "the store answers {}", answer.code);
+        Ok(())
     }
 
     /// With false, closes all connections, and each new one.

@@ -63,9 +63,12 @@ impl CommandLine {
     pub async fn succeeds(&self, arguments: &[&str]) -> Result<String> {
         let run = self.run(arguments).await?;
         assert_eq!(run.code, 0, "cirrus {arguments:?}: {run:?}");
-        // On a busy machine, a change of the cluster takes long enough to report its progress.
-        let is_progress =
-            |line: &str| arguments.contains(&"cluster") && line.contains(" to go, about ");
+        // On a busy machine, a change or a restore takes long enough to report its progress.
+        let is_progress = |line: &str| {
+            let of_change = arguments.contains(&"cluster") && line.contains(" to go, about ");
+            let of_restore = arguments.contains(&"restore") && line.contains(" loaded");
+            of_change || of_restore
+        };
         let complaint = run.errors.lines().find(|line| !is_progress(line));
         assert_eq!(
             complaint, None,

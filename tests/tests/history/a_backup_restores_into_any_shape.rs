@@ -14,6 +14,8 @@ use cirrus_tests::wait::{eventually, eventually_with_backoff};
 use cirrus_tests::writers::Writers;
 use rand::Rng as _;
 
+use super::a_restore_belongs_to_the_cluster::restore_job;
+
 /// Stores some of everything.
 pub(crate) async fn fill(cluster: &TestCluster, client: &Client) -> Result<()> {
     let cirrus = cluster.command_line();
@@ -297,6 +299,10 @@ async fn a_flipped_byte_in_any_file_is_found_and_refused() -> TestResult {
             "ARCHIVE_DAMAGED",
             "{name}"
         );
+        // Some damage is found before the cluster closes.
+        if let Some(job) = restore_job(&new).await? {
+            cirrus.json(&["jobs", "cancel", &job]).await?;
+        }
         assert_eq!(new.contents().await?, empty, "{name}");
         std::fs::remove_file(&path)?;
         assert_ne!(
@@ -304,6 +310,7 @@ async fn a_flipped_byte_in_any_file_is_found_and_refused() -> TestResult {
             0,
             "{name} is missing"
         );
+        // This one stays unfinished, so the next restore must continue or replace it.
         cirrus.fails(&["restore", &url]).await?;
         // The next restore would continue this one, and not read the loaded files again.
         if let Some(job) = restore_job(&new).await? {

@@ -3,6 +3,7 @@
 mod a_backup_restores_into_any_shape;
 mod a_disaster_has_a_way_out;
 mod a_new_history_reuses_no_numbers;
+mod a_restore_belongs_to_the_cluster;
 mod a_restore_keeps_quotas_true;
 mod a_restored_user_fits_the_others;
 mod a_watcher_sees_each_change_once;

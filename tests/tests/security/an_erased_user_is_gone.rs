@@ -225,7 +225,7 @@ async fn no_node_and_no_backup_has_an_erased_users_data() -> TestResult {
         "an old cluster key is left"
     );
 
-    // A backup needs a copy of the key ring, and a copy from before the erasure is useless.
+    // A backup needs a cluster key, and a copy of the key ring from before the erasure is useless.
     let stranger = TestCluster::start(options(1, true)).await?;
     assert!(
         stranger
@@ -266,6 +266,16 @@ async fn no_node_and_no_backup_has_an_erased_users_data() -> TestResult {
         history.code == 0 && !history.output.contains("{ada}.value"),
         "the restore has logged erased names: {history:?}"
     );
+
+    // Without a copy, one node's key directory is enough, on any node of the new cluster.
+    let mut heir = TestCluster::prepare(options(3, true))?;
+    copy(&cluster.key_directory(1)?, &heir.key_directory(3)?)?;
+    heir.start_all().await?;
+    let restore = ["restore", &url, "--at", &before_ms];
+    heir.command_line().json(&restore).await?;
+    assert_eq!(heir.contents().await?, others);
+    assert_eq!(pause_names(&heir).await?, ["user:bob"]);
+    drop(heir);
 
     // If somebody has kept the old cluster key too, the restore repeats the erasure.
     wait_archived(&cluster).await?;

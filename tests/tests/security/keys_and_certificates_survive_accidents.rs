@@ -38,7 +38,7 @@ fn keys_in(directory: &Path) -> Result<Vec<String>> {
 
 /// Creates a key service in a directory. Returns the options of a cluster that uses it, and the
 /// directory with its keys.
-fn with_key_service(directory: &Path) -> Result<(ClusterOptions, PathBuf)> {
+pub(crate) fn with_key_service(directory: &Path) -> Result<(ClusterOptions, PathBuf)> {
     let program = directory.join("keys");
     let service = directory.join("service");
     std::fs::create_dir(&service)?;

@@ -5,7 +5,7 @@ mod callers_that_take_too_much_harm_nobody;
 mod certificates_need_no_care;
 mod end_users_have_their_own_port;
 mod hostile_input_is_survived;
-mod keys_and_certificates_survive_accidents;
+pub(crate) mod keys_and_certificates_survive_accidents;
 mod members_share_a_workspace;
 mod nobody_takes_more_than_a_share;
 mod other_sites_pages_reach_no_database;

@@ -39,7 +39,7 @@ const COVERING_SEEDS_MIN: u64 = 50;
 /// Counters of rare events. Each should be reached by some seed. `cirrus_proposals_skipped_total`
 /// is not among them: openraft already refuses the proposals of a deposed leader, so that its fence
 /// is only a second barrier.
-const RARE_PATHS: [(&str, &str); 53] = [
+const RARE_PATHS: [(&str, &str); 54] = [
     ("serving_majorities", "majorities that served during faults"),
     ("cirrus_command_prefetches_total", "prefetches for commands"),
     ("bank_transfers", "transfers in the bank"),
@@ -98,6 +98,10 @@ const RARE_PATHS: [(&str, &str); 53] = [
     (
         "operator_restores",
         "restores that were compared with the model",
+    ),
+    (
+        "operator_interrupted_restores",
+        "restores that lost their client, and their leader or store",
     ),
     ("cirrus_archive_gaps_total", "gaps in the archive"),
     ("operator_erasures", "users who were erased"),

@@ -23,6 +23,11 @@ impl KeyVault {
         self.keys.lock().contains_key(id)
     }
 
+    /// Returns the ids of the keys that exist now.
+    pub(crate) fn ids(&self) -> Vec<String> {
+        self.keys.lock().keys().cloned().collect()
+    }
+
     fn answer(&self, arguments: &[&str]) -> Result<String, Failure> {
         let mut keys = self.keys.lock();
         match *arguments {

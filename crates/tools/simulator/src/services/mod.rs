@@ -31,6 +31,8 @@ pub(crate) enum Outage {
     Refuses,
     /// Half of the requests fail, and half of these take effect nevertheless.
     Flaky,
+    /// One request in five fails.
+    Unreliable,
     Hangs,
 }
 
@@ -61,9 +63,7 @@ impl Services {
     /// Returns whether the fault changes anything.
     pub(crate) fn inflict(&self, fault: ServiceFault, lasts: Duration) -> bool {
         match fault {
-            ServiceFault::Store(outage) => {
-                self.bucket.health.set(Some((outage, time::now() + lasts)))
-            }
+            ServiceFault::Store(outage) => self.bucket.fail(outage, lasts),
             ServiceFault::StoreGoesBack => return self.bucket.go_back(),
             ServiceFault::Keys(outage) => self.keys.health.set(Some((outage, time::now() + lasts))),
         }
@@ -139,6 +139,7 @@ impl Health {
         }
         match self.outage() {
             Some(Outage::Refuses) => None,
+            Some(Outage::Unreliable) if rand::random_ratio(1, 5) => None,
             Some(Outage::Flaky) if rand::random() => {
                 if rand::random() {
                     request.await;

@@ -2,7 +2,8 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use cirrus_archive::Stores;
@@ -17,7 +18,8 @@ use object_store::{
 };
 use parking_lot::Mutex;
 
-use super::Health;
+use super::{Health, Outage};
+use crate::time;
 
 /// After one of this many writes, the state is kept as the one to which the store may go back.
 const KEEP_EVERY: u32 = 20;
@@ -28,6 +30,7 @@ pub(crate) struct Bucket {
     files: Mutex<Arc<InMemory>>,
     earlier: Mutex<Option<InMemory>>,
     has_gone_back: AtomicBool,
+    request_count: AtomicU64,
 }
 
 impl Bucket {
@@ -36,10 +39,26 @@ impl Bucket {
         Stores::simulated(Arc::new(Access(self.clone())))
     }
 
-    /// Returns a store that never fails, with the files that would be left if the cluster were lost
-    /// now.
-    pub(crate) fn snapshot(&self) -> Stores {
-        Stores::simulated(Arc::new(self.files().fork()))
+    /// Returns another bucket, with the files that would be left if the cluster were lost now.
+    pub(crate) fn snapshot(&self) -> Arc<Bucket> {
+        Arc::new(Bucket {
+            files: Mutex::new(Arc::new(self.files().fork())),
+            ..Bucket::default()
+        })
+    }
+
+    /// Returns a store with the same files that neither fails nor takes time.
+    pub(crate) fn direct_stores(&self) -> Stores {
+        Stores::simulated(self.files())
+    }
+
+    /// Replaces the present outage.
+    pub(crate) fn fail(&self, outage: Outage, lasts: Duration) {
+        self.health.set(Some((outage, time::now() + lasts)));
+    }
+
+    pub(crate) fn request_count(&self) -> u64 {
+        self.request_count.load(Ordering::Relaxed)
     }
 
     pub(crate) fn has_gone_back(&self) -> bool {
@@ -61,6 +80,7 @@ impl Bucket {
     }
 
     async fn serve<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
+        self.request_count.fetch_add(1, Ordering::Relaxed);
         self.health
             .serve(request)
             .await

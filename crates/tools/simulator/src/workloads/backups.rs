@@ -1,16 +1,16 @@
 //! Makes backups while the faults go on, and takes the cluster at its word about what can be
 //! restored.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use anyhow::{Context as _, Result, bail, ensure};
-use cirrus_archive::{Restorable, Span, Stores};
+use anyhow::{Context as _, Result, ensure};
+use cirrus_archive::{Archive, Restorable, Span};
 use cirrus_client::Client;
 use cirrus_proto::internal::v1::Manifest;
 use cirrus_proto::v1::restore_request::Until;
 use cirrus_proto::v1::retention::Rule;
 use cirrus_proto::v1::{BackupSchedule, CreateBackupRequest, RestoreRequest, Retention};
-use cirrus_proto::{Advice, Reason};
 use cirrus_tests::placement::set;
 use cirrus_tests::wait::within;
 use rand::seq::IndexedRandom as _;
@@ -21,6 +21,7 @@ use super::key_ring::KeyRingCopy;
 use super::ledger::Ledger;
 use super::spare::Spare;
 use crate::progress::PATIENCE;
+use crate::services::Bucket;
 use crate::time::true_ms;
 
 const URL: &str = "s3://bucket/archive";
@@ -28,24 +29,30 @@ const URL: &str = "s3://bucket/archive";
 const SKEW_MS: u64 = 5;
 /// The same once a clock was wrong. Each node stays within 500 ms of the median.
 const SKEW_AFTER_WRONG_CLOCK_MS: u64 = 1500;
-/// A restore may time out because its machine is slow.
-const ATTEMPTS: usize = 3;
 
 /// The archive at one moment, and what `cirrus backup list` would say.
 struct Listed {
-    stores: Stores,
+    bucket: Arc<Bucket>,
+    archive: Archive,
     manifests: Vec<Manifest>,
     restorable: Restorable,
 }
 
 impl Listed {
     async fn now(site: &Site) -> Result<Listed> {
-        let stores = site.services.bucket.snapshot();
-        let archive = stores.open(URL).await?;
+        let bucket = site.services.bucket.snapshot();
+        let key_ids = site.services.keys.ids();
+        let archive = bucket.direct_stores().open(URL).await?;
         let (manifests, _) = archive.manifests().await?;
+
+        let needs_key_ring = site.settings.encrypts && !manifests.is_empty();
+        if needs_key_ring && !site.services.bucket.has_gone_back() {
+            check_key_ring_opens(&archive, &key_ids).await?;
+        }
         Ok(Listed {
             restorable: archive.restorable(&manifests).await?,
-            stores,
+            bucket,
+            archive,
             manifests,
         })
     }
@@ -63,6 +70,20 @@ impl Listed {
                 .iter()
                 .any(|span| (span.from_ms..=span.until_ms).contains(&at_ms))
     }
+}
+
+/// Checks that the key service has the cluster key of some key ring in the archive.
+async fn check_key_ring_opens(archive: &Archive, key_ids: &[String]) -> Result<()> {
+    let mut needed_ids = Vec::new();
+    for name in archive.key_rings().await? {
+        let ring = archive.key_ring(name).await?;
+        needed_ids.extend(ring.map(|ring| ring.cluster_key_id));
+    }
+    ensure!(
+        needed_ids.iter().any(|id| key_ids.contains(id)),
+        "no backup can be read: the key service has none of the cluster keys {needed_ids:?}"
+    );
+    Ok(())
 }
 
 pub(super) struct Backups {
@@ -221,14 +242,16 @@ impl Backups {
             rand::random_range(from_ms..=until_ms)
         };
 
+        // The archive's own key ring must do, unless the store has lost it.
+        let last_copy = copy.filter(|_| self.site.services.bucket.has_gone_back());
         let mut restores = vec![
-            (&last, request(backup.number, None), backup.at_ms),
-            (&last, request(0, Some(at_ms)), at_ms),
+            (&last, request(backup.number, None), backup.at_ms, last_copy),
+            (&last, request(0, Some(at_ms)), at_ms, last_copy),
         ];
         if let Some(midway) = &self.midway {
             // If `verify` passes, everything must be restorable. Otherwise, the last moment that is
             // offered must be.
-            let verified = midway.stores.open(URL).await?.verify(|_, _| {}).await?;
+            let verified = midway.archive.verify(|_, _| {}).await?;
             let passes = verified.damage.is_empty() && verified.interruption.is_none();
             let until_ms = midway
                 .restorable
@@ -237,10 +260,11 @@ impl Backups {
                 .context("no moment was offered")?
                 .until_ms;
             let limit_ms = if passes { None } else { Some(until_ms) };
-            restores.push((midway, request(0, limit_ms), until_ms));
+            // Later erasures have destroyed the keys of the key rings in this archive.
+            restores.push((midway, request(0, limit_ms), until_ms, copy));
         }
 
-        for (listed, request, at_ms) in restores {
+        for (listed, request, at_ms, copy) in restores {
             let description = format!("{request:?}, offered as {at_ms} in {:?}", listed.restorable);
             let is_everything = request.backup_number == 0 && request.until.is_none();
             let latest_ms = if is_everything {
@@ -249,8 +273,9 @@ impl Backups {
                 at_ms + self.skew_ms()
             };
 
-            let spare = self
-                .restore(listed, request, copy)
+            let spare = Spare::start(&self.site, listed.bucket.snapshot(), copy).await?;
+            spare
+                .restore(request)
                 .await
                 .with_context(|| description.clone())?;
             bank.check(&spare.client, at_ms - self.skew_ms()..=latest_ms)
@@ -274,28 +299,6 @@ impl Backups {
         } else {
             SKEW_MS
         }
-    }
-
-    async fn restore(
-        &self,
-        listed: &Listed,
-        request: RestoreRequest,
-        copy: Option<&KeyRingCopy>,
-    ) -> Result<Spare> {
-        let mut failures = Vec::new();
-        while failures.len() < ATTEMPTS {
-            let spare = Spare::start(&self.site, listed.stores.clone(), copy).await?;
-            let Err(error) = spare.client.admin().restore(request.clone(), |_| {}).await else {
-                return Ok(spare);
-            };
-            let is_final = error.failure.as_ref().is_some_and(|failure| {
-                matches!(failure.advice(), Advice::FixRequest | Advice::Report)
-                    || failure.reason == Reason::HistoryPurged
-            });
-            ensure!(!is_final, "{error}");
-            failures.push(error.to_string());
-        }
-        bail!("no restore succeeds: {failures:?}")
     }
 }
 

@@ -1,5 +1,4 @@
-//! Keeps a copy of the key ring as docs/operations/security.md advises, erases users and rotates
-//! keys.
+//! Keeps a copy of the key ring as backups of version 0.3 need it, erases users and rotates keys.
 
 use std::path::Path;
 use std::time::Duration;
