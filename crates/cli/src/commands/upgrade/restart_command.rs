@@ -22,7 +22,7 @@ pub(super) async fn run(
     shell
         .args(["-c", command])
         .env("NODE_ID", member.node_id.to_string())
-        .env("NODE_HOST", host_of(&member.address))
+        .env("NODE_HOST", cirrus_server::host_of(&member.address))
         .stdout(std::io::stderr())
         .kill_on_drop(true);
 
@@ -35,14 +35,6 @@ pub(super) async fn run(
     Err(CommandError::local(format!(
         "the restart command {problem}"
     )))
-}
-
-/// Returns the host of host:port as `ssh` takes it, which is without the brackets of IPv6.
-fn host_of(address: &str) -> &str {
-    let host = address
-        .rsplit_once(':')
-        .map_or(address, |(host, _port)| host);
-    host.trim_matches(['[', ']'])
 }
 
 #[cfg(test)]
