@@ -119,6 +119,8 @@ async fn and_outlasts_its_client_its_node_and_a_failing_store() -> TestResult {
     assert_eq!(new.contents().await?, contents);
     assert_eq!(client.get("{ada}.name").await?, None);
     assert_eq!(restore_job(&new).await?, None);
+    let refusal = cirrus.fails(&["restore", URL]).await?;
+    assert!(refusal.contains("is complete already"), "{refusal}");
     new.restart(leader).await?;
     new.identical_replicas(vec![]).await?;
     Ok(())

@@ -174,32 +174,32 @@ impl Listing {
         let admin = client.admin();
         let mut listing = Listing::default();
 
-        let backups = listing.known(admin.backup_status().await);
+        let backups = listing.or_empty(admin.backup_status().await);
         let is_closed = backups.restore.is_some();
         listing.jobs.extend(backups.restore.map(Job::of_restore));
         let targets = backups.targets.into_iter();
         listing.jobs.extend(targets.filter_map(Job::of_backup));
 
-        let plan = listing.known(admin.get_plan().await).plan;
+        let plan = listing.or_empty(admin.get_plan().await).plan;
         listing.jobs.extend(plan.and_then(Job::of_moves));
 
         // A cluster that is being restored runs no other jobs, and refuses these requests.
         if is_closed {
             return listing;
         }
-        for schema in listing.known(admin.list_schemas().await) {
+        for schema in listing.or_empty(admin.list_schemas().await) {
             if let Some(rollout) = schema.rollout {
                 listing.jobs.extend(Job::of_rollout(schema.dbname, rollout));
             }
         }
-        for job in listing.known(admin.list_timer_jobs().await) {
+        for job in listing.or_empty(admin.list_timer_jobs().await) {
             listing.jobs.push(Job::of_timers(job));
         }
         listing
     }
 
     /// Returns a response. After a failure, notes it, and returns an empty one.
-    fn known<T: Default>(&mut self, outcome: Result<T, ClientError>) -> T {
+    fn or_empty<T: Default>(&mut self, outcome: Result<T, ClientError>) -> T {
         outcome.unwrap_or_else(|error| {
             self.failures.push(error);
             T::default()
@@ -246,7 +246,7 @@ async fn find(client: &Client, name: &str) -> Result<Job, CommandError> {
     })
 }
 
-/// Waits for a job. The exit status is 0 only if it has done all its work.
+/// Waits for a job. The exit status is not 0 if it fails or is paused.
 async fn follow(global: &Global, client: &Client, name: &str) -> Outcome {
     // The cluster remembers its latest restore, so this also works after the end.
     if let Some(job_id) = RestoreStatus::job_id_of(name) {
@@ -265,25 +265,15 @@ async fn follow(global: &Global, client: &Client, name: &str) -> Outcome {
     }
 
     let has_ended = wait_while_running(global, client, name).await?;
-    let is_cancelled = match &job.kind {
-        // For a job that has ended, this only says how.
-        Kind::Timers { job_id } if has_ended => {
-            let progress = client.admin().cancel_timer_job(job_id).await?;
-            progress.is_cancelled
-        }
-        _ => false,
-    };
-
-    let is_done = has_ended && !is_cancelled;
-    let verdict = if is_done {
-        "is done"
+    let verdict = if has_ended {
+        "has ended"
     } else {
         "has stopped before its end"
     };
     let text = format!("{} {verdict}.", on_one_line(name));
-    let object = json!({ "name": name, "is_done": is_done });
+    let object = json!({ "name": name, "has_ended": has_ended });
     output::conclude(global.output, &text, &object)?;
-    Ok(success_if(is_done))
+    Ok(success_if(has_ended))
 }
 
 /// Prints each change of a job's progress. Returns whether the job has ended, and not only stopped
@@ -323,7 +313,7 @@ async fn cancel(global: &Global, client: &Client, name: &str) -> Outcome {
         }
         Kind::Backup(target) => {
             admin.stop_backups(target.url.clone()).await?;
-            format!("The cluster no longer writes to {}.", target.url)
+            format!("The cluster no longer backs up to {}.", target.url)
         }
         Kind::Rollout { dbname } => {
             let request = SqlChangeRolloutRequest {

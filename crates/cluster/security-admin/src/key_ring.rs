@@ -125,6 +125,7 @@ impl KeyRingKeeper {
 
         if is_in_force {
             if let Err(failure) = self.back_up(&contents).await {
+                // Without an old key to destroy, the node is current although the store fails.
                 if contents.retired_key_ids.is_empty() {
                     self.state.note_key_ring_stored(stored);
                 }

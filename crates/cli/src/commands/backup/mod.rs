@@ -77,14 +77,23 @@ async fn set_schedule(global: &Global, every_ms: Option<u64>, keep: Option<Reten
 /// Makes the cluster stop writing to a URL or, without one, to its archive.
 async fn stop(global: &Global, url: Option<String>) -> Outcome {
     let client = global.client().await?;
+    let targets = client.admin().backup_status().await?.targets;
     let answer = client.admin().stop_backups(url.unwrap_or_default()).await?;
 
     let stopped_url = answer.url;
     if stopped_url.is_empty() {
-        let text = "The cluster was not writing there.";
+        let text = "The cluster was not backing up there.";
         return output::conclude(global.output, text, &json!({ "stopped": null }));
     }
-    let text = format!("The cluster no longer writes to {stopped_url}. The backups there stay.");
+    let text = if targets.iter().any(|target| target.url == stopped_url) {
+        format!("The cluster no longer backs up to {stopped_url}. The backups there stay.")
+    } else {
+        format!(
+            "The cluster no longer renews the key ring at {stopped_url}. AFTER THE NEXT ERASURE OR \
+             ROTATION, THE BACKUPS THERE CANNOT BE READ without newer ones: see `cirrus restore \
+             --key-ring-from`."
+        )
+    };
     output::conclude(global.output, &text, &json!({ "stopped": stopped_url }))
 }
 

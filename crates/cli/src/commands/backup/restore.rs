@@ -92,7 +92,9 @@ async fn wait(
         shown = latest.clone();
         if printed_at.elapsed() >= LINE_INTERVAL && !std::io::stderr().is_terminal() {
             printed_at = Instant::now();
-            output::explain(progress_text(latest.read_bytes, latest.total_bytes));
+            let name = RestoreStatus::job_name_of(latest.job_id);
+            let progress = progress_text(latest.read_bytes, latest.total_bytes);
+            output::explain(format!("{name}: {progress}"));
         }
     };
     let outcome = client.admin().restore(request, show).await;
@@ -115,11 +117,9 @@ fn explain_news(shown: &RestoreResponse, latest: &RestoreResponse) {
 
 /// Says how far a restore is.
 pub(crate) fn progress_text(read_bytes: u64, total_bytes: u64) -> String {
-    if read_bytes < total_bytes {
-        format!("{} of {} loaded", size(read_bytes), size(total_bytes))
-    } else {
-        format!("{} loaded; the log follows", size(total_bytes))
-    }
+    let loaded = size(read_bytes);
+    let total = size(total_bytes);
+    format!("{loaded} of {total} loaded, not counting the log")
 }
 
 /// Prints what was restored. The exit status is 1 if transactions may be torn.

@@ -38,7 +38,7 @@ struct Claim {
     last_number: u64,
 }
 
-fn refused(text: impl Into<String>) -> Failure {
+pub(crate) fn refused(text: impl Into<String>) -> Failure {
     Failure::new(Reason::ChangeRefused, text)
 }
 
@@ -159,6 +159,23 @@ fn take_target(backups: &mut StoredBackups, url: &str, claim: Claim) -> BackupTa
 fn satisfies(running: RunningBackup, requested: RunningBackup) -> bool {
     let is_full_enough = running.full || !requested.full;
     !running.automatic && is_full_enough
+}
+
+/// Stops renewing the key ring at a URL that is no target any more. That takes a request of its
+/// own, since the next erasure then makes the backups there unreadable by themselves.
+fn stop_key_ring(
+    backups: &mut StoredBackups,
+    url: Option<&str>,
+    events: &mut Vec<String>,
+) -> StopBackupsResponse {
+    let is_named = |place: &mut BackupTarget| Some(place.url.as_str()) == url;
+    let Some(BackupTarget { url, .. }) = backups.newest_place.take_if(is_named) else {
+        return StopBackupsResponse::default();
+    };
+    events.push(format!(
+        "the cluster no longer renews the key ring at {url}"
+    ));
+    StopBackupsResponse { url }
 }
 
 /// Describes a target for operators, from what the nodes report about it.
@@ -473,19 +490,11 @@ impl Backups {
                 Some(url) => *url == target.url,
                 None => target.is_archive,
             };
-            let position = backups.targets.iter().position(is_requested);
-            let target = position.map(|position| backups.targets.remove(position));
-
-            // The place of the newest backup would still get each new key ring.
-            let target_url = target.map(|target| target.url);
-            let named_url = target_url.as_ref().or(requested_url.as_ref());
-            let newest_place = backups
-                .newest_place
-                .take_if(|place| Some(&place.url) == named_url);
-
-            let Some(url) = target_url.or(newest_place.map(|place| place.url)) else {
-                return Ok(StopBackupsResponse::default());
+            let Some(position) = backups.targets.iter().position(is_requested) else {
+                return Ok(stop_key_ring(backups, requested_url.as_deref(), events));
             };
+
+            let url = backups.targets.remove(position).url;
             events.push(format!("the cluster no longer writes to {url}"));
             Ok(StopBackupsResponse { url })
         })

@@ -24,12 +24,12 @@ pub(super) struct ArchiveKeys {
     keys: Keys,
     /// The old cluster's latest record about its keys. Empty if it did not encrypt.
     pub(super) record: StoredEncryption,
-    destination: Destination,
+    sealing: Sealing,
 }
 
 /// How the cluster that is being filled stores values.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Destination {
+enum Sealing {
     Plain,
     /// An operator has given it the old cluster's key ring.
     SameKeyRing,
@@ -53,11 +53,16 @@ impl ArchiveKeys {
     /// reply belongs to. Under another key ring, no erasure could remove it, so it is dropped. The
     /// request id is restored, and still keeps the request from running twice.
     pub(super) fn keeps_reply(&self, stored: &[u8]) -> bool {
-        match self.destination {
-            Destination::Plain => true,
-            Destination::SameKeyRing => is_sealed(stored),
-            Destination::OwnKeyRing => false,
+        match self.sealing {
+            Sealing::Plain => true,
+            Sealing::SameKeyRing => is_sealed(stored),
+            Sealing::OwnKeyRing => false,
         }
+    }
+
+    /// Whether this cluster has the same key ring as the archive.
+    pub(super) fn are_own(&self) -> bool {
+        self.sealing == Sealing::SameKeyRing
     }
 
     /// Returns the archive's key ring; `None` if the archive is not encrypted.
@@ -94,14 +99,14 @@ impl KeySource {
         let own_ring = self.own_keys.ring()?;
         let mut record = latest_erasures(archive).await?;
         if record.key_ring_id.is_empty() {
-            let destination = match own_ring {
-                Some(_) => Destination::OwnKeyRing,
-                None => Destination::Plain,
+            let sealing = match own_ring {
+                Some(_) => Sealing::OwnKeyRing,
+                None => Sealing::Plain,
             };
             return Ok(ArchiveKeys {
                 keys: Keys::default(),
                 record,
-                destination,
+                sealing,
             });
         }
 
@@ -120,14 +125,14 @@ impl KeySource {
             record = newer_record(record, &ring_archive).await?;
         }
 
-        let destination = if own_ring.id() == record.key_ring_id {
-            Destination::SameKeyRing
+        let sealing = if own_ring.id() == record.key_ring_id {
+            Sealing::SameKeyRing
         } else {
-            Destination::OwnKeyRing
+            Sealing::OwnKeyRing
         };
         // Even this node's own key ring is copied: it may not have the archive's erasures yet.
-        let ring = match destination {
-            Destination::SameKeyRing => KeyRing::from_stored(&own_ring.to_stored())?,
+        let ring = match sealing {
+            Sealing::SameKeyRing => KeyRing::from_stored(&own_ring.to_stored())?,
             _ => self.newest_key_ring(&ring_archive, &mut record).await?,
         };
 
@@ -137,7 +142,7 @@ impl KeySource {
         Ok(ArchiveKeys {
             keys,
             record,
-            destination,
+            sealing,
         })
     }
 

@@ -1,32 +1,33 @@
 //! Operators' requests to begin, follow and cancel a restore. Any node serves them.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_archive::normal_url;
 use cirrus_control_plane::{NO_TOKEN, RestoreChange};
-use cirrus_proto::change_json::transaction_text;
+use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::feature_level::RESTORE_JOBS;
 use cirrus_proto::internal::v1::{RestorePhase, StoredLayout, StoredRestore};
 use cirrus_proto::v1::{
     CancelRestoreRequest, CancelRestoreResponse, Origin, RestoreRequest, RestoreResponse,
-    RestoreState,
+    RestoreState, RestoreStatus,
 };
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::ClusterRestore;
 use super::plan::RestorePlan;
 use super::torn_users::TornUsers;
+use crate::backup::requests::refused;
 use crate::token::new_token;
 
 /// How often a request that follows a restore looks at this node's layout.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
-
-fn refused(text: impl Into<String>) -> Failure {
-    Failure::new(Reason::ChangeRefused, text)
-}
+/// How often it also checks that this node still learns of changes to the layout.
+const CONFIRMATION_INTERVAL: Duration = Duration::from_secs(2);
+const CANCEL_RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(50));
 
 /// Returns a request as a restore stores it, so that a repeated command is equal to it.
 fn normal_request(request: &RestoreRequest) -> Result<RestoreRequest, Failure> {
@@ -64,7 +65,30 @@ fn after_failure(failed: Option<&StoredRestore>, new: StoredRestore) -> StoredRe
     }
 }
 
+/// Tells an operator who repeats a command that its restore is complete, since that is why the
+/// cluster is not empty.
+fn with_earlier_restore(refusal: Failure, layout: &StoredLayout, url: &str) -> Failure {
+    let earlier = layout
+        .restore()
+        .filter(|job| job.state() == RestoreState::Done && job.url() == url);
+    match earlier {
+        Some(job) if refusal.reason == Reason::ChangeRefused => refused(format!(
+            "a restore from {url} is complete already (`cirrus jobs follow {}`), so {}",
+            job.job_name(),
+            refusal.message
+        )),
+        _ => refusal,
+    }
+}
+
 impl ClusterRestore {
+    /// Returns a layout with all acknowledged changes. Fails if this node is cut off from the
+    /// catalog's leader, so that its client turns to another node.
+    async fn latest_layout(&self) -> Result<Arc<StoredLayout>, Failure> {
+        self.reader.log_end(CATALOG_SHARD).await?;
+        self.lock.latest_layout().await
+    }
+
     /// Closes the cluster, and leaves the restore to the catalog's leader. Returns the job's id.
     /// Begins nothing if the request's id or the same request is that of the running restore.
     ///
@@ -81,7 +105,7 @@ impl ClusterRestore {
         };
         self.keys.ring().map_err(with_cause)?;
 
-        let layout = self.lock.latest_layout().await?;
+        let layout = self.latest_layout().await?;
         let job_id = match request.job_id {
             0 => new_token(),
             chosen => chosen,
@@ -135,7 +159,8 @@ impl ClusterRestore {
         let token = layout.restore_token();
         if token == NO_TOKEN {
             // A cluster with data must not be closed even for a moment.
-            self.check_empty().await?;
+            let is_empty = self.check_empty().await;
+            is_empty.map_err(|refusal| with_earlier_restore(refusal, layout, job.url()))?;
             job.set_phase(RestorePhase::CheckingEmpty);
         } else {
             job = after_failure(layout.unfinished_restore(), job);
@@ -162,7 +187,8 @@ impl ClusterRestore {
         progress: &watch::Sender<RestoreResponse>,
     ) -> Result<Origin, Failure> {
         // This node's layout may not have the job yet.
-        let mut layout = self.lock.latest_layout().await?;
+        let mut layout = self.latest_layout().await?;
+        let mut confirmed_at = Instant::now();
         loop {
             let job = job_with_id(&layout, job_id).ok_or_else(|| unknown_job(job_id))?;
             if !job.is_active() {
@@ -177,7 +203,13 @@ impl ClusterRestore {
                 problem: job.problem.clone(),
             });
             tokio::time::sleep(FOLLOW_INTERVAL).await;
-            layout = self.cluster.layout();
+
+            if confirmed_at.elapsed() < CONFIRMATION_INTERVAL {
+                layout = self.cluster.layout();
+            } else {
+                layout = self.latest_layout().await?;
+                confirmed_at = Instant::now();
+            }
         }
     }
 
@@ -247,8 +279,9 @@ impl ClusterRestore {
         request: CancelRestoreRequest,
         deadline: Instant,
     ) -> Result<CancelRestoreResponse, Failure> {
+        let mut retries = CANCEL_RETRY.start_until(deadline);
         loop {
-            let layout = self.lock.latest_layout().await?;
+            let layout = self.latest_layout().await?;
             let job_id = request.job_id;
             let job = job_with_id(&layout, job_id).ok_or_else(|| unknown_job(job_id))?;
             if job.state() == RestoreState::Done {
@@ -272,8 +305,9 @@ impl ClusterRestore {
             match self.lock.change(change).await {
                 Ok(()) => return Ok(CancelRestoreResponse {}),
                 // The restore has moved on to another phase meanwhile.
-                Err(failure)
-                    if failure.reason == Reason::ChangeRefused && Instant::now() < deadline => {}
+                Err(failure) if failure.reason == Reason::ChangeRefused && retries.can_retry() => {
+                    retries.pause().await;
+                }
                 Err(failure) => return Err(failure),
             }
         }
@@ -283,7 +317,7 @@ impl ClusterRestore {
 fn unknown_job(job_id: u64) -> Failure {
     let problem = format!(
         "{} is not the cluster's latest restore: see `cirrus jobs`",
-        transaction_text(job_id)
+        RestoreStatus::job_name_of(job_id)
     );
     Failure::invalid_field("job_id", problem)
 }

@@ -133,7 +133,8 @@ impl ClusterRestore {
         let source = self.chunks.source_of(&job).await?;
 
         if job.phase() == RestorePhase::LoadingChunks {
-            if self.keys.encrypts() {
+            // Repeating an erasure later would destroy the restored data of the name's next holder.
+            if source.keys.are_own() {
                 self.security.inherit_key_ring(&source.keys.record).await?;
             }
             self.chunks.load_on_all_nodes(&plan, attempt).await?;
@@ -154,6 +155,11 @@ impl ClusterRestore {
         let pauses_timers = job.request.is_some_and(|request| request.pause_timers);
         let loader = Loader::new(&self.router, attempt.token().await)?;
         let timer_count = count_and_pause(&self.reader, &self.keys, loader, pauses_timers).await?;
+
+        // This comes last, since the old cluster's keys do not matter if the restore is undone.
+        if self.keys.encrypts() {
+            self.security.inherit_key_ring(&source.keys.record).await?;
+        }
 
         let mut origin = attempt.job().origin.unwrap_or_default();
         origin.timer_count = timer_count;
