@@ -64,6 +64,7 @@ conditions! {
     ClockSkew: "clock_skew", WARNING;
     CertificateExpiring: "certificate_expiring", WARNING;
     ClientCertificateExpiring: "client_certificate_expiring", WARNING;
+    BackupProblem: "backup_problem", WARNING;
     CredentialsOutdated: "credentials_outdated", WARNING;
     Misconfigured: "misconfigured", WARNING;
     RoleTooWide: "role_too_wide", WARNING;

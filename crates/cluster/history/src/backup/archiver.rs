@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_archive::{Archive, Stores, end_of};
-use cirrus_control_plane::{ArchiveProbe, HealthSource};
+use cirrus_control_plane::{ArchiveProbe, Condition, HealthSource};
 use cirrus_kv::archiving;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::note_archive::Note;
@@ -27,6 +27,8 @@ use super::cut::until_ms;
 /// The pause after a failure.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(500);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The name under which the coordinator records problems with pruning.
+pub(super) const PRUNING: &str = "pruning";
 
 /// What the status says about an archive.
 #[derive(Clone, Default)]
@@ -119,7 +121,9 @@ impl Archiver {
             interruption,
         } = self.restorable.lock().clone();
 
-        let mut problems: BTreeSet<String> = self.problems.lock().values().cloned().collect();
+        let mut by_task = self.problems.lock().clone();
+        by_task.remove(PRUNING);
+        let mut problems: BTreeSet<String> = by_task.into_values().collect();
         if let Some(cause) = interruption {
             let has_restorable_moment = until_ms > 0;
             let subject = if has_restorable_moment {
@@ -132,6 +136,11 @@ impl Archiver {
             ));
         }
         problems
+    }
+
+    /// Returns why the last pruning has failed, if it has. The archive is up to date nevertheless.
+    fn pruning_problem(&self) -> Option<String> {
+        self.problems.lock().get(PRUNING).cloned()
     }
 
     /// Reads what a shard has noted about this archive.
@@ -327,11 +336,13 @@ impl Archivers {
                 }
             }
 
+            let mut problems = archiver.problems();
+            problems.extend(archiver.pruning_problem());
             let restorable_until_ms = archiver.restorable.lock().until_ms;
             reports.push(ArchivingReport {
                 archive_id: archiver.archive_id,
                 shards: shards.into_values().collect(),
-                problems: Vec::from_iter(archiver.problems()),
+                problems: Vec::from_iter(problems),
                 restorable_until_ms,
             });
         }
@@ -341,12 +352,31 @@ impl Archivers {
 
 impl HealthSource for Archivers {
     fn describe(&self, details: &mut NodeDetails) {
-        details.backup_problems = self
-            .archivers
-            .lock()
-            .values()
-            .filter_map(|archiver| archiver.problems().pop_first())
-            .collect();
+        let id = self.cluster.node_id();
+        let backups = self.cluster.backups();
+        let archive_key = backups.archive().map(ArchiveKey::of);
+        let archivers = self.archivers.lock().clone();
+
+        let mut warnings = Vec::new();
+        for (key, archiver) in archivers {
+            if let Some(problem) = archiver.pruning_problem() {
+                warnings.push(format!("node {id} could not prune old backups: {problem}"));
+            }
+
+            let Some(problem) = archiver.problems().pop_first() else {
+                continue;
+            };
+            let is_beside_archive = archive_key.as_ref().is_some_and(|archive| *archive != key);
+            if is_beside_archive {
+                warnings.push(format!("node {id} cannot write a single backup: {problem}"));
+            } else {
+                details.backup_problems.push(problem);
+            }
+        }
+        details
+            .findings
+            .extend(Condition::BackupProblem.findings(warnings));
+
         if details.backup_problems.is_empty() {
             details.backup_problems.extend(self.delay.lock().clone());
         }

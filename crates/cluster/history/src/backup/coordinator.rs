@@ -17,7 +17,7 @@ use cirrus_proto::{CATALOG_SHARD, Failure, Reason, ShardMap};
 use cirrus_routing::{ClusterView, REQUEST_TIMEOUT};
 use tokio::time::Instant;
 
-use super::archiver::{Archiver, Archivers, Reports};
+use super::archiver::{Archiver, Archivers, PRUNING, Reports};
 use super::base;
 use super::coverage::Coverage;
 use super::cut::Cut;
@@ -27,8 +27,6 @@ use super::requests::{Backups, begin_backup};
 /// shorter.
 const QUIET_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const RECENT_KEPT: usize = 8;
-/// The name under which problems with pruning are recorded.
-const PRUNING: &str = "pruning";
 
 impl Reports {
     /// Returns each shard's part of backup `number`. Returns `None` unless all shards are ready for
