@@ -147,9 +147,8 @@ impl BackupSupervisor {
         metrics::gauge!("cirrus_backup_age_seconds").set(seconds_since(last_backup_ms));
         metrics::gauge!("cirrus_backup_interval_seconds").set(every_ms as f64 / 1000.0);
 
-        *self.archivers.delay.lock() = archive.and_then(|archive| {
-            delay::describe(&self.cluster, archive, archived_until_ms, last_backup_ms)
-        });
+        *self.archivers.delay.lock() =
+            archive.and_then(|archive| delay::describe(&self.cluster, archive, archived_until_ms));
     }
 
     /// Returns the time up to which an archive has all shards that this node leads; `None` if the
