@@ -12,10 +12,10 @@ const DAY_MS: u64 = 24 * 60 * MINUTE_MS;
 const WARNED_BEFORE_MS: u64 = 7 * DAY_MS;
 /// The same for an authority, since every client then needs new files.
 const AUTHORITY_WARNED_BEFORE_MS: u64 = 30 * DAY_MS;
-/// A client that has used its certificate this close to the end probably still needs it.
-const NEEDED_WITHIN_MS: u64 = 5 * MINUTE_MS;
-/// How long that is reported. The node cannot tell whether the client still tries, since anybody
-/// can send an expired certificate.
+/// How long one refusal of an expired client certificate is reported.
+const REFUSAL_REPORTED_FOR_MS: u64 = 5 * MINUTE_MS;
+/// For how long after the expiry refusals are reported. Anybody can send an expired certificate,
+/// so nobody must be able to keep the alert alive.
 const EXPIRED_REPORTED_FOR_MS: u64 = 60 * MINUTE_MS;
 /// Maximum number of client certificates that a node names.
 const CLIENTS_NAMED_MAX: usize = 5;
@@ -82,21 +82,29 @@ pub(crate) fn client_findings(in_use: &[ClientCertificate], now_ms: u64) -> Vec<
 
 fn client_finding(used: &ClientCertificate, now_ms: u64) -> Option<HealthFinding> {
     let end_ms = used.expires_at_ms;
-    let was_needed = used.last_used_ms + NEEDED_WITHIN_MS >= end_ms;
-    let condition = match end_ms.checked_sub(now_ms) {
-        Some(left_ms) if left_ms < WARNED_BEFORE_MS => Condition::ClientCertificateExpiring,
-        None if was_needed && now_ms < used.last_used_ms + EXPIRED_REPORTED_FOR_MS => {
-            Condition::ClientCertificateExpired
-        }
-        _ => return None,
-    };
+    let account = used.account.escape_debug();
+    let advice = "give it a new one from `cirrus cert issue`";
 
-    Some(condition.finding(format!(
-        "a client of account {} uses a certificate that is only valid until {}: give it a new one \
-         from `cirrus cert issue`",
-        used.account.escape_debug(),
-        time(end_ms)
-    )))
+    if now_ms < end_ms {
+        let is_soon = end_ms - now_ms < WARNED_BEFORE_MS;
+        return is_soon.then(|| {
+            Condition::ClientCertificateExpiring.finding(format!(
+                "a client of account {account} has used a certificate that is only valid until {}: \
+                 {advice}",
+                time(end_ms)
+            ))
+        });
+    }
+
+    let is_refused = now_ms < used.last_refused_ms? + REFUSAL_REPORTED_FOR_MS;
+    let is_reported = is_refused && now_ms < end_ms + EXPIRED_REPORTED_FOR_MS;
+    is_reported.then(|| {
+        Condition::ClientCertificateExpired.finding(format!(
+            "a client of account {account} was refused, since its certificate expired at {}: \
+             {advice}",
+            time(end_ms)
+        ))
+    })
 }
 
 #[cfg(test)]
@@ -135,19 +143,21 @@ mod tests {
     }
 
     #[test]
-    fn an_expired_client_certificate_is_critical_only_if_it_was_used_until_its_end() {
-        let is_critical = |last_used_ms, now_ms| {
+    fn an_expired_client_certificate_is_critical_only_while_it_is_refused() {
+        let is_critical = |last_refused_ms, now_ms| {
             let used = ClientCertificate {
                 account: "shop".to_owned(),
                 expires_at_ms: END_MS,
-                last_used_ms,
+                epoch: 0,
+                last_refused_ms,
             };
             client_finding(&used, now_ms).map(|finding| finding.is_critical())
         };
-        assert_eq!(is_critical(END_MS / 2, END_MS / 2), None);
-        assert_eq!(is_critical(END_MS - DAY_MS, END_MS - 1), Some(false));
-        assert_eq!(is_critical(END_MS - 9 * MINUTE_MS, END_MS + 1), None);
-        assert_eq!(is_critical(END_MS - MINUTE_MS, END_MS + 1), Some(true));
-        assert_eq!(is_critical(END_MS - MINUTE_MS, END_MS + DAY_MS), None);
+        assert_eq!(is_critical(None, END_MS / 2), None);
+        assert_eq!(is_critical(None, END_MS - 1), Some(false));
+        assert_eq!(is_critical(None, END_MS + 1), None);
+        assert_eq!(is_critical(Some(END_MS), END_MS + 1), Some(true));
+        assert_eq!(is_critical(Some(END_MS), END_MS + 9 * MINUTE_MS), None);
+        assert_eq!(is_critical(Some(END_MS + DAY_MS), END_MS + DAY_MS), None);
     }
 }

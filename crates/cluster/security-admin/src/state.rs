@@ -8,7 +8,7 @@ use cirrus_control_plane::{Condition, Fault, HealthSource};
 use cirrus_evaluator::Evaluators;
 use cirrus_platform::Disk;
 use cirrus_platform::tasks::{Cadence, Next};
-use cirrus_proto::internal::v1::{StoredKeyRing, WrappedKeyRing};
+use cirrus_proto::internal::v1::{Caller, StoredKeyRing, WrappedKeyRing};
 use cirrus_proto::v1::{NodeDetails, NodeSecurity};
 use cirrus_proto::{Failure, Reason};
 use cirrus_routing::ClusterView;
@@ -202,7 +202,17 @@ impl HealthSource for SecurityState {
             let now_ms = self.cluster.now_ms();
             let (authorities, _pem) = tls.authorities();
             found.extend(expiry::authority_finding(&authorities, now_ms));
-            found.extend(expiry::client_findings(&tls.client_certificates(), now_ms));
+
+            // A new certificate would not help a client whose account was revoked or deleted.
+            let mut in_use = tls.client_certificates();
+            in_use.retain(|used| {
+                let caller = Caller {
+                    epoch: used.epoch,
+                    ..Caller::account(&used.account)
+                };
+                policy.check_caller(&caller, || now_ms).is_ok()
+            });
+            found.extend(expiry::client_findings(&in_use, now_ms));
         }
     }
 

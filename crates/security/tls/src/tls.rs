@@ -14,7 +14,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite, BufReader};
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -170,7 +170,8 @@ impl Tls {
             .ok_or_else(|| invalid("a server needs a certificate"))?;
         let stream = servers[listener as usize]
             .accept(BufReader::with_capacity(READ_BUFFER_BYTES, stream))
-            .await?;
+            .await
+            .inspect_err(|error| self.note_failed_handshake(error))?;
 
         let (_, connection) = stream.get_ref();
         let Some(chain @ [end_entity, ..]) = connection.peer_certificates() else {
@@ -188,11 +189,25 @@ impl Tls {
     }
 
     fn note_use(&self, certificate: &Certificate) -> Option<InUse> {
-        let Some((_, Holder::Account { name, .. })) = &certificate.names else {
+        let Some((_, Holder::Account { name, epoch })) = &certificate.names else {
             return None;
         };
         let mut clients = self.clients.lock();
-        Some(clients.note(name, certificate.expires_at_ms, now_ms()))
+        Some(clients.note(name, *epoch, certificate.expires_at_ms, now_ms()))
+    }
+
+    fn note_failed_handshake(&self, error: &io::Error) {
+        if let Some(rustls::Error::InvalidCertificate(problem)) = tls_error(error)
+            && let CertificateError::ExpiredContext { not_after, .. } = problem
+        {
+            self.note_refusal(not_after.as_secs() * 1000);
+        }
+    }
+
+    /// Records that a client was refused, whose certificate ends at this time in Unix milliseconds.
+    /// That only counts for a certificate that this node has accepted before, and that has expired.
+    pub fn note_refusal(&self, expires_at_ms: u64) {
+        self.clients.lock().note_refusal(expires_at_ms, now_ms());
     }
 
     /// Returns the accounts' certificates that clients use with this node, in the order of their
@@ -376,13 +391,14 @@ fn now_ms() -> u64 {
     UnixTime::now().as_secs() * 1000
 }
 
+fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
+    error.get_ref()?.downcast_ref()
+}
+
 /// Explains why a client's handshake has failed. If the other side has sent something other than
 /// TLS, or the connection itself has failed, the kind is `Unsupported`.
 fn handshake_error(error: io::Error) -> io::Error {
-    let tls_error = error
-        .get_ref()
-        .and_then(|inner| inner.downcast_ref::<rustls::Error>());
-    match tls_error {
+    match tls_error(&error) {
         Some(rustls::Error::InvalidMessage(_)) | None => io::Error::new(
             io::ErrorKind::Unsupported,
             format!("the node does not answer with TLS: {error}"),

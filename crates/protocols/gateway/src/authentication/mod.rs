@@ -246,11 +246,21 @@ impl Authenticator {
         self.audit_refusal(request_name, self.check_node(credentials, peer))
     }
 
+    /// Tells TLS of a refusal, since a certificate may expire while its connection is open.
+    fn note_refusal(&self, caller: &Caller) {
+        if let Some(tls) = &self.config.tls
+            && caller.token_ids.is_empty()
+        {
+            tls.note_refusal(caller.expires_at_ms);
+        }
+    }
+
     /// Checks that an identified caller's credentials have neither expired nor been revoked.
     fn accept(&self, caller: Caller, request_name: &str) -> Result<Authenticated, Failure> {
         match self
             .rights()
             .check_caller(&self.rights().policy(), &caller, request_name)
+            .inspect_err(|_| self.note_refusal(&caller))
         {
             // NOT_READY is left to the operation's own check, since two operations work before the
             // node has the cluster's roles.
