@@ -44,6 +44,7 @@ conditions! {
     DataOutdated: "data_outdated", CRITICAL;
     DataDamaged: "data_damaged", CRITICAL;
     KeysUnavailable: "keys_unavailable", CRITICAL;
+    JwtKeysUnavailable: "jwt_keys_unavailable", CRITICAL;
     CertificateExpired: "certificate_expired", CRITICAL;
     ClientCertificateExpired: "client_certificate_expired", CRITICAL;
     ConnectionsRefused: "connections_refused", CRITICAL;

@@ -40,6 +40,8 @@ pub struct SecurityState {
     has_read_key_ring: AtomicBool,
     /// For each [`Credential`], the problem that keeps it from being up to date; empty if none.
     problems: Mutex<[String; 2]>,
+    /// Why the node has none of the identity provider's keys, after a read has failed.
+    jwt_keys_problem: Mutex<Option<String>>,
 }
 
 impl SecurityState {
@@ -55,6 +57,7 @@ impl SecurityState {
             cluster: cluster.clone(),
             evaluators: evaluators.clone(),
             stored_ring: Mutex::default(),
+            jwt_keys_problem: Mutex::default(),
             has_read_key_ring: AtomicBool::new(false),
             problems: Mutex::default(),
         })
@@ -166,6 +169,11 @@ impl SecurityState {
         expiry::own_expiring(&own, lifetime_ms, self.cluster.now_ms())
     }
 
+    /// Records why the node has none of the identity provider's keys; `None` once it has them.
+    pub fn set_jwt_keys_problem(&self, problem: Option<String>) {
+        *self.jwt_keys_problem.lock() = problem;
+    }
+
     /// Returns the reason why security keeps the node from serving clients; `None` if it is ready.
     pub(crate) fn security_not_ready(&self) -> Option<String> {
         let rights = self.evaluators.rights();
@@ -194,8 +202,15 @@ impl HealthSource for SecurityState {
         let policy = self.evaluators.rights().policy();
         found.extend(Condition::RoleTooWide.findings(policy.warnings(&self.config.jwt_roles)));
 
+        // This is no fault, since an outage of the provider must not make all nodes unready.
+        let id = self.cluster.node_id();
+        if let Some(problem) = self.jwt_keys_problem.lock().as_ref() {
+            found.push(Condition::JwtKeysUnavailable.finding(format!(
+                "node {id} cannot read the identity provider's keys, and fails all JWTs: {problem}"
+            )));
+        }
         if let Some(problem) = self.expiring() {
-            let message = format!("node {}: {problem}", self.cluster.node_id());
+            let message = format!("node {id}: {problem}");
             found.push(Condition::CertificateExpiring.finding(message));
         }
         if let Some(tls) = &self.config.tls {

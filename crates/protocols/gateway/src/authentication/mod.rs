@@ -20,7 +20,7 @@ use cirrus_limiter::Tenant;
 use cirrus_proto::internal::v1::{Caller, CallerKind};
 use cirrus_proto::{Failure, Reason, TOKEN_PREFIX};
 use cirrus_routing::ClusterView;
-use cirrus_security_admin::{Records, Security, SecurityConfig};
+use cirrus_security_admin::{Records, Security, SecurityConfig, SecurityState};
 use cirrus_tls::{Certificate, Holder};
 
 use self::passwords::Passwords;
@@ -97,6 +97,7 @@ pub(crate) struct Authenticator {
     evaluators: Arc<Evaluators>,
     config: Arc<SecurityConfig>,
     records: Arc<Records>,
+    security_state: Arc<SecurityState>,
     /// Each decision still checks whether they have expired or were revoked.
     verified: VerifiedHeaders,
     passwords: Passwords,
@@ -127,6 +128,7 @@ impl Authenticator {
             evaluators: evaluators.clone(),
             config: security.config().clone(),
             records: security.records().clone(),
+            security_state: security.state().clone(),
             verified: VerifiedHeaders::new(),
             passwords: Passwords::new(),
             provider: provider.map(|(provider, source)| IdentityProvider::new(provider, source)),
@@ -148,8 +150,13 @@ impl Authenticator {
             return;
         };
 
-        // A JWT may have been verified with a key that the provider has now withdrawn.
-        provider.follow(|| self.verified.forget_jwts()).await;
+        let changed = || {
+            // A JWT may have been verified with a key that the provider has now withdrawn.
+            self.verified.forget_jwts();
+            self.security_state.set_jwt_keys_problem(None);
+        };
+        let lacks_keys = |problem: String| self.security_state.set_jwt_keys_problem(Some(problem));
+        provider.follow(changed, lacks_keys).await;
     }
 
     /// Authenticates a client without waiting. Returns `None` if a password must be verified first,

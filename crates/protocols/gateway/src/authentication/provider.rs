@@ -104,14 +104,18 @@ impl IdentityProvider {
     }
 
     /// Reads the keys until the node stops, and calls `changed` after they have changed. If that
-    /// fails, the earlier keys stay in use.
-    pub(super) async fn follow(&self, changed: impl Fn()) {
-        self.follow_with(|| self.read(), changed).await;
+    /// fails, the earlier keys stay in use. If there are none, `lacks_keys` gets the problem.
+    pub(super) async fn follow(&self, changed: impl Fn(), lacks_keys: impl Fn(String)) {
+        self.follow_with(|| self.read(), changed, lacks_keys).await;
     }
 
     /// Like [`Self::follow`], with any way to `read` the keys.
-    async fn follow_with<Reading>(&self, read: impl Fn() -> Reading, changed: impl Fn())
-    where
+    async fn follow_with<Reading>(
+        &self,
+        read: impl Fn() -> Reading,
+        changed: impl Fn(),
+        lacks_keys: impl Fn(String),
+    ) where
         Reading: Future<Output = Result<Vec<u8>, String>>,
     {
         let mut last_answer = None;
@@ -130,7 +134,12 @@ impl IdentityProvider {
                         *self.keys.write() = Some(keys);
                         changed();
                     }
-                    Err(problem) => tracing::warn!(problem, "cannot read the keys for JWTs"),
+                    Err(problem) => {
+                        tracing::warn!(problem, "cannot read the keys for JWTs");
+                        if self.keys.read().is_none() {
+                            lacks_keys(problem);
+                        }
+                    }
                 }
             }
             last_answer = Some(answer);
@@ -244,10 +253,22 @@ mod tests {
             sleep(Duration::from_millis(1)).await;
             test(&provider, &server).await;
         };
+        let lacks_keys = |problem: String| panic!("the old key still works: {problem}");
+        let following = provider.follow_with(|| server.read(), || {}, lacks_keys);
         tokio::select! {
-            () = provider.follow_with(|| server.read(), || {}) => unreachable!("it never ends"),
+            () = following => unreachable!("it never ends"),
             () = testing => {}
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failed_first_read_is_reported() {
+        let provider = IdentityProvider::new(Provider::default(), String::new());
+        let reported = Cell::new(None);
+        let read = || std::future::ready(Err("it is down".to_owned()));
+        let following = provider.follow_with(read, || {}, |problem| reported.set(Some(problem)));
+        timeout(RETRY_PAUSE, following).await.unwrap_err();
+        assert_eq!(reported.take().as_deref(), Some("it is down"));
     }
 
     #[tokio::test(start_paused = true)]
