@@ -93,10 +93,11 @@ pub async fn run(
 
     // A node with an invitation may wait for its certificate indefinitely.
     let mut stop_requests = pin!(stop_requests.fuse());
-    let security = tokio::select! {
+    let mut security = tokio::select! {
         prepared = certificate::prepare(&config, &listening) => prepared?,
         _ = stop_requests.next() => return Ok(()),
     };
+    security.web_certificate.clone_from(&web_certificate);
     let tls = security.tls.clone();
     let mut machine = Machine::system();
     if let Some(tls) = &tls {

@@ -7,7 +7,7 @@ use cirrus_auth::AuditLevel;
 use cirrus_control_plane::CertifiedCluster;
 use cirrus_proto::internal::v1::NodeIdentity;
 use cirrus_proto::{Failure, Reason};
-use cirrus_tls::{Holder, Tls};
+use cirrus_tls::{Holder, Tls, WebCertificate};
 
 use crate::cluster_keys::ClusterKeys;
 
@@ -16,6 +16,8 @@ use crate::cluster_keys::ClusterKeys;
 pub struct SecurityConfig {
     /// The node's certificate; `None` without TLS.
     pub tls: Option<Arc<Tls>>,
+    /// The certificate for browsers, whose expiry the node reports.
+    pub web_certificate: Option<Arc<WebCertificate>>,
     /// The cluster that the certificate names.
     pub cluster_id: Option<String>,
     /// Whether the node refuses connections without TLS.

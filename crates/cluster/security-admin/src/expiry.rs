@@ -1,5 +1,5 @@
-//! Reports the certificates that expire soon, or have expired: the node's own, those of its
-//! authorities, and those that its clients use.
+//! Reports the certificates that expire soon, or have expired: the node's own, the one for
+//! browsers, those of its authorities, and those that its clients use.
 
 use cirrus_control_plane::Condition;
 use cirrus_proto::time;
@@ -50,6 +50,19 @@ pub(crate) fn own_expiring(own: &Certificate, lifetime_ms: u64, now_ms: u64) -> 
             time(own.expires_at_ms)
         )
     })
+}
+
+/// Reports a node's certificate for browsers.
+pub(crate) fn web_finding(node_id: u64, web: &Certificate, now_ms: u64) -> Option<HealthFinding> {
+    let condition = match web.expires_at_ms.checked_sub(now_ms) {
+        None => Condition::CertificateExpired,
+        Some(left_ms) if left_ms < WARNED_BEFORE_MS => Condition::CertificateExpiring,
+        Some(_) => return None,
+    };
+    Some(condition.finding(format!(
+        "the web certificate of node {node_id} is only valid until {}: replace it in tls.web_dir",
+        time(web.expires_at_ms)
+    )))
 }
 
 /// Reports the trusted authority that expires first. That is critical if no valid one is left.
@@ -128,6 +141,15 @@ mod tests {
         assert!(own_expiring(&own, 0, END_MS - DAY_MS).is_some());
         assert!(own_expiring(&own, 3 * DAY_MS, END_MS - DAY_MS).is_none());
         assert!(own_expiring(&own, 3 * DAY_MS, END_MS - DAY_MS / 2).is_some());
+    }
+
+    #[test]
+    fn a_web_certificate_is_announced_before_it_is_critical() {
+        let web = certificate(END_MS);
+        let is_critical = |now_ms| web_finding(1, &web, now_ms).map(|found| found.is_critical());
+        assert_eq!(is_critical(END_MS / 2), None);
+        assert_eq!(is_critical(END_MS - DAY_MS), Some(false));
+        assert_eq!(is_critical(END_MS + 1), Some(true));
     }
 
     #[test]

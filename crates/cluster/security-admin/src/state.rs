@@ -213,8 +213,12 @@ impl HealthSource for SecurityState {
             let message = format!("node {id}: {problem}");
             found.push(Condition::CertificateExpiring.finding(message));
         }
+
+        let now_ms = self.cluster.now_ms();
+        if let Some(web) = &self.config.web_certificate {
+            found.extend(expiry::web_finding(id, &web.certificate(), now_ms));
+        }
         if let Some(tls) = &self.config.tls {
-            let now_ms = self.cluster.now_ms();
             let (authorities, _pem) = tls.authorities();
             found.extend(expiry::authority_finding(&authorities, now_ms));
 

@@ -14,7 +14,7 @@ use tokio_rustls::server::TlsStream;
 use crate::files::Contents;
 use crate::tls::{READ_BUFFER_BYTES, certified_key};
 use crate::verifier::provider;
-use crate::{Files, invalid};
+use crate::{Certificate, Files, invalid};
 
 /// The server's end of TLS with an ordinary web certificate.
 pub struct WebCertificate {
@@ -24,6 +24,7 @@ pub struct WebCertificate {
 
 struct Loaded {
     contents: Contents,
+    certificate: Certificate,
     acceptor: TlsAcceptor,
 }
 
@@ -53,6 +54,11 @@ impl WebCertificate {
         Ok(true)
     }
 
+    /// Returns the certificate that is in use.
+    pub fn certificate(&self) -> Certificate {
+        self.loaded.read().certificate.clone()
+    }
+
     /// Answers a client's handshake.
     ///
     /// # Errors
@@ -72,6 +78,7 @@ impl Loaded {
         let provider = Arc::new(provider());
         let key = certified_key(&contents, &provider)
             .map_err(|error| invalid(format!("{}: {error}", files.path().display())))?;
+        let certificate = Certificate::from_der(&key.cert[0])?;
 
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
@@ -81,6 +88,10 @@ impl Loaded {
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
 
         let acceptor = TlsAcceptor::from(Arc::new(config));
-        Ok(Loaded { contents, acceptor })
+        Ok(Loaded {
+            contents,
+            certificate,
+            acceptor,
+        })
     }
 }
