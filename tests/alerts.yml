@@ -91,3 +91,17 @@ tests:
         eval_time: 7m
         exp_samples:
           - { labels: '{alertname="CirrusOverloaded",severity="warning"}', value: 1 }
+  - name: a damaged block and a gap raise a warning, however quickly they are repaired
+    interval: 15s
+    input_series:
+      - { series: 'cirrus_state_damages_total{job="cirrus",instance="1"}', values: 0x3 1x160 }
+      - { series: 'cirrus_archive_gaps_total{job="cirrus",instance="1"}', values: 0x3 1x160 }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing",severity="warning"})
+        eval_time: 25m
+        exp_samples:
+          - { labels: '{alertname="CirrusReplicaDamaged"}', value: 1 }
+          - { labels: '{alertname="CirrusArchiveGap"}', value: 1 }
+      - expr: ALERTS{severity="warning"}
+        eval_time: 35m
+        exp_samples: []

@@ -41,3 +41,15 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses requests that it could not answer in time."
           runbook: "docs/operations/runbook.md#cirrusoverloaded"
+      - alert: CirrusReplicaDamaged
+        expr: increase(cirrus_state_damages_total[30m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has found a damaged block in the last 30 minutes. Check its disk."
+          runbook: "docs/operations/runbook.md#cirrusreplicadamaged"
+      - alert: CirrusArchiveGap
+        expr: increase(cirrus_archive_gaps_total[30m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "The archive has got a gap in the last 30 minutes, whose moments cannot be restored."
+          runbook: "docs/operations/runbook.md#cirrusarchivegap"
