@@ -70,20 +70,22 @@ tests:
         eval_time: 2m
         exp_samples:
           - { labels: '{alertname="CirrusMajorityDown"}', value: 1 }
-  - name: nodes of version 0.3 report no conditions
+  - name: a node of version 0.3 reports no conditions, which is a warning
     interval: 15s
     input_series:
-      - { series: 'up{job="cirrus",instance="1"}', values: 1x10 }
-      - { series: 'up{job="cirrus",instance="2"}', values: 1x10 }
-      - { series: 'up{job="cirrus",instance="3"}', values: 1x10 }
+      - { series: 'up{job="cirrus",instance="1"}', values: 1x40 }
+      - { series: 'up{job="cirrus",instance="2"}', values: 1x40 }
+      - { series: 'cirrus_health_condition{job="cirrus",instance="2",condition="not_ready",severity="warning"}', values: 0x40 }
     promql_expr_test:
-      - expr: ALERTS
-        eval_time: 2m
-        exp_samples: []
+      - expr: count by (alertname, severity, instance) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - { labels: '{alertname="CirrusConditionsMissing",severity="warning",instance="1"}', value: 1 }
   - name: a node sheds load
     interval: 15s
     input_series:
       - { series: 'up{job="cirrus",instance="1"}', values: 1x40 }
+      - { series: 'cirrus_health_condition{job="cirrus",instance="1",condition="not_ready",severity="warning"}', values: 0x40 }
       - { series: 'cirrus_requests_shed_total{job="cirrus",instance="1"}', values: 0+100x40 }
       - { series: 'cirrus_requests_too_late_total{job="cirrus",instance="1"}', values: 0x40 }
     promql_expr_test:

@@ -53,3 +53,10 @@ groups:
         annotations:
           summary: "The archive has got a gap in the last 30 minutes, whose moments cannot be restored."
           runbook: "docs/operations/runbook.md#cirrusarchivegap"
+      - alert: CirrusConditionsMissing
+        expr: up{job="cirrus"} == 1 unless on (job, instance) cirrus_health_condition
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} reports no health conditions, so these rules miss its problems. It may run version 0.3."
+          runbook: "docs/operations/runbook.md#cirrusconditionsmissing"
