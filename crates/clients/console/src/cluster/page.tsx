@@ -37,8 +37,10 @@ export function ClusterPage({ status }: { status: Query<StatusResponse> }) {
   const textsOf = (severity: string) =>
     data.findings.filter((finding) => finding.severity === severity).map(({ message, condition }) => `${message} [${condition}]`);
   const critical = textsOf("critical");
-  // End users get no findings.
-  const warnings = data.notReady && data.findings.length === 0 ? [`this node is not ready: ${data.notReady}`] : textsOf("warning");
+  // A node of version 0.3 sends only warnings, and end users get neither findings nor warnings.
+  const notReady = data.notReady ? [`this node is not ready: ${data.notReady}`] : [];
+  const withoutFindings = data.warnings.length > 0 ? data.warnings : notReady;
+  const warnings = data.findings.length > 0 ? textsOf("warning") : withoutFindings;
   const summary = (
     <>
       <span class="muted">
