@@ -146,24 +146,26 @@ impl SecurityState {
     /// Returns the problems that keep the node's certificate or key ring from being up to date, as
     /// one text; empty if there are none.
     fn security_problem(&self) -> String {
-        let expiry = self.expired().or_else(|| self.expiring());
-        self.problems_with(expiry.unwrap_or_default())
+        let expiry = self
+            .expired_certificate_problem()
+            .or_else(|| self.expiring_certificate_problem());
+        self.task_failures_and(expiry.unwrap_or_default())
     }
 
-    /// Returns the failures of the tasks and a further problem, which may be empty, as one text.
-    fn problems_with(&self, further: String) -> String {
+    /// Returns the failures of the tasks and one other problem, which may be empty, as one text.
+    fn task_failures_and(&self, other_problem: String) -> String {
         let mut problems = self.problems.lock().to_vec();
-        problems.push(further);
+        problems.push(other_problem);
         problems.retain(|problem| !problem.is_empty());
         problems.join("; ")
     }
 
-    fn expired(&self) -> Option<String> {
+    fn expired_certificate_problem(&self) -> Option<String> {
         let own = self.config.tls.as_ref()?.certificate()?;
         expiry::own_expired(&own, self.cluster.now_ms())
     }
 
-    fn expiring(&self) -> Option<String> {
+    fn expiring_certificate_problem(&self) -> Option<String> {
         let own = self.config.tls.as_ref()?.certificate()?;
         let lifetime_ms = self.config.certificate_lifetime_ms;
         expiry::own_expiring(&own, lifetime_ms, self.cluster.now_ms())
@@ -195,7 +197,7 @@ impl SecurityState {
 impl HealthSource for SecurityState {
     fn describe(&self, details: &mut NodeDetails) {
         let warning = self.stored_ring.lock().warning.clone();
-        details.security_problem = self.problems_with(warning);
+        details.security_problem = self.task_failures_and(warning);
         details.accepts_plain_despite_tls = self.config.tls.is_some() && !self.config.needs_tls;
 
         let found = &mut details.findings;
@@ -209,7 +211,7 @@ impl HealthSource for SecurityState {
                 "node {id} cannot read the identity provider's keys, and fails all JWTs: {problem}"
             )));
         }
-        if let Some(problem) = self.expiring() {
+        if let Some(problem) = self.expiring_certificate_problem() {
             let message = format!("node {id}: {problem}");
             found.push(Condition::CertificateExpiring.finding(message));
         }
@@ -223,7 +225,7 @@ impl HealthSource for SecurityState {
             found.extend(expiry::authority_finding(&authorities, now_ms));
 
             // A new certificate would not help a client whose account was revoked or deleted.
-            let mut in_use = tls.client_certificates();
+            let mut in_use = tls.refresh_client_certificates();
             in_use.retain(|used| {
                 let caller = Caller {
                     epoch: used.epoch,
@@ -236,7 +238,7 @@ impl HealthSource for SecurityState {
     }
 
     fn fault(&self) -> Option<Fault> {
-        if let Some(reason) = self.expired() {
+        if let Some(reason) = self.expired_certificate_problem() {
             let condition = Condition::CertificateExpired;
             return Some(Fault { condition, reason });
         }

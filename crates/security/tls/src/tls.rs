@@ -212,7 +212,7 @@ impl Tls {
 
     /// Returns the accounts' certificates that clients use with this node, in the order of their
     /// expiry. An open connection only counts as a use when this is called, so call it regularly.
-    pub fn client_certificates(&self) -> Vec<ClientCertificate> {
+    pub fn refresh_client_certificates(&self) -> Vec<ClientCertificate> {
         self.clients.lock().refresh(now_ms())
     }
 

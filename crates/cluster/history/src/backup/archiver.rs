@@ -232,7 +232,7 @@ pub struct Archivers {
     peers: Arc<PeerClient>,
     archivers: Mutex<BTreeMap<ArchiveKey, Arc<Archiver>>>,
     /// What is late in the cluster's archive, if anything is.
-    pub(super) delay: Mutex<Option<String>>,
+    pub(super) delay_problem: Mutex<Option<String>>,
 }
 
 impl Archivers {
@@ -249,7 +249,7 @@ impl Archivers {
             replication: replication.clone(),
             peers: peers.clone(),
             archivers: Mutex::default(),
-            delay: Mutex::default(),
+            delay_problem: Mutex::default(),
         })
     }
 
@@ -378,7 +378,9 @@ impl HealthSource for Archivers {
             .extend(Condition::BackupProblem.findings(warnings));
 
         if details.backup_problems.is_empty() {
-            details.backup_problems.extend(self.delay.lock().clone());
+            details
+                .backup_problems
+                .extend(self.delay_problem.lock().clone());
         }
     }
 }

@@ -128,7 +128,7 @@ impl BackupSupervisor {
     }
 
     /// Sets the gauges about the cluster's archive, which are 0 without one, and notes its delay.
-    fn record_metrics(&self, archive: Option<&BackupTarget>) {
+    fn record_metrics_and_delay(&self, archive: Option<&BackupTarget>) {
         let archived_until_ms = archive.and_then(|target| self.archived_until_ms(target));
         let last_backup_ms = archive.map(|target| match target.last_completed_at_ms {
             // The first backup is still running.
@@ -147,7 +147,7 @@ impl BackupSupervisor {
         metrics::gauge!("cirrus_backup_age_seconds").set(seconds_since(last_backup_ms));
         metrics::gauge!("cirrus_backup_interval_seconds").set(every_ms as f64 / 1000.0);
 
-        *self.archivers.delay.lock() =
+        *self.archivers.delay_problem.lock() =
             archive.and_then(|archive| delay::describe(&self.cluster, archive, archived_until_ms));
     }
 
@@ -200,7 +200,7 @@ impl Task for BackupSupervisor {
     async fn run(&mut self) -> Result<Next, Failure> {
         let backups = self.cluster.backups();
         self.follow_targets(&backups.targets);
-        self.record_metrics(backups.archive());
+        self.record_metrics_and_delay(backups.archive());
 
         if Instant::now() >= self.forgets_at {
             self.forgets_at = Instant::now() + FORGET_INTERVAL;
