@@ -1,10 +1,11 @@
 //! Begins to drain or remove a node, unless that would endanger data.
 
-use cirrus_proto::internal::v1::{LostNodes, ShardLayout};
+use cirrus_proto::internal::v1::{LostNodes, RestorePhase, ShardLayout, StoredBranch};
 use cirrus_proto::v1::NodeState;
 use cirrus_proto::{Failure, Reason, counted};
 
 use super::{Draft, NO_NODE};
+use crate::recovery::restore_lock::NO_TOKEN;
 use crate::wording::listed;
 
 /// Far more versions of one schema, or schedules, than a cluster ever has.
@@ -123,6 +124,8 @@ impl Draft {
             branch.number_floor += LOST_NUMBERS_MAX;
         }
         branch.recoveries = branch.recoveries.saturating_add(1);
+        // The shards may have lost data that an unfinished restore counts as loaded.
+        restart_restore(branch);
         self.events.push(
             "an operator has recovered the cluster from a minority; acknowledged writes may be \
              lost"
@@ -209,4 +212,22 @@ fn take_from_lost_nodes(shard: &mut ShardLayout, lost_ids: &[u64], fallback: Opt
     if !shard.voters.contains(&shard.leader) {
         shard.leader = shard.voters.first().copied().unwrap_or(NO_NODE);
     }
+}
+
+/// Makes an unfinished restore begin again, under another token.
+fn restart_restore(branch: &mut StoredBranch) {
+    let is_closed = branch.restore_token != NO_TOKEN;
+    let Some(job) = branch.restore.as_mut().filter(|_| is_closed) else {
+        return;
+    };
+    branch.restore_token = branch.restore_token.wrapping_add(1).max(NO_TOKEN + 1);
+
+    // Until this check has passed, nothing is loaded, and any data is that of clients.
+    if job.phase() != RestorePhase::CheckingEmpty {
+        job.set_phase(RestorePhase::Clearing);
+    }
+    job.loaded_chunk_count = 0;
+    job.read_bytes = 0;
+    job.loaded_indexes.clear();
+    job.cut.clear();
 }

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use cirrus_proto::internal::v1::{StoredLayout, StoredRestore};
+use cirrus_proto::internal::v1::{RecoveryAnswer, StoredLayout, StoredRestore};
 use cirrus_proto::v1::RestoreState;
 use cirrus_proto::{Failure, Reason};
 use cirrus_routing::{ClusterView, REQUEST_TIMEOUT};
@@ -73,19 +73,32 @@ impl RestoreLock {
     /// CHANGE_REFUSED if the layout has neither token, or splits are planned; those of a catalog
     /// command.
     pub async fn change(&self, change: RestoreChange) -> Result<(), Failure> {
-        let replaced_token = (change.to_token != change.from_token).then_some(change.from_token);
+        let RestoreChange {
+            from_token,
+            to_token,
+            ..
+        } = change;
+        let job_id = change.job.job_id;
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         self.editor
             .change_layout(EditMode::Store, deadline, move |draft| change.apply(draft))
             .await?;
-
-        // The catalog's leader may replace the new token at once, so any other than the old one
-        // will do.
-        if let Some(old_token) = replaced_token {
-            self.survivors
-                .await_nodes(deadline, |answer| answer.restore_token != old_token)
-                .await;
+        if to_token == from_token {
+            return Ok(());
         }
+
+        // The catalog's leader may replace the new token at once. A later token will do, too.
+        let later_token = || {
+            let layout = self.cluster.layout();
+            let token = layout.restore_token();
+            let has_job = layout.restore().is_some_and(|job| job.job_id == job_id);
+            let has_change = has_job && (token != from_token || from_token == NO_TOKEN);
+            has_change.then_some(token)
+        };
+        let knows = |answer: &RecoveryAnswer| {
+            answer.restore_token == to_token || Some(answer.restore_token) == later_token()
+        };
+        self.survivors.await_nodes(deadline, knows).await;
         Ok(())
     }
 

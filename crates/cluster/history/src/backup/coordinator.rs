@@ -127,10 +127,28 @@ impl Coordinator {
         if self.coverage.is_audit_due() {
             self.audit().await?;
         }
+        self.note_newest_place(target).await?;
         if let Some(backup) = self.due_backup(target, &reports) {
             self.begin_next(target, backup).await?;
         }
         Ok(())
+    }
+
+    /// Records an archive whose backups version 0.3 has completed as the newest place, so that it
+    /// still gets the key ring after `backup stop` or a recovery.
+    async fn note_newest_place(&self, target: &BackupTarget) -> Result<(), Failure> {
+        let has_backups = target.is_archive && target.last_completed_at_ms > 0;
+        let is_recorded = self.cluster.backups().newest_place.is_some();
+        if !self.keys.encrypts() || !has_backups || is_recorded {
+            return Ok(());
+        }
+
+        self.backups
+            .change_backups(Instant::now() + REQUEST_TIMEOUT, |backups, _| {
+                backups.newest_place = backups.archive().cloned();
+                Ok(())
+            })
+            .await
     }
 
     /// Finds out from the archive's files what can be restored. If that fails, the next round tries

@@ -71,6 +71,7 @@ impl ChangeFeed {
             ..
         } = &*self.sources;
         cluster.check_knows_cluster()?;
+        cluster.check_not_restoring(None)?;
 
         let holder = match holder_of {
             Some(user) => keys.ring()?.and_then(|ring| ring.generation_of(user)),

@@ -146,6 +146,9 @@ impl Past {
     /// Refuses a moment in the future, which is most likely a time in the wrong zone. One that
     /// names a change has its time from the shard, whose clock may be ahead.
     pub(crate) fn checked_moment(&self, moment: Option<Moment>) -> Result<Moment, Failure> {
+        // Until a restore is complete, the history is that of its loading.
+        self.cluster.check_not_restoring(None)?;
+
         let moment = moment.ok_or_else(|| Failure::invalid_field("moment", "must be set"))?;
         let now_ms = self.cluster.now_ms();
         if moment.before.is_none() && moment.at_ms > now_ms + FUTURE_MS_MAX {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use cirrus_archive::{Archive, Stores};
 use cirrus_encryption::{KeyRing, Keys, is_sealed};
-use cirrus_proto::internal::v1::{Effect, StoredEncryption};
+use cirrus_proto::internal::v1::{Effect, StoredEncryption, WrappedKeyRing};
 use cirrus_proto::{Failure, Reason};
 
 use super::SecurityRestore;
@@ -42,6 +42,8 @@ impl ArchiveKeys {
     pub(super) fn open_effect(&self, effect: &Effect) -> Result<Effect, Failure> {
         match self.keys.open_effect(effect) {
             Ok(opened) => Ok(opened.into_owned()),
+            // The old cluster still runs, and has erased a user. The next attempt knows of that.
+            Err(failure) if failure.reason == Reason::NotReady => Err(failure),
             Err(failure) => {
                 let text = format!("the archive's key ring does not fit: {}", failure.message);
                 Err(Failure::new(Reason::ChangeRefused, text))
@@ -125,16 +127,30 @@ impl KeySource {
             record = newer_record(record, &ring_archive).await?;
         }
 
+        let copies = KeyRingCopies::read(&ring_archive, record.version).await?;
+        // The record may be too old to name these keys.
+        for key_id in &copies.cluster_key_ids {
+            record.cluster_keys.entry(key_id.clone()).or_default();
+        }
+        let archived = self.open_any(&copies, &record.key_ring_id).await;
+
         let sealing = if own_ring.id() == record.key_ring_id {
             Sealing::SameKeyRing
         } else {
             Sealing::OwnKeyRing
         };
-        // Even this node's own key ring is copied: it may not have the archive's erasures yet.
-        let ring = match sealing {
-            Sealing::SameKeyRing => KeyRing::from_stored(&own_ring.to_stored())?,
-            _ => self.newest_key_ring(&ring_archive, &mut record).await?,
+        let ring = match archived {
+            Ok(ring) => ring,
+            // Even this node's own key ring is copied: it may not have the archive's erasures yet.
+            Err(_) if sealing == Sealing::SameKeyRing => {
+                KeyRing::from_stored(&own_ring.to_stored())?
+            }
+            Err(problem) => return Err(no_key_ring(&ring_archive, problem)),
         };
+        for (leaf, generation) in ring.generations() {
+            let recorded = record.generations.entry(leaf).or_default();
+            *recorded = generation.max(*recorded);
+        }
 
         let keys = Keys::encrypting(KEY_CACHE_BYTES);
         keys.hold(ring);
@@ -146,34 +162,61 @@ impl KeySource {
         })
     }
 
-    /// Returns the newest key ring in an archive that some node can decrypt. Adds the cluster keys
-    /// that it has tried to the record, which may be too old to name them.
-    async fn newest_key_ring(
+    /// Returns the first of these key rings that some node can decrypt. Otherwise returns the first
+    /// problem; `None` if there is no key ring.
+    async fn open_any(
         &self,
-        archive: &Archive,
-        record: &mut StoredEncryption,
-    ) -> Result<KeyRing, Failure> {
-        let mut first_problem = None;
-        for name in archive.key_rings().await? {
-            let wrapped = match archive.key_ring(name).await {
-                Ok(Some(wrapped)) => wrapped,
-                Ok(None) => continue,
-                Err(failure) if failure.reason == Reason::ArchiveDamaged => {
-                    first_problem.get_or_insert(failure.message);
-                    continue;
-                }
-                Err(failure) => return Err(failure),
-            };
-
-            let key_id = wrapped.cluster_key_id.clone();
-            record.cluster_keys.entry(key_id).or_default();
-            match self.security.open_key_ring(&wrapped).await {
-                Ok(ring) if ring.id() == record.key_ring_id => return Ok(ring),
+        copies: &KeyRingCopies,
+        key_ring_id: &str,
+    ) -> Result<KeyRing, Option<String>> {
+        let mut first_problem = copies.damage.clone();
+        for wrapped in &copies.current {
+            match self.security.open_key_ring(wrapped).await {
+                Ok(ring) if ring.id() == key_ring_id => return Ok(ring),
                 Ok(_) => first_problem.get_or_insert("it is another cluster's".to_owned()),
                 Err(failure) => first_problem.get_or_insert(failure.message),
             };
         }
-        Err(no_key_ring(archive, first_problem))
+        Err(first_problem)
+    }
+}
+
+/// The nodes' copies of the key ring in an archive.
+#[derive(Default)]
+struct KeyRingCopies {
+    /// Those that bring back no erased user, the newest first.
+    current: Vec<WrappedKeyRing>,
+    /// The cluster keys of all copies.
+    cluster_key_ids: Vec<String>,
+    /// What is wrong with the first damaged file.
+    damage: Option<String>,
+}
+
+impl KeyRingCopies {
+    /// Reads all copies. The archived log names the erasures up to `recorded_version`.
+    async fn read(archive: &Archive, recorded_version: u64) -> Result<KeyRingCopies, Failure> {
+        let names = archive.key_rings().await?;
+        let newest_version = names.first().map_or(0, |name| name.version);
+
+        let mut copies = KeyRingCopies::default();
+        for name in names {
+            let wrapped = match archive.key_ring(name).await {
+                Ok(Some(wrapped)) => wrapped,
+                Ok(None) => continue,
+                Err(failure) if failure.reason == Reason::ArchiveDamaged => {
+                    copies.damage.get_or_insert(failure.message);
+                    continue;
+                }
+                Err(failure) => return Err(failure),
+            };
+            copies.cluster_key_ids.push(wrapped.cluster_key_id.clone());
+
+            // An older copy, such as that of a node that was down, lacks the later erasures.
+            if name.version.max(recorded_version) >= newest_version {
+                copies.current.push(wrapped);
+            }
+        }
+        Ok(copies)
     }
 }
 

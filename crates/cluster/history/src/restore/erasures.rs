@@ -70,7 +70,7 @@ async fn read_from(
     Ok(())
 }
 
-/// Replaces `latest` if one of the effects stores a newer record about erasures.
+/// Replaces `latest` if one of the effects stores a later record about erasures.
 fn update_latest(latest: &mut StoredEncryption, effects: &[Effect]) -> Result<(), Failure> {
     let key = SecurityRecord::Encryption.key();
     for effect in effects {
@@ -86,7 +86,8 @@ fn update_latest(latest: &mut StoredEncryption, effects: &[Effect]) -> Result<()
             let text = format!("the record of erasures: {error}");
             Failure::new(Reason::ArchiveDamaged, text)
         })?;
-        if record.version > latest.version {
+        // The nodes register their new cluster keys without raising the version.
+        if record.version >= latest.version {
             *latest = record;
         }
     }

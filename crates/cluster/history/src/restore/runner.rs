@@ -46,7 +46,7 @@ impl Task for RestoreRunner {
             service.chunks.forget_archive();
             return Ok(Next::Period);
         };
-        if !service.cluster.leads_catalog() {
+        if !service.cluster.leads_catalog() || layout.is_recovering() {
             return Ok(Next::Period);
         }
 
@@ -58,6 +58,7 @@ impl Task for RestoreRunner {
             failure = service.store_checkpoints(&attempt) => return Err(failure),
         };
         if let Err(failure) = outcome {
+            service.chunks.forget_archive();
             record_failure(&attempt, &failure).await?;
             return Err(failure);
         }

@@ -151,6 +151,7 @@ impl UserRestore {
         responses: &mpsc::Sender<RestoreUsersResponse>,
     ) -> Result<(), Failure> {
         self.cluster.check_knows_cluster()?;
+        self.cluster.check_not_restoring(None)?;
         self.check_request(&request)?;
         let mut job = self.new_job(&request, responses).await?;
 
