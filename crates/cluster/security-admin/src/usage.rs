@@ -41,13 +41,14 @@ impl UsageReporter {
     /// largest and the busiest users.
     ///
     /// # Errors
-    /// NOT_READY before the node has the catalog.
+    /// NOT_READY before the node has the catalog, and while the cluster is being restored.
     pub async fn get_usage(
         &self,
         request: GetUsageRequest,
         deadline: Instant,
     ) -> Result<GetUsageResponse, Failure> {
         self.cluster.check_knows_cluster()?;
+        self.cluster.check_not_restoring(None)?;
         let answers = self
             .nodes
             .ask_security(Question::Usage(request.clone()), deadline - ANSWER_MARGIN)
