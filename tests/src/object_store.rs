@@ -20,7 +20,8 @@ import itertools, logging, sys, threading, time
 from moto.moto_server.werkzeug_app import create_backend_app
 from werkzeug.serving import make_server
 logging.disable()
-s3, numbers, faults = create_backend_app('s3'), itertools.count(1), {'refuse': '', 'hold': ''}
+s3, numbers, seen = create_backend_app('s3'), itertools.count(1), set()
+faults = {'refuse': '', 'hold': '', 'pass_first': ''}
 
 def answer(request, respond):
     path = request['PATH_INFO']
@@ -31,6 +32,10 @@ def answer(request, respond):
     if faults['refuse'] and next(numbers) % int(faults['refuse']) == 0:
         respond('503 Slow Down', [('Content-Length', '0')])
         return []
+    target = (request['REQUEST_METHOD'], path, request.get('HTTP_RANGE'))
+    if faults['pass_first'] and target not in seen:
+        seen.add(target)
+        return s3(request, respond)
     while faults['hold'] and faults['hold'] in path:
         time.sleep(0.05)
     return s3(request, respond)
@@ -128,6 +133,12 @@ impl ObjectStore {
     /// Lets the requests whose paths contain a text wait. An empty text releases them.
     pub async fn hold(&self, text: &str) -> Result<()> {
         self.set_fault(&format!("hold?{text}")).await
+    }
+
+    /// Like [`Self::hold`], but from now on lets the first of several equal requests pass.
+    pub async fn hold_repeated(&self, text: &str) -> Result<()> {
+        self.set_fault("pass_first?yes").await?;
+        self.hold(text).await
     }
 
     async fn set_fault(&self, fault: &str) -> Result<()> {

@@ -27,6 +27,8 @@ const BOXED: &[&str] = &[
     "Command.kind.sql_one_shot_batch",
     "Reply.kind.sql_one_shot_batch",
     "Command.kind.control_timers",
+    "Command.kind.change_user_restore",
+    "Reply.kind.user_restore_changed",
     "Command.kind.change_release",
     "Reply.kind.release_verdict",
     "Reply.kind.timers_controlled",
@@ -127,6 +129,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "StoredAccess",
         "StoredEncryption",
         "RedisPeerResponse",
+        "UserRestorePlan",
     ];
     let mut config = Config::new();
     config.service_generator(Box::new(Services)).bytes(["."]);

@@ -245,7 +245,7 @@ pub(crate) enum Command {
     Backup(BackupCommand),
     /// Fill a new, empty cluster from backups, up to any moment.
     Restore(RestoreArgs),
-    /// List, follow or cancel long operations: backups, a restore, rollouts, jobs on timers, moves.
+    /// List, follow or cancel long operations: backups, restores, rollouts, jobs on timers, moves.
     Jobs(JobsArgs),
     /// Show what changed, when, and by which procedure and request.
     History(HistoryArgs),

@@ -12,7 +12,7 @@ pub const MIN: u32 = 3;
 pub const MAX: u32 = 4;
 /// The level of the API for keys and calls that decision 136 describes.
 pub const KEYS_AND_CALLS: u32 = 4;
-/// The level at which a restore belongs to the cluster (decision 167).
+/// The level at which a restore belongs to the cluster (decisions 167 and 169).
 pub const RESTORE_JOBS: u32 = 4;
 /// Stands for [`ClusterLevel::Unknown`] in messages, files and metrics.
 pub const UNKNOWN: u32 = 0;

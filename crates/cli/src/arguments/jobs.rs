@@ -15,7 +15,7 @@ pub(crate) enum JobsCommand {
         /// The job's name, as `cirrus jobs` lists it.
         job: String,
     },
-    /// End a job early. A restore is undone; a rollout and the moves are paused.
+    /// End a job early. A cluster's restore is undone; a rollout and the moves are paused.
     Cancel {
         /// The job's name, as `cirrus jobs` lists it.
         job: String,

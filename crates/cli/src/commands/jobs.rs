@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use cirrus_client::v1::{
     BackupTargetStatus, CreateBackupResponse, PauseMovesRequest, Plan, RestoreState, RestoreStatus,
-    SqlChangeRolloutRequest, SqlRollout, SqlRolloutState, TimerJob,
+    SqlChangeRolloutRequest, SqlRollout, SqlRolloutState, TimerJob, UserRestoreJob,
 };
 use cirrus_client::{Client, ClientError};
 use cirrus_proto::json::array;
@@ -16,6 +16,7 @@ use cirrus_proto::{counted, json_object};
 use serde_json::{Value, json};
 
 use super::backup::{create, restore};
+use super::history::user_jobs;
 use crate::arguments::{Format, Global, JobsArgs, JobsCommand};
 use crate::failure::{CommandError, Outcome, success_if};
 use crate::output::{self, on_one_line, size};
@@ -44,6 +45,7 @@ enum State {
 /// What the requests about a job need.
 enum Kind {
     Restore { job_id: u64 },
+    UserRestore { restore_id: u64 },
     Backup(BackupTargetStatus),
     Rollout { dbname: String },
     Timers { job_id: String },
@@ -95,6 +97,23 @@ impl Job {
                 job_id: status.job_id,
             },
         }
+    }
+
+    fn of_user_restore(job: UserRestoreJob) -> Option<Job> {
+        let state = match job.state() {
+            RestoreState::Running => State::Running,
+            RestoreState::Failed => State::Failed,
+            _ => return None,
+        };
+        Some(Job {
+            name: job.name(),
+            state,
+            progress: user_jobs::progress_text(&job),
+            problem: job.problem,
+            kind: Kind::UserRestore {
+                restore_id: job.restore_id,
+            },
+        })
     }
 
     fn of_backup(target: BackupTargetStatus) -> Option<Job> {
@@ -187,6 +206,9 @@ impl Listing {
         if is_closed {
             return listing;
         }
+        for job in listing.or_empty(admin.list_user_restores().await) {
+            listing.jobs.extend(Job::of_user_restore(job));
+        }
         for schema in listing.or_empty(admin.list_schemas().await) {
             if let Some(rollout) = schema.rollout {
                 listing.jobs.extend(Job::of_rollout(schema.dbname, rollout));
@@ -248,7 +270,10 @@ async fn find(client: &Client, name: &str) -> Result<Job, CommandError> {
 
 /// Waits for a job. The exit status is not 0 if it fails or is paused.
 async fn follow(global: &Global, client: &Client, name: &str) -> Outcome {
-    // The cluster remembers its latest restore, so this also works after the end.
+    // The cluster remembers its latest restores, so these also work after the end.
+    if let Some(restore_id) = UserRestoreJob::restore_id_of(name) {
+        return user_jobs::follow(global, client, restore_id).await;
+    }
     if let Some(job_id) = RestoreStatus::job_id_of(name) {
         return restore::follow(global, client, job_id).await;
     }
@@ -300,7 +325,12 @@ async fn wait_while_running(
 
 async fn cancel(global: &Global, client: &Client, name: &str) -> Outcome {
     let admin = client.admin();
-    let text = match find(client, name).await?.kind {
+    let kind = match UserRestoreJob::restore_id_of(name) {
+        Some(restore_id) => Kind::UserRestore { restore_id },
+        None => find(client, name).await?.kind,
+    };
+    let text = match kind {
+        Kind::UserRestore { restore_id } => user_jobs::cancel(client, restore_id).await?,
         Kind::Restore { job_id } => {
             cancel_restore(client, job_id).await?;
             "The restore is undone, and the cluster serves again.".to_owned()

@@ -36,4 +36,4 @@ pub use changes::subscription::{HasRoom, Subscription};
 pub use past::Past;
 pub use restore::{ChunkLoader, ClusterRestore, RestoreRunner, SecurityRestore};
 pub use transactions::torn::TornSearch;
-pub use user_restore::UserRestore;
+pub use user_restore::{UserRestore, UserRestoreRunner};

@@ -15,7 +15,7 @@ use cirrus_control_plane::{
 use cirrus_evaluator::Evaluators;
 use cirrus_history::{
     Archivers, BackupSupervisor, Backups, ChangeFeed, ClusterRestore, Past, RestoreRunner,
-    TornSearch, UserRestore,
+    TornSearch, UserRestore, UserRestoreRunner,
 };
 use cirrus_platform::tasks::Tasks;
 use cirrus_proto::Failure;
@@ -302,6 +302,7 @@ impl ClusterNode {
             keys, &cluster, &router, &reader, &archivers, &backups,
         ));
         tasks.start(RestoreRunner::new(&cluster_restore));
+        tasks.start(UserRestoreRunner::new(&user_restore));
         tasks.spawn(
             "cleaning up after calls and queries",
             evaluators.clone().evict_periodically(),

@@ -10,7 +10,9 @@ use cirrus_catalog::timer_controls::TimerControls;
 use cirrus_catalog::{self as catalog, KnownNode};
 use cirrus_evaluator::Evaluators;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, LogCursor, StoredBackups, StoredLayout};
+use cirrus_proto::internal::v1::{
+    Command, LogCursor, StoredBackups, StoredLayout, StoredUserRestore,
+};
 use cirrus_proto::limits::{CurrentLimits, Limits, SqlLimits};
 use cirrus_proto::settings::TRANSFER_MIB_PER_SECOND;
 use cirrus_proto::v1::SlotRange;
@@ -307,6 +309,11 @@ impl ClusterView {
     /// NOT_READY before the node has the catalog; INTERNAL if the stored data is unreadable.
     pub fn timer_controls(&self) -> Result<Arc<TimerControls>, Failure> {
         self.evaluators.timer_controls()
+    }
+
+    /// Returns the restores of users, the oldest first. Fails like [`Self::timer_controls`].
+    pub fn user_restores(&self) -> Result<Vec<StoredUserRestore>, Failure> {
+        self.evaluators.user_restores()
     }
 
     /// Returns the index of the catalog's log at which the snapshot was read.

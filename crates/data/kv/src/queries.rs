@@ -114,6 +114,7 @@ pub fn describe_query(query: &Query) -> QueryDescription<'_> {
             | Kind::ListSchedules(_)
             | Kind::TimerPauses(_)
             | Kind::TimerJobs(_)
+            | Kind::UserRestores(_)
             | Kind::SqlGetSchema(_)
             | Kind::SqlListSchemas(_)
             | Kind::SqlGetSphivedbSettings(_),

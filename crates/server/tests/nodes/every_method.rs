@@ -37,7 +37,7 @@ const FOR_EVERY_ACCOUNT: &str =
 /// use.
 const FOR_NO_SINGLE_USER: &str = "Sql/List,Access/GetAccess,Access/ChangeAccess,Access/FollowAudit,Access/GetUsage,Backups/\
      CreateBackup,Backups/GetBackupStatus,Backups/ScheduleBackups,Backups/StopBackups,Backups/\
-     Restore,Backups/CancelRestore,\
+     Restore,Backups/CancelRestore,History/ListUserRestores,History/CancelUserRestore,\
      Cluster/GetMetrics,Cluster/Verify,Cluster/AddNode,Cluster/DrainNode,Cluster/\
      RemoveNode,Cluster/SplitShards,Cluster/GetPlan,Cluster/PauseMoves,Cluster/ListEvents,Cluster/\
      GetSettings,Cluster/ChangeSettings,Cluster/FinalizeUpgrade,Cluster/InitCluster,Cluster/\

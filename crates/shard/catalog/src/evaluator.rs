@@ -13,7 +13,7 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::v1::{
     GetLibraryRequest, GetLibraryResponse, ListTimerJobsResponse, ListTimerPausesResponse,
-    SqlDbfileRange, SqlListSchemasResponse,
+    ListUserRestoresResponse, SqlDbfileRange, SqlListSchemasResponse,
 };
 use cirrus_quarantine::{Quarantine, Suspect};
 use prost::Message as _;
@@ -21,6 +21,7 @@ use prost::Message as _;
 use crate::{
     CATALOG_SHARD, CatalogHandle, Committed, Reads, SchemaEngine, backups, cluster, layout,
     libraries, library_changes, releases, rollouts, schedules, schemas, security, timer_controls,
+    user_restores,
 };
 
 /// Evaluates the catalog's commands, and answers its queries.
@@ -63,6 +64,7 @@ impl CatalogEvaluator {
             Kind::RegisterNode(request) => cluster::register_node(request, transaction),
             Kind::ChangeLayout(request) => layout::change_layout(request, transaction),
             Kind::ChangeBackups(request) => backups::change_backups(request, transaction),
+            Kind::ChangeUserRestore(request) => user_restores::change(request, transaction),
             Kind::ReplaceRecord(request) => security::replace_record(request, transaction),
 
             // Libraries, schedules and timers.
@@ -137,6 +139,7 @@ impl CatalogEvaluator {
             Kind::TimerPauses(_) => Answer::TimerPauses(ListTimerPausesResponse {
                 pauses: timer_controls::pauses(reads)?,
             }),
+            Kind::UserRestores(_) => Answer::UserRestores(list_user_restores(reads)?),
             Kind::SqlGetSchema(request) => Answer::SqlGetSchema(Box::new(SqlGetSchemaResult {
                 schema: Some(schemas::required(reads, &request.dbname)?),
             })),
@@ -164,6 +167,13 @@ fn get_library(
     Ok(GetLibraryResponse {
         library: Some(found.header),
         source: found.source,
+    })
+}
+
+fn list_user_restores(reads: &dyn Reads) -> Result<ListUserRestoresResponse, Failure> {
+    let stored_jobs = user_restores::all(reads)?.into_iter();
+    Ok(ListUserRestoresResponse {
+        jobs: stored_jobs.filter_map(|stored| stored.job).collect(),
     })
 }
 

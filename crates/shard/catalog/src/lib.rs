@@ -11,6 +11,7 @@
 //! | projects, their releases and shadows | `releases` |
 //! | schedules | `schedules` |
 //! | pauses of timers, and the jobs that retry or drop them | `timer_controls` |
+//! | the jobs that restore users | `user_restores` |
 //! | schemas of databases, SPHiveDB's settings | `schemas` |
 //! | roles, secrets, erasures | `security` |
 //!
@@ -39,6 +40,7 @@ mod security;
 mod snapshot;
 mod terms;
 pub mod timer_controls;
+pub mod user_restores;
 mod view;
 
 pub use backups::backups;

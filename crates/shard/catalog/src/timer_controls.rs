@@ -23,6 +23,7 @@ use cirrus_proto::{Failure, Reason};
 use prost::Message;
 
 use crate::reads::{Reads, decode};
+use crate::user_restores;
 
 const PAUSES: &str = "timer-pause/";
 const JOBS: &str = "timer-job/";
@@ -428,7 +429,7 @@ fn store_job(
     })
 }
 
-/// Removes erased users from all pauses and jobs.
+/// Removes erased users from all pauses and jobs, including the restores of users.
 fn forget_users(
     users: &[Bytes],
     transaction: &mut Transaction<'_>,
@@ -456,6 +457,8 @@ fn forget_users(
             has_changed = true;
         }
     }
+
+    user_restores::forget_users(&users, transaction)?;
 
     // The archive's copy of the catalog may have the names even if the catalog had none left.
     archiving::note_erasure(transaction)?;

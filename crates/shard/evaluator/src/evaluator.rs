@@ -294,7 +294,7 @@ impl ShardEvaluator {
             Kind::DeleteUser(request) => {
                 reply::Kind::DeleteUser(users::delete_step(&request.user, transaction)?)
             }
-            Kind::CordonUsers(request) => self.cordons.replace(request)?,
+            Kind::CordonUsers(request) => self.cordon_users(request)?,
             Kind::RemoveErased(request) => {
                 self.forget_erased(&request.user);
                 restores::remove_erased(request, transaction)?

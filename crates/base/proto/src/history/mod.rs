@@ -2,6 +2,7 @@
 //! split leads, and what a moment includes.
 
 mod branch;
+mod user_restores;
 
 use crate::internal::v1::{
     ArchiveEnd, BackupTarget, CommandRecord, Effect, LogCursor, LogSegment, LoggedProposal,
@@ -14,6 +15,8 @@ use crate::{Failure, Reason};
 const OTHER_HISTORY: &str = "other_history";
 /// The metadata field that marks a refusal because a user is being restored.
 const AWAITS_RESTORE: &str = "awaits_restore";
+/// The metadata field that marks a refusal because a user was erased during its restore.
+const WAS_ERASED: &str = "was_erased";
 
 /// A command in a shard's log.
 #[derive(Clone, Copy, Debug)]
@@ -232,6 +235,18 @@ impl Failure {
     /// Whether this is a refusal from [`Failure::awaits_restore`].
     pub fn is_awaiting_restore(&self) -> bool {
         self.reason == Reason::DatabaseBusy && self.metadata.contains_key(AWAITS_RESTORE)
+    }
+
+    /// Creates the refusal to restore a user who was erased meanwhile. It has no name, since the
+    /// catalog may store it.
+    pub fn erased_during_restore() -> Failure {
+        let text = "the user was erased during the restore";
+        Failure::new(Reason::ChangeRefused, text).with(WAS_ERASED, true)
+    }
+
+    /// Whether this is a refusal from [`Failure::erased_during_restore`].
+    pub fn is_erased_during_restore(&self) -> bool {
+        self.metadata.contains_key(WAS_ERASED)
     }
 }
 

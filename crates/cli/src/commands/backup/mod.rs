@@ -16,7 +16,7 @@ use crate::failure::{CommandError, Outcome};
 use crate::output;
 
 /// How often to print the progress if standard error is no terminal.
-const LINE_INTERVAL: Duration = Duration::from_secs(10);
+pub(super) const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) async fn run(global: &Global, command: BackupCommand) -> Outcome {
     match command {

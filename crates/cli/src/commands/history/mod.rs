@@ -3,6 +3,7 @@
 mod partners;
 mod search;
 mod timers;
+pub(super) mod user_jobs;
 pub(crate) mod users;
 pub(super) mod watch;
 pub(super) mod withdrawn_databases;

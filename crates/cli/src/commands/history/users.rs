@@ -1,15 +1,15 @@
 //! `cirrus restore-user` and `cirrus fork-user`.
 
 use std::collections::BTreeSet;
-use std::io;
+use std::io::{self, IsTerminal as _};
 use std::process::ExitCode;
 
 use bytes::Bytes;
 use cirrus_client::v1::{
     DatabaseDifference, KeyDifference, Moment, RestoreUsersRequest, RestoreUsersResponse,
-    SearchResult, UserDifference, UserToRestore,
+    SearchResult, UserDifference, UserRestoreJob, UserToRestore,
 };
-use cirrus_client::{Client, ClientError};
+use cirrus_client::{Client, ClientError, Failure};
 use cirrus_proto::change_json::transaction_text;
 use cirrus_proto::json::{array, null_if_unset};
 use cirrus_proto::{counted, json_object};
@@ -17,7 +17,7 @@ use serde_json::{Map, Value};
 
 use super::partners::{self, Treatment};
 use super::search::{self, search_of};
-use super::{WHAT_A_USER_IS, database_name, shell_words, timers};
+use super::{WHAT_A_USER_IS, database_name, shell_words, timers, user_jobs};
 use crate::arguments::{ForkUserArgs, Format, Global, RestoreUserArgs};
 use crate::failure::{CommandError, Outcome};
 use crate::moments::now_ms;
@@ -105,7 +105,14 @@ pub(crate) async fn run(global: &Global, client: &Client, request: RestoreUsersR
         .await;
 
     if let Err(error) = outcome {
-        return Err(report.failure(error));
+        let Some(restore_id) = report.job_that_outlives(&error) else {
+            return Err(report.failure(error));
+        };
+        output::explain(format!(
+            "{}. Waiting for the cluster, which does not report the further users one by one.",
+            output::on_one_line(&error.message)
+        ));
+        return user_jobs::follow(global, client, restore_id).await;
     }
     if let Some(error) = report.print_error {
         return Err(error.into());
@@ -137,6 +144,8 @@ struct Report {
     found: Option<SearchResult>,
     /// Known once the first user is about to change.
     restore_id: Option<u64>,
+    /// Whether the cluster finishes the restore by itself.
+    is_job: bool,
     began_ms: u64,
     finished_count: usize,
     /// The finished users whose data has changed, or would change in a dry run.
@@ -163,6 +172,7 @@ impl Report {
             requested_count: request.users.len(),
             found: None,
             restore_id: None,
+            is_job: false,
             began_ms: now_ms(),
             finished_count: 0,
             changed_users: BTreeSet::new(),
@@ -181,11 +191,16 @@ impl Report {
 
         if message.restore_id != 0 {
             self.restore_id = Some(message.restore_id);
-            // Half of such a restore leaves transactions split, and Ctrl-C prints nothing.
-            if self.with_partners && self.format == Format::Table && self.print_error.is_none() {
-                let note = format!("If this is interrupted: {}", self.ways_on());
-                self.print_error = output::line(note).err();
+            self.is_job = message.is_job;
+            if let Some(note) = self.note_on_interruption(message.restore_id)
+                && self.format == Format::Table
+            {
+                output::explain(note);
             }
+        }
+
+        if message.has_skipped_erased_user {
+            output::explain("A user was erased during the restore, and is left out.");
         }
 
         if let Some(found) = message.partners {
@@ -212,6 +227,28 @@ impl Report {
                 self.print_error = self.print_difference(&difference).err();
             }
         }
+    }
+
+    /// Says what Ctrl-C would do, since Ctrl-C itself prints nothing.
+    fn note_on_interruption(&self, restore_id: u64) -> Option<String> {
+        if !self.is_job {
+            // Half of such a restore leaves transactions split.
+            let note = format!("If this is interrupted: {}", self.ways_on());
+            return self.with_partners.then_some(note);
+        }
+        if !io::stderr().is_terminal() {
+            return None;
+        }
+        let name = UserRestoreJob::name_of(restore_id);
+        Some(format!(
+            "The cluster continues if this command ends. To stop it: `cirrus jobs cancel {name}`."
+        ))
+    }
+
+    /// Returns the id of the restore if the cluster goes on with it after this error.
+    fn job_that_outlives(&self, error: &ClientError) -> Option<u64> {
+        let has_ended = error.failure.as_ref().is_some_and(Failure::is_permanent);
+        self.restore_id.filter(|_| self.is_job && !has_ended)
     }
 
     fn print_difference(&self, difference: &UserDifference) -> io::Result<()> {
@@ -264,12 +301,7 @@ impl Report {
             let users = shell_words(&self.changed_users);
             return format!("cirrus restore-user --at {began} {users}");
         };
-
-        let mut command = format!("cirrus restore-user --undo {}", transaction_text(id));
-        if self.with_partners {
-            command.push_str(" --with-partners");
-        }
-        command
+        user_jobs::undo_command(id, self.with_partners)
     }
 
     /// Returns the last line of a restore that has succeeded.

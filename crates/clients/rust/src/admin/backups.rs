@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::v1::{
-    self, RestoreRequest, RestoreResponse, RestoreUsersRequest, RestoreUsersResponse,
+    self, RestoreRequest, RestoreResponse, RestoreState, RestoreUsersRequest, RestoreUsersResponse,
+    UserRestoreJob,
 };
 use tonic::Code;
 
@@ -103,11 +104,56 @@ impl Admin<'_> {
     /// Returns users to a past moment, or copies them. Calls `received` with what the request's
     /// search has found, their partners and the restore's id, and then for each finished user. The
     /// client's timeout applies to the node's silence.
+    ///
+    /// After a message with `is_job`, the cluster finishes the restore even if this fails or is
+    /// dropped. [`Admin::follow_user_restore`] then returns the outcome.
     pub async fn restore_users(
         self,
         request: RestoreUsersRequest,
         received: impl FnMut(RestoreUsersResponse),
     ) -> Result<(), ClientError> {
         self.raw.run_job(&request, received).await
+    }
+
+    /// Returns the restores of users that are running, and the latest that have ended.
+    pub async fn list_user_restores(self) -> Result<Vec<UserRestoreJob>, ClientError> {
+        Ok(self.raw.send(v1::ListUserRestoresRequest {}).await?.jobs)
+    }
+
+    /// Waits until a restore of users has ended, and returns it. [`UserRestoreJob::failure`] says
+    /// whether it is incomplete. Gives up after a minute without any answer.
+    pub async fn follow_user_restore(
+        self,
+        restore_id: u64,
+        mut progress: impl FnMut(&UserRestoreJob),
+    ) -> Result<UserRestoreJob, ClientError> {
+        let mut retries = FOLLOW_RETRY.start_for(FOLLOW_TIMEOUT);
+        loop {
+            match self.list_user_restores().await {
+                Ok(jobs) => {
+                    let job = jobs.into_iter().find(|job| job.restore_id == restore_id);
+                    let job = job.ok_or_else(|| UserRestoreJob::unknown(restore_id))?;
+                    if job.state() != RestoreState::Running {
+                        return Ok(job);
+                    }
+                    progress(&job);
+                    retries = FOLLOW_RETRY.start_for(FOLLOW_TIMEOUT);
+                }
+                Err(error) => {
+                    let is_permanent = error.failure.as_ref().is_some_and(|f| f.is_permanent());
+                    if is_permanent || !retries.can_retry() {
+                        return Err(error);
+                    }
+                }
+            }
+            retries.pause().await;
+        }
+    }
+
+    /// Ends a restore of users. Those who are restored already stay so.
+    pub async fn cancel_user_restore(self, restore_id: u64) -> Result<(), ClientError> {
+        let request = v1::CancelUserRestoreRequest { restore_id };
+        self.raw.send(request).await?;
+        Ok(())
     }
 }

@@ -93,6 +93,7 @@ unary_requests!([
     ListLibraryVersionsRequest, ListSchedulesRequest, ListTimerJobsRequest, ListTimerPausesRequest,
     ListLibrariesRequest, GetLibraryRequest, ListReleasesRequest, GetShadowRequest, GetPlanRequest,
     ListEventsRequest, GetSettingsRequest, SqlGetSchemaRequest, SqlListSchemasRequest,
+    ListUserRestoresRequest,
 ] {
     no_request_id!();
 
@@ -277,7 +278,7 @@ unary_requests!([
 unary_requests!([
     CancelTimerJobRequest, PauseTimersRequest, ResumeTimersRequest, StopShadowRequest,
     PauseMovesRequest, ChangeSettingsRequest, FinalizeUpgradeRequest, ScheduleBackupsRequest,
-    StopBackupsRequest, CancelRestoreRequest,
+    StopBackupsRequest, CancelRestoreRequest, CancelUserRestoreRequest,
 ] {
     no_request_id!();
 

@@ -73,7 +73,12 @@ impl<'a> Cordons<'a> {
         if !has_grown {
             return Ok(false);
         }
+        self.confirm().await?;
+        Ok(true)
+    }
 
+    /// Makes sure that all cordons stand. Fails if another restore has revoked this one.
+    pub(super) async fn confirm(&self) -> Result<(), Failure> {
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         let mut retries = RETRY.start_until(deadline);
         loop {
@@ -82,7 +87,7 @@ impl<'a> Cordons<'a> {
                 sending.push(self.send(shard_id, users, deadline));
             }
             match try_join_all(sending).await {
-                Ok(_) => return Ok(true),
+                Ok(_) => return Ok(()),
                 Err(failure) if failure.is_permanent() || !retries.can_retry() => {
                     return Err(failure);
                 }
@@ -129,6 +134,11 @@ impl<'a> Cordons<'a> {
             }
             renewed_at = Instant::now();
         }
+    }
+
+    /// Lets the cordons stand until they lapse, or the job's next attempt renews them.
+    pub(super) fn hand_over(&self) {
+        *self.state.lock() = State::default();
     }
 
     /// Lifts all cordons, so that nobody has to wait until they lapse.
@@ -195,7 +205,7 @@ impl<'a> Cordons<'a> {
     }
 }
 
-/// Lifts the cordons of a restore whose client has hung up. Its users would otherwise stay blocked
+/// Lifts the cordons of a restore that is dropped. Its users would otherwise stay blocked
 /// until the cordons lapse, even after the restore has been repeated or undone.
 impl Drop for Cordons<'_> {
     fn drop(&mut self) {

@@ -26,11 +26,13 @@ use cirrus_sql::DatabaseId;
 use cirrus_sql_evaluator::database_id;
 use tokio::time::Instant;
 
+use super::attempt::{Attempt, RepeatedRuns};
+use super::claim::Claim;
 use super::desired_state::{DesiredState, has_data};
 use super::desired_timers::DesiredTimers;
 use super::erased_users::timers_reaching_erased_users;
-use super::job::{Job, RepeatedRuns};
-use super::{UserRestore, is_copy, own_moments, returns_to_own_past, send, target};
+use super::erasures::{erasure_count, was_erased_between};
+use super::{UserRestore, own_moments, recorded_moment};
 use crate::past::excerpt::Excerpt;
 use crate::token::new_token;
 
@@ -92,7 +94,7 @@ fn with_user(failure: Failure, user: &[u8]) -> Failure {
     Failure { message, ..failure }
 }
 
-impl Job<'_> {
+impl Attempt<'_> {
     /// Fails if one of these users could not get its data, for example because of its size. That
     /// must be known before the first one changes, although it means reading all of them twice.
     pub(super) async fn check_each(&self, users: &[UserToRestore]) -> Result<(), Failure> {
@@ -124,21 +126,30 @@ impl Job<'_> {
         let mut unread = self.service.groups(users)?;
         while let Some(mut group) = self.read_next_group(&mut unread).await? {
             for user in &group.users {
-                let desired = self.desired_state(user, &group.sources, repeated_runs)?;
-                let erasures = match &group.sources.key_ring {
-                    Some(ring) => ring.generation(ring.leaf(&desired.user)),
-                    None => 0,
-                };
-                let difference = self
-                    .restore_one(user, desired, erasures, &mut group.present)
-                    .await?;
-
-                let response = RestoreUsersResponse {
-                    finished: Some(difference),
-                    ..RestoreUsersResponse::default()
-                };
-                send(self.responses, response).await?;
+                let restoring =
+                    self.restore_one(user, &group.sources, repeated_runs, &mut group.present);
+                let mut response = RestoreUsersResponse::default();
+                match restoring.await {
+                    Ok(difference) => response.finished = Some(difference),
+                    Err(failure) if failure.is_erased_during_restore() => {
+                        self.leave_out_erased(user)?;
+                        response.has_skipped_erased_user = true;
+                    }
+                    Err(failure) => return Err(failure),
+                }
+                self.send(response).await?;
             }
+        }
+        Ok(())
+    }
+
+    /// Goes on without a user who was erased. Fails if the user was to be copied.
+    pub(super) fn leave_out_erased(&self, user: &UserToRestore) -> Result<(), Failure> {
+        if user.is_copy() {
+            return Err(Failure::erased_during_restore());
+        }
+        if let Some(cordons) = &self.cordons {
+            cordons.forget(&user.user);
         }
         Ok(())
     }
@@ -199,7 +210,7 @@ impl Job<'_> {
         repeated_runs: &RepeatedRuns,
     ) -> Result<DesiredState, Failure> {
         let data = sources.excerpt.data(&user.user)?;
-        if is_copy(user) && !has_data(data, self.service.cluster.now_ms()) {
+        if user.is_copy() && !has_data(data, self.service.cluster.now_ms()) {
             let text = format!(
                 "user {} has no keys and no databases at that moment",
                 user.user.escape_ascii()
@@ -207,8 +218,8 @@ impl Job<'_> {
             return Err(Failure::new(Reason::ChangeRefused, text));
         }
 
-        let name = target(user);
-        let timers = if is_copy(user) {
+        let name = user.target();
+        let timers = if user.is_copy() {
             DesiredTimers::of_copy(name, data, &user.user)
         } else {
             let repeated_keys = repeated_runs.get(name).cloned().unwrap_or_default();
@@ -216,7 +227,7 @@ impl Job<'_> {
             own.pause_among(&sources.paused_keys)?;
             own
         };
-        let may_replace = !is_copy(user) || self.may_replace;
+        let may_replace = !user.is_copy() || self.may_replace;
 
         let mut desired = DesiredState::new(name.clone(), data.clone(), Some(timers), may_replace)?;
         if let Some(database) = &user.only_database {
@@ -226,34 +237,43 @@ impl Job<'_> {
     }
 
     /// Gives one user the desired data, unless this is a dry run. Returns how the data differed
-    /// before. `erasures` says how often the user had been erased when the data was read.
+    /// before.
     async fn restore_one(
         &self,
         user: &UserToRestore,
-        desired: DesiredState,
-        erasures: u32,
+        sources: &Sources,
+        repeated_runs: &RepeatedRuns,
         present: &mut Present,
     ) -> Result<UserDifference, Failure> {
+        // The shard notices an erasure that has come after the data was read.
+        let ring = sources.key_ring.as_deref();
+        if was_erased_between(self.first_ring.as_deref(), ring, user) {
+            return Err(Failure::erased_during_restore());
+        }
+
         let service = self.service;
+        let desired = self.desired_state(user, sources, repeated_runs)?;
         let present_data = present.excerpt.data(&desired.user)?;
         desired.check_may_replace(present_data, service.cluster.now_ms())?;
         if self.dry_run {
             return service.describe_restore(desired, present).await;
         }
 
-        // The moment of a single database tells a search that its restore has been undone.
-        let records_moment = returns_to_own_past(user) || user.only_database.is_some();
         let command = RestoreUser {
             user: desired.user.clone(),
-            erasures,
-            moment: user.moment.filter(|_| records_moment),
+            erasures: erasure_count(ring, &desired.user),
+            moment: recorded_moment(user),
             restore_id: self.restore_id,
             only_database: user.only_database.clone(),
+            attempt: self.claim.as_ref().map_or(0, Claim::attempt),
             ..RestoreUser::default()
         };
         let difference = service.restore_user(&desired, &command, present).await?;
         if let Some(cordons) = &self.cordons {
             cordons.forget(&desired.user);
+        }
+        if let Some(claim) = &self.claim {
+            claim.count_finished_user(&difference);
         }
         Ok(difference)
     }
@@ -266,7 +286,7 @@ impl UserRestore {
         for user in users {
             let key = GroupKey {
                 source_shard_id: self.router.shard_of_user(&user.user)?,
-                target_shard_id: self.router.shard_of_user(target(user))?,
+                target_shard_id: self.router.shard_of_user(user.target())?,
                 reads_past: user.moment.is_some(),
             };
             groups.entry(key).or_default().push(user.clone());
@@ -295,7 +315,7 @@ impl UserRestore {
 
         let targets: Vec<_> = users
             .iter()
-            .map(|user| (target(user).clone(), PRESENT))
+            .map(|user| (user.target().clone(), PRESENT))
             .collect();
         let mut excerpt = Excerpt::of_users(targets, with_present_pages);
         let cursors = self.past.read_present(&mut excerpt).await?;

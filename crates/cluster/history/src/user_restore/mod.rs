@@ -3,23 +3,28 @@
 //! | file | holds |
 //! | --- | --- |
 //! | `search` | the users whom a procedure, a request or a restore has changed |
-//! | `job` | the order in which a request's users and their partners are dealt with |
+//! | `attempt` | the order in which a request's users and their partners are dealt with |
+//! | `claim`, `runner` | how the cluster finishes a restore that has lost its node or its store |
 //! | `partner_search` | which parts of the logs are read to find the partners |
 //! | `timelines`, `partners` | what each user's data contains, and who does not fit |
 //! | `cordons` | what keeps the users out of new transactions meanwhile |
 //! | `each_user` | the steps that give one user its data |
 //! | `desired_state`, `desired_timers` | that data, and how it differs from the present |
+//! | `erasures` | the users who are erased while their restore runs |
 //! | `erased_users` | the timers and messages that lead to an erased user, and must not run |
 
+mod attempt;
+mod claim;
 mod cordons;
 mod desired_state;
 mod desired_timers;
 mod each_user;
 mod erased_users;
-mod job;
+mod erasures;
 mod partner_search;
 mod partners;
 mod restore_id;
+mod runner;
 mod search;
 mod timelines;
 
@@ -30,40 +35,38 @@ use bytes::Bytes;
 use cirrus_control_plane::Definitions;
 use cirrus_encryption::Keys;
 use cirrus_kv::restoring::USERS_MAX;
+use cirrus_proto::feature_level::RESTORE_JOBS;
 use cirrus_proto::v1::change_search::MadeBy;
 use cirrus_proto::v1::{
-    ChangeSearch, Moment, RestoreUsersRequest, RestoreUsersResponse, UserToRestore,
+    CancelUserRestoreRequest, CancelUserRestoreResponse, ChangeSearch, ListUserRestoresRequest,
+    ListUserRestoresResponse, Moment, RestoreState, RestoreUsersRequest, RestoreUsersResponse,
+    UserRestoreJob, UserToRestore,
 };
 use cirrus_proto::{Failure, Reason};
 use cirrus_quarantine::Quarantine;
-use cirrus_routing::{ClusterView, Router};
+use cirrus_routing::{ClusterView, REQUEST_TIMEOUT, Router};
 use cirrus_sql::DatabaseId;
 use futures::FutureExt as _;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
+use self::attempt::Attempt;
+use self::claim::Claim;
 use self::cordons::Cordons;
-use self::job::Job;
 use self::partners::Treatment;
 use self::restore_id::new_restore_id;
+pub use self::runner::UserRestoreRunner;
 use crate::past::Past;
-
-/// Returns the name of the user who gets the data.
-fn target(user: &UserToRestore) -> &Bytes {
-    if user.as_user.is_empty() {
-        &user.user
-    } else {
-        &user.as_user
-    }
-}
-
-/// Whether a user's data goes to another user.
-fn is_copy(user: &UserToRestore) -> bool {
-    *target(user) != user.user
-}
 
 /// Whether all of a user's data goes back to what it was.
 fn returns_to_own_past(user: &UserToRestore) -> bool {
-    !is_copy(user) && user.only_database.is_none()
+    !user.is_copy() && user.only_database.is_none()
+}
+
+/// Returns the moment that the log's record of a user's restore has. A copy has none. That of a
+/// single database tells a search that an earlier restore of it has been undone.
+fn recorded_moment(user: &UserToRestore) -> Option<Moment> {
+    user.moment.filter(|_| !user.is_copy())
 }
 
 /// Returns the moments of those among these users who [return to their past](returns_to_own_past).
@@ -88,16 +91,11 @@ fn restore_undone_by(search: &ChangeSearch) -> Option<u64> {
     }
 }
 
-async fn send(
-    responses: &mpsc::Sender<RestoreUsersResponse>,
-    response: RestoreUsersResponse,
-) -> Result<(), Failure> {
-    responses.send(response).await.map_err(|_| {
-        Failure::new(
-            Reason::OutcomeUnknown,
-            "the client does not read the answers",
-        )
-    })
+fn client_has_left() -> Failure {
+    Failure::new(
+        Reason::OutcomeUnknown,
+        "the client does not read the answers",
+    )
 }
 
 /// Serves the requests that restore or copy users.
@@ -131,11 +129,13 @@ impl UserRestore {
     }
 
     /// Restores users one after the other, and sends each one's difference when it is done.
-    /// Dropping the future leaves no user half done, and lifts the cordons.
+    /// Closing the receiver of `responses` ends the restore, unless that has become a job. Dropping
+    /// the future leaves no user half done, and lifts the cordons. The catalog's leader then
+    /// finishes a job.
     ///
     /// # Errors
     /// Like [`Past::get_past`]; WRITE_SET_TOO_LARGE, RESULT_TOO_LARGE, CHANGE_REFUSED,
-    /// CONDITION_FAILED, OUTCOME_UNKNOWN.
+    /// CONDITION_FAILED; OUTCOME_UNKNOWN, also if the cluster continues the job.
     pub async fn restore_users(
         &self,
         request: RestoreUsersRequest,
@@ -143,6 +143,49 @@ impl UserRestore {
     ) -> Result<(), Failure> {
         // The future is large, and would otherwise be compiled again in the caller's crate.
         self.serve(request, &responses).boxed().await
+    }
+
+    /// Returns the jobs that are running, and the latest that have ended.
+    ///
+    /// # Errors
+    /// Those of a query of the catalog.
+    pub async fn list(
+        &self,
+        request: ListUserRestoresRequest,
+        deadline: Instant,
+    ) -> Result<ListUserRestoresResponse, Failure> {
+        self.cluster.check_speaks_for_cluster()?;
+        if !self.has_jobs() {
+            return Ok(ListUserRestoresResponse::default());
+        }
+        let answer = self.router.ask_catalog(request.into(), deadline).await?;
+        answer.try_into()
+    }
+
+    /// Ends a job. Once this has returned, the job changes no further user.
+    ///
+    /// # Errors
+    /// INVALID_FIELD if there is no such job; CHANGE_REFUSED if it is complete; OUTCOME_UNKNOWN if
+    /// it is cancelled, but some shard may not know that yet.
+    pub async fn cancel(
+        &self,
+        request: CancelUserRestoreRequest,
+        deadline: Instant,
+    ) -> Result<CancelUserRestoreResponse, Failure> {
+        self.cluster.feature_level().require(RESTORE_JOBS)?;
+        match claim::cancel(&self.router, request.restore_id, deadline).await? {
+            None => Err(UserRestoreJob::unknown(request.restore_id)),
+            Some(RestoreState::Done) => Err(Failure::new(
+                Reason::ChangeRefused,
+                "the restore is complete already",
+            )),
+            Some(_) => Ok(CancelUserRestoreResponse {}),
+        }
+    }
+
+    /// Whether all nodes know the catalog's jobs, which version 0.3 does not.
+    fn has_jobs(&self) -> bool {
+        self.cluster.feature_level().has_reached(RESTORE_JOBS)
     }
 
     async fn serve(
@@ -153,77 +196,98 @@ impl UserRestore {
         self.cluster.check_knows_cluster()?;
         self.cluster.check_not_restoring(None)?;
         self.check_request(&request)?;
-        let mut job = self.new_job(&request, responses).await?;
+        let mut attempt = self.first_attempt(&request, responses).await?;
 
-        let mut users = request.users;
-        if let Some(search) = &request.search {
-            // The search would miss a user whom the restore changes after it.
-            if let Some(undone_id) = restore_undone_by(search)
-                && job.cordons.is_some()
-            {
-                cordons::revoke(&self.router, undone_id).await?;
-            }
-
-            let found = self.search(search).await?;
-            let has_single_databases = found.users.iter().any(|user| user.only_database.is_some());
-            if request.with_partners && has_single_databases {
-                let problem = "cannot be used to undo the restore of single databases";
-                return Err(Failure::invalid_field("with_partners", problem));
-            }
-
-            let response = RestoreUsersResponse {
-                found: Some(found.result),
-                ..RestoreUsersResponse::default()
-            };
-            send(responses, response).await?;
-
-            if !found.users.is_empty() {
-                self.check_users(&found.users)?;
-            }
-            users = found.users;
-            job.damages = found.damages;
-        }
-
-        let Some(cordons) = &job.cordons else {
-            return job.run(users).await;
-        };
-        let outcome = tokio::select! {
+        let users = tokio::select! {
             biased;
-            failure = cordons.keep_up() => Err(failure),
-            outcome = job.run(users) => outcome,
+            () = responses.closed() => return Err(client_has_left()),
+            users = self.find_users(request, &mut attempt) => users?,
         };
-        cordons.lift().await;
-        outcome
+        attempt.supervise(attempt.run(users).boxed()).await?;
+
+        // A client that has missed messages must not take the others for all.
+        if responses.is_closed() {
+            return Err(client_has_left());
+        }
+        Ok(())
     }
 
-    async fn new_job<'a>(
+    /// Returns the users whom a request names, or whom its search finds.
+    async fn find_users(
+        &self,
+        request: RestoreUsersRequest,
+        attempt: &mut Attempt<'_>,
+    ) -> Result<Vec<UserToRestore>, Failure> {
+        let Some(search) = &request.search else {
+            return Ok(request.users);
+        };
+        // The search would miss a user whom the restore changes after it.
+        if let Some(undone_id) = restore_undone_by(search)
+            && !request.dry_run
+        {
+            self.stop_restore(undone_id).await?;
+        }
+
+        let found = self.search(search).await?;
+        let has_single_databases = found.users.iter().any(|user| user.only_database.is_some());
+        if request.with_partners && has_single_databases {
+            let problem = "cannot be used to undo the restore of single databases";
+            return Err(Failure::invalid_field("with_partners", problem));
+        }
+
+        let response = RestoreUsersResponse {
+            found: Some(found.result),
+            ..RestoreUsersResponse::default()
+        };
+        attempt.send(response).await?;
+
+        if !found.users.is_empty() {
+            self.check_users(&found.users)?;
+        }
+        attempt.damages = found.damages;
+        Ok(found.users)
+    }
+
+    /// Makes sure that a restore changes no further user, whether or not it is a job.
+    async fn stop_restore(&self, restore_id: u64) -> Result<(), Failure> {
+        if self.has_jobs() {
+            let deadline = Instant::now() + REQUEST_TIMEOUT;
+            claim::cancel(&self.router, restore_id, deadline).await?;
+        }
+        cordons::revoke(&self.router, restore_id).await
+    }
+
+    async fn first_attempt<'a>(
         &'a self,
         request: &RestoreUsersRequest,
         responses: &'a mpsc::Sender<RestoreUsersResponse>,
-    ) -> Result<Job<'a>, Failure> {
-        let mut job = Job {
+    ) -> Result<Attempt<'a>, Failure> {
+        let mut attempt = Attempt {
             service: self,
-            responses,
+            responses: Some(responses),
             dry_run: request.dry_run,
             may_replace: request.replace,
-            treatment: if request.with_partners {
-                Treatment::Restored
-            } else {
-                Treatment::Named
-            },
+            treatment: Treatment::of(request.with_partners),
             restore_id: 0,
             can_be_undone: false,
             cordons: None,
+            claim: None,
+            first_ring: self.keys.ring()?,
             damages: BTreeMap::new(),
         };
 
         if !request.dry_run {
             let backup_number = self.newest_backup_number(request).await?;
-            job.restore_id = new_restore_id(backup_number.unwrap_or(0), job.treatment);
-            job.can_be_undone = backup_number.is_some();
-            job.cordons = Some(Cordons::new(&self.router, job.restore_id));
+            attempt.restore_id = new_restore_id(backup_number.unwrap_or(0), attempt.treatment);
+            attempt.can_be_undone = backup_number.is_some();
+            attempt.cordons = Some(Cordons::new(&self.router, attempt.restore_id));
         }
-        Ok(job)
+
+        // A later attempt finds the restore's changes by its id, as an undo does.
+        if attempt.can_be_undone && self.has_jobs() {
+            attempt.claim = Some(Claim::first(&self.router, attempt.restore_id));
+        }
+        Ok(attempt)
     }
 
     /// Returns the number of the archive's newest backup; `None` if it has none, or if the request
@@ -271,7 +335,7 @@ impl UserRestore {
         let mut seen_names = HashSet::new();
         for user in users {
             // The set has only one name unless this is a copy.
-            for name in BTreeSet::from([&user.user, target(user)]) {
+            for name in BTreeSet::from([&user.user, user.target()]) {
                 self.check_name(name)?;
                 let is_new = seen_names.insert(name);
                 if !is_new {
@@ -281,12 +345,12 @@ impl UserRestore {
             }
 
             // Only a copy may lack a moment. It then takes the present data.
-            if user.moment.is_some() || !is_copy(user) {
+            if user.moment.is_some() || !user.is_copy() {
                 self.past.checked_moment(user.moment)?;
             }
 
             if let Some(database) = &user.only_database
-                && (database.user != user.user || is_copy(user))
+                && (database.user != user.user || user.is_copy())
             {
                 let problem = "must belong to the user, and cannot be combined with as_user";
                 return Err(Failure::invalid_field("only_database", problem));

@@ -48,6 +48,17 @@ pub(super) enum Treatment {
     Restored,
 }
 
+impl Treatment {
+    /// Returns the treatment that a request's `with_partners` asks for.
+    pub(super) fn of(with_partners: bool) -> Treatment {
+        if with_partners {
+            Treatment::Restored
+        } else {
+            Treatment::Named
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     /// By name. A user of the goal is one, too, if its moment is too late.

@@ -304,7 +304,8 @@ impl UserRestore {
         }
     }
 
-    async fn start_before_restore(&self, restore_id: u64) -> Result<LogStart, Failure> {
+    /// Returns the places in the logs after which all changes of a restore come.
+    pub(super) async fn start_before_restore(&self, restore_id: u64) -> Result<LogStart, Failure> {
         let archive = self.past.archive().await?;
         let number = backup_number_of(restore_id);
         if !archive.backup_numbers().await?.contains(&number) {

@@ -4,9 +4,9 @@ use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::restore_user::Step;
 use cirrus_proto::internal::v1::{
-    BackfillTagIndex, ChangeBackups, ChangeLayout, CordonUsers, CreateCluster, Load, NoteArchive,
-    RegisterNode, RemoveErased, ReplaceRecord, RequireCatalog, RestoreUser, RunSchedule,
-    SecurityRecord, SplitShard, SqlAdvanceRollout, SqlUpgrade, SweepExpired,
+    BackfillTagIndex, ChangeBackups, ChangeLayout, ChangeUserRestore, CordonUsers, CreateCluster,
+    Load, NoteArchive, RegisterNode, RemoveErased, ReplaceRecord, RequireCatalog, RestoreUser,
+    RunSchedule, SecurityRecord, SplitShard, SqlAdvanceRollout, SqlUpgrade, SweepExpired,
 };
 use cirrus_proto::limits::Limits;
 use cirrus_proto::name::check_name;
@@ -305,6 +305,29 @@ impl Internal for RestoreUser {
 
     fn scope(&self) -> Scope<'_> {
         Scope::Slots(Some(SlotRange::of_user(&self.user)))
+    }
+}
+
+impl Internal for ChangeUserRestore {
+    fn properties(&self) -> Properties {
+        // A restore must be able to end on full disks.
+        Properties::new(
+            Cause::Maintenance,
+            Shards::Catalog,
+            Cost::Long,
+            Space::NotNeeded,
+        )
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard
+    }
+
+    fn check(&self) -> Result<(), Failure> {
+        if self.restore_id == 0 {
+            return Err(Failure::invalid_field("restore_id", "must be set"));
+        }
+        Ok(())
     }
 }
 

@@ -1,5 +1,6 @@
 //! Reads of the past, and restores of users. The node sets no deadlines here, since the time
-//! depends on the size of a backup. The work stops when the client leaves.
+//! depends on the size of a backup. The work stops when the client leaves, unless it has become a
+//! job of the cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,6 +59,14 @@ operations! {
             let restore = gateway.node.user_restore().clone();
             Ok(start_restore(restore, gateway.stopping.clone(), permit, request))
         };
+    v1::ListUserRestoresRequest => one, Need::RightToLook(Action::Backup),
+        |gateway, context, request| {
+            Box::pin(gateway.node.user_restore().list(request, context.deadline)).await
+        };
+    v1::CancelUserRestoreRequest => one, Need::Right(Action::Backup),
+        |gateway, context, request| {
+            Box::pin(gateway.node.user_restore().cancel(request, context.deadline)).await
+        };
 }
 
 /// Counts a read of the past as running, until it is dropped.
@@ -106,14 +115,20 @@ fn start_restore(
     permit: Permit,
     request: RestoreUsersRequest,
 ) -> Messages<RestoreUsersResponse> {
+    let is_dry_run = request.dry_run;
     let (messages, stream) = mpsc::channel(1);
     tokio::spawn(async move {
         let (finished, mut users) = mpsc::channel(1);
         // Ends when the restore has dropped `finished`, or the client has left or does not read.
-        // The restore then stops.
+        // The restore then stops, unless it is a job.
         let forwarding = async {
             loop {
-                let message = match timeout(SIGN_OF_LIFE_INTERVAL, users.recv()).await {
+                let received = tokio::select! {
+                    biased;
+                    () = messages.closed() => break,
+                    received = timeout(SIGN_OF_LIFE_INTERVAL, users.recv()) => received,
+                };
+                let message = match received {
                     Ok(Some(user)) => user,
                     Ok(None) => break,
                     // An empty message shows the client that the restore is still running.
@@ -132,8 +147,11 @@ fn start_restore(
 
         let outcome = tokio::select! {
             (outcome, ()) = join(restore.restore_users(request, finished), forwarding) => outcome,
-            () = messages.closed() => return,
-            failure = stopping.wait() => Err(failure),
+            failure = stopping.wait() => Err(if is_dry_run {
+                failure
+            } else {
+                failure.unfinished("the restore may have begun (see `cirrus jobs`)")
+            }),
         };
         drop(permit);
         if let Err(failure) = outcome {

@@ -8,8 +8,8 @@
 //! leaves nobody blocked. A transaction may slip through after a failover, which the restore
 //! notices in the log.
 //!
-//! A restore whose client has lost it may still be running. Whoever repeats or undoes it *revokes*
-//! it, so that it changes no user afterwards.
+//! A restore that is no job yet may still be running after its client has lost it. Whoever repeats
+//! or undoes it *revokes* it, so that it changes no user afterwards. Only the catalog ends a job.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -53,8 +53,12 @@ impl Cordons {
     }
 
     /// Replaces the users whom a restore has cordoned, and renews the lease. Revokes the other
-    /// restores that wait for one of them.
-    pub(super) fn replace(&mut self, command: &CordonUsers) -> Result<reply::Kind, Failure> {
+    /// restores that wait for one of them, apart from the running jobs with these ids.
+    pub(super) fn replace(
+        &mut self,
+        command: &CordonUsers,
+        job_ids: &BTreeSet<u64>,
+    ) -> Result<reply::Kind, Failure> {
         let restore_id = command.restore_id;
         self.standing.remove(&restore_id);
         if command.revokes {
@@ -65,16 +69,16 @@ impl Cordons {
                 users: command.users.iter().cloned().collect(),
                 lapses_at: Instant::now() + CORDON_LEASE,
             };
-            self.revoke_rivals_of(&cordon);
+            self.revoke_rivals_of(&cordon, job_ids);
             self.standing.insert(restore_id, cordon);
         }
         Ok(reply::Kind::Done(Done {}))
     }
 
-    fn revoke_rivals_of(&mut self, cordon: &Cordon) {
+    fn revoke_rivals_of(&mut self, cordon: &Cordon, job_ids: &BTreeSet<u64>) {
         let mut rival_ids = Vec::new();
         for (restore_id, other) in &self.standing {
-            if !other.users.is_disjoint(&cordon.users) {
+            if !job_ids.contains(restore_id) && !other.users.is_disjoint(&cordon.users) {
                 rival_ids.push(*restore_id);
             }
         }
@@ -198,6 +202,7 @@ mod tests {
     use super::*;
 
     const RESTORE_ID: u64 = 7;
+    const NO_JOBS: &BTreeSet<u64> = &BTreeSet::new();
 
     fn cordon(restore_id: u64, user: &'static str) -> CordonUsers {
         CordonUsers {
@@ -209,7 +214,7 @@ mod tests {
 
     fn cordons_around(user: &'static str) -> Cordons {
         let mut cordons = Cordons::default();
-        cordons.replace(&cordon(RESTORE_ID, user)).unwrap();
+        cordons.replace(&cordon(RESTORE_ID, user), NO_JOBS).unwrap();
         cordons
     }
 
@@ -270,13 +275,23 @@ mod tests {
     #[test]
     fn a_restore_that_is_repeated_or_undone_can_take_no_further_step() {
         let mut cordons = cordons_around("ada");
-        cordons.replace(&cordon(RESTORE_ID + 1, "bob")).unwrap();
-        cordons.replace(&cordon(RESTORE_ID, "ada")).unwrap();
+        cordons
+            .replace(&cordon(RESTORE_ID + 1, "bob"), NO_JOBS)
+            .unwrap();
+        cordons
+            .replace(&cordon(RESTORE_ID, "ada"), NO_JOBS)
+            .unwrap();
         assert!(cordons.check_not_revoked(RESTORE_ID).is_ok());
 
-        cordons.replace(&cordon(RESTORE_ID + 2, "ada")).unwrap();
+        cordons
+            .replace(&cordon(RESTORE_ID + 2, "ada"), NO_JOBS)
+            .unwrap();
         assert!(cordons.check_not_revoked(RESTORE_ID).is_err());
-        assert!(cordons.replace(&cordon(RESTORE_ID, "ada")).is_err());
+        assert!(
+            cordons
+                .replace(&cordon(RESTORE_ID, "ada"), NO_JOBS)
+                .is_err()
+        );
         assert!(cordons.check_not_revoked(RESTORE_ID + 2).is_ok());
 
         let undoing = CordonUsers {
@@ -284,9 +299,19 @@ mod tests {
             users: Vec::new(),
             revokes: true,
         };
-        cordons.replace(&undoing).unwrap();
+        cordons.replace(&undoing, NO_JOBS).unwrap();
         assert!(cordons.check_not_revoked(RESTORE_ID + 1).is_err());
         assert!(may_write(&cordons, &["bob", "eve"]));
+    }
+
+    #[test]
+    fn another_restore_of_the_same_user_does_not_stop_a_job() {
+        let mut cordons = cordons_around("ada");
+        let job_ids = BTreeSet::from([RESTORE_ID]);
+        cordons
+            .replace(&cordon(RESTORE_ID + 1, "ada"), &job_ids)
+            .unwrap();
+        assert!(cordons.check_not_revoked(RESTORE_ID).is_ok());
     }
 
     #[test]

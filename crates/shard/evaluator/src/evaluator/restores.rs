@@ -4,15 +4,16 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+use cirrus_catalog::{CATALOG_WAIT, user_restores};
 use cirrus_kv::tables::{self, UserData, database_keys, may_load};
 use cirrus_kv::{Transaction, archiving, effect, restoring, timers};
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::restore_user::Step;
 use cirrus_proto::internal::v1::{
-    Done, Effect, Load, RemoveErased, RestoreUser, SweepOutcome, reply,
+    CordonUsers, Done, Effect, Load, RemoveErased, RestoreUser, SweepOutcome, reply,
 };
 use cirrus_proto::routing::key_of_user;
 use cirrus_proto::v1::SlotRange;
-use cirrus_proto::{Failure, Reason};
 
 use super::ShardEvaluator;
 use crate::features::{databases_of, not_attached};
@@ -123,6 +124,30 @@ impl ShardEvaluator {
         }
     }
 
+    /// Replaces the users who wait for a restore.
+    pub(super) fn cordon_users(&mut self, command: &CordonUsers) -> Result<reply::Kind, Failure> {
+        let catalog = self.catalog.current()?;
+        let job_ids = catalog.read(|reads| user_restores::running_ids(reads))?;
+        self.cordons.replace(command, &job_ids)
+    }
+
+    /// Refuses the step of a job that was cancelled or taken over. Whoever has done that has made
+    /// this shard require the catalog up to there, so the refusal outlasts any failover.
+    fn check_attempt(
+        &self,
+        command: &RestoreUser,
+        transaction: &Transaction<'_>,
+    ) -> Result<(), Failure> {
+        let is_job = command.attempt != 0;
+        if !is_job {
+            return Ok(());
+        }
+        let index = transaction.head().catalog_index;
+        let catalog = self.catalog.snapshot(index, CATALOG_WAIT)?;
+        catalog
+            .read(|reads| user_restores::check_attempt(reads, command.restore_id, command.attempt))
+    }
+
     /// Takes one step in restoring a user: its pages are staged under the restore's token, and the
     /// last step publishes them together with its keys, timers and messages.
     pub(super) fn restore_user(
@@ -139,12 +164,10 @@ impl ShardEvaluator {
             ..
         } = command;
         if self.rights.erasures_of(user)? != *erasures {
-            return Err(Failure::new(
-                Reason::ChangeRefused,
-                "the user was erased during the restore",
-            ));
+            return Err(Failure::erased_during_restore());
         }
         self.cordons.check_not_revoked(*restore_id)?;
+        self.check_attempt(command, transaction)?;
         let Some(step) = step else {
             return Err(Failure::invalid_field("step", "one must be set"));
         };

@@ -4,13 +4,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use cirrus_client::{Client, ClientError};
 use cirrus_proto::Reason;
 use cirrus_proto::v1::change_search::MadeBy;
 use cirrus_proto::v1::{
-    ChangeSearch, Moment, RestoreUsersRequest, RestoreUsersResponse, UserToRestore,
+    ChangeSearch, Moment, RestoreState, RestoreUsersRequest, RestoreUsersResponse, UserRestoreJob,
+    UserToRestore,
 };
+use cirrus_tests::wait::eventually_with_backoff;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -75,6 +77,8 @@ impl Command {
 pub(super) enum Ending {
     /// Its first attempt has succeeded.
     Done,
+    /// Its stream has failed or was closed, and the cluster has finished it.
+    Resumed,
     /// It has failed, and was repeated until it succeeded.
     Repeated,
     /// It has failed halfway, and was undone.
@@ -113,7 +117,7 @@ impl Report {
 /// # Errors
 /// If the cluster keeps refusing for [`PATIENCE`].
 pub(super) async fn run(client: &Client, command: &Command, report: &mut Report) -> Result<Ending> {
-    if rand::random_ratio(1, 6) {
+    if rand::random_ratio(1, 4) {
         attempt_until_first_user(client, command, report).await;
     } else {
         match attempt(client, command, report).await {
@@ -122,13 +126,61 @@ pub(super) async fn run(client: &Client, command: &Command, report: &mut Report)
         }
     }
 
-    if let [restore_id] = report.restore_ids[..]
-        && rand::random_ratio(1, 3)
-    {
-        repeat(client, &Command::Undo { restore_id }, report).await?;
-        return Ok(Ending::Abandoned);
+    if let [restore_id] = report.restore_ids[..] {
+        match rand::random_range(0..4) {
+            0 => {
+                // The undo must stop the job by itself.
+                let undo = Command::Undo { restore_id };
+                if let Err(error) = attempt(client, &undo, report).await {
+                    tracing::info!("the undo fails: {error}");
+                    repeat(client, &undo, report).await?;
+                }
+                return Ok(Ending::Abandoned);
+            }
+            1 => cancel(client, restore_id).await?,
+            _ => {
+                if has_finished(client, restore_id).await? {
+                    return Ok(Ending::Resumed);
+                }
+            }
+        }
     }
     repeat(client, command, report).await
+}
+
+/// Waits for a job, and returns whether it is complete.
+async fn has_finished(client: &Client, restore_id: u64) -> Result<bool> {
+    let jobs = await_jobs(client).await?;
+    let job = jobs.iter().find(|job| job.restore_id == restore_id);
+    let job = job.context("the cluster has forgotten a restore that it has announced")?;
+    tracing::info!("the job has ended: {job:?}");
+    Ok(job.state() == RestoreState::Done)
+}
+
+/// Cancels a job, unless it is complete.
+async fn cancel(client: &Client, restore_id: u64) -> Result<()> {
+    eventually_with_backoff("a restore is cancelled", async || {
+        match client.admin().cancel_user_restore(restore_id).await {
+            Err(error) if error.reason() != Some(Reason::ChangeRefused) => Err(error.into()),
+            _ => Ok(()),
+        }
+    })
+    .await
+}
+
+/// Waits until no job is running, and returns the latest ones. A stream may have failed before it
+/// has named its job.
+async fn await_jobs(client: &Client) -> Result<Vec<UserRestoreJob>> {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        let listed = client.admin().list_user_restores().await;
+        let has_ended = |job: &UserRestoreJob| job.state() != RestoreState::Running;
+        match listed {
+            Ok(jobs) if jobs.iter().all(has_ended) => return Ok(jobs),
+            other => ensure!(Instant::now() < deadline, "a job never ends: {other:?}"),
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
 }
 
 async fn attempt(
@@ -168,6 +220,7 @@ async fn repeat(client: &Client, command: &Command, report: &mut Report) -> Resu
     let deadline = Instant::now() + PATIENCE;
     loop {
         tokio::time::sleep(PAUSE).await;
+        await_jobs(client).await?;
         let Err(error) = attempt(client, command, report).await else {
             return Ok(Ending::Repeated);
         };

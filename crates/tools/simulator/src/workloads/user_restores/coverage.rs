@@ -6,7 +6,7 @@ use super::history::{History, Restore, was_seen};
 use super::payments::Route;
 
 /// The counters that the report shows, and their descriptions. A campaign must reach each.
-pub(crate) const RARE_PATHS: [(&str, &str); 16] = [
+pub(crate) const RARE_PATHS: [(&str, &str); 17] = [
     ("restores_with_effect", "restores that moved money"),
     ("restores_with_partners", "such restores with partners"),
     ("restores_after_jumps", "such restores after a clock's jump"),
@@ -35,6 +35,10 @@ pub(crate) const RARE_PATHS: [(&str, &str); 16] = [
     ("restores_of_bad_version", "repairs after the bad version"),
     ("restores_undone", "restores that were undone"),
     ("restores_redone", "undos that were undone"),
+    (
+        "restores_resumed",
+        "interrupted restores that the cluster finished",
+    ),
     (
         "restores_repeated",
         "interrupted restores that were repeated",
@@ -85,6 +89,7 @@ impl Observation<'_> {
             self.has_brought_back(Route::Message),
         );
         count_if("restores_dropping", self.has_dropped_waiting_payment());
+        count_if("restores_resumed", *ending == Ending::Resumed);
         count_if(
             "restores_repeated",
             *ending == Ending::Repeated && report.restore_ids.len() >= 2,

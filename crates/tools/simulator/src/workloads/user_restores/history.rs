@@ -80,7 +80,8 @@ impl History {
             Command::Undo { restore_id } => {
                 // What an older restore or one of several attempts has replaced is not known.
                 let is_of_latest = self.restores.last().is_some_and(|latest| {
-                    latest.ending == Ending::Done && latest.report.restore_ids == [*restore_id]
+                    matches!(latest.ending, Ending::Done | Ending::Resumed)
+                        && latest.report.restore_ids == [*restore_id]
                 });
                 if is_of_latest {
                     self.check_is_back_at_end_of(last - 1, after)?;

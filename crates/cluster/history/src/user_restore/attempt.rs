@@ -7,30 +7,42 @@
 //!        └── new partners ◄──┘                   └── late partners ◄────┘
 //! ```
 //!
-//! No user changes until all that were found at first are known to be within the limits.
+//! No user changes until all that were found at first are known to be within the limits. Then the
+//! catalog stores them, and from there on the restore no longer depends on its client or its node.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use cirrus_encryption::KeyRing;
 use cirrus_kv::restoring::USERS_MAX;
+use cirrus_proto::internal::v1::UserRestorePlan;
 use cirrus_proto::v1::{Moment, Partner, Partners, RestoreUsersResponse, UserToRestore};
 use cirrus_proto::{Failure, Reason, counted};
+use cirrus_routing::REQUEST_TIMEOUT;
+use futures::future::BoxFuture;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
+use super::claim::{Claim, StoredPlan};
 use super::cordons::Cordons;
+use super::erasures::{counts_of, was_erased_between, was_erased_since};
 use super::partner_search::{PartnerSearch, by_slots};
 use super::partners::{Findings, Goal, Treatment};
 use super::search::Damage;
-use super::{UserRestore, own_moments, send};
+use super::{UserRestore, client_has_left, own_moments, recorded_moment};
 
 const PARTNERS_SHOWN: usize = 1000;
+/// The round of the request's users, and of the partners that were found at first.
+const FIRST_ROUND: u32 = 0;
 /// How often a restore takes late partners along, before it gives up.
-const LATE_ROUNDS_MAX: usize = 5;
+const LATE_ROUNDS_MAX: u32 = 5;
 
-/// The work on one request.
-pub(super) struct Job<'a> {
+/// One attempt's work on a request.
+pub(super) struct Attempt<'a> {
     pub(super) service: &'a UserRestore,
-    pub(super) responses: &'a mpsc::Sender<RestoreUsersResponse>,
+    /// `None` if the attempt has no client.
+    pub(super) responses: Option<&'a mpsc::Sender<RestoreUsersResponse>>,
     pub(super) dry_run: bool,
     pub(super) may_replace: bool,
     pub(super) treatment: Treatment,
@@ -40,6 +52,10 @@ pub(super) struct Job<'a> {
     pub(super) can_be_undone: bool,
     /// `None` if the restore has no id.
     pub(super) cordons: Option<Cordons<'a>>,
+    /// `None` if the restore ends with its client.
+    pub(super) claim: Option<Claim<'a>>,
+    /// The key ring as it was when the attempt began; `None` if the cluster does not encrypt.
+    pub(super) first_ring: Option<Arc<KeyRing>>,
     /// What the request's search has found, if it has one.
     pub(super) damages: BTreeMap<Bytes, Damage>,
 }
@@ -50,13 +66,113 @@ struct Plan {
     partners: Vec<Partner>,
 }
 
-impl Job<'_> {
+impl Attempt<'_> {
+    /// Does an attempt's work while it keeps up the cordons and the claim, and then ends both.
+    pub(super) async fn supervise(
+        &self,
+        work: BoxFuture<'_, Result<(), Failure>>,
+    ) -> Result<(), Failure> {
+        let outcome = tokio::select! {
+            biased;
+            Some(failure) = async { Some(self.cordons.as_ref()?.keep_up().await) } => Err(failure),
+            Some(failure) = async { Some(self.claim.as_ref()?.keep_up().await) } => Err(failure),
+            Some(failure) = self.abandonment() => Err(failure),
+            outcome = work => outcome,
+        };
+
+        let outcome = match &self.claim {
+            Some(claim) => claim.end(outcome).await,
+            None => outcome,
+        };
+
+        // Without cordons, each transaction until the next attempt would make further partners.
+        let is_continued = self.belongs_to_cluster()
+            && outcome
+                .as_ref()
+                .is_err_and(|failure| !failure.is_permanent());
+        match &self.cordons {
+            Some(cordons) if is_continued && self.treatment == Treatment::Restored => {
+                cordons.hand_over();
+            }
+            Some(cordons) => cordons.lift().await,
+            None => {}
+        }
+        outcome
+    }
+
+    /// Waits until the client has left. Returns `None` if the restore goes on without it.
+    async fn abandonment(&self) -> Option<Failure> {
+        self.responses?.closed().await;
+        (!self.belongs_to_cluster()).then(client_has_left)
+    }
+
+    fn belongs_to_cluster(&self) -> bool {
+        self.claim.as_ref().is_some_and(Claim::has_begun)
+    }
+
+    /// Restores the users of a stored plan whom earlier attempts have left, and then goes on as
+    /// those would have. The check finds the transactions that the missing cordons let through.
+    pub(super) async fn resume(&self, taken: &StoredPlan) -> Result<(), Failure> {
+        let plan = &taken.plan;
+        let pending = self.cordon_pending_users(taken).await?;
+        if let Some(claim) = &self.claim {
+            claim.set_finished_count(taken.user_count - pending.len() as u64);
+        }
+        self.restore_each(&pending, &RepeatedRuns::new()).await?;
+
+        let mut goal = Goal {
+            restored: own_moments(&plan.users),
+            ..Goal::default()
+        };
+        if self.treatment == Treatment::Named || goal.restored.is_empty() {
+            return Ok(());
+        }
+        let UserRestore { past, keys, .. } = self.service;
+        let search = PartnerSearch::begin(past, keys, self.treatment, &mut goal).await?;
+        self.restore_late_partners(search, goal.restored, plan.round)
+            .await
+    }
+
+    /// Returns the users of a stored plan who still have to be restored, and cordons just these.
+    async fn cordon_pending_users(
+        &self,
+        taken: &StoredPlan,
+    ) -> Result<Vec<UserToRestore>, Failure> {
+        let plan = &taken.plan;
+        // It takes the store to know who is done, and the store may be down for long.
+        if self.treatment == Treatment::Restored {
+            self.cordon(&own_moments(&plan.users)).await?;
+        }
+
+        // The logs are only complete once no earlier attempt can add to them.
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let router = &self.service.router;
+        router.propagate(taken.catalog_index, deadline).await?;
+        let restored_to = self.service.restored_to(self.restore_id, plan).await?;
+
+        let mut pending = Vec::new();
+        for user in &plan.users {
+            // An earlier round may have taken the user back to another moment.
+            if restored_to.get(user.target()) == Some(&recorded_moment(user)) {
+                if let Some(cordons) = &self.cordons {
+                    cordons.forget(user.target());
+                }
+            } else if was_erased_since(&plan.erasure_counts, self.first_ring.as_deref(), user) {
+                self.leave_out_erased(user)?;
+            } else {
+                pending.push(user.clone());
+            }
+        }
+        self.cordon(&own_moments(&pending)).await?;
+        Ok(pending)
+    }
+
     /// Restores the request's users, and reports or restores their partners.
     pub(super) async fn run(&self, users: Vec<UserToRestore>) -> Result<(), Failure> {
         let goal = self.goal_of(&users);
         if goal.moments.is_empty() && goal.restored.is_empty() {
             self.check_each(&users).await?;
-            self.announce(&users).await?;
+            self.begin_job(&users).await?;
             return self.restore_each(&users, &BTreeMap::new()).await;
         }
 
@@ -86,39 +202,55 @@ impl Job<'_> {
     async fn restore_with_partners(&self, mut goal: Goal) -> Result<(), Failure> {
         let UserRestore { past, keys, .. } = self.service;
         let mut search = PartnerSearch::begin(past, keys, self.treatment, &mut goal).await?;
-        let mut plan = self.plan(&mut search, goal, &self.damages).await?;
+        let plan = self.plan(&mut search, goal, &self.damages).await?;
         self.send_partners(summary_of(&plan.partners)).await?;
 
         let users = users_at(&plan.moments);
         self.check_each(&users).await?;
-        self.announce(&users).await?;
+        self.begin_job(&users).await?;
+        self.restore_each(&users, &RepeatedRuns::new()).await?;
+        if self.dry_run {
+            return Ok(());
+        }
+        self.restore_late_partners(search, plan.moments, FIRST_ROUND)
+            .await
+    }
 
-        for _ in 0..=LATE_ROUNDS_MAX {
-            self.restore_each(&users_at(&plan.moments), &BTreeMap::new())
-                .await?;
-            if self.dry_run {
-                return Ok(());
-            }
-
-            // A transaction may have passed a cordon, and has then been undone for only some.
+    /// Checks the users whom a round has restored: a transaction may have passed a cordon, and has
+    /// then been undone for only some. Restores the others in further rounds.
+    async fn restore_late_partners(
+        &self,
+        mut search: PartnerSearch<'_>,
+        mut restored: BTreeMap<Bytes, Moment>,
+        mut round: u32,
+    ) -> Result<(), Failure> {
+        loop {
             let check = Goal {
-                restored: plan.moments,
+                restored,
                 ..Goal::default()
             };
             search.catch_up().await?;
-            plan = self.plan(&mut search, check, &BTreeMap::new()).await?;
+            let plan = self.plan(&mut search, check, &BTreeMap::new()).await?;
             if plan.moments.is_empty() {
                 return Ok(());
             }
             self.send_late_partners(&plan.partners).await?;
-        }
 
-        let text = format!(
-            "{} shared transactions with the restored ones during the restore, again and again: \
-             stop their writers for a moment",
-            counted(plan.moments.len(), "user")
-        );
-        Err(Failure::new(Reason::ConditionFailed, text))
+            round += 1;
+            if round > LATE_ROUNDS_MAX {
+                let text = format!(
+                    "{} shared transactions with the restored ones during the restore, again and \
+                     again: stop their writers for a moment",
+                    counted(plan.moments.len(), "user")
+                );
+                return Err(Failure::new(Reason::ConditionFailed, text));
+            }
+
+            let users = users_at(&plan.moments);
+            self.store_plan(round, &users).await?;
+            self.restore_each(&users, &RepeatedRuns::new()).await?;
+            restored = plan.moments;
+        }
     }
 
     /// Finds the partners of a goal's users, and cordons them, until that brings no further ones.
@@ -187,7 +319,7 @@ impl Job<'_> {
             }
         }
         self.check_each(&users).await?;
-        self.announce(&users).await?;
+        self.begin_job(&users).await?;
         self.restore_each(&users, &findings.repeated_runs).await?;
 
         let Some(mut search) = search.filter(|_| !self.dry_run) else {
@@ -241,16 +373,63 @@ impl Job<'_> {
         }
     }
 
-    /// Tells the client how to undo the restore of these users, before any of them changes.
-    async fn announce(&self, users: &[UserToRestore]) -> Result<(), Failure> {
+    /// Makes the restore of these users a job, and tells the client how to follow or undo it,
+    /// before any of them changes.
+    async fn begin_job(&self, users: &[UserToRestore]) -> Result<(), Failure> {
         if !self.can_be_undone || users.is_empty() {
             return Ok(());
         }
+        // A restore that another one has revoked would fail halfway.
+        if let Some(cordons) = &self.cordons {
+            cordons.confirm().await?;
+        }
+        self.store_plan(FIRST_ROUND, users).await?;
+
         let response = RestoreUsersResponse {
             restore_id: self.restore_id,
+            is_job: self.claim.is_some(),
             ..RestoreUsersResponse::default()
         };
-        send(self.responses, response).await
+        self.send(response).await
+    }
+
+    async fn store_plan(&self, round: u32, users: &[UserToRestore]) -> Result<(), Failure> {
+        let Some(claim) = &self.claim else {
+            return Ok(());
+        };
+
+        // An erasure that is complete would not delete these names from the catalog again.
+        let first_ring = self.first_ring.as_deref();
+        let ring = self.service.keys.ring()?;
+        let mut planned = Vec::new();
+        for user in users {
+            if was_erased_between(first_ring, ring.as_deref(), user) {
+                self.leave_out_erased(user)?;
+            } else {
+                planned.push(user.clone());
+            }
+        }
+
+        let plan = UserRestorePlan {
+            round,
+            erasure_counts: counts_of(first_ring, &planned),
+            users: planned,
+            replace: self.may_replace,
+            with_partners: self.treatment == Treatment::Restored,
+        };
+        claim.store_plan(plan).await
+    }
+
+    /// Sends a message to the client. Fails if the client has left, and the restore is no job.
+    pub(super) async fn send(&self, response: RestoreUsersResponse) -> Result<(), Failure> {
+        let Some(responses) = self.responses else {
+            return Ok(());
+        };
+        let is_lost = responses.send(response).await.is_err();
+        if is_lost && !self.belongs_to_cluster() {
+            return Err(client_has_left());
+        }
+        Ok(())
     }
 
     async fn send_partners(&self, partners: Partners) -> Result<(), Failure> {
@@ -258,7 +437,7 @@ impl Job<'_> {
             partners: Some(partners),
             ..RestoreUsersResponse::default()
         };
-        send(self.responses, response).await
+        self.send(response).await
     }
 
     async fn send_late_partners(&self, partners: &[Partner]) -> Result<(), Failure> {

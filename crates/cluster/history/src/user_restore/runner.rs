@@ -1,0 +1,159 @@
+//! On the catalog's leader: finishes the restores of users whose attempts have failed or stalled.
+//!
+//! The catalog only has a job's plan. The shards' logs say which of its users are restored already,
+//! so a later attempt leaves those alone, with all that was written after their restore.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_platform::tasks::{Cadence, Next, Task};
+use cirrus_proto::Failure;
+use cirrus_proto::history::LoggedCommand;
+use cirrus_proto::internal::v1::{LogCursor, StoredUserRestore, UserRestorePlan};
+use cirrus_proto::v1::{Moment, SlotRange, UserToRestore};
+use futures::FutureExt as _;
+use tokio::time::Instant;
+
+use super::UserRestore;
+use super::attempt::Attempt;
+use super::claim::{Claim, HEARTBEAT_INTERVAL, TakenOver};
+use super::cordons::Cordons;
+use super::partner_search::is_published_restore;
+use super::partners::Treatment;
+
+/// An attempt that has sent no heartbeat for this long is replaced.
+const SILENCE_MAX: Duration = HEARTBEAT_INTERVAL.saturating_mul(3);
+
+/// A job's latest heartbeat, and when this node first saw it. No two clocks are compared.
+#[derive(Clone, Copy)]
+struct Heartbeat {
+    attempt: u32,
+    count: u64,
+    seen_at: Instant,
+}
+
+/// The task that takes over restores of users while this node leads the catalog.
+pub struct UserRestoreRunner {
+    service: Arc<UserRestore>,
+    /// Those of the running jobs, by their ids.
+    heartbeats: BTreeMap<u64, Heartbeat>,
+}
+
+impl UserRestoreRunner {
+    /// Creates the task. It does nothing until it is started.
+    pub fn new(service: &Arc<UserRestore>) -> UserRestoreRunner {
+        UserRestoreRunner {
+            service: service.clone(),
+            heartbeats: BTreeMap::new(),
+        }
+    }
+
+    /// Notes the heartbeats of these jobs, and returns the jobs that need another attempt.
+    fn observe(&mut self, jobs: Vec<StoredUserRestore>) -> Vec<StoredUserRestore> {
+        let earlier = std::mem::take(&mut self.heartbeats);
+        let mut stalled = Vec::new();
+        for job in jobs.into_iter().filter(StoredUserRestore::is_running) {
+            let mut heartbeat = Heartbeat {
+                attempt: job.attempt,
+                count: job.heartbeat_count,
+                seen_at: Instant::now(),
+            };
+            if let Some(seen) = earlier.get(&job.restore_id())
+                && seen.attempt == heartbeat.attempt
+                && seen.count == heartbeat.count
+            {
+                heartbeat = *seen;
+            }
+
+            self.heartbeats.insert(job.restore_id(), heartbeat);
+            if job.has_given_up || heartbeat.seen_at.elapsed() >= SILENCE_MAX {
+                stalled.push(job);
+            }
+        }
+        stalled
+    }
+}
+
+impl Task for UserRestoreRunner {
+    const NAME: &str = "finishing restores of users";
+    const CADENCE: Cadence = Cadence::every_ms(1000);
+
+    async fn run(&mut self) -> Result<Next, Failure> {
+        let cluster = &self.service.cluster;
+        if !cluster.leads_catalog() || cluster.layout().is_recovering() {
+            self.heartbeats.clear();
+            return Ok(Next::Period);
+        }
+        let jobs = cluster.user_restores()?;
+
+        // One job at a time, since each may take hundreds of megabytes.
+        let mut outcome = Ok(Next::Period);
+        for job in self.observe(jobs) {
+            if let Err(failure) = self.service.take_over(&job).boxed().await {
+                outcome = Err(failure);
+            }
+        }
+        outcome
+    }
+
+    fn report(&mut self, failure: Option<&Failure>, has_changed: bool) {
+        if has_changed && let Some(failure) = failure {
+            tracing::warn!(%failure, "an attempt to restore users has ended");
+        }
+    }
+}
+
+impl UserRestore {
+    /// Makes the next attempt of a job, unless the job has moved on meanwhile.
+    async fn take_over(&self, stalled: &StoredUserRestore) -> Result<(), Failure> {
+        let first_ring = self.keys.ring()?;
+        let Some(TakenOver { claim, stored }) = Claim::take_over(&self.router, stalled).await?
+        else {
+            return Ok(());
+        };
+
+        let restore_id = stalled.restore_id();
+        let attempt = Attempt {
+            service: self,
+            responses: None,
+            dry_run: false,
+            may_replace: stored.plan.replace,
+            treatment: Treatment::of(stored.plan.with_partners),
+            restore_id,
+            can_be_undone: true,
+            cordons: Some(Cordons::new(&self.router, restore_id)),
+            claim: Some(claim),
+            first_ring,
+            damages: BTreeMap::new(),
+        };
+        attempt.supervise(attempt.resume(&stored).boxed()).await
+    }
+
+    /// Returns the moment to which a restore has last taken each user in the shards of a plan.
+    pub(super) async fn restored_to(
+        &self,
+        restore_id: u64,
+        plan: &UserRestorePlan,
+    ) -> Result<BTreeMap<Bytes, Option<Moment>>, Failure> {
+        let targets = plan.users.iter().map(UserToRestore::target);
+        let slots: BTreeSet<u32> = targets.map(|user| SlotRange::of_user(user).first).collect();
+        let has_user = |range: SlotRange| slots.range(range.first..=range.last).next().is_some();
+        let is_wanted = |cursor: &LogCursor| cursor.slots.is_some_and(has_user);
+
+        let mut restored_to = BTreeMap::new();
+        let add = |command: &LoggedCommand<'_>, _: &LogCursor| {
+            let record = command.record;
+            if is_published_restore(record) && record.transaction_id == restore_id {
+                let user = Bytes::copy_from_slice(&record.routing_key);
+                restored_to.insert(user, record.restored_to);
+            }
+            Ok(())
+        };
+        let start = self.start_before_restore(restore_id).await?;
+        let mut log = self.past.log_reader();
+        log.visit(start.cursors, 0, is_wanted, add).await?;
+        Ok(restored_to)
+    }
+}
