@@ -249,7 +249,8 @@ async fn a_version_that_only_sends_is_undone_also_after_its_sender_went_back_alo
     bank.call("promo.bonus", "ada", &["bob"]).await?;
     assert_eq!(bank.settled().await?, [0, 1000, 0, 0]);
 
-    let alone = bank.restore(&["--changed-by", "promo@1"]).await?;
+    let alone = ["--changed-by", "promo@1", "--without-partners"];
+    let alone = bank.restore(&alone).await?;
     assert!(alone.contains("bob: 1 transaction"), "{alone}");
     assert_eq!(bank.balance("bob").await?, 1000);
 
@@ -397,7 +398,7 @@ async fn a_partner_that_is_too_large_is_found_before_anybody_changes() -> TestRe
     for more in [
         &["--with-partners"][..],
         &["--with-partners", "--dry-run"],
-        &["bob", "eve"],
+        &["bob", "eve", "--without-partners"],
     ] {
         let arguments = [&["restore-user", "--at", &at_first, "ada"], more].concat();
         let ended = bank.cluster.command_line().run(&arguments).await?;

@@ -469,7 +469,12 @@ async fn a_users_restore_names_its_partners_and_can_take_them_along() -> TestRes
     );
     assert_eq!(balances(&client, &all, None).await?, before);
 
-    let alone = cirrus.succeeds(&["restore-user", ada, "--at", &at]).await?;
+    let refusal = cirrus.fails(&["restore-user", ada, "--at", &at]).await?;
+    assert!(refusal.contains("--without-partners"), "{refusal}");
+    assert_eq!(balances(&client, &all, None).await?, before);
+
+    let restore = ["restore-user", ada, "--at", &at, "--without-partners"];
+    let alone = cirrus.succeeds(&restore).await?;
     assert!(
         alone.contains("2 users shared transactions") && alone.contains("--with-partners"),
         "{alone}"

@@ -273,7 +273,7 @@ async fn a_restore_counts_them_and_can_pause_them() -> TestResult {
 
     // The restore of one user takes back the two messages that she has sent since, and no others.
     old.command_line()
-        .succeeds(&["restore-user", &ada, "--at", &before])
+        .succeeds(&["restore-user", &ada, "--at", &before, "--without-partners"])
         .await?;
     assert_eq!(
         client

@@ -155,6 +155,10 @@ pub(crate) struct RestoreUserArgs {
     /// partners, and so on.
     #[arg(long, conflicts_with = "as_user")]
     pub(crate) with_partners: bool,
+    /// Restore only these users, even if their data then no longer fits that of their partners.
+    /// Without either option, the command stops if there are partners.
+    #[arg(long, conflicts_with_all = ["as_user", "with_partners"])]
+    pub(crate) without_partners: bool,
     #[command(flatten)]
     pub(crate) options: CopyOptions,
 }

@@ -17,11 +17,18 @@ pub(super) enum Treatment {
     /// They are restored too, because of `--with-partners`.
     Restored,
     Unchanged,
+    /// The restore stops, since the operator has not chosen.
+    Undecided,
 }
 
 /// Prints the partners of a restore, or why the node could not find them. Prints nothing if it has
 /// found that there are none.
-pub(super) fn print(format: Format, partners: &Partners, treatment: Treatment) -> io::Result<()> {
+pub(super) fn print(
+    format: Format,
+    partners: &Partners,
+    treatment: Treatment,
+    is_dry_run: bool,
+) -> io::Result<()> {
     let search_failed = !partners.problem.is_empty();
     if !search_failed && partners.count == 0 {
         return Ok(());
@@ -33,6 +40,11 @@ pub(super) fn print(format: Format, partners: &Partners, treatment: Treatment) -
         // still fail.
         Format::Table if search_failed => {
             output::explain(search_failure_text(&partners.problem));
+            Ok(())
+        }
+        // These partners explain the error that follows.
+        Format::Table if treatment == Treatment::Undecided && !is_dry_run => {
+            output::explain(partners_text(partners, treatment));
             Ok(())
         }
         Format::Table => output::line(partners_text(partners, treatment)),
@@ -68,7 +80,7 @@ fn partners_text(partners: &Partners, treatment: Treatment) -> String {
         let transactions = counted(partner.transaction_count, "transaction");
         let since = time_with_ms(first_ms(partner));
         lines.push(format!("  {user}: {transactions} since {since}"));
-        if treatment == Treatment::Unchanged {
+        if treatment != Treatment::Restored {
             lines.extend(misfits(partner).iter().map(|text| format!("    {text}")));
         }
     }
@@ -82,6 +94,9 @@ fn partners_text(partners: &Partners, treatment: Treatment) -> String {
     let consequence = match treatment {
         Treatment::Restored => "Each goes back to just before the first of them.",
         Treatment::Unchanged => "They keep their parts. --with-partners restores them, too.",
+        Treatment::Undecided => {
+            "Their data would not fit, so the restore needs --with-partners or --without-partners."
+        }
     };
     lines.push(consequence.to_owned());
     lines.join("\n")

@@ -67,6 +67,7 @@ pub(crate) async fn restore(global: &Global, arguments: RestoreUserArgs) -> Outc
         dry_run: arguments.options.dry_run,
         replace: arguments.options.replace,
         with_partners: arguments.with_partners,
+        stop_at_partners: !arguments.with_partners && !arguments.without_partners,
         ..RestoreUsersRequest::default()
     };
     match arguments.at {
@@ -137,6 +138,7 @@ struct Report {
     format: Format,
     dry_run: bool,
     with_partners: bool,
+    stops_at_partners: bool,
     is_copy: bool,
     /// The number of users in the request, without their partners.
     requested_count: usize,
@@ -168,6 +170,7 @@ impl Report {
             format,
             dry_run: request.dry_run,
             with_partners: request.with_partners,
+            stops_at_partners: request.stop_at_partners,
             is_copy,
             requested_count: request.users.len(),
             found: None,
@@ -206,11 +209,14 @@ impl Report {
         if let Some(found) = message.partners {
             let treatment = if self.with_partners {
                 Treatment::Restored
+            } else if self.stops_at_partners && !found.are_late {
+                Treatment::Undecided
             } else {
                 Treatment::Unchanged
             };
             if self.print_error.is_none() {
-                self.print_error = partners::print(self.format, &found, treatment).err();
+                self.print_error =
+                    partners::print(self.format, &found, treatment, self.dry_run).err();
             }
         }
 

@@ -46,6 +46,8 @@ pub(super) struct Attempt<'a> {
     pub(super) dry_run: bool,
     pub(super) may_replace: bool,
     pub(super) treatment: Treatment,
+    /// Whether partners who would keep their parts make the restore fail.
+    pub(super) stops_at_partners: bool,
     /// 0 in a dry run.
     pub(super) restore_id: u64,
     /// Whether the restore's id can be found again in the history.
@@ -299,15 +301,15 @@ impl Attempt<'_> {
         mut users: Vec<UserToRestore>,
         mut goal: Goal,
     ) -> Result<(), Failure> {
-        // The users are restored even if other shards are down, or the log has a gap after the
+        // The users can be restored even if other shards are down, or the log has a gap after the
         // moment.
         let (search, findings) = match self.find_partners(&mut goal).await {
             Ok((search, findings)) => {
-                self.send_partners(summary_of(&findings.partners)).await?;
+                self.report_partners(summary_of(&findings.partners)).await?;
                 (Some(search), findings)
             }
             Err(failure) => {
-                self.send_partners(unknown_partners(failure)).await?;
+                self.report_partners(unknown_partners(failure)).await?;
                 (None, Findings::default())
             }
         };
@@ -329,6 +331,30 @@ impl Attempt<'_> {
             Ok(late) if late.is_empty() => Ok(()),
             Ok(late) => self.send_late_partners(&late).await,
             Err(failure) => self.send_partners(unknown_partners(failure)).await,
+        }
+    }
+
+    /// Sends the partners who would keep their parts, and fails if the request forbids any.
+    async fn report_partners(&self, partners: Partners) -> Result<(), Failure> {
+        let obstacle = if !partners.problem.is_empty() {
+            Some("it is not known whether other users shared transactions with these".to_owned())
+        } else if partners.count > 0 {
+            let users = counted(partners.count, "other user");
+            Some(format!("{users} shared transactions with these"))
+        } else {
+            None
+        };
+        self.send_partners(partners).await?;
+
+        match obstacle {
+            Some(obstacle) if self.stops_at_partners => {
+                let text = format!(
+                    "no user was restored, since {obstacle}. Add --with-partners to restore the \
+                     partners too, or --without-partners to leave their data as it is"
+                );
+                Err(Failure::new(Reason::ChangeRefused, text))
+            }
+            _ => Ok(()),
         }
     }
 

@@ -268,6 +268,7 @@ impl UserRestore {
             dry_run: request.dry_run,
             may_replace: request.replace,
             treatment: Treatment::of(request.with_partners),
+            stops_at_partners: request.stop_at_partners && !request.dry_run,
             restore_id: 0,
             can_be_undone: false,
             cordons: None,

@@ -121,6 +121,7 @@ impl UserRestore {
             dry_run: false,
             may_replace: stored.plan.replace,
             treatment: Treatment::of(stored.plan.with_partners),
+            stops_at_partners: false,
             restore_id,
             can_be_undone: true,
             cordons: Some(Cordons::new(&self.router, restore_id)),
