@@ -193,7 +193,8 @@ async fn full_disks_and_failed_disks_raise_one() -> TestResult {
     cluster.set_fault(1, Fault::DiskFails, true)?;
     let cirrus = cluster.command_line();
     eventually_with_backoff("node 1 is not live", async || {
-        cirrus.succeeds(&["put", "key", "value"]).await?;
+        let put = cirrus.run(&["put", "key", "value"]).await?;
+        ensure!(put.code == 0, "{put:?}");
         ensure!(cluster.http_get(1, "/livez").await?.0 == 503);
         Ok(())
     })

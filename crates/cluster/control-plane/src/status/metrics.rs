@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::v1::HealthFinding;
@@ -14,6 +15,10 @@ use super::LocalStatus;
 use super::survey::Surveyor;
 use crate::backstop::Backstop;
 use crate::health::Condition;
+
+/// How often a node records its metrics while it is not ready. After a restart, it would otherwise
+/// still count as down when the next node stops, and an alert would take that for a lost majority.
+const NOT_READY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Describes the metrics of this module.
 fn describe() {
@@ -126,9 +131,9 @@ impl StatusMetrics {
         }
     }
 
-    /// Records what this node finds wrong. Some conditions only show in the answers of all nodes,
+    /// Returns what this node finds wrong. Some conditions only show in the answers of all nodes,
     /// for which the catalog's leader alone asks.
-    async fn record_conditions(&self) {
+    async fn findings(&self) -> Vec<HealthFinding> {
         let mut found = Vec::new();
         if self.cluster.leads_catalog() {
             found = self.surveyor.judge(&self.surveyor.survey().await).findings;
@@ -137,11 +142,7 @@ impl StatusMetrics {
         }
         found.extend(self.status.own_findings());
         found.extend(self.backstop.findings());
-
-        for condition in Condition::ALL {
-            let is_this = |finding: &HealthFinding| finding.condition == condition.name();
-            condition.record(found.iter().any(is_this));
-        }
+        found
     }
 
     fn record_layout(&self) {
@@ -220,7 +221,19 @@ impl Task for StatusMetrics {
                 self.record_health(shard_id);
             }
         }
-        self.record_conditions().await;
+
+        let findings = self.findings().await;
+        let is_found = |condition: &Condition| {
+            let mut found = findings.iter();
+            found.any(|finding| finding.condition == condition.name())
+        };
+        for condition in Condition::ALL {
+            condition.record(is_found(condition));
+        }
+
+        if is_found(&Condition::NotReady) {
+            return Ok(Next::After(NOT_READY_INTERVAL));
+        }
         Ok(Next::Period)
     }
 }
