@@ -16,6 +16,9 @@ pub const PRELUDE: &str = "prelude";
 /// error into an ordinary one.
 pub(crate) const OUT_OF_MEMORY: &str = "not enough memory";
 
+/// mlua puts this between an error's message and its stack.
+pub(crate) const TRACEBACK: &str = "\nstack traceback:";
+
 /// The reason why code failed in a virtual machine.
 pub enum ScriptError {
     /// An error raised in Lua or by mlua.
@@ -64,8 +67,7 @@ pub fn classify(error: &Error, library: &str) -> LuaErrorKind {
 
 /// Interprets the text of an error, and finds the line of `library` that caused it.
 fn classify_text(text: &str, library: &str) -> LuaErrorKind {
-    // mlua appends the stack to the message.
-    let (message, stack) = text.split_once("\nstack traceback:").unwrap_or((text, ""));
+    let (message, stack) = text.split_once(TRACEBACK).unwrap_or((text, ""));
     if message.ends_with(OUT_OF_MEMORY) {
         return LuaErrorKind::OutOfMemory;
     }

@@ -51,6 +51,7 @@ mod compiling;
 mod control;
 mod databases;
 mod declarations;
+mod describe;
 mod errors;
 mod handlers;
 mod inspect;
@@ -123,6 +124,7 @@ pub mod sandbox {
     pub use crate::api::registry::signatures;
     pub use crate::api::sql::Sql;
     pub use crate::call_log::CallLog;
+    pub use crate::describe::{Layout, describe};
     pub use crate::errors::{LuaErrorKind, PRELUDE, ScriptError, classify, library_invalid};
     pub use crate::instance::{Source, may_reuse};
     pub use crate::library::{compile, parse_requirement};

@@ -38,7 +38,7 @@ impl fmt::Display for Path {
     }
 }
 
-fn is_identifier(name: &[u8]) -> bool {
+pub(crate) fn is_identifier(name: &[u8]) -> bool {
     let Some(first) = name.first() else {
         return false;
     };

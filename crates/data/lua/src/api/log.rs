@@ -6,9 +6,11 @@
 
 use mlua::{Lua, Value};
 
-use super::{Access, Answer, Operation, one};
+use super::{Access, Answer, Operation, check_budget, one};
 use crate::call_log::LogLevel;
+use crate::describe::{Layout, describe};
 use crate::text::{text, type_name};
+use crate::vm::budget::CpuBudget;
 
 /// Maximum length of a line, in bytes.
 const LINE_BYTES: usize = 1024;
@@ -82,7 +84,7 @@ pub fn write(
         return one(None);
     }
 
-    let bytes = line(lua, arguments)?;
+    let bytes = line(lua, access.budget, arguments)?;
     let line = String::from_utf8_lossy(&bytes);
     if access.trace.is_some() {
         access.logged = line.to_string();
@@ -91,9 +93,9 @@ pub fn write(
     one(None)
 }
 
-/// Formats the arguments as one line: strings, numbers, booleans and nil by their value, and
-/// anything else by its type. Does not call `__tostring`, since logging should not run scripts.
-fn line(lua: &Lua, arguments: &[Value]) -> mlua::Result<Vec<u8>> {
+/// Formats the arguments as one line: strings, numbers, booleans, nil and tables by their value,
+/// and anything else by its type. Does not call `__tostring`, since logging should not run scripts.
+fn line(lua: &Lua, budget: &CpuBudget, arguments: &[Value]) -> mlua::Result<Vec<u8>> {
     let mut line = Vec::new();
     for (index, argument) in arguments.iter().enumerate() {
         if index > 0 {
@@ -104,6 +106,10 @@ fn line(lua: &Lua, arguments: &[Value]) -> mlua::Result<Vec<u8>> {
             Value::Boolean(value) => line.extend(value.to_string().bytes()),
             // Shorten the string before copying it.
             Value::String(value) => line.extend(value.as_bytes().iter().take(LINE_BYTES)),
+            Value::Table(_) => {
+                check_budget(budget)?;
+                line.extend(describe(lua, argument, &Layout::LINE)?.bytes());
+            }
             value => match text(lua, value)? {
                 Some(text) => line.extend(text),
                 None => line.extend(type_name(value).bytes()),

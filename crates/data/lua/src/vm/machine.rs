@@ -38,6 +38,7 @@ use crate::vm::heap::Heap;
 use crate::vm::inputs::Inputs;
 use crate::vm::interrupt;
 use crate::vm::modules::Modules;
+use crate::vm::raised;
 use crate::vm::value_stack::{self, Builder};
 
 /// Once the garbage collector is on, it starts a cycle whenever the heap has grown to this
@@ -234,6 +235,7 @@ impl VirtualMachine {
         });
         let context = pure::install(&lua, &globals, &prelude.wrap, &bounds, pure_functions())?;
 
+        internal.raw_set("note_raised", lua.create_function(raised::note)?)?;
         prelude.finish.call::<()>(&internal)?;
         for extension in extensions {
             (extension.install)(&lua, &globals, internal.clone())?;
@@ -331,6 +333,7 @@ impl VirtualMachine {
     pub fn begin(&self, limits: &Limits, patience: Option<Duration>) -> mlua::Result<()> {
         let cpu_limit = Duration::from_millis(limits.call_cpu_ms);
         self.budget.start(cpu_limit, patience);
+        raised::forget(&self.lua);
 
         // What is already on the heap does not count towards the call's limit.
         let call_bytes = limits.call_memory_bytes;
@@ -452,7 +455,7 @@ impl VirtualMachine {
         let returned = main.call::<Value>(());
         main.set_environment(self.frozen_environment.clone())?;
 
-        let exports = match returned? {
+        let exports = match returned.map_err(|error| raised::with_contents(&self.lua, error))? {
             Value::Table(exports) => exports,
             // A library that returns nothing exports its global functions.
             Value::Nil => environment.clone(),
@@ -487,7 +490,10 @@ impl VirtualMachine {
             call_if_defined(environment, &self.names.end)?;
             Ok(results)
         });
-        outcome.or_else(|error| Err(self.unmask_memory_error(error)?))
+        outcome.or_else(|error| {
+            let error = raised::with_contents(&self.lua, error);
+            Err(self.unmask_memory_error(error)?)
+        })
     }
 
     /// mlua's handler of errors needs memory for a traceback. If the heap is too full for that,

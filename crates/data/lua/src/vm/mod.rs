@@ -7,4 +7,5 @@ pub(crate) mod inputs;
 mod interrupt;
 pub(crate) mod machine;
 pub(crate) mod modules;
+mod raised;
 pub(crate) mod value_stack;

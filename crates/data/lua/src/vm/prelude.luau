@@ -89,6 +89,9 @@ local function wrap(run)
     end
 end
 
+-- The types whose values an error's message would show only by their addresses.
+local HAS_ADDRESS = { table = true, ["function"] = true, thread = true, buffer = true }
+
 -- Runs after all functions are bound. `internal` contains the functions that scripts cannot use.
 local function finish(internal)
     setmetatable(globals.log, table.freeze({
@@ -112,6 +115,9 @@ local function finish(internal)
         local number = if level == nil then 1 else tonumber(level)
         if not number then
             error("invalid argument #2 to 'error' (number expected, got " .. type(level) .. ")", 2)
+        end
+        if HAS_ADDRESS[type(message)] then
+            internal.note_raised(message)
         end
         error(message, if number > 0 then number + 1 else number)
     end

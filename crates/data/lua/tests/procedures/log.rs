@@ -58,7 +58,7 @@ fn each_level_is_its_own_and_log_itself_is_info() {
         (
             "log('a', 1, nil, true, {}, print)",
             "INFO",
-            "a 1 nil true table function",
+            "a 1 nil true {} function",
         ),
         ("print('a')", "INFO", "a"),
         ("log.debug('a')", "DEBUG", "a"),
@@ -95,6 +95,30 @@ fn lines_are_bounded_in_number_and_length() {
         "{}",
         lines[100]
     );
+}
+
+#[test]
+fn a_logged_table_shows_its_contents() {
+    for (body, expected) in [
+        (
+            "log.info('profile', {handle = 'lovelace', age = 36, 'x'})",
+            r#"profile {"x", age = 36, handle = "lovelace"}"#,
+        ),
+        ("local t = {} t.own = t log(t)", "{own = {…}}"),
+        ("log({[{}] = 1, f = print})", "{f = a function, … (1 more)}"),
+        (
+            "log(setmetatable({1}, {__tostring = error, __iter = error, __len = error}))",
+            "{1}",
+        ),
+        ("log(table.create(5000, 7))", "7, … (too large)}"),
+        (
+            "local t = {} for _ = 1, 20 do t = table.create(100, t) end log(t)",
+            "… (99 more)}",
+        ),
+    ] {
+        let lines = logged(body);
+        assert!(lines[0].contains(expected), "{body}: {lines:?}");
+    }
 }
 
 /// Collects lines as text.

@@ -161,6 +161,27 @@ fn other_errors_are_as_in_lua() {
 }
 
 #[test]
+fn a_raised_table_shows_its_contents() {
+    let mut shard = Shard::new();
+    for (body, expected) in [
+        ("error({wait_ms = 4711})", "lib:2: {wait_ms = 4711}"),
+        ("pcall(error, {1}) error({2})", "lib:2: {2}"),
+        ("pcall(error, {1}) error('other')", "lib:2: other"),
+        ("coroutine.wrap(function() error({3}) end)()", "lib:2: {3}"),
+        ("error(print)", "lib:2: a function"),
+        (
+            "error(setmetatable({}, {__tostring = function() return 'own' end}))",
+            "lib:2: own",
+        ),
+    ] {
+        assert_eq!(failed(shard.run(body)).1, expected, "{body}");
+    }
+
+    let while_loading = shard.main("error({4}) function main() end", &[]);
+    assert_eq!(failed(while_loading).1, "lib:1: {4}");
+}
+
+#[test]
 fn a_library_that_raises_while_it_loads_says_so() {
     let mut shard = Shard::new();
     let (reason, message) = failed(shard.main("error('NOT_FOUND', 'x') function main() end", &[]));

@@ -11,7 +11,6 @@ use std::time::Duration;
 use cirrus_proto::limits::Limits;
 use mlua::{Function, LuaString, MultiValue, Scope, Table, Value};
 
-use super::describe::describe;
 use super::report::{TestCall, TestFailure, TestReport};
 use super::shards::{CLOCK_BEGINS_MS, Shards};
 use super::{TestFile, TestSettings};
@@ -19,7 +18,7 @@ use crate::sources::Linker;
 use cirrus_lua::Frame;
 use cirrus_lua::extension::{run_prelude, type_name};
 use cirrus_lua::sandbox::{
-    LuaErrorKind, Modules, Platform, VirtualMachine, classify, current_stack,
+    Layout, LuaErrorKind, Modules, Platform, VirtualMachine, classify, current_stack, describe,
 };
 use cirrus_lua_extensions::EXTENSIONS;
 use natives::{Typing, difference_for_lua};
@@ -178,7 +177,7 @@ impl<'a> Harness<'a> {
         )?;
         native.raw_set(
             "describe",
-            lua.create_function(|_, value: Value| describe(&value))?,
+            lua.create_function(|lua, value: Value| describe(lua, &value, &Layout::REPORT))?,
         )?;
         native.raw_set("difference", lua.create_function(difference_for_lua)?)?;
 
@@ -251,7 +250,8 @@ impl<'a> Harness<'a> {
             }
             Value::Error(error) => self.failure_of_error(error),
             other => {
-                let described = describe(other).unwrap_or_else(|error| error.to_string());
+                let described = describe(self.machine.lua(), other, &Layout::REPORT)
+                    .unwrap_or_else(|error| error.to_string());
                 TestFailure::with_message(format!("the error {described} was raised"))
             }
         }

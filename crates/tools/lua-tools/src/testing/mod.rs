@@ -25,7 +25,7 @@
 //!
 //! A test that uses up its CPU time, 10 s by default, is killed and reported as failed.
 
-mod describe;
+mod difference;
 mod handlers;
 mod harness;
 mod remote_reads;

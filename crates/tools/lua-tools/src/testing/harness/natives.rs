@@ -4,14 +4,16 @@
 use bytes::Bytes;
 use cirrus_lua::CallResult;
 use cirrus_lua::extension::{integer, text, type_name};
-use cirrus_lua::sandbox::{Returned, ScriptError, compile, from_lua, parse_requirement, to_lua};
+use cirrus_lua::sandbox::{
+    Layout, Returned, ScriptError, compile, describe, from_lua, parse_requirement, to_lua,
+};
 use cirrus_proto::internal::v1::{Caller, CallerKind};
 use cirrus_proto::v1::{CallRequest, LuaValue};
 use cirrus_proto::{Failure, code_name};
 use mlua::{Lua, LuaString, MultiValue, Table, Value};
 
 use super::Harness;
-use crate::testing::describe::{describe, difference};
+use crate::testing::difference::difference;
 use crate::testing::report::TestCall;
 use crate::testing::shards::CallReport;
 
@@ -46,7 +48,9 @@ impl Harness<'_> {
     /// key or keys, and its arguments.
     pub(super) fn call(&self, lua: &Lua, given: MultiValue, typing: Typing) -> Answer {
         let after_procedure = given.iter().skip(1);
-        let arguments = after_procedure.map(describe).collect::<mlua::Result<_>>()?;
+        let arguments = after_procedure
+            .map(|value| describe(lua, value, &Layout::REPORT))
+            .collect::<mlua::Result<_>>()?;
         let request = match self.request(lua, given, typing) {
             Ok(request) => request,
             Err(RequestError::Misuse(message)) => return raise_message(lua, message),
@@ -81,7 +85,7 @@ impl Harness<'_> {
         };
         match result {
             Returned::Value(value) => {
-                record_call(Ok(describe(&value)?));
+                record_call(Ok(describe(lua, &value, &Layout::REPORT)?));
                 return_value(value)
             }
             Returned::Integer(integer) => {
@@ -311,10 +315,10 @@ fn misuse(lua: &Lua, problem: &str, argument: &Value) -> Answer {
 /// Compares two values. Returns an error message if that is not possible, and the path of the first
 /// difference if there is one.
 pub(super) fn difference_for_lua(
-    _: &Lua,
+    lua: &Lua,
     (left, right): (Value, Value),
 ) -> mlua::Result<(Option<String>, Option<String>)> {
-    Ok(match difference(&left, &right) {
+    Ok(match difference(lua, &left, &right) {
         Ok(path) => (None, path),
         Err(mlua::Error::RuntimeError(problem)) => (Some(problem), None),
         Err(other) => return Err(other),
