@@ -209,7 +209,8 @@ async fn or_leaves_both_as_they_were() -> TestResult {
         let problem = node.call("bank.caught", &user, &[]).await?;
         assert_eq!(
             String::from_utf8(problem)?,
-            "SQL_INVALID: no such table: nowhere"
+            "SQL_INVALID: no such table: nowhere in the database \"bank\"; check the dbname, and \
+             that its schema has this table"
         );
         let made = 2 * (number as i64 + 1);
         assert_eq!(accounts(node, &user).await?, (100 - 2 * made, made, made));

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use cirrus_kv::Value as Stored;
 use cirrus_lua::extension::{
     Access, Answer, Operation, Raised, check_budget, expect_text, get, integer, list, one,
-    prefix_end, type_name,
+    prefix_end, refused_integer,
 };
 use mlua::{Lua, Value};
 
@@ -179,7 +179,7 @@ fn parse_max(argument: Option<&Value>) -> Result<usize, Raised> {
         Some(value) => value,
     };
     let Some(max) = integer(value) else {
-        let problem = format!("max must be a whole number, got {}", type_name(value));
+        let problem = format!("max must be a whole number, got {}", refused_integer(value));
         return Err(Raised::Misuse(problem));
     };
     Ok(usize::try_from(max).unwrap_or(usize::MAX))

@@ -130,11 +130,14 @@ pub(crate) fn function_not_found(
     declarations: &[ProcedureDeclaration],
 ) -> Failure {
     let name: String = function.chars().take(QUOTED_NAME_CHARS_MAX).collect();
-    let problem = if declarations.is_empty() {
-        format!("library {library} exports no function {name:?}")
-    } else {
-        format!("library {library} declares no function {name:?} with \"---@procedure\"")
-    };
+    // No similar name is suggested, since the caller may have no right to know the other functions.
+    let mut problem = format!(
+        "library {library} has no procedure {name:?}; check the spelling with \
+         `cirrus proc show {library}`"
+    );
+    if !declarations.is_empty() {
+        problem += ". If the function exists, declare it with \"---@procedure\"";
+    }
     Failure::new(Reason::FunctionNotFound, problem)
         .with("library", library)
         .with("function", name)

@@ -101,7 +101,7 @@ pub mod extension {
     };
     pub use crate::compiling::{Levels, Safepoints, bytecode};
     pub use crate::errors::call_memory;
-    pub use crate::text::{integer, text, type_name};
+    pub use crate::text::{integer, refused_integer, text, type_name};
     pub use crate::vm::budget::CpuBudget;
     pub use crate::vm::machine::run_prelude;
     pub use crate::vm::value_stack::create_string;

@@ -8,7 +8,7 @@ use cirrus_proto::v1::lua_value::Kind;
 use cirrus_proto::v1::{
     LuaValue, ParameterType, ProcedureDeclaration, ProcedureParameter, Trigger,
 };
-use cirrus_proto::{Failure, counted};
+use cirrus_proto::{Failure, Reason, counted};
 
 use crate::declarations::VARIADIC;
 use crate::invocation::Arguments;
@@ -35,8 +35,7 @@ impl Checked<'_> {
 /// Checks whether a function with this declaration may be called with `key_count` keys and these
 /// arguments.
 ///
-/// Fails with [`Reason::InvalidField`](cirrus_proto::Reason::InvalidField), and names the field and
-/// the parameter.
+/// Fails with [`Reason::InvalidField`], and names the field and the parameter.
 pub fn check_arguments(
     declaration: &ProcedureDeclaration,
     key_count: usize,
@@ -48,8 +47,7 @@ pub fn check_arguments(
 /// Checks the number of keys, and the number and types of arguments. Converts strings to the
 /// declared types of their parameters.
 ///
-/// Fails with [`Reason::InvalidField`](cirrus_proto::Reason::InvalidField), and names the field and
-/// the parameter.
+/// Fails with [`Reason::InvalidField`], and names the field and the parameter.
 pub(crate) fn check<'a>(
     declaration: &ProcedureDeclaration,
     key_count: usize,
@@ -86,11 +84,13 @@ fn check_key_count(declaration: &ProcedureDeclaration, key_count: usize) -> Resu
     }
 
     let problem = format!(
-        "{name} takes {} ({}), got {key_count}",
+        "{name} takes {} ({}), got {key_count}; pass one key for each name, in this order (on \
+         the command line, repeat --key)",
         counted(keys.len(), "key"),
         keys.join(", ")
     );
-    Err(Failure::invalid_field("more_keys", problem))
+    // Only gRPC has a field of this name, so the message does not begin with it.
+    Err(Failure::new(Reason::InvalidField, problem).with("field", "more_keys"))
 }
 
 /// Fails if an argument does not have the type of its parameter.

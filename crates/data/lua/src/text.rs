@@ -56,6 +56,17 @@ pub fn type_name(value: &Value) -> &'static str {
     }
 }
 
+/// Describes a value that [`integer`] has refused, for the end of a message: "got …".
+pub fn refused_integer(value: &Value) -> String {
+    match value {
+        Value::Number(number) if number.is_finite() && number.fract() != 0.0 => {
+            format!("{number:?}; round it with math.floor or math.ceil")
+        }
+        Value::Number(number) => format!("{number:?}"),
+        other => type_name(other).to_owned(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]

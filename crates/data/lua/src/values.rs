@@ -129,7 +129,7 @@ pub fn from_lua(
         WalkError::Lua(error) => error.into(),
         WalkError::Failure(failure) => failure.into(),
         WalkError::Refused { path, problem } => {
-            let message = format!("the procedure's result has no form: {path}: {problem}");
+            let message = format!("the procedure's result is not supported: {path}: {problem}");
             Failure::new(Reason::ProcedureFailed, message).into()
         }
     })

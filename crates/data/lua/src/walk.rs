@@ -335,7 +335,9 @@ fn unexpected_key(format: &Format, key: Item<'_>, kind: &str) -> Box<WalkError> 
         Item::Table(_) => of_type("table"),
         Item::Other(name) => of_type(name),
     };
-    WalkError::refused(format!("the table would be {kind}, but has {key}"))
+    WalkError::refused(format!(
+        "the table would be {kind}, but has {key}; use only the keys 1 to n, or only strings"
+    ))
 }
 
 /// Counts values, and checks the CPU time after every [`VALUES_PER_CHECK`] of them.

@@ -31,7 +31,7 @@ use super::{
     Access, Answer, ONE_OR_TWO, Operation, Raised, check_budget, expect_text, one, prefix_end,
     pure, string,
 };
-use crate::text::{exact_integer, integer, type_name};
+use crate::text::{exact_integer, integer, refused_integer, type_name};
 use crate::vm::value_stack;
 
 /// The version of a key that has no value.
@@ -360,7 +360,7 @@ fn increment(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Ans
         Some(value) => integer(value).ok_or_else(|| {
             Raised::Misuse(format!(
                 "delta must be a whole number of 64 bits, got {}",
-                type_name(value)
+                refused_integer(value)
             ))
         })?,
     };
@@ -667,7 +667,10 @@ pub(super) fn whole_number(
     range: std::ops::RangeInclusive<i64>,
 ) -> Result<i64, Raised> {
     let Some(number) = integer(value) else {
-        let problem = format!("{name} must be a whole number, got {}", type_name(value));
+        let problem = format!(
+            "{name} must be a whole number, got {}",
+            refused_integer(value)
+        );
         return Err(Raised::Misuse(problem));
     };
     if range.contains(&number) {

@@ -64,7 +64,15 @@ fn parse_code(lua: &Lua, argument: &Value) -> Result<&'static str, Raised> {
         .chars()
         .take(QUOTED_CODE_CHARS_MAX)
         .collect();
-    let problem = format!("{shown:?} is no status code that a procedure may use");
+    let allowed_names: Vec<&str> = PROCEDURE_CODES
+        .iter()
+        .map(|&code| code_name(code))
+        .collect();
+    let problem = format!(
+        "{shown:?} is not an allowed status code; use one of {}, and pass your own reason as the \
+         third argument: error(code, message, reason)",
+        allowed_names.join(", ")
+    );
     Err(Raised::Misuse(problem))
 }
 

@@ -200,7 +200,8 @@ fn keys_and_the_rest_are_counted() {
         (&*field, &*message),
         (
             "more_keys",
-            "more_keys: rest takes 2 keys (from, to), got 1"
+            "rest takes 2 keys (from, to), got 1; pass one key for each name, in this order (on \
+             the command line, repeat --key)"
         )
     );
     let mut shard = Shard::new();

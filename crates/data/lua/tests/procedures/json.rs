@@ -163,7 +163,8 @@ fn what_has_no_json_form_is_refused_by_its_path() {
         ("{buffer.create(1)}", "$[1]: a buffer has no JSON form"),
         (
             "{1, 2, x = 3}",
-            "$: the table would be an array, but has the key \"x\"",
+            "$: the table would be an array, but has the key \"x\"; \
+             use only the keys 1 to n, or only strings",
         ),
         (
             "{1, 2, nil, 4}",
@@ -171,23 +172,28 @@ fn what_has_no_json_form_is_refused_by_its_path() {
         ),
         (
             "{[3] = 1}",
-            "$: the table would be an object, but has the key 3",
+            "$: the table would be an object, but has the key 3; \
+             use only the keys 1 to n, or only strings",
         ),
         (
             "{a = {[1.5] = 1}}",
-            "$.a: the table would be an object, but has the key 1.5",
+            "$.a: the table would be an object, but has the key 1.5; \
+             use only the keys 1 to n, or only strings",
         ),
         (
             "{[true] = 1}",
-            "$: the table would be an object, but has a key that is a boolean",
+            "$: the table would be an object, but has a key that is a boolean; \
+             use only the keys 1 to n, or only strings",
         ),
         (
             "{a = {1, [{}] = 1}}",
-            "$.a: the table would be an array, but has a key that is a table",
+            "$.a: the table would be an array, but has a key that is a table; \
+             use only the keys 1 to n, or only strings",
         ),
         (
             "json.array({a = 1})",
-            "$: the table would be an array, but has the key \"a\"",
+            "$: the table would be an array, but has the key \"a\"; \
+             use only the keys 1 to n, or only strings",
         ),
         ("{a = 'x\\255'}", "$.a: the string is not UTF-8 at byte 2"),
         (

@@ -134,6 +134,12 @@ fn only_exported_functions_can_be_called() {
         let failure = shard.call(source, function, &[]).unwrap_err();
         assert_eq!(failure.reason, Reason::FunctionNotFound, "{function}");
     }
+
+    let mistyped = shard.call(globals, "mian", &[]).unwrap_err();
+    assert_eq!(
+        mistyped.message,
+        "library lib has no procedure \"mian\"; check the spelling with `cirrus proc show lib`"
+    );
 }
 
 #[test]

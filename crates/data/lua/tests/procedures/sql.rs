@@ -45,6 +45,7 @@ impl SqlDatabases for Echo {
                 "fail" => {
                     Err(Failure::new(Reason::SqlConstraint, "no such luck").with("statement", 0))
                 }
+                "lost" => Err(Failure::new(Reason::SqlInvalid, "no such table: posts")),
                 "spend" => {
                     let began = Instant::now();
                     while began.elapsed() < request.cpu {}
@@ -524,5 +525,16 @@ fn steps_have_the_statement_and_no_values() {
     assert_eq!(
         told[3].2,
         "SQL_CONSTRAINT: no such luck: fail [text of 6 bytes]"
+    );
+}
+
+#[test]
+fn a_missing_table_names_the_database_in_which_it_was_sought() {
+    let (mut shard, _) = shard();
+    let (reason, message) = failed(shard.run("sql.query('psots', 'lost')"));
+    assert_eq!(reason, Reason::SqlInvalid);
+    assert!(
+        message.contains("posts in the database \"psots\"; check the dbname"),
+        "{message}"
     );
 }

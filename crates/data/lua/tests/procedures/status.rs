@@ -111,18 +111,6 @@ fn other_errors_are_as_in_lua() {
             "lib:2: invalid argument #2 to 'error' (number expected, got table)",
         ),
         (
-            "error('text', 'warn')",
-            "lib:2: error: \"text\" is no status code that a procedure may use",
-        ),
-        (
-            "error('UNAVAILABLE', 'x')",
-            "lib:2: error: \"UNAVAILABLE\" is no status code that a procedure may use",
-        ),
-        (
-            "error('OK', 'x')",
-            "lib:2: error: \"OK\" is no status code that a procedure may use",
-        ),
-        (
             "error('NOT_FOUND', 'x', 'lower')",
             "lib:2: error: reason must be UPPER_SNAKE_CASE of up to 64 bytes",
         ),
@@ -158,6 +146,20 @@ fn other_errors_are_as_in_lua() {
             .unwrap(),
         "nil"
     );
+}
+
+#[test]
+fn a_refused_code_lists_the_allowed_ones_and_the_place_for_a_reason() {
+    let mut shard = Shard::new();
+    for code in ["RATE_LIMITED", "UNAVAILABLE", "OK", "text"] {
+        let (reason, message) = failed(shard.run(&format!("error('{code}', 'x')")));
+        assert_eq!(reason, Reason::ProcedureFailed);
+
+        let refusal = format!("lib:2: error: {code:?} is not an allowed status code");
+        assert!(message.starts_with(&refusal), "{message}");
+        assert!(message.contains("NOT_FOUND, ALREADY_EXISTS"), "{message}");
+        assert!(message.ends_with("(code, message, reason)"), "{message}");
+    }
 }
 
 #[test]

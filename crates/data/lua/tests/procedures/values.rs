@@ -202,7 +202,7 @@ fn what_is_no_value_is_refused_with_its_path() {
         ),
         (
             "return {[1.5] = 1}",
-            "$: the table would be a map, but has a key that is a number",
+            "$: the table would be a map, but has a key that is a number; use only the keys 1 to n",
         ),
         (
             "local t = {} t.t = t return t",

@@ -230,7 +230,7 @@ fn a_release_that_would_break_something_names_it() {
         (
             &[("user", "function g() end")],
             "schedule nightly",
-            "no function",
+            "no procedure",
         ),
     ] {
         let failure = catalog.deploy(&project("shop", libraries)).unwrap_err();

@@ -363,7 +363,7 @@ fn a_failure_says_what_where_and_why() {
         ),
         (
             "call('stock.f', 'k', 1, {print})",
-            "call: argument 2 has no form: $[1]: a function cannot be converted",
+            "call: argument 2 is not supported: $[1]: a function cannot be converted",
             2,
         ),
         (

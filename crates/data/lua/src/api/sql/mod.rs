@@ -166,8 +166,18 @@ fn run_statements(
         Err(_) if transaction.is_discarded() => {
             Ok(vec![SqlResult::default(); parsed.statements.len()])
         }
-        Err(failure) => Err(failure.into()),
+        Err(failure) => Err(with_dbname_hint(failure, &parsed.database.dbname).into()),
     }
+}
+
+/// A mistyped dbname names an empty database, so SQLite only reports a missing table.
+fn with_dbname_hint(mut failure: Failure, dbname: &str) -> Failure {
+    if failure.reason == Reason::SqlInvalid && failure.message.contains("no such table: ") {
+        failure.message += &format!(
+            " in the database {dbname:?}; check the dbname, and that its schema has this table"
+        );
+    }
+    failure
 }
 
 fn out_of_time() -> Raised {

@@ -135,7 +135,9 @@ impl Encoder<'_> {
             Value::Number(number) => format!("the key {number}"),
             other => format!("a key that is a {}", type_name(other)),
         };
-        self.refused(format!("the table would be {kind}, but has {key}"))
+        self.refused(format!(
+            "the table would be {kind}, but has {key}; use only the keys 1 to n, or only strings"
+        ))
     }
 
     /// Returns the error for a value that cannot be encoded, with the path to that value.

@@ -223,13 +223,15 @@ impl Reader<'_> {
             Value::Integer(number) => format!("the key {number}"),
             other => format!("a key that is a {}", type_name(other)),
         };
-        self.refused(format!("the table would be {kind}, but has {key}"))
+        self.refused(format!(
+            "the table would be {kind}, but has {key}; use only the keys 1 to n, or only strings"
+        ))
     }
 
     /// Returns the error for a value that cannot be converted, with the path to that value.
     fn refused(&self, problem: impl std::fmt::Display) -> ScriptError {
         let message = format!(
-            "the procedure's result has no form: {}: {problem}",
+            "the procedure's result is not supported: {}: {problem}",
             self.walk.path
         );
         Failure::new(Reason::ProcedureFailed, message).into()
