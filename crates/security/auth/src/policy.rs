@@ -460,7 +460,8 @@ impl Policy {
         }
         if !is_reached && !resource.user().is_some_and(|user| users.contains(&user)) {
             let reason = "a call reaches only the users of its keys, unless the function declares \
-                          \"@reach cluster\"";
+                          \"@reach cluster\", and its library has a role for the other users: see \
+                          [library_roles] in cirrus-project.toml";
             return Decision::because(false, reason);
         }
         let roles = self
@@ -468,16 +469,17 @@ impl Policy {
             .libraries
             .get(library)
             .map_or(&DEFAULT[..], |library| &library.roles);
-        self.by_roles(
-            roles,
-            None,
-            action,
-            resource,
-            Variables {
-                caller: None,
-                of_call: users,
-            },
-        )
+        let variables = Variables {
+            caller: None,
+            of_call: users,
+        };
+        let decision = self.by_roles(roles, None, action, resource, variables);
+        if decision.role.is_empty() {
+            let reason = "no rule allows it; give the library a role that does, under \
+                          [library_roles] in cirrus-project.toml or with `cirrus role library`";
+            return Decision::because(false, reason);
+        }
+        decision
     }
 
     /// Whether an administrator has chosen a library's roles.
@@ -521,7 +523,8 @@ impl Policy {
             ),
             _ => Decision::because(
                 false,
-                "for another user or library, it needs a role with \"allow call procedure=…\"",
+                "for another user or library, it needs a role with \"allow call procedure=…\", \
+                 under [library_roles] in cirrus-project.toml or from `cirrus role library`",
             ),
         }
     }

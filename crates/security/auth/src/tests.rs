@@ -194,6 +194,23 @@ fn a_procedure_leaves_its_users_only_if_it_says_so_and_is_granted_it() {
 }
 
 #[test]
+fn a_denied_library_is_told_where_it_gets_roles() {
+    let policy = with_rules(&["allow read"]);
+    let users: &[&[u8]] = &[b"ada"];
+    for decision in [
+        policy.decide_for_library(("notes", false), users, Read, &Key(b"{bob}.a")),
+        policy.decide_for_library(("notes", true), users, Read, &Key(b"{bob}.a")),
+        policy.decide_for_handler("notes", users, "notes.deliver", b"bob"),
+    ] {
+        assert!(!decision.allowed);
+        assert!(
+            decision.to_string().contains("[library_roles]"),
+            "{decision}"
+        );
+    }
+}
+
+#[test]
 fn a_derived_token_never_has_more() {
     let policy = with_rules(&["allow all"]);
     let narrow = CreateTokenRequest {
