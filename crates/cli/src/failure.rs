@@ -3,7 +3,7 @@
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
-use cirrus_client::ClientError;
+use cirrus_client::{ClientError, Reason};
 use serde_json::{Map, Value, json};
 
 use crate::arguments::Format;
@@ -139,6 +139,12 @@ impl CommandError {
                 format!("{label} {reason}: {procedure_reason}: {}", self.message)
             }
         };
+        if self.reason == Reason::WrongType.as_str() {
+            text.push_str(
+                "; connect a Redis client such as redis-cli to the node's redis.listen address, \
+                 or use redis.call in a procedure",
+            );
+        }
         if self.outcome_unknown {
             text.push_str(" (the request may have taken effect)");
         }
@@ -213,7 +219,7 @@ impl From<anyhow::Error> for CommandError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use cirrus_client::{Failure, Reason};
+    use cirrus_client::Failure;
 
     #[test]
     fn people_read_a_line_and_programs_an_object() {
@@ -245,6 +251,13 @@ mod tests {
             (&object["error"]["procedure_reason"], &object["cpu_us"]),
             (&json!("SOLD_OUT"), &json!(7))
         );
+    }
+
+    #[test]
+    fn a_collection_names_the_tools_that_read_it() {
+        let failure = Failure::new(Reason::WrongType, "the key holds a zset");
+        let line = CommandError::from(failure).for_people(false);
+        assert!(line.contains("redis-cli"), "{line}");
     }
 
     #[test]

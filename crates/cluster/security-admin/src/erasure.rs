@@ -18,7 +18,7 @@ use cirrus_proto::internal::v1::{
     Command, Effect, ReadState, RemoveErased, StoredEncryption, Table, reply,
 };
 use cirrus_proto::v1::{EraseUsersRequest, EraseUsersResponse, SlotRange};
-use cirrus_proto::{Failure, routing};
+use cirrus_proto::{Failure, Reason, routing};
 use cirrus_routing::{ClusterView, REQUEST_TIMEOUT, ReplicaReader, Router};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
@@ -76,7 +76,7 @@ impl Erasure {
         &self,
         request: EraseUsersRequest,
     ) -> Result<EraseUsersResponse, Failure> {
-        let ring = self.key_rings.key_ring()?;
+        let ring = self.key_rings.key_ring().map_err(with_deletion_hint)?;
         let users = request.users;
         self.cluster.check_not_restoring(None)?;
         self.check_users(&users).await?;
@@ -308,4 +308,13 @@ impl SecurityRecovery for Erasure {
     fn learn_rights(&self, deadline: Instant) -> BoxFuture<'_, Result<u64, Failure>> {
         Box::pin(self.records.learn_rights(deadline))
     }
+}
+
+/// Points to the command that also works in a cluster that does not encrypt.
+fn with_deletion_hint(mut failure: Failure) -> Failure {
+    if failure.reason == Reason::ChangeRefused {
+        failure.message += ". Without encryption, `cirrus delete-user` deletes a user's data, but \
+                            backups and the history keep it";
+    }
+    failure
 }

@@ -172,8 +172,8 @@ impl KeyRings {
         self.evaluators.rights().keys().ring()?.ok_or_else(|| {
             Failure::new(
                 Reason::ChangeRefused,
-                "this cluster does not encrypt its data, so it has no keys \
-                 (docs/operations/security.md)",
+                "this command requires encryption at rest, which is disabled; to enable it, \
+                 restore a backup into a new cluster that encrypts (docs/operations/security.md)",
             )
         })
     }
