@@ -82,13 +82,46 @@ fn advance_runs_each_timer_at_its_time() {
 fn advance_delivers_messages_in_order_and_retries_them() {
     let report = passes(
         "kv.put('{bob}.closed', 1) call('post.mail', 'ada', 'bob', 3, 1)
-         advance(1000) kv.delete('{bob}.closed')
+         expect.error('PROCEDURE_FAILED', advance, 1000) kv.delete('{bob}.closed')
          advance(1999) expect.equal(kv.get('{bob}.got.ada'), nil)
          advance(1) expect.equal({kv.get('{bob}.got.ada'), kv.get('{ada}.got.bob'), kv.get('{bob}.wrong')}, {'3', '3'})",
     );
     assert!(
         report.output.len() == 2 && report.output[1].starts_with("post.receive: attempt 2 failed"),
         "{report:?}"
+    );
+}
+
+#[test]
+fn a_handler_that_fails_fails_its_test() {
+    for (call, handler) in [
+        (
+            "call('later.set', 'k', 't', 0, 'later.undone')",
+            "later.undone",
+        ),
+        (
+            "kv.put('{bob}.closed', 1) call('post.mail', 'ada', 'bob', 1, 1)",
+            "post.receive",
+        ),
+    ] {
+        let report = run(&TestSettings::default(), &format!("{call}\nadvance(0)"));
+
+        let failure = report.failure.unwrap();
+        let expected = format!("PROCEDURE_FAILED: the handler {handler} failed: ");
+        assert!(failure.message.starts_with(&expected), "{failure:?}");
+        assert_eq!(failure.line, Some(2));
+    }
+}
+
+#[test]
+fn an_expected_failure_of_a_handler_stops_neither_the_clock_nor_other_timers() {
+    passes(
+        "local began = now()
+         call('later.set', 'k', 'bad', began + 10, 'later.undone')
+         call('later.set', 'k', 'good', began + 20, 'later.note', 'x')
+         expect.error('PROCEDURE_FAILED', advance, 30)
+         expect.equal(kv.get('k'), 'x20 ')
+         expect.equal(advance(1), began + 31)",
     );
 }
 

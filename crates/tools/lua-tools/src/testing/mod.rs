@@ -17,7 +17,7 @@
 //! | `expect.error(reason, function, …)` | the error that the function raised; fails the test if it raised none, or if the error has another reason. `reason` may also be the procedure's own reason or the status code |
 //! | `expect.match(text, pattern[, message])` | nothing; fails the test if the text does not match the Lua pattern |
 //! | `set_caller({account=, user=, claims=, roles=})` | nothing; sets what `caller()` returns in the next calls. With `roles`, these must allow the calls |
-//! | `advance(ms)` | the new time; moves the clock, and runs the timers and messages that fall due on the way |
+//! | `advance(ms)` | the new time; moves the clock, and runs the timers and messages that fall due on the way. Then raises the first failure of a handler, as `call` would |
 //!
 //! A test can also use `kv.*`, Tokyo Tyrant's functions, and `sql.*` with an explicit `user`
 //! outside calls. There, these functions work on all shards, and each use is committed immediately.

@@ -51,6 +51,8 @@ pub(super) struct Shards<'a> {
     pub(super) caller: Caller,
     /// Lines that the test and its calls have logged or printed.
     pub(super) output: Vec<String>,
+    /// The first failure of a handler while the clock advances.
+    handler_failure: Option<Failure>,
 }
 
 /// The outcome of a call.
@@ -78,11 +80,15 @@ impl<'a> Shards<'a> {
             extensions: ActiveExtensions::new(EXTENSIONS),
             caller: Caller::default(),
             output: Vec::new(),
+            handler_failure: None,
         }
     }
 
     /// Advances the clock, and returns the new time. On the way, runs each timer and message at its
     /// time, while the test has CPU time.
+    ///
+    /// If handlers fail, returns the first failure, but only once the whole time has passed. A test
+    /// that expects the failure thus knows the time, and can check the retries.
     pub(super) fn advance(&mut self, by_ms: u64, budget: &CpuBudget) -> Result<u64, Failure> {
         let until_ms = self.memory.head.clock_ms.saturating_add(by_ms);
         loop {
@@ -96,7 +102,10 @@ impl<'a> Shards<'a> {
         }
 
         self.set_clock(until_ms);
-        Ok(until_ms)
+        match self.handler_failure.take() {
+            Some(failure) => Err(failure),
+            None => Ok(until_ms),
+        }
     }
 
     /// Runs the timers and messages that are due now, and finds out when the next one is.
@@ -154,6 +163,9 @@ impl<'a> Shards<'a> {
                 timer.stored.procedure,
                 timer.stored.attempts + 1
             ));
+        }
+        if self.handler_failure.is_none() {
+            self.handler_failure = Some(handler_failure(&timer, &failure));
         }
         self.memory
             .run(|transaction| timer.fail(transaction, failure));
@@ -370,6 +382,19 @@ impl<'a> Shards<'a> {
                 _ => return,
             }
         }
+    }
+}
+
+/// Adds the handler's name to its failure, since the test has not called the handler itself.
+fn handler_failure(timer: &Timer, failure: &Failure) -> Failure {
+    let message = format!(
+        "the handler {} failed: {} (if the test intends that, use \
+         expect.error(reason, advance, ms))",
+        timer.stored.procedure, failure.message
+    );
+    Failure {
+        message,
+        ..failure.clone()
     }
 }
 

@@ -3,7 +3,7 @@
 Further functions for test files, which `cirrus proc test` runs. Libraries cannot use them.
 ]]
 
---- The error that `call` raises if the call fails.
+--- The error that `call` raises if the call fails, and `advance` if a handler fails.
 export type CallFailure = {
     --- For example PROCEDURE_FAILED. docs/reference/errors.md lists all reasons.
     reason: string,
@@ -26,6 +26,7 @@ declare function call_text(procedure: string, key: Text | { Text }, ...Text): st
 --- Sets what `caller()` returns in the next calls of this test.
 declare function set_caller(who: Caller & { roles: { string }? }): ()
 --- Moves the clock forward, runs the timers and messages that fall due, and returns the new time.
+--- Raises the first failure of a handler. If the test intends that failure, use `expect.error(reason, advance, ms)`.
 declare function advance(ms: number): number
 
 declare expect: {
