@@ -147,7 +147,7 @@ pub(crate) fn is_hidden(path: &Path) -> bool {
 }
 
 /// Whether a file has type definitions for editors, like `cirrus.d.luau`.
-fn is_type_definitions(path: &Path) -> bool {
+pub(crate) fn is_type_definitions(path: &Path) -> bool {
     let stem = path.file_stem().unwrap_or_default();
     stem.to_string_lossy().ends_with(".d")
 }

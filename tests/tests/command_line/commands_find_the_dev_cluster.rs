@@ -168,6 +168,30 @@ async fn a_new_project_runs_after_three_commands_and_follows_its_files() -> Test
     Ok(())
 }
 
+#[tokio::test]
+async fn a_new_project_has_the_editors_types_and_keeps_the_users_settings() -> TestResult {
+    let directory = tempfile::tempdir()?;
+    let home = directory.path();
+    let read = |file: &str| std::fs::read_to_string(home.join(file));
+
+    run(home, "init fresh").await?;
+    let types = run(home, "proc types").await?.output;
+    assert_eq!(read("fresh/cirrus.d.luau")?, types);
+    assert!(read("fresh/.vscode/settings.json")?.contains("cirrus.d.luau"));
+    for line in ["proc lint fresh", "proc test fresh"] {
+        let checked = run(home, line).await?;
+        assert_eq!(checked.code, 0, "{checked:?}");
+    }
+
+    std::fs::create_dir_all(home.join("used/.vscode"))?;
+    std::fs::write(home.join("used/.vscode/settings.json"), "{}")?;
+    let kept = run(home, "init used").await?;
+    assert_eq!(kept.code, 0, "{kept:?}");
+    assert!(kept.errors.contains("definitionFiles"), "{kept:?}");
+    assert_eq!(read("used/.vscode/settings.json")?, "{}");
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_test_token_stands_for_an_end_user_with_roles_and_claims() -> TestResult {
     for flags in ["", "--secure"] {

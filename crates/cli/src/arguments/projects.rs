@@ -12,6 +12,8 @@ use super::Author;
 #[derive(Debug, Subcommand)]
 pub(crate) enum ProjectCommand {
     /// Write a new project: a library, its tests, a schema, a role and a schedule.
+    ///
+    /// Also writes the type definitions and settings for editors with luau-lsp, unless they exist.
     Init {
         /// The directory, which is created if it is missing.
         #[arg(default_value = ".")]

@@ -16,6 +16,7 @@ use super::report;
 use crate::commands::projects::RELEASE_TIMEOUT_MIN;
 use crate::commands::projects::report::{problem_text, summary};
 use crate::failure::CommandError;
+use crate::library_directory::{is_hidden, is_type_definitions};
 use crate::output;
 use crate::project::{self, PROJECT_FILE};
 
@@ -147,7 +148,8 @@ fn collect(directory: &Path, depth: usize, stamps: &mut FileStamps) {
 /// This command's own output may go to a file in the same directory, which must not count.
 fn is_project_file(path: &Path) -> bool {
     match path.extension().and_then(|extension| extension.to_str()) {
-        Some("lua" | "luau" | "toml") => true,
+        Some("lua" | "luau") => !is_hidden(path) && !is_type_definitions(path),
+        Some("toml") => true,
         Some("sql" | "json") => path.starts_with("schemas"),
         _ => false,
     }

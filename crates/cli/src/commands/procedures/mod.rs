@@ -12,7 +12,7 @@ mod test;
 mod timer_jobs;
 mod timer_pauses;
 mod timers;
-mod types;
+pub(super) mod types;
 mod versions;
 
 use std::io;

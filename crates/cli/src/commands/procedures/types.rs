@@ -14,8 +14,13 @@ use crate::output;
 
 /// Prints the types of the functions that Cirrus adds to Luau.
 pub(super) fn luau() -> Outcome {
-    output::bytes([TYPES, testing::TYPES].concat().as_bytes(), false)?;
+    output::bytes(luau_definitions().as_bytes(), false)?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the definition file for luau-lsp, which covers libraries and tests.
+pub(crate) fn luau_definitions() -> String {
+    [TYPES, testing::TYPES].concat()
 }
 
 /// Prints the types of the procedures in these files and directories.

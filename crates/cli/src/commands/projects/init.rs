@@ -1,4 +1,4 @@
-//! `cirrus init`: writes a new project from templates.
+//! `cirrus init`: writes a new project from templates, and the files that its editor needs.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -7,6 +7,7 @@ use serde_json::json;
 
 use crate::arguments::Format;
 use crate::commands::procedures::new::write_new;
+use crate::commands::procedures::types::luau_definitions;
 use crate::failure::{CommandError, Outcome};
 use crate::library_directory::is_test;
 use crate::output::{self, at};
@@ -16,6 +17,11 @@ use crate::project::{PROJECT_FILE, check_project_name};
 const PLACEHOLDER: &str = "PROJECT";
 /// The names of the role and the schedule are longer, and may have 64 bytes.
 const NAME_BYTES_MAX: usize = 56;
+
+const TYPES_FILE: &str = "cirrus.d.luau";
+/// The settings with which luau-lsp finds [`TYPES_FILE`] in Visual Studio Code.
+const SETTINGS_FILE: &str = ".vscode/settings.json";
+const SETTINGS: &str = include_str!("init/settings.json");
 
 struct Template {
     path: &'static str,
@@ -60,14 +66,15 @@ pub(super) fn run(format: Format, directory: &Path, name: Option<String>) -> Out
         }
     }
 
-    let schemas = directory.join("schemas");
-    std::fs::create_dir_all(&schemas).map_err(|error| CommandError::local(at(&schemas, error)))?;
     for (file, template) in files.iter().zip(TEMPLATES) {
-        write_new(
+        write_with_folder(
             &directory.join(file),
             &template.text.replace(PLACEHOLDER, &name),
         )?;
     }
+
+    let mut files = Vec::from(files);
+    files.extend(set_up_editor(directory)?);
 
     match format {
         Format::Json => output::json(&json!({ "project": name, "files": files }))?,
@@ -80,6 +87,44 @@ pub(super) fn run(format: Format, directory: &Path, name: Option<String>) -> Out
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Writes the editor's files, and returns their names. A file that exists already is the user's, so
+/// this only says how to complete it.
+fn set_up_editor(directory: &Path) -> Result<Vec<String>, CommandError> {
+    let mut written = Vec::new();
+
+    let types = directory.join(TYPES_FILE);
+    if types.symlink_metadata().is_ok() {
+        let path = types.display();
+        output::explain(format!(
+            "kept {path}; to update it: cirrus proc types > {path}"
+        ));
+    } else {
+        write_with_folder(&types, &luau_definitions())?;
+        written.push(TYPES_FILE.to_owned());
+    }
+
+    let settings = directory.join(SETTINGS_FILE);
+    if settings.symlink_metadata().is_ok() {
+        output::explain(format!(
+            "kept {}; luau-lsp needs these settings in it:\n{}",
+            settings.display(),
+            SETTINGS.trim_end()
+        ));
+    } else {
+        write_with_folder(&settings, SETTINGS)?;
+        written.push(SETTINGS_FILE.to_owned());
+    }
+    Ok(written)
+}
+
+/// Writes a new file, and creates its folder if that is missing.
+fn write_with_folder(file: &Path, text: &str) -> Result<(), CommandError> {
+    if let Some(folder) = file.parent() {
+        std::fs::create_dir_all(folder).map_err(|error| CommandError::local(at(folder, error)))?;
+    }
+    write_new(file, text)
 }
 
 /// Returns a directory's name, with a dash for each character that a project's name cannot have.
