@@ -206,7 +206,8 @@ pub(crate) enum Command {
     /// Run a local cluster until you press Ctrl-C, with a process for each node.
     ///
     /// While it runs, your other commands go to it, unless you name --endpoints. If this directory
-    /// has a project, it is deployed at the start, and whenever you save one of its files.
+    /// has a project, it is deployed at the start, and whenever you save one of its files. The
+    /// log lines and failed calls of procedures go to standard error.
     Dev(DevArgs),
     /// Show the nodes and shards of the cluster, and what is wrong.
     Status {

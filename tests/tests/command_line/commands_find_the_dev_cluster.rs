@@ -1,6 +1,7 @@
 //! After `cirrus dev`, commands need no variables, never guess between clusters, and can start a
 //! killed node again.
 
+use std::fs::File;
 use std::net::UdpSocket;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -11,7 +12,7 @@ use cirrus_tests::cluster::cirrus_binary;
 use cirrus_tests::command_line::{Run, finish};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::secure_setup::reserve_dev_ports;
-use cirrus_tests::wait::{PATIENCE, eventually};
+use cirrus_tests::wait::{PATIENCE, eventually, eventually_with_backoff};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
@@ -41,12 +42,23 @@ async fn run(home: &Path, line: &str) -> Result<Run> {
 /// Starts a cluster of one node. Returns its process, what it has printed, and the reservation of
 /// its ports.
 async fn dev(home: &Path, flags: &str) -> Result<(Child, Value, Vec<UdpSocket>)> {
+    dev_with_stderr(home, flags, Stdio::inherit()).await
+}
+
+async fn dev_with_stderr(
+    home: &Path,
+    flags: &str,
+    stderr: Stdio,
+) -> Result<(Child, Value, Vec<UdpSocket>)> {
     let (port, reserved) = reserve_dev_ports()?;
     let limit = PATIENCE.as_millis();
     let line = format!(
         "dev --nodes 1 --shards 1 --base-port {port} --ready-timeout-ms {limit} -o json {flags}"
     );
-    let mut process = cirrus(home, &line)?.stdout(Stdio::piped()).spawn()?;
+    let mut process = cirrus(home, &line)?
+        .stdout(Stdio::piped())
+        .stderr(stderr)
+        .spawn()?;
     let mut output = BufReader::new(process.stdout.take().context("a pipe")?);
     let mut text = String::new();
     loop {
@@ -214,5 +226,45 @@ async fn a_test_token_stands_for_an_end_user_with_roles_and_claims() -> TestResu
         let is_denied = call_for("bob").await?.errors.contains("PERMISSION_DENIED");
         assert_eq!(is_denied, flags == "--secure");
     }
+    Ok(())
+}
+
+/// Returns the objects of one kind that `cirrus dev -o json` has printed to this file.
+fn printed(file: &Path, kind: &str) -> Result<Vec<Value>> {
+    let text = std::fs::read_to_string(file)?;
+    let objects = text.lines().flat_map(serde_json::from_str::<Value>);
+    Ok(objects.filter_map(|line| line.get(kind).cloned()).collect())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn logs_and_failed_calls_are_printed_also_after_a_restart() -> TestResult {
+    let directory = tempfile::tempdir()?;
+    let home = directory.path();
+    std::fs::write(home.join("cirrus-project.toml"), "name = 'app'")?;
+    let library = "function begin(key) log.info(key) timer.set('t', 0, 'app.ring') end
+                   function ring(key) error('rings for ' .. key) end";
+    std::fs::write(home.join("app.lua"), library)?;
+    let stderr = home.join("stderr.txt");
+    let _dev = dev_with_stderr(home, "--secure", File::create(&stderr)?.into()).await?;
+
+    let is_printed = async |user: &str| -> Result<()> {
+        let called = run(home, &format!("proc call app.begin --key {user}")).await?;
+        let lines = printed(&stderr, "log")?;
+        ensure!(lines.iter().any(|line| line["text"] == user), "{called:?}");
+
+        let groups = printed(&stderr, "failed_calls")?;
+        let mut calls = groups.iter().map(|group| &group["latest"]);
+        let failed = calls.find(|call| call["user"] == user);
+        let failed = failed.context("the timer's failure is missing")?;
+        ensure!(failed["stack"][0]["line"] == 2, "{failed}");
+        Ok(())
+    };
+    eventually_with_backoff("the call is printed", async || is_printed("ada").await).await?;
+
+    for line in ["dev stop-node 1 --kill", "dev start-node 1"] {
+        let done = run(home, line).await?;
+        assert_eq!(done.code, 0, "{done:?}");
+    }
+    eventually_with_backoff("printing goes on", async || is_printed("bob").await).await?;
     Ok(())
 }

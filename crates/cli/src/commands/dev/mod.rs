@@ -5,6 +5,7 @@
 //! itself is reported, but not restarted, so that you can observe how the cluster copes.
 //! `cirrus dev start-node` starts it again.
 
+mod call_feed;
 mod identity;
 mod layout;
 mod node_commands;
@@ -12,8 +13,8 @@ mod processes;
 mod readiness;
 mod reload;
 mod requests;
+mod terminal;
 
-use std::io::Write as _;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -27,13 +28,16 @@ use cirrus_server::ServerConfig;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use self::call_feed::CallFeed;
 use self::layout::NodePlan;
 use self::processes::{Exit, Processes};
 use self::readiness::ReadyCluster;
 use self::reload::Reloader;
 use self::requests::PendingRequest;
+use self::terminal::Terminal;
 use super::signals::StopSignals;
 use crate::arguments::{DevArgs, DevCommand, Format};
 use crate::dev_socket::{self, DevCluster, NodeReply, NodeRequest, SocketFile};
@@ -84,6 +88,7 @@ pub(crate) async fn run(mut arguments: DevArgs, format: Format) -> Outcome {
             .map_err(|error| CommandError::local(output::at(&arguments.data_dir, error)))?;
     }
 
+    let terminal = Terminal::start(std::io::stderr())?;
     let mut signals = StopSignals::listen()?;
     let mut processes = Processes::new()?;
     let mut pids = Vec::new();
@@ -93,7 +98,7 @@ pub(crate) async fn run(mut arguments: DevArgs, format: Format) -> Outcome {
     }
 
     // Whoever waits for the word "ready" expects to find the project deployed.
-    let mut reloader = Reloader::new(&plans, &credentials);
+    let mut reloader = Reloader::new(&plans, &credentials, &terminal);
     let starting = async {
         let ready = wait_until_ready(&arguments, &plans, &credentials).await?;
         reloader.deploy().await;
@@ -126,7 +131,7 @@ pub(crate) async fn run(mut arguments: DevArgs, format: Format) -> Outcome {
             request_sender,
         ) {
             Ok(file) => socket = Some(file),
-            Err(problem) => report(&format!(
+            Err(problem) => terminal.report(format!(
                 "warning: other commands cannot find this cluster: {problem}"
             )),
         }
@@ -139,10 +144,23 @@ pub(crate) async fn run(mut arguments: DevArgs, format: Format) -> Outcome {
         admin_directory: credentials.directory.as_deref(),
         is_listed: socket.is_some(),
     };
+    terminal.flush().await;
     announcement.print(format)?;
 
     tokio::spawn(reloader.watch());
-    supervise(&plans, processes, signals, socket, node_requests).await
+    let call_feed = tokio::spawn(CallFeed::new(&plans, &credentials, &terminal, format).run());
+    let outcome = supervise(
+        &plans,
+        processes,
+        signals,
+        socket,
+        node_requests,
+        call_feed,
+        &terminal,
+    )
+    .await;
+    terminal.flush().await;
+    outcome
 }
 
 /// Plans the nodes, checks that their ports are free, and warns if they get too many shards.
@@ -192,6 +210,8 @@ async fn supervise(
     mut signals: StopSignals,
     socket: Option<SocketFile>,
     mut node_requests: mpsc::Receiver<PendingRequest>,
+    call_feed: JoinHandle<()>,
+    terminal: &Terminal,
 ) -> Outcome {
     // Requests to start a node arrive only through the socket.
     let can_restart_nodes = socket.is_some();
@@ -207,15 +227,18 @@ async fn supervise(
                     let node_id = exit.plan.node_id;
                     text.push_str(&format!("; `cirrus dev start-node {node_id}` starts it again"));
                 }
-                report(&text);
+                terminal.report(text);
             }
             Some(pending) = node_requests.recv() => {
-                let reply = execute(plans, &mut processes, pending.request).await;
+                let reply = execute(plans, &mut processes, pending.request, terminal).await;
                 // If the command that asked has gone, nobody needs the answer.
                 let _ = pending.reply.send(reply);
             }
         }
     }
+
+    // The feed would take the end of the nodes for an outage.
+    call_feed.abort();
 
     // Other commands no longer find the cluster while it stops. A second signal kills the nodes.
     drop(socket);
@@ -251,7 +274,12 @@ fn publish(
 }
 
 /// Starts a node, or sends it the signal to stop.
-async fn execute(plans: &[NodePlan], processes: &mut Processes, request: NodeRequest) -> NodeReply {
+async fn execute(
+    plans: &[NodePlan],
+    processes: &mut Processes,
+    request: NodeRequest,
+    terminal: &Terminal,
+) -> NodeReply {
     let node_id = request.node_id();
     let Some(plan) = plans.iter().find(|plan| plan.node_id == node_id) else {
         return Err(format!(
@@ -261,7 +289,7 @@ async fn execute(plans: &[NodePlan], processes: &mut Processes, request: NodeReq
     };
 
     let pid = match request {
-        NodeRequest::Start(_) => restart(plan, processes).await?,
+        NodeRequest::Start(_) => restart(plan, processes, terminal).await?,
         NodeRequest::Stop(_) => processes.signal_node(node_id, Signal::SIGTERM)?,
         NodeRequest::Kill(_) => processes.signal_node(node_id, Signal::SIGKILL)?,
     };
@@ -272,7 +300,11 @@ async fn execute(plans: &[NodePlan], processes: &mut Processes, request: NodeReq
 }
 
 /// Starts a node that has ended, and returns the id of its process.
-async fn restart(plan: &NodePlan, processes: &mut Processes) -> Result<u32, String> {
+async fn restart(
+    plan: &NodePlan,
+    processes: &mut Processes,
+    terminal: &Terminal,
+) -> Result<u32, String> {
     let node_id = plan.node_id;
 
     // The node may have been killed just now, so wait a little for its end. If it goes on running,
@@ -281,11 +313,11 @@ async fn restart(plan: &NodePlan, processes: &mut Processes) -> Result<u32, Stri
         let Ok(Some(exit)) = timeout(EXIT_WAIT, processes.next_exit()).await else {
             break;
         };
-        report(&describe(&exit));
+        terminal.report(describe(&exit));
     }
 
     let pid = processes.start(plan)?;
-    report(&format!("node {node_id} was started again (pid {pid})"));
+    terminal.report(format!("node {node_id} was started again (pid {pid})"));
     Ok(pid)
 }
 
@@ -470,12 +502,6 @@ fn describe(exit: &Exit) -> String {
         exit.pid,
         exit.description()
     )
-}
-
-fn report(text: &str) {
-    // Ignore errors. If standard error is closed, the message is lost, but the cluster keeps
-    // running.
-    let _ = writeln!(std::io::stderr(), "{text}");
 }
 
 /// Returns the last lines of a log, or why it cannot be read.

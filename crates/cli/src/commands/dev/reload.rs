@@ -12,7 +12,7 @@ use cirrus_client::{Client, ClientConfig, Credentials};
 use tokio::time::{Instant, sleep};
 
 use super::layout::NodePlan;
-use super::report;
+use super::terminal::Terminal;
 use crate::commands::projects::RELEASE_TIMEOUT_MIN;
 use crate::commands::projects::report::{problem_text, summary};
 use crate::failure::CommandError;
@@ -27,6 +27,7 @@ const SCHEMA_DEPTH_MAX: usize = 2;
 pub(super) struct Reloader {
     endpoints: Vec<String>,
     credentials: Credentials,
+    terminal: Terminal,
     /// The files as they were just before the last deploy has read them.
     deployed: FileStamps,
 }
@@ -40,10 +41,15 @@ struct FileStamp {
 }
 
 impl Reloader {
-    pub(super) fn new(plans: &[NodePlan], credentials: &Credentials) -> Reloader {
+    pub(super) fn new(
+        plans: &[NodePlan],
+        credentials: &Credentials,
+        terminal: &Terminal,
+    ) -> Reloader {
         Reloader {
             endpoints: plans.iter().map(|plan| plan.address.clone()).collect(),
             credentials: credentials.clone(),
+            terminal: terminal.clone(),
             deployed: FileStamps::new(),
         }
     }
@@ -71,11 +77,12 @@ impl Reloader {
 
         let began = Instant::now();
         match self.send().await {
-            Ok(outcome) => print(&outcome, began.elapsed()),
+            Ok(outcome) => print(&self.terminal, &outcome, began.elapsed()),
             Err(error) => {
                 let error =
                     error.map_message(|message| format!("deploying the project: {message}"));
-                report(&error.for_people(output::is_coloured(&std::io::stderr())));
+                let coloured = output::is_coloured(&std::io::stderr());
+                self.terminal.report(error.for_people(coloured));
             }
         }
     }
@@ -91,7 +98,7 @@ impl Reloader {
     }
 }
 
-fn print(outcome: &ReleaseReport, took: Duration) {
+fn print(terminal: &Terminal, outcome: &ReleaseReport, took: Duration) {
     let plan = outcome.plan.clone().unwrap_or_default();
     let project = &plan.project;
     let mut parts = vec![match outcome.outcome() {
@@ -105,13 +112,13 @@ fn print(outcome: &ReleaseReport, took: Duration) {
         _ => "nothing was deployed".to_owned(),
     }];
     parts.extend(outcome.summaries.iter().cloned());
-    report(&parts.join("; "));
+    terminal.report(parts.join("; "));
 
     for problem in &outcome.problems {
-        report(&problem_text(problem));
+        terminal.report(problem_text(problem));
     }
     for warning in &outcome.warnings {
-        report(&format!("  warning: {warning}"));
+        terminal.report(format!("  warning: {warning}"));
     }
 }
 

@@ -38,7 +38,7 @@ fn print_all(answer: &ListCallErrorsResponse) -> io::Result<()> {
         if index > 0 {
             output::line("")?;
         }
-        print_group(group)?;
+        output::line(text(group))?;
     }
 
     if answer.groups.is_empty() {
@@ -54,7 +54,8 @@ fn print_all(answer: &ListCallErrorsResponse) -> io::Result<()> {
     Ok(())
 }
 
-fn print_group(group: &CallErrorGroup) -> io::Result<()> {
+/// Formats a group on several lines, with the message and the stack of its latest call.
+pub(crate) fn text(group: &CallErrorGroup) -> String {
     let cause = match group.chosen_code.as_str() {
         "" => group.reason.clone(),
         code => format!("refused with {code}"),
@@ -63,14 +64,14 @@ fn print_group(group: &CallErrorGroup) -> io::Result<()> {
         1 => "once".to_owned(),
         count => format!("{count} times since {}", time(group.first_at_ms)),
     };
-    output::line(format!(
+    let mut lines = vec![format!(
         "{}@{}.{}: {cause}, {frequency}",
         group.library, group.library_version, group.function
-    ))?;
+    )];
 
-    output::line(format!("  {}", on_one_line(&group.message)))?;
+    lines.push(format!("  {}", on_one_line(&group.message)));
     for frame in &group.stack {
-        output::line(format!("    {}", on_one_line(&describe_frame(frame))))?;
+        lines.push(format!("    {}", on_one_line(&describe_frame(frame))));
     }
 
     let mut latest = format!(
@@ -88,7 +89,8 @@ fn print_group(group: &CallErrorGroup) -> io::Result<()> {
             latest += &format!(", {name} {}", cell(value));
         }
     }
-    output::line(latest)
+    lines.push(latest);
+    lines.join("\n")
 }
 
 fn describe_frame(frame: &LuaFrame) -> String {
@@ -98,7 +100,7 @@ fn describe_frame(frame: &LuaFrame) -> String {
     }
 }
 
-fn object(group: &CallErrorGroup) -> Value {
+pub(crate) fn object(group: &CallErrorGroup) -> Value {
     let latest = json_object!(group {
         at_ms: group.last_at_ms,
         node_id,

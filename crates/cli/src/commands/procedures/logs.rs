@@ -77,7 +77,7 @@ fn print(event: LogEvent, silent_nodes: &mut BTreeSet<u64>) -> std::io::Result<(
     Ok(())
 }
 
-fn text(line: &LogLine) -> String {
+pub(crate) fn text(line: &LogLine) -> String {
     let LogLine {
         node_id,
         shard_id,
@@ -101,7 +101,7 @@ fn level_name(line: &LogLine) -> &'static str {
     }
 }
 
-fn object(event: &LogEvent) -> Value {
+pub(crate) fn object(event: &LogEvent) -> Value {
     match event {
         LogEvent::Line(line) => json_object!(line {
             time_ms,

@@ -1,10 +1,10 @@
 //! `cirrus proc`: the commands for procedures and their libraries.
 
 mod call;
-mod errors;
+pub(super) mod errors;
 mod limits;
 mod lint;
-mod logs;
+pub(super) mod logs;
 pub(super) mod new;
 mod running;
 mod schedules;
