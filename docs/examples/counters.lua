@@ -1,7 +1,7 @@
 -- Counters: each key has a number that is stored as decimal text.
 --
 --   cirrus proc upload docs/examples/counters.lua
---   cirrus proc call counters.incr --key hits 5
+--   cirrus call counters.incr --key hits 5
 
 -- Adds to the key's number, and returns the sum. The default amount is 1. Numbers are exact in signed 64 bits.
 function incr(key, amount)

@@ -339,7 +339,14 @@ pub(crate) enum Command {
     Import(ImportCommand),
     #[command(flatten)]
     Project(ProjectCommand),
-    /// Write, test, deploy and call Lua procedures.
+    /// Call a Lua procedure and print its result: a string as it is, anything else as JSON.
+    Call(CallArguments),
+    /// Run libraries' tests without a server; exit 1 if any fail.
+    Test(TestArguments),
+    /// Print what procedures have logged on all nodes or, with --follow, new lines as they are
+    /// written.
+    Logs(LogsArgs),
+    /// Manage Lua libraries, and their versions, running calls, schedules and timers.
     #[command(subcommand)]
     Proc(ProcedureCommand),
     /// Query and manage SQLite databases and their schemas.
@@ -563,10 +570,10 @@ mod tests {
             );
         }
         for line in [
-            "proc call counters.incr --key hits -5 x",
-            "proc call counters.incr -5 x --key hits",
+            "call counters.incr --key hits -5 x",
+            "call counters.incr -5 x --key hits",
         ] {
-            let Command::Proc(ProcedureCommand::Call(call)) = parse(line).command else {
+            let Command::Call(call) = parse(line).command else {
                 panic!("{line}")
             };
             assert_eq!(call.procedure, "counters.incr");

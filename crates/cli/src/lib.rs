@@ -10,7 +10,7 @@
 //!   not hold.
 //! - With `-o json`, answers and errors are JSON. Bytes that are not UTF-8 are printed as base64,
 //!   in a field whose name says so, such as `key_base64`.
-//! - `get` and `proc call` print text without quotation marks, so that a shell can use it.
+//! - `get` and `call` print text without quotation marks, so that a shell can use it.
 
 mod arguments;
 mod collection_dump;

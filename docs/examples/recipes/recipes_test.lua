@@ -1,4 +1,4 @@
--- Run with: cirrus proc test docs/examples/recipes
+-- Run with: cirrus test docs/examples/recipes
 
 function test_a_lock_has_one_owner_until_it_is_released()
     local token = call("lock.acquire", "job", "a", 1000)

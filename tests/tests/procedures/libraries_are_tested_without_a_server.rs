@@ -1,4 +1,4 @@
-//! `cirrus proc new` and `cirrus proc test` need no cluster, and report success or failure with
+//! `cirrus proc new` and `cirrus test` need no cluster, and report success or failure with
 //! their exit status.
 #![allow(clippy::unwrap_used)]
 

@@ -49,7 +49,7 @@ const GETTING_STARTED: Page = Page {
 const PROCEDURES: Page = Page {
     name: "docs/tutorials/procedures.md",
     // Runs until it is interrupted.
-    untyped: &["cirrus proc logs stock --follow"],
+    untyped: &["cirrus logs stock --follow"],
     varying: &[
         "cirrus proc running",
         "cirrus proc schedules",
@@ -70,7 +70,7 @@ const LUA_REFERENCE: Page = Page {
     nodes: 1,
     shards: 8,
     untyped: &[],
-    varying: &["cirrus proc call lightcloud.day_get"],
+    varying: &["cirrus call lightcloud.day_get"],
 };
 const SQL: Page = Page {
     name: "docs/guides/sql.md",
@@ -92,7 +92,7 @@ const RECIPES: Page = Page {
     nodes: 1,
     shards: 1,
     untyped: &[],
-    varying: &["cirrus proc call rate.take"],
+    varying: &["cirrus call rate.take"],
 };
 const SCHEMAS: Page = Page {
     name: "docs/guides/schemas.md",

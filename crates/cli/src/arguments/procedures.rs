@@ -1,4 +1,4 @@
-//! The arguments of `cirrus proc`.
+//! The arguments of `cirrus proc`, `cirrus call`, `cirrus test` and `cirrus logs`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -22,7 +22,8 @@ pub(crate) enum ProcedureCommand {
         #[arg(long, value_name = "DIR", default_value = ".")]
         dir: PathBuf,
     },
-    /// Run libraries' tests without a server; exit 1 if any fail.
+    /// The same as `cirrus test`.
+    #[command(hide = true)]
     Test(TestArguments),
     /// The same as `cirrus deploy`.
     Deploy(super::DeployArguments),
@@ -116,8 +117,8 @@ pub(crate) enum ProcedureCommand {
         #[arg(value_name = "LIB[@VERSION]")]
         library: LibraryName,
     },
-    /// Print what procedures have logged on all nodes or, with --follow, new lines as they are
-    /// written.
+    /// The same as `cirrus logs`.
+    #[command(hide = true)]
     Logs(LogsArgs),
     /// Show the calls that have failed on all nodes, grouped by cause, with their Lua stacks.
     Errors {
@@ -143,7 +144,8 @@ pub(crate) enum ProcedureCommand {
     /// List, retry, drop or pause the timers that have not run yet, and the messages that have not
     /// been delivered.
     Timers(TimerArguments),
-    /// Call a function and print its result: a string as it is, anything else as JSON.
+    /// The same as `cirrus call`.
+    #[command(hide = true)]
     Call(CallArguments),
 }
 
@@ -209,7 +211,7 @@ pub(crate) struct ScheduleArguments {
     /// this option; they become the next arguments. They may be in any shards.
     #[arg(long = "key", value_name = "KEY", required = true)]
     pub(crate) keys: Vec<OsString>,
-    /// Read the arguments as JSON, like `proc call --json`.
+    /// Read the arguments as JSON, like `cirrus call --json`.
     #[arg(long)]
     pub(crate) json: bool,
     /// The schedule's name. [default: made from the procedure and the key]

@@ -28,7 +28,7 @@ pub(super) fn completions(shell: Shell) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Writes a manual page for each command, such as `cirrus-proc-call.1`.
+/// Writes a manual page for each command, such as `cirrus-proc-list.1`.
 pub(super) fn pages(directory: &Path) -> Outcome {
     let written = std::fs::create_dir_all(directory)
         .and_then(|()| clap_mangen::generate_to(help::with_examples(), directory));

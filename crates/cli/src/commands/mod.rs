@@ -30,7 +30,7 @@ use std::process::ExitCode;
 
 use tokio::runtime::Builder;
 
-use crate::arguments::{Cli, Command, Format, Global};
+use crate::arguments::{Cli, Command, Format, Global, ProcedureCommand};
 use crate::failure::Outcome;
 
 /// Runs a command on a runtime with as many threads as the command needs.
@@ -81,6 +81,15 @@ pub(crate) fn run(cli: Cli) -> Outcome {
         Command::Persist(target) => on_one_thread(keys::expiry::persist(&global, target)),
         Command::Import(command) => on_one_thread(import::run(&global, command)),
         Command::Project(command) => on_one_thread(projects::run(&global, command)),
+        Command::Call(arguments) => {
+            on_one_thread(procedures::run(&global, ProcedureCommand::Call(arguments)))
+        }
+        Command::Test(arguments) => {
+            on_one_thread(procedures::run(&global, ProcedureCommand::Test(arguments)))
+        }
+        Command::Logs(arguments) => {
+            on_one_thread(procedures::run(&global, ProcedureCommand::Logs(arguments)))
+        }
         Command::Proc(command) => on_one_thread(procedures::run(&global, command)),
         Command::Sql(command) => on_one_thread(sql::run(&global, command)),
         Command::Security(command) => on_one_thread(security::run(&global, command)),

@@ -29,7 +29,10 @@ const GROUPS: [(&str, &[&str]); 8] = [
         "Projects",
         &["init", "deploy", "shadow", "releases", "rollback"],
     ),
-    ("Procedures and SQL", &["proc", "sql"]),
+    (
+        "Procedures and SQL",
+        &["call", "test", "logs", "proc", "sql"],
+    ),
     (
         "Running a cluster",
         &[
@@ -266,7 +269,9 @@ mod tests {
             );
         }
         for child in command.get_subcommands() {
-            check_examples(child, &format!("{path} {}", child.get_name()));
+            if !child.is_hide_set() {
+                check_examples(child, &format!("{path} {}", child.get_name()));
+            }
         }
     }
 

@@ -1,5 +1,5 @@
 //! Prints the log lines and the failed calls of procedures while `cirrus dev` runs, in the formats
-//! of `cirrus proc logs` and `cirrus proc errors`.
+//! of `cirrus logs` and `cirrus proc errors`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -68,7 +68,7 @@ impl CallFeed {
             if let Some(Reason::Unauthenticated | Reason::PermissionDenied) = error.reason() {
                 terminal.report(format!(
                     "warning: logs and failed calls are no longer shown: {error}; use `cirrus \
-                     proc logs` and `cirrus proc errors` with your credentials"
+                     logs` and `cirrus proc errors` with your credentials"
                 ));
                 return;
             }
@@ -126,7 +126,7 @@ async fn follow_logs(
     loop {
         tokio::select! {
             _ = seconds.tick() => {
-                printer.print_omitted(omitted, "more log line", "cirrus proc logs");
+                printer.print_omitted(omitted, "more log line", "cirrus logs");
                 printed = 0;
                 omitted = 0;
             }

@@ -1,4 +1,4 @@
-//! `cirrus proc call`: calls a procedure, and prints its result.
+//! `cirrus call`: calls a procedure, and prints its result.
 
 use std::io;
 use std::process::ExitCode;

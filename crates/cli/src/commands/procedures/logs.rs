@@ -1,4 +1,4 @@
-//! `cirrus proc logs`: prints the log lines of procedures.
+//! `cirrus logs`: prints the log lines of procedures.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! `cirrus proc`: the commands for procedures and their libraries.
+//! `cirrus call`, `test`, `logs` and `proc`: the commands for procedures and their libraries.
 
 mod call;
 pub(super) mod errors;

@@ -55,10 +55,7 @@ pub(super) fn run(global: &Global, name: &str, directory: &Path) -> Outcome {
                 library.display(),
                 tests.display()
             ))?;
-            output::line(format!(
-                "to run the tests: cirrus proc test {}",
-                tests.display()
-            ))?;
+            output::line(format!("to run the tests: cirrus test {}", tests.display()))?;
         }
     }
     Ok(ExitCode::SUCCESS)

@@ -1,4 +1,4 @@
-//! `cirrus proc test`: runs the tests of libraries.
+//! `cirrus test`: runs the tests of libraries.
 
 use std::io;
 use std::path::{Path, PathBuf};

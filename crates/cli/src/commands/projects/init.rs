@@ -82,7 +82,7 @@ pub(super) fn run(format: Format, directory: &Path, name: Option<String>) -> Out
             output::line(format!("wrote {}", files.join(", ")))?;
             output::line("to run it, in its directory: cirrus dev")?;
             output::line(format!(
-                "to call it: cirrus proc call {name}.add --key ada hello"
+                "to call it: cirrus call {name}.add --key ada hello"
             ))?;
         }
     }

@@ -36,7 +36,7 @@ export function Tests({ name, source }: { name: string; source: string }) {
       <Card title={`${name}_test.lua`} actions={actions}>
         <LuaEditor isTest value={tests} onChange={setTests} onRun={run.run} />
         <p class="muted">
-          Only this tab keeps the tests. Download them for <code>cirrus proc test</code>.
+          Only this tab keeps the tests. Download them for <code>cirrus test</code>.
         </p>
       </Card>
       <Card title="Results">

@@ -1,6 +1,6 @@
 
 --[[
-Further functions for test files, which `cirrus proc test` runs. Libraries cannot use them.
+Further functions for test files, which `cirrus test` runs. Libraries cannot use them.
 ]]
 
 --- The error that `call` raises if the call fails, and `advance` if a handler fails.

@@ -1,6 +1,6 @@
 -- Tests for the library LIBRARY. Each function whose name begins with test runs with its own empty shards. To run them:
 --
---   cirrus proc test LIBRARY_test.lua
+--   cirrus test LIBRARY_test.lua
 
 function test_counts_from_nothing()
     expect.equal(call("LIBRARY.read", "visits"), 0)

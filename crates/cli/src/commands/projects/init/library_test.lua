@@ -1,4 +1,4 @@
--- Each test begins with empty databases. Every deploy runs them, and so does `cirrus proc test .`.
+-- Each test begins with empty databases. Every deploy runs them, and so does `cirrus test .`.
 
 function test_a_note_is_listed()
     call("PROJECT.add", "ada", "hello")
