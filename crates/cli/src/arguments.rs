@@ -6,6 +6,8 @@ mod history;
 mod import;
 mod jobs;
 mod kubernetes;
+#[cfg(test)]
+mod old_names;
 mod procedures;
 mod projects;
 mod security;
@@ -22,6 +24,7 @@ use cirrus_client::{Client, ClientConfig, ClientError, Credentials, Failure};
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
+use crate::moments::parse_ttl;
 use crate::target::{DEFAULT_ENDPOINT, Target};
 use crate::version;
 pub(crate) use cluster::{
@@ -300,9 +303,13 @@ pub(crate) enum Command {
     Expire {
         #[command(flatten)]
         target: ExpiryArgs,
-        /// Let the value expire this many milliseconds from now.
-        #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(1..))]
-        ttl_ms: u64,
+        /// Let the value expire this long from now, such as 30s or 2h.
+        #[arg(long, required = true, value_name = "DURATION", value_parser = parse_ttl)]
+        ttl: Option<u64>,
+        /// The old name of --ttl, in milliseconds.
+        #[arg(long, hide = true, value_name = "MS", conflicts_with = "ttl")]
+        #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+        ttl_ms: Option<u64>,
     },
     /// Remove a key's TTL; exit 1 if there is no value.
     Persist(ExpiryArgs),
@@ -416,10 +423,13 @@ pub(crate) struct PutArgs {
     /// The value; `-` reads it from standard input, `@FILE` from a file.
     #[arg(allow_hyphen_values = true)]
     pub(crate) value: OsString,
-    /// Let the value expire after this many milliseconds; 0: never.
-    #[arg(long, value_name = "MS", default_value_t = 0)]
-    pub(crate) ttl_ms: u64,
-    /// Keep the old value's expiry. --ttl-ms then applies only if the key has no value.
+    /// Let the value expire after this time, such as 30s or 2h. [default: never]
+    #[arg(long, value_name = "DURATION", value_parser = parse_ttl)]
+    pub(crate) ttl: Option<u64>,
+    /// The old name of --ttl, in milliseconds; 0: never.
+    #[arg(long, hide = true, value_name = "MS", conflicts_with = "ttl")]
+    pub(crate) ttl_ms: Option<u64>,
+    /// Keep the old value's expiry. --ttl then applies only if the key has no value.
     #[arg(long)]
     pub(crate) keep_ttl: bool,
     /// Print the previous value, if there was one, instead of the new version.
@@ -476,10 +486,13 @@ pub(crate) struct IncrementArgs {
     /// The number to add; may be negative.
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     pub(crate) delta: i64,
-    /// If the key has no value yet, let the new value expire after this many milliseconds; 0:
-    /// never.
-    #[arg(long, value_name = "MS", default_value_t = 0)]
-    pub(crate) ttl_ms: u64,
+    /// If the key has no value yet, let the new value expire after this time, such as 30s or 2h.
+    /// [default: never]
+    #[arg(long, value_name = "DURATION", value_parser = parse_ttl)]
+    pub(crate) ttl: Option<u64>,
+    /// The old name of --ttl, in milliseconds; 0: never.
+    #[arg(long, hide = true, value_name = "MS", conflicts_with = "ttl")]
+    pub(crate) ttl_ms: Option<u64>,
 }
 
 #[derive(Debug, Args)]
@@ -585,19 +598,32 @@ mod tests {
     #[test]
     fn values_may_look_like_flags_and_flags_may_stand_before_them() {
         for (line, value, ttl_ms) in [
-            ("put k -", "-", 0),
-            ("put k -5", "-5", 0),
-            ("put k --ttl-ms 9 v", "v", 9),
-            ("put k -x --ttl-ms 9", "-x", 9),
+            ("put k -", "-", None),
+            ("put k -5", "-5", None),
+            ("put k --ttl 9ms v", "v", Some(9)),
+            ("put k -x --ttl 9ms", "-x", Some(9)),
         ] {
             let Command::Put(args) = parse(line).command else {
                 panic!("{line}")
             };
             assert_eq!(
-                (args.value.to_str().unwrap(), args.ttl_ms),
+                (args.value.to_str().unwrap(), args.ttl),
                 (value, ttl_ms),
                 "{line}"
             );
+        }
+    }
+
+    #[test]
+    fn a_ttl_needs_a_unit_and_never_becomes_forever() {
+        for line in [
+            "cirrus put k v --ttl 60",
+            "cirrus put k v --ttl 0s",
+            "cirrus incr k --ttl 500us",
+            "cirrus expire k",
+            "cirrus expire k --ttl 0s",
+        ] {
+            assert!(Cli::try_parse_from(line.split(' ')).is_err(), "{line}");
         }
     }
 

@@ -25,6 +25,16 @@ pub(crate) fn parse_duration(text: &str) -> Result<u64, String> {
     u64::try_from(duration.as_millis()).map_err(|_| "is too long".to_owned())
 }
 
+/// Converts a lifetime to milliseconds. Refuses 0: the API reads it as its default, which is not
+/// what somebody who types it wants.
+pub(crate) fn parse_ttl(text: &str) -> Result<u64, String> {
+    let ttl_ms = parse_duration(text)?;
+    if ttl_ms == 0 {
+        return Err("must be above 0".to_owned());
+    }
+    Ok(ttl_ms)
+}
+
 fn parse_at(text: &str, now_ms: u64) -> Result<u64, String> {
     if text == "now" {
         return Ok(now_ms);

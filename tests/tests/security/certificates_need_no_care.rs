@@ -124,12 +124,12 @@ async fn an_invitation_admits_one_node() -> TestResult {
         .collect();
     setup
         .join("again", 2, used[0])?
-        .until_it_logs("cirrus node invite --id 2")
+        .until_it_logs("cirrus node invite --node-id 2")
         .await?;
     let late = setup.invite(4, &["--ttl", "1ms"]).await?;
     setup
         .join("late", 4, &late)?
-        .until_it_logs("cirrus node invite --id 4")
+        .until_it_logs("cirrus node invite --node-id 4")
         .await?;
     for node in &setup.nodes {
         let log = std::fs::read_to_string(&node.log)?;

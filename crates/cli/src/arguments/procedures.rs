@@ -141,8 +141,8 @@ pub(crate) enum ProcedureCommand {
         /// The schedule's name, as shown by `proc schedules`.
         name: String,
     },
-    /// List, retry, drop or pause the timers that have not run yet, and the messages that have not
-    /// been delivered.
+    /// List, retry, delete or pause the timers that have not run yet, and the messages that have
+    /// not been delivered.
     Timers(TimerArguments),
     /// The same as `cirrus call`.
     #[command(hide = true)]
@@ -250,7 +250,7 @@ pub(crate) struct TimerArguments {
     /// Only those in this state.
     #[arg(long, value_enum)]
     pub(crate) state: Option<TimerStateName>,
-    /// Drop, pause or resume all timers and messages of all users.
+    /// Delete, pause or resume all timers and messages of all users.
     #[arg(long, conflicts_with_all = ["user", "to", "name", "procedure", "state"])]
     pub(crate) all: bool,
     /// Only the first N. [default: 100 for list, 10 for show, and otherwise all]
@@ -262,7 +262,7 @@ pub(crate) struct TimerArguments {
     /// Why they are paused, for other operators.
     #[arg(long, value_name = "TEXT")]
     pub(crate) reason: Option<String>,
-    /// The retry or drop to cancel, as `jobs` lists it.
+    /// The retry or deletion to cancel, as `jobs` lists it.
     #[arg(long, value_name = "ID")]
     pub(crate) job: Option<String>,
 }
@@ -277,10 +277,11 @@ pub(crate) enum TimerVerb {
     /// Forget their failures, and run them as soon as they are due.
     Retry,
     /// Delete those that exist now. None of them runs in the meantime.
-    Drop,
-    /// List the retries and drops that have not ended.
+    #[value(alias = "drop")]
+    Delete,
+    /// List the retries and deletions that have not ended.
     Jobs,
-    /// End a retry or a drop early.
+    /// End a retry or a deletion early.
     Cancel,
     /// Keep them, and later ones like them, from running.
     Pause,
@@ -345,8 +346,8 @@ pub(crate) struct LogsArgs {
     pub(crate) level: Option<Level>,
     /// Begin with only the last N lines that the nodes have kept.
     /// [default: all; with --follow, none]
-    #[arg(long, value_name = "N")]
-    pub(crate) last: Option<u32>,
+    #[arg(long, alias = "last", value_name = "N")]
+    pub(crate) limit: Option<u32>,
 }
 
 /// The severity of a log line.

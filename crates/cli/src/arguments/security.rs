@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use crate::moments::{parse, parse_duration};
+use crate::moments::{parse, parse_ttl};
 
 /// These are commands of `cirrus` itself.
 #[derive(Debug, Subcommand)]
@@ -67,8 +67,8 @@ pub(crate) enum CertCommand {
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=100))]
         nodes: u64,
         /// Succeed, and change nothing, if the directory has the certificates from an earlier run.
-        #[arg(long)]
-        if_missing: bool,
+        #[arg(long, alias = "if-missing")]
+        if_absent: bool,
     },
     /// Get a client certificate for an account.
     Issue {
@@ -96,8 +96,8 @@ pub(crate) enum NodeCommand {
     /// certificate.
     Invite {
         /// The id of the new node, or of one that has lost its certificate.
-        #[arg(long)]
-        id: u64,
+        #[arg(long, alias = "id", value_name = "ID")]
+        node_id: u64,
         /// How long the invitation can be used.
         #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_ttl)]
         ttl: u64,
@@ -265,16 +265,6 @@ pub(crate) enum KeyCommand {
         /// The key's id, as `cirrus key status` shows it.
         id: String,
     },
-}
-
-/// Converts a lifetime to milliseconds. Refuses 0: the API reads it as its default, which is not
-/// what somebody who types it wants.
-fn parse_ttl(text: &str) -> Result<u64, String> {
-    let ttl_ms = parse_duration(text)?;
-    if ttl_ms == 0 {
-        return Err("must be above 0".to_owned());
-    }
-    Ok(ttl_ms)
 }
 
 fn parse_user(text: &str) -> Result<String, String> {

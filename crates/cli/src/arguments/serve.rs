@@ -116,12 +116,23 @@ pub(crate) struct DevArgs {
     #[arg(long)]
     pub(crate) encrypt: bool,
     /// How long to wait until the cluster is ready.
-    #[arg(long, value_name = "MS", default_value_t = 60_000)]
-    pub(crate) ready_timeout_ms: u64,
+    #[arg(long, value_name = "DURATION", default_value = "1m")]
+    #[arg(value_parser = crate::moments::parse_duration)]
+    pub(crate) wait: u64,
+    /// The old name of --wait, in milliseconds.
+    #[arg(long, hide = true, value_name = "MS", conflicts_with = "wait")]
+    pub(crate) ready_timeout_ms: Option<u64>,
     /// Do not let other commands find this cluster by themselves. Scripts and tests should use
     /// this.
     #[arg(long)]
     pub(crate) unlisted: bool,
+}
+
+impl DevArgs {
+    /// Returns how long to wait until the cluster is ready.
+    pub(crate) fn wait_ms(&self) -> u64 {
+        self.ready_timeout_ms.unwrap_or(self.wait)
+    }
 }
 
 #[derive(Debug, Subcommand)]

@@ -43,8 +43,9 @@ pub(crate) enum SqlCommand {
         #[command(flatten)]
         database: DatabaseArguments,
     },
-    /// Remove a database.
-    Remove {
+    /// Delete a database.
+    #[command(alias = "remove")]
+    Delete {
         #[command(flatten)]
         database: DatabaseArguments,
     },
@@ -102,16 +103,16 @@ pub(crate) struct QueryArguments {
     #[arg(long, value_name = "TIME", conflicts_with = "consistency")]
     #[arg(value_parser = crate::moments::parse)]
     pub(crate) at: Option<u64>,
-    /// Print the result again whenever it changes, until Ctrl-C.
-    #[arg(long, conflicts_with_all = ["consistency", "at"])]
-    pub(crate) live: bool,
+    /// Run a live query: print the result again whenever it changes, until Ctrl-C.
+    #[arg(long, alias = "live", conflicts_with_all = ["consistency", "at"])]
+    pub(crate) watch: bool,
     /// Run the statement on every user's database, and print the rows with their user. A second
     /// statement sums them up, from the table `results`.
-    #[arg(long, conflicts_with_all = ["live", "at"])]
+    #[arg(long, conflicts_with_all = ["watch", "at"])]
     pub(crate) all_users: bool,
     /// Name the databases in which the statement fails, and go on. The exit status is then 1.
-    #[arg(long, requires = "all_users")]
-    pub(crate) skip_failures: bool,
+    #[arg(long, alias = "skip-failures", requires = "all_users")]
+    pub(crate) keep_going: bool,
     /// Read the databases even if they have different versions of their schema, as during a rollout
     /// or after a failed upgrade.
     #[arg(long, requires = "all_users")]

@@ -75,7 +75,13 @@ pub(crate) fn run(cli: Cli) -> Outcome {
         Command::ListUsers => on_one_thread(keys::users::list(&global)),
         Command::DeleteUser { user, yes } => on_one_thread(keys::users::delete(&global, user, yes)),
         Command::GetMany { keys } => on_one_thread(keys::get::many(&global, keys)),
-        Command::Expire { target, ttl_ms } => {
+        Command::Expire {
+            target,
+            ttl,
+            ttl_ms,
+        } => {
+            // The parser requires one of the two flags.
+            let ttl_ms = ttl.or(ttl_ms).unwrap_or(0);
             on_one_thread(keys::expiry::expire(&global, target, ttl_ms))
         }
         Command::Persist(target) => on_one_thread(keys::expiry::persist(&global, target)),

@@ -232,7 +232,7 @@ async fn enroll(config: &ServerConfig, files: &Files) -> Result<(), ServeError> 
 
         if let Some(failure) = refusal {
             return Err(unusable(format!(
-                "{}: `cirrus node invite --id {}` prints a new one",
+                "{}: `cirrus node invite --node-id {}` prints a new one",
                 failure.message, invited.node_id
             )));
         }

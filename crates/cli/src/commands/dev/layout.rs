@@ -135,7 +135,8 @@ mod tests {
             shards: Some(4),
             secure: false,
             encrypt: false,
-            ready_timeout_ms: 1,
+            wait: 1,
+            ready_timeout_ms: None,
         };
         let nodes = NodePlan::all(&args, 16, None);
         assert_eq!(nodes.len(), 3);

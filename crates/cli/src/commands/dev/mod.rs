@@ -54,7 +54,7 @@ const EXIT_WAIT: Duration = Duration::from_secs(3);
 pub(crate) async fn run(mut arguments: DevArgs, format: Format) -> Outcome {
     match &arguments.command {
         Some(DevCommand::StartNode { node, data_dir }) => {
-            let ready_timeout = Duration::from_millis(arguments.ready_timeout_ms);
+            let ready_timeout = Duration::from_millis(arguments.wait_ms());
             return node_commands::start(*node, data_dir.as_deref(), ready_timeout, format).await;
         }
         Some(DevCommand::StopNode {
@@ -177,18 +177,18 @@ fn plan_nodes(arguments: &DevArgs) -> Result<Vec<NodePlan>, CommandError> {
     Ok(plans)
 }
 
-/// Waits until the cluster is ready, for as long as `--ready-timeout-ms` allows.
+/// Waits until the cluster is ready, for as long as `--wait` allows.
 async fn wait_until_ready(
     arguments: &DevArgs,
     plans: &[NodePlan],
     credentials: &Credentials,
 ) -> Result<ReadyCluster, CommandError> {
-    let limit = Duration::from_millis(arguments.ready_timeout_ms);
+    let limit = Duration::from_millis(arguments.wait_ms());
     match timeout(limit, readiness::wait(plans, credentials)).await {
         Ok(ready) => Ok(ready),
         Err(_) => Err(CommandError::local(format!(
             "the cluster is not ready after {} ms; the nodes' logs are in {}",
-            arguments.ready_timeout_ms,
+            arguments.wait_ms(),
             arguments.data_dir.display()
         ))),
     }

@@ -21,7 +21,7 @@ pub(super) async fn run(global: &Global, arguments: LogsArgs) -> Outcome {
             .map_or(LogLevel::Unspecified, LogLevel::from)
             .into(),
         follow: arguments.follow,
-        last: arguments.last,
+        last: arguments.limit,
     };
     let mut events = global.client().await?.admin().follow_logs(request);
     let mut silent_nodes = BTreeSet::new();

@@ -1,4 +1,4 @@
-//! `cirrus proc timers`: list, show, retry and drop timers and undelivered messages.
+//! `cirrus proc timers`: list, show, retry and delete timers and undelivered messages.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -46,10 +46,10 @@ pub(super) async fn run(global: &Global, arguments: TimerArguments) -> Outcome {
         TimerVerb::Cancel => timer_jobs::cancel(global, arguments.job).await,
         TimerVerb::List => list(global, request, limit.unwrap_or(LISTED_BY_DEFAULT)).await,
         TimerVerb::Show => show(global, request, limit.unwrap_or(SHOWN_BY_DEFAULT)).await,
-        TimerVerb::Drop if !arguments.all && !has_filter => Err(CommandError::local(
-            "say what to drop with --user, --to, --name, --procedure or --state, or give --all",
+        TimerVerb::Delete if !arguments.all && !has_filter => Err(CommandError::local(
+            "say what to delete with --user, --to, --name, --procedure or --state, or give --all",
         )),
-        TimerVerb::Drop => change(global, request, limit, TimerAction::Drop).await,
+        TimerVerb::Delete => change(global, request, limit, TimerAction::Drop).await,
         TimerVerb::Retry => change(global, request, limit, TimerAction::Retry).await,
     }
 }

@@ -39,7 +39,7 @@ pub(crate) fn create(
         let files = Files::at(node_directory(directory, node_id));
         first_certificates::write_node(&authority, node_id, &files)?;
     }
-    // This certificate comes last, since `--if-missing` takes it to mean that all are there.
+    // This certificate comes last, since `--if-absent` takes it to mean that all are there.
     let admin = Files::at(directory.join(ADMIN_DIRECTORY));
     first_certificates::write_administrator(&authority, ACCOUNT_LIFETIME_MS, &admin)?;
     Ok(authority.cluster_id().to_owned())
@@ -54,10 +54,10 @@ pub(super) async fn run(global: &Global, command: CertCommand) -> Outcome {
         CertCommand::Init {
             directory,
             nodes,
-            if_missing,
+            if_absent,
         } => {
             let admin = directory.join(ADMIN_DIRECTORY);
-            if if_missing && Files::at(&admin).has_certificate() {
+            if if_absent && Files::at(&admin).has_certificate() {
                 let text = format!("{} has its certificates already.", directory.display());
                 return output::conclude(global.output, &text, &json!({ "admin": admin }));
             }

@@ -18,8 +18,8 @@ use crate::output;
 pub(crate) async fn run(global: &Global, command: SecurityCommand) -> Outcome {
     match command {
         SecurityCommand::Cert(command) => certificates::run(global, command).await,
-        SecurityCommand::Node(NodeCommand::Invite { id, ttl }) => {
-            certificates::invite(global, id, ttl).await
+        SecurityCommand::Node(NodeCommand::Invite { node_id, ttl }) => {
+            certificates::invite(global, node_id, ttl).await
         }
         SecurityCommand::Role(command) => roles::role(global, command).await,
         SecurityCommand::Account(command) => roles::account(global, command).await,

@@ -84,7 +84,7 @@ fn request(arguments: QueryArguments) -> Result<SqlQueryAllRequest, CommandError
         statement: parameters::bind(statements, arguments.parameters)?.pop(),
         summary,
         consistency: ReadConsistency::from(arguments.consistency).into(),
-        skip_failures: arguments.skip_failures,
+        skip_failures: arguments.keep_going,
         mixed_versions: arguments.mixed_versions,
     })
 }

@@ -1,4 +1,4 @@
-//! `cirrus sql query --live`: prints a query's result whenever it changes.
+//! `cirrus sql query --watch`: prints a query's result whenever it changes.
 
 use cirrus_client::raw::LiveResult;
 use cirrus_client::v1::SqlQueryRequest;

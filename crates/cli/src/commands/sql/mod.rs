@@ -45,7 +45,7 @@ pub(super) async fn run(global: &Global, command: SqlCommand) -> Outcome {
             limit,
         } => databases::list(global, dbfile, user_prefix, dbname, limit).await,
         SqlCommand::Describe { database } => databases::describe(global, database.into()).await,
-        SqlCommand::Remove { database } => databases::remove(global, database.into()).await,
+        SqlCommand::Delete { database } => databases::remove(global, database.into()).await,
         SqlCommand::Export {
             database,
             file,
@@ -77,7 +77,7 @@ async fn query(global: &Global, arguments: QueryArguments) -> Outcome {
     let database = Some(arguments.database().map_err(CommandError::local)?);
     let statements = parameters::bind(arguments.statements, arguments.parameters)?;
 
-    if arguments.live {
+    if arguments.watch {
         let request = SqlQueryRequest {
             database,
             statements,

@@ -59,7 +59,7 @@ fn failure_warnings(health: &TimerHealth) -> Vec<String> {
         warnings.push(format!(
             "{at_least}{} with {} blocked, since the first message keeps failing: see why with \
              `cirrus proc timers show --state retrying` or `--state failed`, and then repair the \
-             handler, or `drop` that message",
+             handler, or `delete` that message",
             counted(health.blocked_queues, "queue", "queues"),
             counted(health.blocked_messages, "message", "messages")
         ));
@@ -67,14 +67,14 @@ fn failure_warnings(health: &TimerHealth) -> Vec<String> {
     if health.failed > 0 {
         warnings.push(format!(
             "{at_least}{} failed for the last time: see why with `cirrus proc timers show --state \
-             failed`, and then use `cirrus proc timers retry --state failed`, or `drop`",
+             failed`, and then use `cirrus proc timers retry --state failed`, or `delete`",
             timers(health.failed)
         ));
     }
     if health.set_aside_by_restore > 0 {
         warnings.push(format!(
             "a restore has set aside {at_least}{}: use `cirrus proc timers retry --state paused`, \
-             or `drop`",
+             or `delete`",
             timers(health.set_aside_by_restore)
         ));
     }
