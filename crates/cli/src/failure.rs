@@ -145,6 +145,9 @@ impl CommandError {
                  or use redis.call in a procedure",
             );
         }
+        if self.reason == Reason::LibraryNotFound.as_str() {
+            text.push_str("; see `cirrus proc list`");
+        }
         if self.outcome_unknown {
             text.push_str(" (the request may have taken effect)");
         }
