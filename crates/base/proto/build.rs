@@ -27,6 +27,7 @@ const BOXED: &[&str] = &[
     "Command.kind.sql_one_shot_batch",
     "Reply.kind.sql_one_shot_batch",
     "Command.kind.control_timers",
+    "Command.kind.change_layout",
     "Command.kind.change_user_restore",
     "Reply.kind.user_restore_changed",
     "Command.kind.change_release",

@@ -367,10 +367,10 @@ async fn nobody_removes_a_node_past_the_planner_or_fills_the_layout() -> TestRes
         ..Default::default()
     };
     for layout in removals.chain([padded]).map(Some) {
-        let change = command::Kind::ChangeLayout(pb::ChangeLayout {
+        let change = command::Kind::ChangeLayout(Box::new(pb::ChangeLayout {
             layout,
             ..Default::default()
-        });
+        }));
         let kind = Some(execute_request::Kind::Command(pb::Command::own(change)));
         refusals.push(
             node.execute(pb::ExecuteRequest { shard_id: 0, kind })

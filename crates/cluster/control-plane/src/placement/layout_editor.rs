@@ -124,7 +124,7 @@ impl LayoutEditor {
         forwarding: Forwarding,
     ) -> Result<(), Failure> {
         let events = change.events.clone();
-        let command = Command::own(Kind::ChangeLayout(change));
+        let command = Command::own(Kind::ChangeLayout(Box::new(change)));
         let may_forward = forwarding == Forwarding::Allowed;
         self.router
             .command(CATALOG_SHARD, command, deadline, may_forward)
