@@ -460,3 +460,22 @@ async fn a_migration_that_was_stored_before_its_release_also_prevents_a_rollback
         .await?;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_canary_must_leave_a_schema_that_the_earlier_release_can_use() -> TestResult {
+    let desk = Desk::start().await?;
+    desk.write(
+        "schemas/desk/1-rename.sql",
+        "ALTER TABLE tickets RENAME title TO subject;",
+    )?;
+    desk.write(SCHEMA, &TICKETS.replace("title", "subject"))?;
+    desk.write("desk.lua", &OPEN.replace("title", "subject"))?;
+
+    let command = ["deploy", desk.path()?, "--canary", "10"];
+    let problems = [
+        "sql: desk:1: the users outside",
+        "migrations: schema desk: the users outside",
+    ];
+    desk.is_refused(&command, &problems).await?;
+    Ok(())
+}

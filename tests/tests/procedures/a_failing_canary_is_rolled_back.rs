@@ -1,6 +1,7 @@
 //! A canary whose calls crash is rolled back by itself, once, however many nodes notice it.
 
 use anyhow::ensure;
+use cirrus_client::LuaValue;
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::wait::eventually;
@@ -60,5 +61,54 @@ async fn but_not_one_that_refuses_calls_on_purpose() -> TestResult {
     .await?;
     assert_eq!(events.matches("is rolled back").count(), 1, "{events}");
     assert!(failures_of("strict.f").await > 0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn with_all_libraries_of_its_release() -> TestResult {
+    let cluster = TestCluster::start(ClusterOptions {
+        nodes: 1,
+        ..ClusterOptions::default()
+    })
+    .await?;
+    let client = cluster.client(true).await?;
+    let directory = cluster.directory()?.join("blog");
+    std::fs::create_dir(&directory)?;
+    std::fs::write(directory.join("cirrus-project.toml"), "name = 'blog'")?;
+
+    let path = directory.display().to_string();
+    for (feed, mail, flags) in [
+        ("return 1", "return 1", &[][..]),
+        ("assert(false)", "return 2", &["--canary", "50"]),
+    ] {
+        std::fs::write(
+            directory.join("feed.lua"),
+            format!("function f() {feed} end"),
+        )?;
+        std::fs::write(
+            directory.join("mail.lua"),
+            format!("function f() {mail} end"),
+        )?;
+        let arguments = [&["deploy", &path][..], flags].concat();
+        cluster.command_line().succeeds(&arguments).await?;
+    }
+
+    let call_all = async |procedure: &'static str| {
+        let calls = (0..100).map(|user| client.call(procedure, format!("user{user}"), ()));
+        futures::future::join_all(calls).await
+    };
+    eventually("no call fails", async || {
+        ensure!(call_all("feed.f").await.iter().all(Result::is_ok));
+        Ok(())
+    })
+    .await?;
+
+    for answer in call_all("mail.f").await {
+        assert_eq!(answer?, LuaValue::from(1));
+    }
+    assert_eq!(
+        client.admin().list_releases("blog").await?.current_release,
+        1
+    );
     Ok(())
 }

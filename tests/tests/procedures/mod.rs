@@ -20,4 +20,5 @@ mod the_recipes_hold;
 mod timers_and_messages_take_effect_once;
 mod timers_harm_nobody_else;
 mod uploads_hold_nobody_up;
+mod what_a_command_prints_is_the_code_that_runs;
 mod what_calls_log_is_followed_over_the_cluster;

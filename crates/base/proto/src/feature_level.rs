@@ -14,6 +14,9 @@ pub const MAX: u32 = 4;
 pub const KEYS_AND_CALLS: u32 = 4;
 /// The level at which a restore belongs to the cluster (decisions 167 and 169).
 pub const RESTORE_JOBS: u32 = 4;
+/// The level at which a library's version is its release's number, and a deploy can be a canary
+/// (decision 171).
+pub const ONE_HISTORY: u32 = 4;
 /// Stands for [`ClusterLevel::Unknown`] in messages, files and metrics.
 pub const UNKNOWN: u32 = 0;
 

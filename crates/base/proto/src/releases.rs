@@ -51,6 +51,12 @@ impl ReleasePlan {
             .filter(move |change| concerns_all || change.action() != ReleaseAction::Unchanged)
     }
 
+    /// Whether it makes calls run this version of a library.
+    pub fn sets_version(&self, library: &str, version: u64) -> bool {
+        let mut changes = self.altered(DefinitionKind::Library);
+        changes.any(|change| change.name == library && change.version_after == version)
+    }
+
     /// Returns the entries of one kind that are added, changed or removed.
     pub fn altered(&self, kind: DefinitionKind) -> impl Iterator<Item = &ReleaseChange> {
         self.of_kind(kind).filter(|change| {

@@ -27,8 +27,9 @@ pub(crate) enum ProcedureCommand {
     Test(TestArguments),
     /// The same as `cirrus deploy`.
     Deploy(super::DeployArguments),
-    /// Upload a version of a library and activate it. The library is named after the file, without
-    /// its extension.
+    /// Release one file as a project of its own, without the checks of `deploy`.
+    ///
+    /// The library and its project are named after the file, without its extension.
     Upload {
         /// Luau or Lua 5.1 source.
         #[arg(required_unless_present = "shipped", conflicts_with = "shipped")]
@@ -36,8 +37,11 @@ pub(crate) enum ProcedureCommand {
         /// Instead of a file, upload this library, which comes with Cirrus.
         #[arg(long, value_name = "NAME", value_parser = PossibleValuesParser::new(shipped::NAMES))]
         shipped: Option<String>,
-        /// Upload the version without activating it. To activate it later, use `proc activate`.
-        #[arg(long)]
+        /// Run it for only this percentage of the users, until `cirrus promote`.
+        #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(1..=99))]
+        canary: Option<u32>,
+        /// For scripts of version 0.3: store the version for `proc activate`, without a release.
+        #[arg(long, hide = true, conflicts_with = "canary")]
         stage: bool,
         #[command(flatten)]
         author: Author,
@@ -61,7 +65,8 @@ pub(crate) enum ProcedureCommand {
         /// The library's name.
         library: String,
     },
-    /// Activate a version, so that calls run it.
+    /// For scripts of version 0.3: release a stored version of an uploaded library.
+    #[command(hide = true)]
     Activate {
         #[arg(value_name = "LIB@VERSION")]
         library: PinnedLibrary,
@@ -72,8 +77,8 @@ pub(crate) enum ProcedureCommand {
         #[command(flatten)]
         author: Author,
     },
-    /// Undo the last activation: end the canary if there is one, otherwise return to the previously
-    /// active version.
+    /// For scripts of version 0.3: `cirrus rollback` for an uploaded library, without its checks.
+    #[command(hide = true)]
     Rollback {
         /// The library's name.
         library: String,

@@ -1,4 +1,4 @@
-//! The arguments of `cirrus init`, `deploy`, `rollback`, `releases` and `shadow`.
+//! The arguments of `cirrus init`, `deploy`, `promote`, `rollback`, `releases` and `shadow`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -24,9 +24,12 @@ pub(crate) enum ProjectCommand {
     },
     /// Check a project, and apply it as one release; exit 1 if a check fails.
     Deploy(DeployArguments),
+    /// Make a canary run for all users, or for more of them; exit 1 if a check fails.
+    Promote(PromoteArguments),
     /// Go back by one release; exit 1 if a check fails.
     ///
-    /// This restores libraries, roles and schedules. Schemas and data stay as they are.
+    /// This restores libraries, roles and schedules, or ends a canary. Schemas and data stay as
+    /// they are.
     Rollback(RollbackArguments),
     /// List a project's latest releases.
     Releases {
@@ -54,6 +57,11 @@ pub(crate) struct DeployArguments {
     /// The same as `--skip rollouts`.
     #[arg(long, hide = true)]
     pub(crate) mixed_versions: bool,
+    /// Run the changed libraries for only this percentage of the users, until `cirrus promote`.
+    ///
+    /// The release is rolled back by itself if its calls fail more often than the others.
+    #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(1..=99))]
+    pub(crate) canary: Option<u32>,
     #[command(flatten)]
     pub(crate) shadow: ShadowOptions,
     #[command(flatten)]
@@ -89,8 +97,22 @@ pub(crate) struct ShadowOptions {
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct PromoteArguments {
+    /// A project, or a library that was uploaded. [default: the project in this directory]
+    pub(crate) project: Option<String>,
+    /// Keep it a canary, for this percentage of the users.
+    #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(1..=99))]
+    pub(crate) canary: Option<u32>,
+    /// Only promote if this release is the current one, and not a colleague's later canary.
+    #[arg(long, value_name = "RELEASE", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) from: Option<u64>,
+    #[command(flatten)]
+    pub(crate) options: ReleaseOptions,
+}
+
+#[derive(Debug, Args)]
 pub(crate) struct RollbackArguments {
-    /// [default: the project in this directory]
+    /// A project, or a library that was uploaded. [default: the project in this directory]
     pub(crate) project: Option<String>,
     /// Only go back if this release is the current one, so that the command is safe to repeat.
     #[arg(long, value_name = "RELEASE", value_parser = clap::value_parser!(u64).range(1..))]

@@ -27,7 +27,9 @@ const GROUPS: [(&str, &[&str]); 8] = [
     ),
     (
         "Projects",
-        &["init", "deploy", "shadow", "releases", "rollback"],
+        &[
+            "init", "deploy", "shadow", "promote", "releases", "rollback",
+        ],
     ),
     (
         "Procedures and SQL",

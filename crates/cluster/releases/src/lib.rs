@@ -1,4 +1,4 @@
-//! Checks a deploy or a rollback, and then has the catalog apply it
+//! Checks a deploy, a promotion or a rollback, and then has the catalog apply it
 //! ([decision 123](../../../../docs/decisions/0123-a-release-is-one-catalog-entry.md)).
 //!
 //! ```text

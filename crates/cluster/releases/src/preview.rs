@@ -7,10 +7,13 @@ use std::time::Duration;
 use cirrus_auth::Policy;
 use cirrus_catalog::libraries::REMOVED_SOURCE;
 use cirrus_catalog::releases::Budget;
-use cirrus_catalog::{Committed, Reads, SchemaEngine, access, releases, schedules, schemas};
+use cirrus_catalog::{
+    Committed, Reads, SchemaEngine, access, libraries, releases, schedules, schemas,
+};
 use cirrus_kv::{Savepoint, ShardHead, Transaction, View};
 use cirrus_lua_extensions::EXTENSIONS;
 use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::change_release::Change as ReleaseKind;
 use cirrus_proto::internal::v1::{RollBackRelease, StoredSchema, Table, TestJob, TestRights};
 use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_proto::releases::DEFAULT_PROJECT;
@@ -102,15 +105,20 @@ impl Previewer<'_> {
                 .extend(schedules::find(&after, &change.name)?);
         }
 
-        match self.request.project() {
-            Some(project) => {
+        match &self.request.command.change {
+            Some(ReleaseKind::Deploy(project)) => {
                 check_deploy(project, &transition, &mut preview)?;
-                if !plan.changes_nothing() {
+                if plan.canary_percent != 0 {
+                    self.check_canary(&plan, &after, start, &mut preview.findings)?;
+                } else if !plan.changes_nothing() {
                     let problems = self.rollback_problems(&plan, &after, start)?;
                     preview.findings.report.rollback_problems = problems;
                 }
             }
-            None => migrations::check_rollback(&transition, &mut preview.findings)?,
+            Some(ReleaseKind::RollBack(_)) => {
+                migrations::check_rollback(&transition, &mut preview.findings)?;
+            }
+            Some(ReleaseKind::Promote(_)) | None => {}
         }
         preview.plan = Some(plan);
         Ok(preview)
@@ -160,6 +168,30 @@ impl Previewer<'_> {
             sql_limits: &self.sql_limits,
             cancelled: self.cancelled,
         }
+    }
+
+    /// The earlier release goes on running beside a canary, as it would after a rollback. So what
+    /// would stop that rollback stops the canary, unless the request skips that check.
+    fn check_canary(
+        &self,
+        plan: &ReleasePlan,
+        deployed: &Transaction<'_>,
+        start: Savepoint,
+        findings: &mut Findings,
+    ) -> Result<(), Failure> {
+        for problem in self.rollback_problems(plan, deployed, start)? {
+            // A role may name a function that only the canary has, which harms nobody.
+            if problem.check() != ReleaseCheck::References && findings.wants(problem.check()) {
+                let message = format!(
+                    "the users outside the canary keep the earlier release, but {}",
+                    problem.message
+                );
+                findings.refuse(problem.check(), &problem.subject, message);
+            } else {
+                findings.report.rollback_problems.push(problem);
+            }
+        }
+        Ok(())
     }
 
     /// Returns why a rollback would be refused right after the deploy that `deployed` has made
@@ -216,7 +248,7 @@ fn refuse_definition(failure: Failure, findings: &mut Findings) -> Result<(), Fa
     Ok(())
 }
 
-/// Runs the checks that deploys and rollbacks share. Returns the functions that go.
+/// Runs the checks that all kinds of requests share. Returns the functions that go.
 fn check_catalog(
     transition: &Transition<'_>,
     findings: &mut Findings,
@@ -228,6 +260,15 @@ fn check_catalog(
             "this removes {}, which clients may still call",
             names.join(", ")
         ));
+    }
+
+    for change in transition.plan.altered(DefinitionKind::Library) {
+        let version = change.version_after;
+        if version != 0 && change.version_before != 0 {
+            for warning in libraries::pinned_dependants(transition.after, &change.name, version)? {
+                findings.warn(warning);
+            }
+        }
     }
 
     if findings.wants(ReleaseCheck::Ownership) {

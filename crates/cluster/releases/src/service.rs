@@ -1,4 +1,4 @@
-//! Takes a deploy or a rollback through its steps.
+//! Takes a deploy, a promotion or a rollback through its steps.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,12 +7,16 @@ use cirrus_catalog::{CATALOG_SHARD, Committed, releases};
 use cirrus_control_plane::{Definitions, Rollouts, Timers};
 use cirrus_evaluator::{Evaluators, KillOnDrop};
 use cirrus_platform::threads;
+use cirrus_proto::feature_level::ONE_HISTORY;
 use cirrus_proto::internal::v1::change_release::Change;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{ChangeRelease, Command, ReleaseVerdict, RollBackRelease};
+use cirrus_proto::internal::v1::{
+    ChangeRelease, Command, PromoteRelease, ReleaseVerdict, RollBackRelease,
+};
 use cirrus_proto::v1::{
-    DefinitionKind, DeployRequest, LintLibraryRequest, ListReleasesResponse, Project, ReleaseCheck,
-    ReleaseOutcome, ReleaseReport, RollbackRequest, Shadow, StopShadowRequest,
+    DefinitionKind, DeployRequest, LintLibraryRequest, ListReleasesResponse, Project,
+    PromoteRequest, ReleaseCheck, ReleaseOutcome, ReleaseReport, RollbackRequest, Shadow,
+    StopShadowRequest,
 };
 use cirrus_proto::{Failure, Reason};
 use cirrus_quarantine::Suspect;
@@ -25,7 +29,7 @@ use crate::findings::Findings;
 use crate::live_data;
 use crate::preview::{Preview, Previewer};
 
-/// A deploy or a rollback.
+/// A deploy, a promotion or a rollback.
 #[derive(Clone)]
 pub struct ReleaseRequest {
     /// Still with its tests, and without a verdict.
@@ -40,8 +44,14 @@ pub struct ReleaseRequest {
 impl ReleaseRequest {
     /// Fails with INVALID_FIELD for a check that cannot be skipped.
     pub fn deploy(request: DeployRequest) -> Result<Self, Failure> {
+        // A shadow compares the whole release.
+        let canary_percent = match request.shadow {
+            Some(_) => 0,
+            None => request.canary_percent,
+        };
         Ok(ReleaseRequest {
             command: ChangeRelease {
+                canary_percent,
                 change: request.project.map(Change::Deploy),
                 author: request.author,
                 verdict: None,
@@ -51,6 +61,27 @@ impl ReleaseRequest {
             skipped_checks: parse_checks(&request.skip_checks)?,
             dry_run: request.dry_run,
             from_release: request.from_release,
+        })
+    }
+
+    /// Fails like [`Self::deploy`].
+    pub fn promote(request: PromoteRequest) -> Result<Self, Failure> {
+        let change = Change::Promote(PromoteRelease {
+            project: request.project,
+            from_release: request.from_release,
+        });
+        Ok(ReleaseRequest {
+            command: ChangeRelease {
+                change: Some(change),
+                author: request.author,
+                verdict: None,
+                request_id: request.request_id,
+                shadow: None,
+                canary_percent: request.canary_percent,
+            },
+            skipped_checks: parse_checks(&request.skip_checks)?,
+            dry_run: request.dry_run,
+            from_release: None,
         })
     }
 
@@ -67,6 +98,7 @@ impl ReleaseRequest {
                 verdict: None,
                 request_id: request.request_id,
                 shadow: None,
+                canary_percent: 0,
             },
             skipped_checks: parse_checks(&request.skip_checks)?,
             dry_run: request.dry_run,
@@ -79,7 +111,7 @@ impl ReleaseRequest {
         self.command.shadow.is_some()
     }
 
-    /// Returns what a deploy brings; `None` for a rollback.
+    /// Returns what a deploy brings; `None` for a promotion or a rollback.
     pub fn project(&self) -> Option<&Project> {
         match &self.command.change {
             Some(Change::Deploy(project)) => Some(project),
@@ -204,6 +236,10 @@ impl Releases {
         let limits = self.cluster.limits();
         let command = Command::own(Kind::ChangeRelease(Box::new(request.command.clone())));
         cirrus_kv::validate(&command, &limits)?;
+        let is_promotion = matches!(request.command.change, Some(Change::Promote(_)));
+        if is_promotion || request.command.canary_percent != 0 {
+            self.cluster.feature_level().require(ONE_HISTORY)?;
+        }
 
         let catalog = self.snapshot(deadline).await?;
         let request = request.clone();

@@ -56,6 +56,7 @@ const FOR_NO_SINGLE_USER: &str = "Sql/List,Access/GetAccess,Access/ChangeAccess,
      Security/RotateClusterKeys,Security/ForgetClusterKey,Security/EraseUsers,Sql/PutSchema,Sql/\
      GetSchema,Sql/ListSchemas,Sql/SchemaStatus,Sql/MigrateDatabases,Sql/PutSphivedbSettings,Sql/\
      QueryAll,Sql/TrySchema,Sql/ChangeRollout,Sql/WithdrawSchema,Projects/Deploy,\
+     Projects/Promote,\
      Projects/Rollback,Projects/ListReleases,Projects/GetShadow,Projects/StopShadow,\
      KeyValue/ListUsers,GET /v1/users";
 

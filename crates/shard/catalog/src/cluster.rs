@@ -42,6 +42,12 @@ pub(super) fn read_cluster(reads: &dyn Reads) -> Result<Option<pb::StoredCluster
     Ok(Some(decode("cluster entry", stored)?))
 }
 
+/// Whether the cluster has reached a feature level. A catalog without a cluster, as in a test of a
+/// library, has all features.
+pub(super) fn has_feature_level(reads: &dyn Reads, needed: u32) -> Result<bool, Failure> {
+    Ok(read_cluster(reads)?.is_none_or(|cluster| cluster.feature_level >= needed))
+}
+
 pub(super) fn write_cluster(
     cluster: &pb::StoredCluster,
     transaction: &mut Transaction<'_>,

@@ -18,6 +18,7 @@ use cirrus_proto::v1::{
 use cirrus_quarantine::{Quarantine, Suspect};
 use prost::Message as _;
 
+use crate::releases::single_files;
 use crate::{
     CATALOG_SHARD, CatalogHandle, Committed, Reads, SchemaEngine, backups, cluster, layout,
     libraries, library_changes, releases, rollouts, schedules, schemas, security, timer_controls,
@@ -69,12 +70,12 @@ impl CatalogEvaluator {
 
             // Libraries, schedules and timers.
             Kind::UploadLibrary(request) => self.supervised(&request.source, || {
-                library_changes::upload(request, transaction, self.extensions)
+                single_files::upload(request, transaction, self.extensions)
             }),
             Kind::DeleteLibrary(request) => library_changes::delete(request, transaction),
-            Kind::ActivateLibrary(request) => library_changes::activate(request, transaction),
-            Kind::RollbackLibrary(request) => library_changes::rollback(request, transaction),
-            Kind::EndCanary(request) => library_changes::end_canary(request, transaction),
+            Kind::ActivateLibrary(request) => single_files::activate(request, transaction),
+            Kind::RollbackLibrary(request) => single_files::roll_back(request, transaction),
+            Kind::EndCanary(request) => releases::canaries::end_failing(request, transaction),
             Kind::SetLibraryLimits(request) => library_changes::set_limits(request, transaction),
             Kind::ScheduleProcedure(request) => schedules::create(request, transaction),
             Kind::DeleteSchedule(request) => schedules::delete(request, transaction),

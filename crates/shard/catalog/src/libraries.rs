@@ -26,6 +26,7 @@ use cirrus_proto::{Failure, Reason};
 use sha2::{Digest as _, Sha256};
 
 use super::reads::{Reads, decode};
+use super::releases;
 
 const LIBRARY_PREFIX: &[u8] = b"library/";
 pub(super) const VERSION_PREFIX: &[u8] = b"library-version/";
@@ -142,8 +143,15 @@ pub(crate) fn version_for(name: &str, activation: &LibraryActivation, key: &[u8]
         canary_percent,
         ..
     } = *activation;
-    let has_canary = canary_version != 0;
-    if has_canary && percentile_of(name, canary_version, key) < canary_percent {
+    if canary_version == 0 {
+        return active_version;
+    }
+
+    let project = match activation.canary_project.as_str() {
+        "" => name,
+        project => project,
+    };
+    if percentile_of(project, canary_version, key) < canary_percent {
         canary_version
     } else {
         active_version
@@ -151,11 +159,11 @@ pub(crate) fn version_for(name: &str, activation: &LibraryActivation, key: &[u8]
 }
 
 /// Maps a key to a number from 0 to 99, which decides whether its calls run the canary. The number
-/// depends on the canary's version, so that it is not always the same keys that try a new version
-/// first. Keys with the same hash tag get the same number.
-fn percentile_of(name: &str, canary_version: u64, key: &[u8]) -> u32 {
+/// depends on the canary's release, so that it is not always the same keys that try new code first,
+/// but not on the library. Keys with the same hash tag get the same number.
+fn percentile_of(project: &str, canary_version: u64, key: &[u8]) -> u32 {
     let mut hash = Sha256::new();
-    hash.update(name.as_bytes());
+    hash.update(project.as_bytes());
     hash.update(canary_version.to_be_bytes());
     hash.update(routing_key(key));
     let hash = hash.finalize();
@@ -182,6 +190,35 @@ pub fn libraries(reads: &dyn Reads) -> Result<v1::ListLibrariesResponse, Failure
     Ok(response)
 }
 
+/// Returns a warning for each library that requires another version of this one than `version`,
+/// which calls are about to run. Such a library goes on using the version to which it is pinned.
+///
+/// # Errors
+/// INTERNAL if the stored data is unreadable.
+pub fn pinned_dependants(
+    reads: &dyn Reads,
+    name: &str,
+    version: u64,
+) -> Result<Vec<String>, Failure> {
+    let mut warnings = Vec::new();
+    for (_, value) in reads.entries(LIBRARY_PREFIX)? {
+        let dependant = Active::new(decode("library", value)?)?;
+        let header = match dependant.activation.canary_version {
+            0 => dependant.versioned.header,
+            canary => self::version(reads, &dependant.versioned.header.name, canary)?.header,
+        };
+
+        let pin = header.requires.iter().find(|pin| pin.written == name);
+        if let Some(pin) = pin.filter(|pin| pin.version != version) {
+            warnings.push(format!(
+                "{} goes on using {name}@{} until it is deployed or uploaded again",
+                header.name, pin.version
+            ));
+        }
+    }
+    Ok(warnings)
+}
+
 /// Returns every version of a library, and the history of its activations.
 ///
 /// # Errors
@@ -197,7 +234,10 @@ pub fn versions(reads: &dyn Reads, name: &str) -> Result<v1::ListLibraryVersions
     // The response has the latest activation first.
     let mut previous = active.history.previous;
     previous.reverse();
+    let origin = releases::origin_of(reads, name)?;
     Ok(v1::ListLibraryVersionsResponse {
+        project: origin.project,
+        is_deployed: origin.is_owner,
         versions,
         activation: Some(active.activation),
         previous,
@@ -276,6 +316,14 @@ impl Active {
     /// Whether a release has removed the library.
     pub(crate) fn is_removed(&self) -> bool {
         self.versioned.source == REMOVED_SOURCE
+    }
+
+    /// Returns the version of the library's latest release: its canary, or else the active one.
+    pub(crate) fn released_version(&self) -> u64 {
+        match self.activation.canary_version {
+            0 => self.activation.active_version,
+            canary_version => canary_version,
+        }
     }
 
     /// Returns the limits on the library's calls on each node, if any were ever set.

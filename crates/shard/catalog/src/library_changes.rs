@@ -1,7 +1,7 @@
-//! Changes procedure libraries in the catalog: uploads, activations, rollbacks, limits and
-//! removals.
+//! Stores, activates, limits and deletes the versions of libraries.
 //!
-//! The module `libraries` describes the stored entries and their invariants.
+//! Only `releases` decides which version calls run. The module `libraries` describes the stored
+//! entries and their invariants.
 
 use bytes::Bytes;
 use cirrus_kv::Transaction;
@@ -17,13 +17,13 @@ use super::libraries::{
     library_key, library_not_found, usable, version, version_key,
 };
 use super::reads::{Reads, decode, read_number};
-use super::releases::owners;
-use super::{events, schedules};
+use super::releases::single_files;
+use super::schedules;
 
 /// Maximum number of versions of one library.
 const VERSIONS_MAX: usize = 256;
 
-/// Maximum number of earlier activations to keep. It also limits the number of rollbacks in a row.
+/// Maximum number of earlier activations to keep.
 const PREVIOUS_MAX: usize = 16;
 
 const DELETED_PREFIX: &[u8] = b"deleted-library/";
@@ -34,17 +34,15 @@ fn deleted_key(name: &str) -> Bytes {
 }
 
 /// Stores a source as the next version of its library, and activates it unless `stage_only` is set.
-pub fn upload(
+pub(super) fn upload(
     request: &v1::UploadLibraryRequest,
     transaction: &mut Transaction<'_>,
     extensions: Extensions,
-) -> Result<reply::Kind, Failure> {
+) -> Result<v1::UploadLibraryResponse, Failure> {
     let inspected = inspect_source(request, transaction, extensions)?;
     check_pins_are_required(request, &inspected)?;
     check_version_count(&request.name, 1, transaction)?;
-
-    let response = store_version(request, inspected, transaction)?;
-    Ok(reply::Kind::UploadLibrary(Box::new(response)))
+    store_version(request, inspected, transaction)
 }
 
 /// Stores an inspected source. The caller must check the number of the library's versions.
@@ -54,7 +52,7 @@ pub(super) fn store_version(
     transaction: &mut Transaction<'_>,
 ) -> Result<v1::UploadLibraryResponse, Failure> {
     let existing = load_for_change(&request.name, transaction)?;
-    let version = next_version(request, existing.as_ref(), transaction)?;
+    let version = next_version(request, transaction)?;
     let exported = inspected.functions.clone();
     let header = header_of(request, inspected, version, transaction.now_ms());
     let warning = existing
@@ -161,18 +159,22 @@ fn check_pins_are_required(
     Ok(())
 }
 
+/// Returns the highest number that a version of a library has had; 0 if there was none.
+pub(super) fn last_version(reads: &dyn Reads, name: &str) -> Result<u64, Failure> {
+    match find(reads, name)? {
+        Some(library) => Ok(library.history.last_version),
+        // Numbers are never reused, not even those of a library that was removed.
+        None => read_number(reads, &deleted_key(name), "version"),
+    }
+}
+
 /// Returns the number of an uploaded version. Fails if the request asks for a number that is not
 /// above all earlier ones.
 fn next_version(
     request: &v1::UploadLibraryRequest,
-    existing: Option<&Active>,
     transaction: &Transaction<'_>,
 ) -> Result<u64, Failure> {
-    let last_version = match existing {
-        Some(library) => library.history.last_version,
-        // Numbers are never reused, not even those of a library that was removed.
-        None => read_number(transaction, &deleted_key(&request.name), "version")?,
-    };
+    let last_version = last_version(transaction, &request.name)?;
 
     // A request for version 0 gets the next number.
     let requested = u64::from(request.version);
@@ -254,126 +256,15 @@ fn update_entry(
     Ok(activation)
 }
 
-/// Makes a stored version the active one or the canary.
-pub fn activate(
-    request: &v1::ActivateLibraryRequest,
+/// Changes which of a library's stored versions calls run.
+pub(super) fn activate(
+    name: &str,
+    activation: LibraryActivation,
     transaction: &mut Transaction<'_>,
-) -> Result<reply::Kind, Failure> {
-    let library = load_existing(&request.name, transaction)?;
-    // A canary's source is not needed here, but reading it proves that the version exists.
-    let requested = version(transaction, &request.name, request.version)?;
-
-    let is_canary = request.canary_percent != 0;
-    if is_canary && request.version == library.activation.active_version {
-        let problem = format!(
-            "version {} is the active one, which cannot be its own canary",
-            request.version
-        );
-        return Err(Failure::invalid_field("version", problem));
-    }
-
-    let mut activation = LibraryActivation {
-        activated_at_ms: transaction.now_ms(),
-        activated_by: request.activated_by.clone(),
-        ..Default::default()
-    };
-    let active_version = if is_canary {
-        activation.active_version = library.activation.active_version;
-        activation.canary_version = request.version;
-        activation.canary_percent = request.canary_percent;
-        Versioned {
-            header: library.versioned.header.clone(),
-            source: library.versioned.source.clone(),
-        }
-    } else {
-        activation.active_version = request.version;
-        requested
-    };
-
-    activate_as(active_version, library, activation.clone(), transaction)?;
-    Ok(reply::Kind::ActivateLibrary(v1::ActivateLibraryResponse {
-        activation: Some(activation),
-    }))
-}
-
-/// Undoes the last activation.
-pub fn rollback(
-    request: &v1::RollbackLibraryRequest,
-    transaction: &mut Transaction<'_>,
-) -> Result<reply::Kind, Failure> {
-    let name = &request.name;
+) -> Result<(), Failure> {
     let library = load_existing(name, transaction)?;
-    let undone = library.activation;
-    let mut history = library.history;
-
-    // If a canary is running, only that ends.
-    let has_canary = undone.canary_version != 0;
-    let active_version = if has_canary {
-        undone.active_version
-    } else if let Some(earlier) = pop_earlier_version(&mut history, undone.active_version) {
-        earlier
-    } else {
-        let problem = format!("library {name} had no other version active before");
-        return Err(Failure::new(Reason::NothingToRollBack, problem).with("library", name));
-    };
-
-    let activation = LibraryActivation {
-        active_version,
-        activated_at_ms: transaction.now_ms(),
-        activated_by: request.activated_by.clone(),
-        ..Default::default()
-    };
-    let versioned = version(transaction, name, active_version)?;
-    history.activation = Some(activation.clone());
-    write_entry(versioned, history, transaction)?;
-
-    let response = v1::RollbackLibraryResponse {
-        activation: Some(activation),
-        undone: Some(undone),
-    };
-    Ok(reply::Kind::RollbackLibrary(response))
-}
-
-/// Rolls back a canary whose calls fail. Several nodes may ask for that, and late, so this does
-/// nothing after any other activation.
-pub fn end_canary(
-    request: &pb::EndCanary,
-    transaction: &mut Transaction<'_>,
-) -> Result<reply::Kind, Failure> {
-    let pb::EndCanary {
-        library,
-        canary_version,
-        activated_at_ms,
-        evidence,
-    } = request;
-    let is_running = find(transaction, library)?.is_some_and(|Active { activation, .. }| {
-        activation.canary_version != 0
-            && activation.canary_version == *canary_version
-            && activation.activated_at_ms == *activated_at_ms
-    });
-
-    if is_running {
-        let undo = v1::RollbackLibraryRequest {
-            name: library.clone(),
-            activated_by: format!("automatic rollback of version {canary_version}"),
-            request_id: None,
-        };
-        rollback(&undo, transaction)?;
-        let event = format!("the canary {library}@{canary_version} is rolled back: {evidence}");
-        events::record(&[event], transaction)?;
-    }
-    Ok(reply::Kind::Done(pb::Done {}))
-}
-
-/// Removes earlier activations, back to the latest one with a different active version, and returns
-/// that version. This skips activations that only started a canary, since they kept the active one.
-fn pop_earlier_version(history: &mut pb::LibraryHistory, active_version: u64) -> Option<u64> {
-    while let Some(previous) = history.previous.pop() {
-        if previous.active_version != active_version {
-            return Some(previous.active_version);
-        }
-    }
-    None
+    let active_version = version(transaction, name, activation.active_version)?;
+    activate_as(active_version, library, activation, transaction)
 }
 
 /// Limits the resources of the library's calls. The limits apply to all its versions together.
@@ -433,7 +324,7 @@ fn delete_all_versions(
 ) -> Result<(), Failure> {
     check_not_required(name, None, transaction)?;
     check_not_scheduled(name, None, transaction)?;
-    owners::disown(v1::DefinitionKind::Library, name, transaction)?;
+    single_files::delete_project(name, transaction)?;
     remove_library(name, library, versions, transaction)
 }
 
@@ -484,13 +375,13 @@ pub(super) fn remove_versions(
         remove_version(name, *version, transaction)?;
     }
 
-    // No rollback may return to these versions.
+    // No release may be carried over from these activations.
     let previous = &mut library.history.previous;
     previous.retain(|activation| !versions.contains(&activation.active_version));
     write_entry(library.versioned, library.history, transaction)
 }
 
-fn in_use(name: &str, problem: String) -> Failure {
+pub(super) fn in_use(name: &str, problem: String) -> Failure {
     Failure::new(Reason::LibraryInUse, problem).with("library", name)
 }
 

@@ -215,7 +215,7 @@ messages! {
         candidate_cpu_us,
         examples,
     }
-    ReleasePlan { project, release_before, release_after, changes }
+    ReleasePlan { project, release_before, release_after, changes, canary_percent }
     ReleaseChange as change {
         kind: change.kind().name(),
         name,

@@ -19,7 +19,8 @@ use std::io;
 use std::process::ExitCode;
 
 use cirrus_client::v1::{
-    Library, LibraryLimits, LintWarning, ListLibrariesResponse, UploadLibraryRequest,
+    Library, LibraryActivation, LibraryLimits, LintWarning, ListLibrariesResponse,
+    UploadLibraryRequest,
 };
 use cirrus_client::{ClientError, Failure, Reason};
 use cirrus_lua_tools::shipped;
@@ -37,6 +38,7 @@ pub(crate) async fn run(global: &Global, command: ProcedureCommand) -> Outcome {
         ProcedureCommand::Upload {
             file,
             shipped,
+            canary,
             stage,
             author,
         } => {
@@ -48,6 +50,7 @@ pub(crate) async fn run(global: &Global, command: ProcedureCommand) -> Outcome {
                 name,
                 source: source.into(),
                 stage_only: stage,
+                canary_percent: canary.unwrap_or(0),
                 uploaded_by: author.name(),
                 ..Default::default()
             };
@@ -117,13 +120,14 @@ async fn upload(global: &Global, request: UploadLibraryRequest) -> Outcome {
     let client = global.client().await?;
     let answer = client.admin().upload_library_with(request).await?;
     let library = answer.library.unwrap_or_default();
-    let active_version = answer.activation.unwrap_or_default().active_version;
+    let activation = answer.activation.unwrap_or_default();
 
     match global.output {
-        Format::Table => print_upload(&library, active_version, &answer.warnings)?,
+        Format::Table => print_upload(&library, &activation, &answer.warnings)?,
         Format::Json => {
             let mut object = object(&library);
-            object["active_version"] = active_version.into();
+            object["active_version"] = activation.active_version.into();
+            object["canary_percent"] = activation.canary_percent.into();
             object["warnings"] = array(&answer.warnings, warning_object);
             output::json(&object)?;
         }
@@ -133,7 +137,7 @@ async fn upload(global: &Global, request: UploadLibraryRequest) -> Outcome {
 
 fn print_upload(
     library: &Library,
-    active_version: u64,
+    activation: &LibraryActivation,
     warnings: &[LintWarning],
 ) -> io::Result<()> {
     let name = &library.name;
@@ -144,7 +148,16 @@ fn print_upload(
 
     let functions = library.functions.join(", ");
     output::line(format!("{name} version {version}: {functions}"))?;
-    if active_version != version {
+
+    let active_version = activation.active_version;
+    if activation.canary_version == version {
+        let percent = activation.canary_percent;
+        output::line(format!(
+            "release {version} of {name} is a canary for {percent} % of the users"
+        ))?;
+        output::line(format!("to finish: cirrus promote {name} --from {version}"))?;
+        output::line(format!("to undo: cirrus rollback {name} --from {version}"))?;
+    } else if active_version != version {
         output::line(format!("staged; calls run version {active_version}"))?;
         output::line(format!("to switch: cirrus proc activate {name}@{version}"))?;
     }

@@ -98,7 +98,7 @@ pub(super) async fn activate(
         Format::Json => output::json(&activation.to_json())?,
         Format::Table => {
             output::line(now_runs(&library.name, &activation))?;
-            output::line(format!("to undo: cirrus proc rollback {}", library.name))?;
+            output::line(format!("to undo: cirrus rollback {}", library.name))?;
         }
     }
     Ok(ExitCode::SUCCESS)

@@ -1,5 +1,5 @@
-//! `cirrus init`, `deploy`, `rollback`, `releases` and `shadow`. The cluster checks and applies a
-//! release, so these only read files and print reports.
+//! `cirrus init`, `deploy`, `promote`, `rollback`, `releases` and `shadow`. The cluster checks and
+//! applies a release, so these only read files and print reports.
 
 mod init;
 mod releases;
@@ -9,12 +9,16 @@ mod shadow;
 use std::path::Path;
 use std::time::Duration;
 
-use cirrus_client::v1::{DefinitionKind, ReleasePlan, RollbackRequest, ShadowSettings, SourceFile};
+use cirrus_client::v1::{
+    DefinitionKind, PromoteRequest, ReleasePlan, RollbackRequest, ShadowSettings, SourceFile,
+};
 use cirrus_client::{Client, ClientError};
 use similar::{ChangeTag, TextDiff};
 
 use self::report::Direction;
-use crate::arguments::{Check, DeployArguments, Global, ProjectCommand, RollbackArguments};
+use crate::arguments::{
+    Check, DeployArguments, Global, ProjectCommand, PromoteArguments, RollbackArguments,
+};
 use crate::failure::{CommandError, Outcome};
 use crate::project::{self, Manifest, PROJECT_FILE};
 
@@ -25,6 +29,7 @@ pub(crate) async fn run(global: &Global, command: ProjectCommand) -> Outcome {
     match command {
         ProjectCommand::Init { dir, name } => init::run(global.output, &dir, name),
         ProjectCommand::Deploy(arguments) => deploy(global, arguments).await,
+        ProjectCommand::Promote(arguments) => promote(global, arguments).await,
         ProjectCommand::Rollback(arguments) => roll_back(global, arguments).await,
         ProjectCommand::Releases { project } => releases::list(global, project).await,
         ProjectCommand::Shadow { project, stop } => shadow::show(global, project, stop).await,
@@ -39,6 +44,7 @@ pub(super) async fn deploy(global: &Global, arguments: DeployArguments) -> Outco
 
     let mut request = project::deploy_request(&arguments.dir, options.author.name())?;
     request.dry_run = options.dry_run;
+    request.canary_percent = arguments.canary.unwrap_or(0);
     request
         .skip_checks
         .extend(skipped.into_iter().map(Check::number));
@@ -73,11 +79,28 @@ pub(super) async fn deploy(global: &Global, arguments: DeployArguments) -> Outco
     report::print(&report, direction, global.output)
 }
 
-async fn roll_back(global: &Global, arguments: RollbackArguments) -> Outcome {
-    let Some(project) = named_or_local(arguments.project)? else {
-        let problem = format!("there is no {PROJECT_FILE} here, so name the project");
-        return Err(CommandError::local(problem));
+async fn promote(global: &Global, arguments: PromoteArguments) -> Outcome {
+    let project = required_project(arguments.project)?;
+    let options = arguments.options;
+    let request = PromoteRequest {
+        project: project.clone(),
+        from_release: arguments.from.unwrap_or(0),
+        canary_percent: arguments.canary.unwrap_or(0),
+        dry_run: options.dry_run,
+        skip_checks: options.skip.into_iter().map(Check::number).collect(),
+        author: options.author.name(),
+        request_id: None,
     };
+    let skips_sql = request.skip_checks.contains(&Check::Sql.number());
+
+    let client = connect(global).await?;
+    let outcome = with_spinner(client.admin().promote(request)).await;
+    let report = outcome.map_err(|error| with_advice(error, &project))?;
+    report::print(&report, Direction::Promotion { skips_sql }, global.output)
+}
+
+async fn roll_back(global: &Global, arguments: RollbackArguments) -> Outcome {
+    let project = required_project(arguments.project)?;
     let options = arguments.options;
     let request = RollbackRequest {
         project: project.clone(),
@@ -92,6 +115,15 @@ async fn roll_back(global: &Global, arguments: RollbackArguments) -> Outcome {
     let outcome = with_spinner(client.admin().rollback(request)).await;
     let report = outcome.map_err(|error| with_advice(error, &project))?;
     report::print(&report, Direction::Rollback, global.output)
+}
+
+/// Like [`named_or_local`], but fails if there is neither.
+fn required_project(named: Option<String>) -> Result<String, CommandError> {
+    named_or_local(named)?.ok_or_else(|| {
+        CommandError::local(format!(
+            "there is no {PROJECT_FILE} here, so name the project"
+        ))
+    })
 }
 
 /// Returns the project that the user has named, or else the one in the working directory.

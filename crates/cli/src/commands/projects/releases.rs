@@ -58,19 +58,30 @@ fn with_projects(problem: &str, projects: &[String]) -> CommandError {
 }
 
 fn print_table(listing: &ListReleasesResponse) -> std::io::Result<()> {
+    let mut plans = listing
+        .releases
+        .iter()
+        .filter_map(|release| release.plan.as_ref());
+    let canary = plans.find(|plan| plan.canary_percent != 0);
+    let beside_canary = canary.map_or(0, |plan| plan.release_before);
+
     let mut table = output::table(["RELEASE", "STATE", "DEPLOYED", "BY", "CHANGES"]);
     for release in &listing.releases {
         let plan = release.plan.clone().unwrap_or_default();
-        let state = if plan.release_after == listing.current_release {
-            "current"
+        let state = if plan.canary_percent != 0 {
+            format!("canary, {} %", plan.canary_percent)
+        } else if plan.release_after == listing.current_release {
+            "current".to_owned()
         } else if release.rolled_back_at_ms != 0 {
-            "rolled back"
+            "rolled back".to_owned()
+        } else if plan.release_after == beside_canary {
+            "current for the others".to_owned()
         } else {
-            "replaced"
+            "replaced".to_owned()
         };
         table.add_row([
             plan.release_after.to_string(),
-            state.to_owned(),
+            state,
             output::time(release.created_at_ms),
             output::on_one_line(&release.created_by),
             summary(&plan),

@@ -1,4 +1,4 @@
-//! Prints the report of a deploy or a rollback.
+//! Prints the report of a deploy, a promotion or a rollback.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -19,6 +19,10 @@ use crate::output;
 pub(super) enum Direction {
     Deploy {
         /// Whether its rollback must skip the check of SQL, as it has itself.
+        skips_sql: bool,
+    },
+    Promotion {
+        /// As in a deploy.
         skips_sql: bool,
     },
     Rollback,
@@ -62,6 +66,12 @@ pub(super) fn print_for_people(report: &ReleaseReport, direction: Direction) -> 
 
     print_plan(plan)?;
     output::line(conclusion(plan, report.outcome(), direction))?;
+    if plan.canary_percent != 0 && report.outcome() == ReleaseOutcome::Applied {
+        output::line(format!(
+            "to finish: cirrus promote {} --from {}",
+            plan.project, plan.release_after
+        ))?;
+    }
     if let Some(command) = undo(report, direction) {
         output::line(format!("to undo: {command}"))?;
     }
@@ -81,6 +91,7 @@ fn print_refusal(problems: &[ReleaseProblem], direction: Direction) -> io::Resul
 
     let mut text = match direction {
         Direction::Deploy { .. } => "nothing was deployed".to_owned(),
+        Direction::Promotion { .. } => "nothing was promoted".to_owned(),
         Direction::Rollback => "nothing was rolled back".to_owned(),
     };
     let failed: BTreeSet<ReleaseCheck> = problems.iter().map(ReleaseProblem::check).collect();
@@ -147,16 +158,22 @@ fn conclusion(plan: &ReleasePlan, outcome: ReleaseOutcome, direction: Direction)
     let (verb, number) = match direction {
         Direction::Deploy { .. } if is_applied => ("deployed", plan.release_after),
         Direction::Deploy { .. } => ("would deploy", plan.release_after),
+        Direction::Promotion { .. } if is_applied => ("promoted", plan.release_after),
+        Direction::Promotion { .. } => ("would promote", plan.release_after),
         Direction::Rollback if is_applied => ("rolled back", plan.release_before),
         Direction::Rollback => ("would roll back", plan.release_before),
     };
-    format!("{verb} release {number} of {}", plan.project)
+    let share = match plan.canary_percent {
+        0 => String::new(),
+        percent => format!(" as a canary for {percent} % of the users"),
+    };
+    format!("{verb} release {number} of {}{share}", plan.project)
 }
 
-/// Returns the command that undoes a deploy, if it is not known to be refused.
+/// Returns the command that undoes a release, if it is not known to be refused.
 fn undo(report: &ReleaseReport, direction: Direction) -> Option<String> {
     let plan = report.plan.as_ref()?;
-    let Direction::Deploy { skips_sql } = direction else {
+    let (Direction::Deploy { skips_sql } | Direction::Promotion { skips_sql }) = direction else {
         return None;
     };
     if report.outcome() != ReleaseOutcome::Applied || !report.rollback_problems.is_empty() {
@@ -172,8 +189,11 @@ fn undo(report: &ReleaseReport, direction: Direction) -> Option<String> {
 
 pub(super) fn object(report: &ReleaseReport, direction: Direction) -> Value {
     let outcome = match report.outcome() {
-        ReleaseOutcome::Applied if direction != Direction::Rollback => "deployed",
-        ReleaseOutcome::Applied => "rolled_back",
+        ReleaseOutcome::Applied => match direction {
+            Direction::Deploy { .. } => "deployed",
+            Direction::Promotion { .. } => "promoted",
+            Direction::Rollback => "rolled_back",
+        },
         ReleaseOutcome::Planned => "planned",
         ReleaseOutcome::Unchanged => "unchanged",
         // A command only ends with a shadow's report if that shadow has stopped it.

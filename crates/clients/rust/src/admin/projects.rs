@@ -2,7 +2,7 @@
 
 use cirrus_proto::v1::{
     DeployRequest, GetShadowRequest, GetShadowResponse, ListReleasesRequest, ListReleasesResponse,
-    ReleaseReport, RollbackRequest, StopShadowRequest,
+    PromoteRequest, ReleaseReport, RollbackRequest, StopShadowRequest,
 };
 
 use super::Admin;
@@ -17,6 +17,12 @@ impl Admin<'_> {
     /// # Errors
     /// INVALID_FIELD; PERMISSION_DENIED; CHANGE_REFUSED if another change came first.
     pub async fn deploy(&self, request: DeployRequest) -> Result<ReleaseReport, ClientError> {
+        Ok(self.raw.send(request).await?.report.unwrap_or_default())
+    }
+
+    /// Makes a project's canary run for all users, or for another share of them. Reports and fails
+    /// like [`Self::deploy`].
+    pub async fn promote(&self, request: PromoteRequest) -> Result<ReleaseReport, ClientError> {
         Ok(self.raw.send(request).await?.report.unwrap_or_default())
     }
 

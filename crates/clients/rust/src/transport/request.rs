@@ -224,7 +224,7 @@ unary_requests!([
     }
 });
 
-unary_requests!([DeployRequest, RollbackRequest] {
+unary_requests!([DeployRequest, PromoteRequest, RollbackRequest] {
     const IS_SLOW: bool = true;
 
     fn request_id(&mut self) -> Option<&mut Option<RequestId>> {

@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_lua_lint::Warning;
 use cirrus_platform::threads;
+use cirrus_proto::feature_level::ONE_HISTORY;
 use cirrus_proto::v1::{
     GetLibraryRequest, GetLibraryResponse, LintLibraryRequest, LintLibraryResponse, LintWarning,
     UploadLibraryRequest, UploadLibraryResponse,
@@ -38,6 +39,11 @@ impl Definitions {
         request: UploadLibraryRequest,
         deadline: Instant,
     ) -> Result<UploadLibraryResponse, Failure> {
+        // A leader of Cirrus 0.3 would activate the version for all users.
+        if request.canary_percent != 0 {
+            self.cluster.feature_level().require(ONE_HISTORY)?;
+        }
+
         let source = request.source.clone();
         let answer = self
             .router

@@ -105,6 +105,11 @@ fn check_upload(request: &UploadLibraryRequest, limits: &Limits) -> Result<(), F
     check_name("name", &request.name)?;
     limits.check_source("source", &request.source)?;
     check_pins(&request.pins)?;
+    check_canary_percent(request.canary_percent)?;
+    if request.stage_only && request.canary_percent != 0 {
+        let problem = "cannot be combined with stage_only";
+        return Err(Failure::invalid_field("canary_percent", problem));
+    }
     check_author("uploaded_by", &request.uploaded_by)
 }
 
@@ -197,14 +202,16 @@ fn check_activation(request: &ActivateLibraryRequest) -> Result<(), Failure> {
             "must be a version's number, from 1",
         ));
     }
-    if request.canary_percent > 99 {
-        let problem = format!(
-            "must be 1 to 99, or 0 for all calls, not {}",
-            request.canary_percent
-        );
+    check_canary_percent(request.canary_percent)?;
+    check_author("activated_by", &request.activated_by)
+}
+
+pub(super) fn check_canary_percent(percent: u32) -> Result<(), Failure> {
+    if percent > 99 {
+        let problem = format!("must be 1 to 99, or 0 for all calls, not {percent}");
         return Err(Failure::invalid_field("canary_percent", problem));
     }
-    check_author("activated_by", &request.activated_by)
+    Ok(())
 }
 
 fn check_pins(pins: &[LibraryPin]) -> Result<(), Failure> {

@@ -1,5 +1,5 @@
-//! Describes the commands that deploy a project, try it, or roll it back. `cirrus-catalog`
-//! evaluates them.
+//! Describes the commands that deploy a project, try it, promote it, or roll it back.
+//! `cirrus-catalog` evaluates them.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -12,7 +12,9 @@ use cirrus_proto::limits::Limits;
 use cirrus_proto::name::check_name;
 use cirrus_proto::v1::{Cause, Project, RequestId, ShadowSettings, StopShadowRequest};
 
-use super::definitions::{check_author, check_limit, check_schedule, check_schema};
+use super::definitions::{
+    check_author, check_canary_percent, check_limit, check_schedule, check_schema,
+};
 use super::description::{Cost, Description, INTERNAL, Properties, Require, Shards, Space};
 use super::internal::Internal;
 use super::scope::Scope;
@@ -54,11 +56,13 @@ impl Description for ChangeRelease {
 
     fn validate(&self, limits: &Limits) -> Result<(), Failure> {
         check_author("author", &self.author)?;
+        check_canary_percent(self.canary_percent)?;
         if let Some(settings) = &self.shadow {
             check_shadow(settings)?;
         }
         match &self.change {
             Some(Change::Deploy(project)) => check_project(project, limits),
+            Some(Change::Promote(promotion)) => check_name("project", &promotion.project),
             Some(Change::RollBack(rollback)) => check_name("project", &rollback.project),
             None => Err(Failure::invalid_field("project", "must be set")),
         }

@@ -1,4 +1,5 @@
-//! Deploys, shadows and rollbacks. `cirrus-releases` has their checks, except for rights and tests.
+//! Deploys, shadows, promotions and rollbacks. `cirrus-releases` has their checks, except for
+//! rights and tests.
 
 use cirrus_auth::needs::Check;
 use cirrus_auth::{Action, Resource, changes};
@@ -23,6 +24,11 @@ operations! {
         |gateway, context, request| {
             let report = release(gateway, context, ReleaseRequest::deploy(request)?).await?;
             Ok(v1::DeployResponse { report: Some(report) })
+        };
+    v1::PromoteRequest => one, Need::Right(Action::Upload),
+        |gateway, context, request| {
+            let report = release(gateway, context, ReleaseRequest::promote(request)?).await?;
+            Ok(v1::PromoteResponse { report: Some(report) })
         };
     v1::RollbackRequest => one, Need::Right(Action::Upload),
         |gateway, context, request| {

@@ -4,6 +4,8 @@ use cirrus_proto::limits::Limits;
 
 use super::super::libraries::{active, libraries, required, version_for, versions};
 use super::super::reads::Committed;
+use super::super::releases::RELEASES_KEPT;
+use super::super::releases::single_files::{activate, roll_back, upload};
 use super::*;
 
 /// Shard 0, which holds the catalog, in memory.
@@ -44,12 +46,8 @@ impl Catalog {
             source: source.to_owned().into(),
             stage_only,
             uploaded_by: "ada".to_owned(),
-            request_id: None,
             pins: pins.collect(),
-            version: 0,
-            double_quoted_strings: false,
-            allow_undeclared: false,
-            allow_extra_returns: false,
+            ..Default::default()
         };
         match self
             .memory
@@ -87,7 +85,7 @@ impl Catalog {
         };
         match self
             .memory
-            .try_run(|transaction| rollback(&request, transaction))?
+            .try_run(|transaction| roll_back(&request, transaction))?
         {
             reply::Kind::RollbackLibrary(response) => {
                 Ok(response.activation.unwrap().active_version)
@@ -191,13 +189,13 @@ fn rollbacks_undo_activations_one_by_one() {
     assert_eq!(reason(catalog.rollback("a")), Reason::NothingToRollBack);
     assert_eq!(catalog.running("a", "k"), 1);
     assert_eq!(reason(catalog.rollback("b")), Reason::LibraryNotFound);
-    // Version numbers continue after the last one that was used.
-    assert_eq!(catalog.upload("a", SOURCE, false), Ok((4, 4)));
-    // Only a limited number of activations are remembered.
-    for _ in 0..PREVIOUS_MAX + 5 {
+    // The activation was release 4, and no number is used twice.
+    assert_eq!(catalog.upload("a", SOURCE, false), Ok((5, 5)));
+    // Only a limited number of releases are remembered.
+    for _ in 0..RELEASES_KEPT + 5 {
         catalog.upload("a", SOURCE, false).unwrap();
     }
-    for _ in 0..PREVIOUS_MAX {
+    for _ in 0..RELEASES_KEPT {
         catalog.rollback("a").unwrap();
     }
     assert_eq!(reason(catalog.rollback("a")), Reason::NothingToRollBack);
@@ -282,17 +280,14 @@ fn what_is_in_use_cannot_be_deleted() {
     assert_eq!(catalog.delete("none", 0), Ok(false));
     assert_eq!(catalog.versions("text"), [1, 3, 4]);
     assert_eq!(catalog.rollback("text"), Ok(4));
-    assert_eq!(
-        catalog.rollback("text"),
-        Ok(3),
-        "version 2 is gone from what rollbacks come back to"
-    );
+    assert_eq!(catalog.rollback("text"), Ok(3));
+    assert_eq!(reason(catalog.rollback("text")), Reason::LibraryNotFound);
     assert_eq!(catalog.delete("user", 0), Ok(true));
     assert_eq!(catalog.delete("text", 0), Ok(true));
     assert_eq!(
         catalog.memory.view.count(Table::Catalog),
-        2,
-        "only the numbers that are used up"
+        3,
+        "only the numbers that are used up, and the count of releases"
     );
     // A version number is never used twice.
     assert_eq!(catalog.upload("text", SOURCE, false), Ok((5, 5)));

@@ -12,7 +12,7 @@ use cirrus_proto::internal::v1::definition::Value;
 use cirrus_proto::internal::v1::{Definition, StoredAccess, Table};
 use cirrus_proto::v1::change_access_request::Change;
 use cirrus_proto::v1::{
-    ActivateLibraryRequest, DefinitionKind as Kind, LibraryRoles, Project, Schedule,
+    DefinitionKind as Kind, LibraryActivation, LibraryRoles, Project, Schedule,
     UploadLibraryRequest,
 };
 
@@ -39,7 +39,7 @@ pub(super) fn read(
     let value = match kind {
         Kind::Library => libraries::find(reads, name)?
             .filter(|library| !library.is_removed())
-            .map(|library| Value::LibraryVersion(library.activation.active_version)),
+            .map(|library| Value::LibraryVersion(library.released_version())),
         Kind::Role => rights.roles.get(name).cloned().map(Value::Role),
         Kind::LibraryRoles => rights.libraries.get(name).cloned().map(Value::LibraryRoles),
         Kind::Schedule => schedules::find(reads, name)?.map(schedule_value),
@@ -102,13 +102,13 @@ pub(super) fn write_value(
 ) -> Result<(), Failure> {
     match definition.value.clone() {
         Some(Value::LibraryVersion(version)) => {
-            let request = ActivateLibraryRequest {
-                name: definition.name.clone(),
-                version,
+            let activation = LibraryActivation {
+                active_version: version,
+                activated_at_ms: transaction.now_ms(),
                 activated_by: author.to_owned(),
-                ..Default::default()
+                ..LibraryActivation::default()
             };
-            library_changes::activate(&request, transaction).map(drop)
+            library_changes::activate(&definition.name, activation, transaction)
         }
         Some(Value::Role(role)) => edit(rights, &Change::SetRole(role), transaction.now_ms()),
         Some(Value::LibraryRoles(roles)) => {

@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 
 use cirrus_kv::Transaction;
 use cirrus_lua::Extensions;
-use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::definition::Value;
 use cirrus_proto::internal::v1::{Definition, SchemaPosition, StoredAccess, StoredRelease};
 use cirrus_proto::releases::DEFAULT_PROJECT;
 use cirrus_proto::v1::{
     DefinitionKind as Kind, Project, ReleaseAction, ReleaseChange, SourceFile, SqlPutSchemaRequest,
 };
+use cirrus_proto::{Failure, Reason};
 
 use super::definitions::{self, blame};
-use super::{Budget, owners, uploads};
+use super::{Budget, owners, records, uploads};
 use crate::reads::Reads;
 use crate::security::{access, write_access};
 use crate::{SchemaEngine, schedules, schemas};
@@ -69,22 +69,23 @@ impl<'a, 'v> Draft<'a, 'v> {
         })
     }
 
-    /// Stores what a project lists, and removes what it no longer does.
+    /// Stores what a project lists, and removes what it no longer does. The changed libraries get
+    /// the number `version`, or else their next ones.
     pub(super) fn deploy(
         &mut self,
         project: &Project,
+        version: Option<u32>,
         engine: &dyn SchemaEngine,
         extensions: Extensions,
     ) -> Result<(), Failure> {
         let mut targets = definitions::listed_in(project)?;
-        let mut removals = owners::all(self.transaction)?;
-        removals.retain(|owned| owned.owner == self.project);
+        let mut removals = owners::of_project(self.transaction, self.project)?;
         removals.retain(|owned| !is_listed(owned, &targets, &project.libraries));
         targets.extend(removals);
 
         // The removals come before the uploads, so that nothing can require a library that goes.
         self.set_all(targets)?;
-        self.upload_all(&project.libraries, extensions)?;
+        self.upload_all(&project.libraries, version, extensions)?;
         for schema in &project.schemas {
             self.budget.check()?;
             self.put_schema(schema, engine)
@@ -95,12 +96,33 @@ impl<'a, 'v> Draft<'a, 'v> {
 
     /// Restores what a release has replaced, except for its schemas.
     pub(super) fn restore(&mut self, undone: &StoredRelease) -> Result<(), Failure> {
+        self.check_libraries_are_as_left(undone)?;
         self.set_all(undone.replaced.clone())?;
         for schema in &undone.schemas_before {
             let current = schema_position(self.transaction, &schema.dbname)?;
             self.changes
                 .described
                 .push(describe_schema(&current, &current));
+        }
+        Ok(())
+    }
+
+    /// Fails if a rollback would also undo a later change that another project has made.
+    fn check_libraries_are_as_left(&self, undone: &StoredRelease) -> Result<(), Failure> {
+        let plan = records::plan_of(undone);
+        for change in plan.altered(Kind::Library) {
+            let name = &change.name;
+            let present = version_of(&self.read(Kind::Library, name)?);
+            if present == change.version_after || present == change.version_before {
+                continue;
+            }
+
+            let other = super::origin_of(self.transaction, name)?.project;
+            let problem = format!(
+                "library {name} was changed after release {} of {}: see `cirrus releases {other}`",
+                plan.release_after, plan.project
+            );
+            return Err(Failure::new(Reason::ChangeRefused, problem));
         }
         Ok(())
     }
@@ -140,7 +162,12 @@ impl<'a, 'v> Draft<'a, 'v> {
         Ok(())
     }
 
-    fn upload_all(&mut self, files: &[SourceFile], extensions: Extensions) -> Result<(), Failure> {
+    fn upload_all(
+        &mut self,
+        files: &[SourceFile],
+        version: Option<u32>,
+        extensions: Extensions,
+    ) -> Result<(), Failure> {
         let mut earlier = Vec::new();
         for file in files {
             earlier.push(self.read(Kind::Library, &file.name)?);
@@ -148,6 +175,7 @@ impl<'a, 'v> Draft<'a, 'v> {
 
         let mut details = uploads::upload_changed(
             files,
+            version,
             self.author,
             extensions,
             self.budget,

@@ -1,5 +1,7 @@
 //! Changes a project's libraries, schemas, roles and schedules in one transaction
-//! ([decision 123](../../../../../docs/decisions/0123-a-release-is-one-catalog-entry.md)).
+//! ([decision 123](../../../../../docs/decisions/0123-a-release-is-one-catalog-entry.md)). Nothing
+//! else changes the code that calls run
+//! ([decision 171](../../../../../docs/decisions/0171-a-project-has-one-history.md)).
 //!
 //! | key | value |
 //! | --- | --- |
@@ -12,13 +14,16 @@
 //! and then in the catalog's executor, where [`commit`] accepts only the same plan.
 
 mod budget;
+pub mod canaries;
 mod candidate;
+mod carry_over;
 mod definitions;
 mod draft;
 pub(crate) mod owners;
 mod pruning;
 mod records;
 pub mod shadows;
+pub mod single_files;
 mod uploads;
 
 use std::time::Duration;
@@ -26,23 +31,28 @@ use std::time::Duration;
 use cirrus_kv::Transaction;
 use cirrus_lua::Extensions;
 use cirrus_proto::internal::v1::change_release::Change;
+use cirrus_proto::internal::v1::definition::Value;
 use cirrus_proto::internal::v1::{
-    ChangeRelease, RollBackRelease, SchemaPosition, StoredProject, StoredRelease, reply,
+    ChangeRelease, Definition, RollBackRelease, SchemaPosition, StoredRelease, reply,
 };
-use cirrus_proto::v1::{Project, Release, ReleaseAction, ReleaseChange, ReleasePlan};
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::releases::DEFAULT_PROJECT;
+use cirrus_proto::v1::{
+    DefinitionKind, Project, Release, ReleaseAction, ReleaseChange, ReleasePlan,
+};
+use cirrus_proto::{Failure, Reason, feature_level};
 
 pub use self::budget::Budget;
 pub use self::candidate::Candidate;
 use self::draft::Draft;
-pub use self::records::{count, list, release};
-use crate::SchemaEngine;
+pub use self::records::{RELEASES_KEPT, count, list, release};
+use crate::reads::Reads;
+use crate::{SchemaEngine, cluster, libraries, library_changes};
 
 /// How soon a release should be checked again if another one came first.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// Applies a deploy or a rollback if it was approved, and still has the approved effect. If the
-/// command asks for a shadow, starts that instead.
+/// Applies a deploy, a promotion or a rollback if it was approved, and still has the approved
+/// effect. If the command asks for a shadow, starts that instead.
 ///
 /// # Errors
 /// CHANGE_REFUSED if another change to the project came first; NOT_READY after another project's
@@ -78,7 +88,8 @@ pub fn commit(
     Ok(reply::Kind::ReleaseVerdict(Box::new(verdict)))
 }
 
-/// Makes the changes of a deploy or a rollback, and describes them. This runs users' code.
+/// Makes the changes of a deploy, a promotion or a rollback, and describes them. This runs users'
+/// code.
 ///
 /// # Errors
 /// NOTHING_TO_ROLL_BACK, and those of an upload, a schema, a role or a schedule, whose kind and
@@ -90,16 +101,20 @@ pub fn apply(
     extensions: Extensions,
     budget: Budget,
 ) -> Result<ReleasePlan, Failure> {
+    let author = &command.author;
     match &command.change {
-        Some(Change::Deploy(project)) => deploy(
-            project,
-            &command.author,
-            transaction,
-            engine,
-            extensions,
-            budget,
-        ),
-        Some(Change::RollBack(request)) => roll_back(request, &command.author, transaction, budget),
+        Some(Change::Deploy(project)) => {
+            let mut plan = deploy(project, author, transaction, engine, extensions, budget)?;
+            if command.canary_percent != 0 && !plan.changes_nothing() {
+                plan.canary_percent = command.canary_percent;
+                canaries::start(&plan, author, transaction)?;
+            }
+            Ok(plan)
+        }
+        Some(Change::Promote(request)) => {
+            canaries::promote(request, command.canary_percent, author, transaction)
+        }
+        Some(Change::RollBack(request)) => roll_back(request, author, transaction, budget),
         None => Err(Failure::invalid_field("project", "must be set")),
     }
 }
@@ -112,9 +127,19 @@ fn deploy(
     extensions: Extensions,
     budget: Budget,
 ) -> Result<ReleasePlan, Failure> {
-    let mut record = records::project(transaction, &project.name)?;
+    canaries::check_none_runs(project, transaction)?;
+
+    // A leader of Cirrus 0.3 must arrive at the same plan, and numbers each library by itself.
+    let mut version = None;
+    if cluster::has_feature_level(transaction, feature_level::ONE_HISTORY)? {
+        carry_over::record(&project.name, transaction)?;
+        let names = project.libraries.iter().map(|file| &file.name);
+        version = Some(next_number(transaction, &project.name, names)?);
+    }
+    let record = records::project(transaction, &project.name)?;
+
     let mut draft = Draft::begin(&project.name, author, budget, transaction)?;
-    draft.deploy(project, engine, extensions)?;
+    draft.deploy(project, version, engine, extensions)?;
     let changes = draft.finish()?;
 
     let mut plan = ReleasePlan {
@@ -122,14 +147,17 @@ fn deploy(
         release_before: record.current_release,
         release_after: record.current_release,
         changes: changes.described,
+        canary_percent: 0,
     };
     let is_change = |change: &ReleaseChange| change.action() != ReleaseAction::Unchanged;
     if !plan.changes.iter().any(is_change) {
         return Ok(plan);
     }
 
-    record.last_release += 1;
-    plan.release_after = record.last_release;
+    if record.last_release == 0 {
+        records::check_project_count(transaction)?;
+    }
+    plan.release_after = version.map_or(record.last_release + 1, u64::from);
     let mut stored_plan = plan.clone();
     stored_plan.changes.retain(is_change);
     let stored = StoredRelease {
@@ -142,11 +170,118 @@ fn deploy(
         replaced: changes.replaced,
         schemas_before: expected_schemas(&plan, changes.schemas_before, transaction)?,
         schemas_after: changes.schemas_after,
+        has_unknown_predecessor: false,
     };
-    records::add_release(&project.name, plan.release_after, &stored, transaction)?;
+    records::add_release(&stored, transaction)?;
 
-    make_current(&plan, record, transaction)?;
+    make_current(&plan, transaction)?;
     Ok(plan)
+}
+
+/// Returns the number of a project's next release. Since the release gives that number to the
+/// libraries that it changes, it is above all versions that these libraries have had.
+fn next_number<'a>(
+    reads: &dyn Reads,
+    project: &str,
+    libraries: impl IntoIterator<Item = &'a String>,
+) -> Result<u32, Failure> {
+    let mut highest = records::project(reads, project)?.last_release;
+    for name in libraries {
+        highest = highest.max(library_changes::last_version(reads, name)?);
+    }
+    u32::try_from(highest + 1).map_err(|_| {
+        let problem = format!("project {project} has used the highest number, {highest}");
+        Failure::new(Reason::ChangeRefused, problem)
+    })
+}
+
+/// The project whose releases say how a library has come to its present version.
+pub(crate) struct Origin {
+    pub(crate) project: String,
+    /// Whether the library belongs to that project, and cannot be uploaded by itself.
+    pub(crate) is_owner: bool,
+}
+
+pub(crate) fn origin_of(reads: &dyn Reads, library: &str) -> Result<Origin, Failure> {
+    let owner = owners::owner_of(reads, DefinitionKind::Library, library)?;
+    if !owner.is_empty() {
+        return Ok(Origin {
+            project: owner,
+            is_owner: true,
+        });
+    }
+
+    // A directory without a project file owns nothing, but its releases change libraries.
+    let mut project = library;
+    if let Some(found) = libraries::find(reads, library)?
+        && found.activation.canary_version == 0
+    {
+        let deployed = records::releases(reads, DEFAULT_PROJECT)?;
+        let mut plans = deployed.iter().map(records::plan_of);
+        if plans.any(|plan| plan.sets_version(library, found.activation.active_version)) {
+            project = DEFAULT_PROJECT;
+        }
+    }
+    Ok(Origin {
+        project: project.to_owned(),
+        is_owner: false,
+    })
+}
+
+/// A change of the version that a library's calls run.
+struct Activated {
+    library: String,
+    /// Empty if no deployed project has the library.
+    owner: String,
+    /// 0: none.
+    version_before: u64,
+    version_after: u64,
+    at_ms: u64,
+    author: String,
+}
+
+/// Returns the record of a release that has changed nothing but the versions of these libraries.
+fn release_of(project: &str, before: u64, number: u64, libraries: &[Activated]) -> StoredRelease {
+    let mut release = Release::default();
+    let mut changes = Vec::new();
+    let mut replaced = Vec::new();
+    for activated in libraries {
+        let has_existed = activated.version_before != 0;
+        let action = if has_existed {
+            ReleaseAction::Changed
+        } else {
+            ReleaseAction::Added
+        };
+        changes.push(ReleaseChange {
+            kind: DefinitionKind::Library.into(),
+            name: activated.library.clone(),
+            action: action.into(),
+            version_before: activated.version_before,
+            version_after: activated.version_after,
+            ..ReleaseChange::default()
+        });
+        replaced.push(Definition {
+            kind: DefinitionKind::Library.into(),
+            name: activated.library.clone(),
+            owner: activated.owner.clone(),
+            value: has_existed.then_some(Value::LibraryVersion(activated.version_before)),
+        });
+        release.created_at_ms = activated.at_ms;
+        release.created_by.clone_from(&activated.author);
+    }
+
+    release.plan = Some(ReleasePlan {
+        project: project.to_owned(),
+        release_before: before,
+        release_after: number,
+        changes,
+        canary_percent: 0,
+    });
+    StoredRelease {
+        release: Some(release),
+        replaced,
+        ..StoredRelease::default()
+    }
 }
 
 /// Returns the schemas for which the libraries before a plan were written. Those that it has
@@ -177,10 +312,13 @@ pub fn roll_back(
     budget: Budget,
 ) -> Result<ReleasePlan, Failure> {
     let project = &request.project;
-    let record = records::project(transaction, project)?;
-    let number = record.current_release;
-    check_is_current(request, number)?;
+    carry_over::record(project, transaction)?;
+    let number = check_is_current(project, request.from_release, transaction)?;
     let mut stored = release(transaction, project, number)?;
+    if stored.has_unknown_predecessor {
+        let problem = format!("release {number} is the oldest that {project} is known to have had");
+        return Err(Failure::new(Reason::NothingToRollBack, problem));
+    }
 
     let mut draft = Draft::begin(project, author, budget, transaction)?;
     draft.restore(&stored)?;
@@ -194,35 +332,36 @@ pub fn roll_back(
         release_before: number,
         release_after: undone.plan.as_ref().map_or(0, |plan| plan.release_before),
         changes: changes.described,
+        canary_percent: 0,
     };
     records::write_release(project, number, &stored, transaction)?;
 
-    make_current(&plan, record, transaction)?;
+    make_current(&plan, transaction)?;
     Ok(plan)
 }
 
-fn check_is_current(request: &RollBackRelease, current: u64) -> Result<(), Failure> {
-    let RollBackRelease {
-        project,
-        from_release,
-    } = request;
-    let problem = if current == 0 {
+/// Returns the number of a project's current release, which must be `expected` unless that is 0.
+fn check_is_current(project: &str, expected: u64, reads: &dyn Reads) -> Result<u64, Failure> {
+    let current = records::project(reads, project)?.current_release;
+    let owner = owners::owner_of(reads, DefinitionKind::Library, project)?;
+
+    let problem = if !owner.is_empty() && owner != project && current == 0 {
+        format!("{project} is a library of the project {owner}, so name that project")
+    } else if current == 0 {
         format!("project {project} has no current release")
-    } else if *from_release != 0 && *from_release != current {
-        format!("the current release of {project} is {current}, not {from_release}")
+    } else if expected != 0 && expected != current {
+        format!("the current release of {project} is {current}, not {expected}")
     } else {
-        return Ok(());
+        return Ok(current);
     };
     Err(Failure::new(Reason::NothingToRollBack, problem))
 }
 
 /// Makes a plan's release the current one, and removes the versions that are no longer needed.
-fn make_current(
-    plan: &ReleasePlan,
-    mut record: StoredProject,
-    transaction: &mut Transaction<'_>,
-) -> Result<(), Failure> {
+fn make_current(plan: &ReleasePlan, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
+    let mut record = records::project(transaction, &plan.project)?;
     record.current_release = plan.release_after;
+    record.changed_at_ms = transaction.now_ms();
     records::increase_count(transaction)?;
     shadows::end(&plan.project, transaction)?;
     pruning::prune(plan, &mut record, transaction)?;

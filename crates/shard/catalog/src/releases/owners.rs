@@ -40,6 +40,20 @@ pub(super) fn all(reads: &dyn Reads) -> Result<Vec<Definition>, Failure> {
     Ok(owned)
 }
 
+/// Returns the definitions of one project, without their values.
+pub(super) fn of_project(reads: &dyn Reads, project: &str) -> Result<Vec<Definition>, Failure> {
+    let mut owned = all(reads)?;
+    owned.retain(|definition| definition.owner == project);
+    Ok(owned)
+}
+
+/// Returns the names of the libraries that a project owns.
+pub(super) fn libraries_of(reads: &dyn Reads, project: &str) -> Result<Vec<String>, Failure> {
+    let owned = of_project(reads, project)?.into_iter();
+    let libraries = owned.filter(|definition| definition.kind() == Kind::Library);
+    Ok(libraries.map(|library| library.name).collect())
+}
+
 /// Stores a definition's project, unless that is stored already.
 pub(super) fn set(
     kind: Kind,

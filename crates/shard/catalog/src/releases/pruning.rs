@@ -14,7 +14,7 @@ use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::{DefinitionKind, Library, ReleasePlan};
 
 use super::draft::version_of;
-use super::records;
+use super::{owners, records};
 use crate::libraries::{self, Active, VERSION_PREFIX};
 use crate::library_changes::{check_version_count, remove_library, remove_versions};
 use crate::reads::{Reads, decode};
@@ -88,9 +88,13 @@ fn candidates(
     let mut candidates = BTreeMap::new();
     for name in altered.iter().copied().chain(&project.removed_libraries) {
         // Somebody may have deleted a removed library since, or uploaded it again.
-        if let Some(entry) = libraries::find(reads, name)?
-            && (entry.is_removed() || altered.contains(&name))
-        {
+        let Some(entry) = libraries::find(reads, name)? else {
+            continue;
+        };
+        // An uploaded library keeps its versions until somebody deletes them.
+        let is_uploaded = *name == plan.project
+            && owners::owner_of(reads, DefinitionKind::Library, name)?.is_empty();
+        if entry.is_removed() || (altered.contains(&name) && !is_uploaded) {
             let headers = libraries::headers(reads, name)?;
             let versions = headers.iter().map(|header| header.version).collect();
             candidates.insert(name.clone(), Candidate { entry, versions });

@@ -5,16 +5,17 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use cirrus_kv::Transaction;
 use cirrus_proto::internal::v1::{StoredProject, StoredRelease, Table};
-use cirrus_proto::v1::ListReleasesResponse;
+use cirrus_proto::v1::{ListReleasesResponse, ReleasePlan};
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
-use super::shadows;
+use super::{canaries, carry_over, owners, shadows};
+use crate::libraries;
 use crate::reads::{Reads, decode, read_number};
 
 const PROJECTS_MAX: usize = 1024;
 /// How many of a project's latest releases can be listed and rolled back.
-pub(super) const RELEASES_KEPT: u64 = 16;
+pub const RELEASES_KEPT: usize = 16;
 
 const COUNT_KEY: &[u8] = b"project-epoch";
 const PROJECT_PREFIX: &[u8] = b"project/";
@@ -34,8 +35,8 @@ fn release_key(project: &str, number: u64) -> Bytes {
     key.into()
 }
 
-/// Returns the number of deploys and rollbacks, of all projects together. Fails with INTERNAL if it
-/// is unreadable.
+/// Returns the number of deploys, promotions and rollbacks, of all projects together. Fails with
+/// INTERNAL if it is unreadable.
 pub fn count(reads: &dyn Reads) -> Result<u64, Failure> {
     read_number(reads, COUNT_KEY, "release epoch")
 }
@@ -77,6 +78,20 @@ pub(super) fn find_release(
     stored.map(|stored| decode("release", stored)).transpose()
 }
 
+/// Returns what a release has changed.
+pub(super) fn plan_of(stored: &StoredRelease) -> ReleasePlan {
+    let release = stored.release.as_ref();
+    let plan = release.and_then(|release| release.plan.clone());
+    plan.unwrap_or_default()
+}
+
+/// Returns the plan of a project's current release. It is empty if there is none.
+pub(super) fn current_plan(reads: &dyn Reads, name: &str) -> Result<ReleasePlan, Failure> {
+    let number = project(reads, name)?.current_release;
+    let stored = find_release(reads, name, number)?;
+    Ok(plan_of(&stored.unwrap_or_default()))
+}
+
 /// Returns the kept releases of a project, the oldest first.
 pub(super) fn releases(reads: &dyn Reads, project: &str) -> Result<Vec<StoredRelease>, Failure> {
     let entries = reads.entries(&releases_prefix(project))?.into_iter();
@@ -94,12 +109,35 @@ pub fn list(reads: &dyn Reads, name: &str) -> Result<ListReleasesResponse, Failu
     for (project, _) in reads.entries(PROJECT_PREFIX)? {
         projects.insert(String::from_utf8_lossy(&project).into_owned());
     }
+    // An upload to Cirrus 0.3 has left no record of its project.
+    for library in libraries::libraries(reads)?.libraries {
+        let origin = super::origin_of(reads, &library.name)?;
+        let is_removed = library.functions.is_empty();
+        if !is_removed {
+            projects.insert(origin.project);
+        }
+    }
 
-    let latest_first = releases(reads, name)?.into_iter().rev();
+    let carried_over = carry_over::unrecorded(reads, name)?;
+    let current_release = match carried_over.last() {
+        Some(latest) => plan_of(latest).release_after,
+        None => project(reads, name)?.current_release,
+    };
+
+    let mut listed = Vec::new();
+    let oldest_first = releases(reads, name)?.into_iter().chain(carried_over);
+    for stored in oldest_first.rev().take(RELEASES_KEPT) {
+        let mut release = stored.release.unwrap_or_default();
+        let plan = release.plan.get_or_insert_default();
+        if plan.release_after == current_release {
+            plan.canary_percent = canaries::percent_of(reads, plan)?;
+        }
+        listed.push(release);
+    }
     Ok(ListReleasesResponse {
         projects: Vec::from_iter(projects),
-        releases: latest_first.filter_map(|stored| stored.release).collect(),
-        current_release: project(reads, name)?.current_release,
+        releases: listed,
+        current_release,
     })
 }
 
@@ -115,20 +153,45 @@ pub(super) fn write_project(
     )
 }
 
-/// Stores a new release in place of the oldest.
+/// Stores a new release in place of the oldest, and makes it its project's current one.
 pub(super) fn add_release(
-    project: &str,
-    number: u64,
     stored: &StoredRelease,
     transaction: &mut Transaction<'_>,
 ) -> Result<(), Failure> {
-    if number == 1 {
-        check_project_count(transaction)?;
+    let plan = plan_of(stored);
+    let name = &plan.project;
+    let mut record = project(transaction, name)?;
+    assert!(plan.release_after > record.last_release);
+
+    let kept = releases(transaction, name)?;
+    let surplus = (kept.len() + 1).saturating_sub(RELEASES_KEPT);
+    for oldest in &kept[..surplus] {
+        let key = release_key(name, plan_of(oldest).release_after);
+        transaction.remove(Table::Catalog, key)?;
     }
-    if number > RELEASES_KEPT {
-        transaction.remove(Table::Catalog, release_key(project, number - RELEASES_KEPT))?;
+    write_release(name, plan.release_after, stored, transaction)?;
+
+    record.last_release = plan.release_after;
+    record.current_release = plan.release_after;
+    record.changed_at_ms = transaction.now_ms();
+    write_project(name, &record, transaction)
+}
+
+/// Notes that a project has activated libraries without a new release. They are then not mistaken
+/// for activations that must be carried over.
+pub(super) fn note_change(name: &str, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
+    let mut record = project(transaction, name)?;
+    record.changed_at_ms = transaction.now_ms();
+    write_project(name, &record, transaction)
+}
+
+/// Removes a project's record and its releases.
+pub(super) fn remove_project(name: &str, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
+    for stored in releases(transaction, name)? {
+        let key = release_key(name, plan_of(&stored).release_after);
+        transaction.remove(Table::Catalog, key)?;
     }
-    write_release(project, number, stored, transaction)
+    transaction.remove(Table::Catalog, project_key(name))
 }
 
 pub(super) fn write_release(
@@ -144,8 +207,18 @@ pub(super) fn write_release(
     )
 }
 
-fn check_project_count(reads: &dyn Reads) -> Result<(), Failure> {
-    let count = reads.entries(PROJECT_PREFIX)?.len();
+/// Fails if no further project may be deployed. Those of uploaded files do not count.
+pub(super) fn check_project_count(reads: &dyn Reads) -> Result<(), Failure> {
+    let owners = owners::all(reads)?.into_iter().map(|owned| owned.owner);
+    let owners: BTreeSet<String> = owners.collect();
+
+    let mut count = 0;
+    for (name, _) in reads.entries(PROJECT_PREFIX)? {
+        let name = String::from_utf8_lossy(&name);
+        if owners.contains(&*name) || libraries::find(reads, &name)?.is_none() {
+            count += 1;
+        }
+    }
     if count < PROJECTS_MAX {
         return Ok(());
     }

@@ -7,13 +7,13 @@ use cirrus_kv::MemoryShard;
 use cirrus_proto::internal::v1::ReleaseVerdict;
 use cirrus_proto::releases::DEFAULT_PROJECT;
 use cirrus_proto::v1::{
-    DeleteLibraryRequest, LibraryRoles, Role, ScheduleProcedureRequest, SourceFile,
+    DeleteLibraryRequest, LibraryActivation, LibraryRoles, Role, ScheduleProcedureRequest,
+    SourceFile, UploadLibraryRequest,
 };
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::pruning::VERSIONS_KEPT;
-use super::records::RELEASES_KEPT;
 use super::*;
 use crate::reads::Committed;
 use crate::{WithoutSql, access, libraries, library_changes, schedules};
@@ -68,6 +68,41 @@ impl Catalog {
         };
         self.memory
             .try_run(|transaction| roll_back(&request, "ada", transaction, unlimited()))
+    }
+
+    fn upload(&mut self, name: &str, source: &str) -> Result<reply::Kind, Failure> {
+        let request = UploadLibraryRequest {
+            name: name.to_owned(),
+            source: source.to_owned().into(),
+            ..Default::default()
+        };
+        self.memory
+            .try_run(|transaction| single_files::upload(&request, transaction, &[]))
+    }
+
+    /// Stores and activates a version without a release, a moment after the last change.
+    fn upload_to_version_0_3(&mut self, name: &str, canary_percent: u32) {
+        let request = UploadLibraryRequest {
+            name: name.to_owned(),
+            source: FUNCTION.into(),
+            stage_only: canary_percent != 0,
+            ..Default::default()
+        };
+        self.memory.head.clock_ms += 1;
+        let upload = |transaction: &mut Transaction<'_>| {
+            let response = library_changes::upload(&request, transaction, &[])?;
+            if canary_percent == 0 {
+                return Ok(());
+            }
+            let canary = LibraryActivation {
+                canary_version: response.library.unwrap().version,
+                canary_percent,
+                activated_at_ms: transaction.now_ms(),
+                ..response.activation.unwrap()
+            };
+            library_changes::activate(name, canary, transaction)
+        };
+        self.memory.try_run(upload).unwrap();
     }
 
     /// Also checks that every stored version has all that it requires.
@@ -145,13 +180,14 @@ fn a_deploy_gives_what_a_new_cluster_would_have_and_a_rollback_what_was_before()
     let mut random = StdRng::seed_from_u64(1);
     let mut catalog = Catalog::default();
     let mut before_release: BTreeMap<u64, Observed> = BTreeMap::new();
-    let mut last_release = 0;
+    let mut numbers: Vec<u64> = Vec::new();
 
     for _ in 0..100 {
         if random.random_bool(0.35) {
             let rolled_back = catalog.roll_back("shop");
+            let kept = &numbers[numbers.len().saturating_sub(RELEASES_KEPT)..];
             match before_release.pop_last() {
-                Some((number, expected)) if number + RELEASES_KEPT > last_release => {
+                Some((number, expected)) if kept.contains(&number) => {
                     assert_eq!(rolled_back.unwrap().release_before, number);
                     assert_eq!(catalog.observe(), expected);
                 }
@@ -169,12 +205,12 @@ fn a_deploy_gives_what_a_new_cluster_would_have_and_a_rollback_what_was_before()
         assert!(catalog.deploy(&drawn).unwrap().changes_nothing());
 
         if !plan.changes_nothing() {
-            last_release += 1;
-            assert_eq!(plan.release_after, last_release);
-            before_release.insert(last_release, before);
+            assert!(numbers.last() < Some(&plan.release_after));
+            numbers.push(plan.release_after);
+            before_release.insert(plan.release_after, before);
         }
     }
-    assert!(last_release > 50);
+    assert!(numbers.len() > 50);
 }
 
 #[test]
@@ -302,28 +338,113 @@ fn a_plan_is_not_committed_after_another_release() {
 }
 
 #[test]
-fn what_is_deleted_by_hand_and_created_again_belongs_to_no_project() {
+fn only_a_release_changes_a_deployed_library() {
     let mut catalog = Catalog::default();
     catalog
         .deploy(&project("shop", &[("a", FUNCTION)]))
         .unwrap();
+
     let request = DeleteLibraryRequest {
         name: "a".to_owned(),
         ..Default::default()
     };
+    let deletion = library_changes::delete(&request, &mut catalog.memory.begin());
+    assert_eq!(deletion.unwrap_err().reason, Reason::LibraryInUse);
+
+    for name in ["a", "shop"] {
+        let refusal = catalog.upload(name, FUNCTION).unwrap_err();
+        assert_eq!(refusal.reason, Reason::ChangeRefused);
+        assert!(refusal.message.contains("`cirrus deploy`"), "{refusal}");
+    }
+}
+
+#[test]
+fn a_rollback_does_not_undo_what_another_project_has_changed_since() {
+    let mut catalog = Catalog::default();
+    for source in [FUNCTION, "function g() end"] {
+        catalog
+            .deploy(&project(DEFAULT_PROJECT, &[("a", source)]))
+            .unwrap();
+    }
+    catalog.upload("a", "function h() end").unwrap();
+
+    let refusal = catalog.roll_back(DEFAULT_PROJECT).unwrap_err();
+    assert!(
+        refusal.message.ends_with("see `cirrus releases a`"),
+        "{refusal}"
+    );
+}
+
+#[test]
+fn a_canary_cannot_change_what_applies_to_all_users() {
+    let mut catalog = Catalog::default();
     catalog
-        .memory
-        .try_run(|transaction| library_changes::delete(&request, transaction))
+        .deploy(&project("shop", &[("a", FUNCTION), ("b", FUNCTION)]))
         .unwrap();
 
+    let changed = ("a", "function f() return 1 end");
+    let mut scheduled = project("shop", &[changed, ("b", FUNCTION)]);
+    scheduled.schedules.push(schedule("a.f", 1000));
+    let only_added = project("shop", &[("a", FUNCTION), ("b", FUNCTION), ("c", FUNCTION)]);
+    for (release, text) in [
+        (project("shop", &[changed]), "library b removed"),
+        (scheduled, "schedule nightly added"),
+        (only_added, "must change a library"),
+    ] {
+        let command = ChangeRelease {
+            change: Some(Change::Deploy(release)),
+            canary_percent: 10,
+            ..ChangeRelease::default()
+        };
+        let mut transaction = catalog.memory.begin();
+        let refusal = apply(&command, &mut transaction, &WithoutSql, &[], unlimited()).unwrap_err();
+        assert!(refusal.message.contains(text), "{refusal}");
+    }
+}
+
+#[test]
+fn the_activations_of_version_0_3_become_releases() {
+    let mut catalog = Catalog::default();
     catalog
-        .deploy(&project(DEFAULT_PROJECT, &[("a", FUNCTION)]))
+        .deploy(&project("shop", &[("a", FUNCTION), ("b", FUNCTION)]))
         .unwrap();
-    assert!(
-        catalog
-            .deploy(&project("shop", &[]))
+    for name in ["a", "alone", "alone"] {
+        catalog.upload_to_version_0_3(name, 0);
+    }
+    for name in ["b", "alone"] {
+        catalog.upload_to_version_0_3(name, 10);
+    }
+
+    let listing = list(&Committed(&catalog.memory.view), "shop").unwrap();
+    assert_eq!(listing.projects, ["alone", "shop"]);
+    assert_eq!(listing.current_release, 3);
+    assert_eq!(
+        listing.releases[0].plan.as_ref().unwrap().canary_percent,
+        10
+    );
+
+    for (name, undone) in [
+        ("shop", "b: 2 to 1"),
+        ("shop", "a: 2 to 1"),
+        ("alone", "alone: 3 to 2"),
+        ("alone", "alone: 2 to 1"),
+    ] {
+        let changes = catalog.roll_back(name).unwrap().changes;
+        let describe = |change: &ReleaseChange| {
+            format!(
+                "{}: {} to {}",
+                change.name, change.version_before, change.version_after
+            )
+        };
+        assert_eq!(Vec::from_iter(changes.iter().map(describe)), [undone]);
+    }
+    let refusal = catalog.roll_back("alone").unwrap_err();
+    assert_eq!(refusal.reason, Reason::NothingToRollBack);
+    assert_eq!(
+        list(&Committed(&catalog.memory.view), "shop")
             .unwrap()
-            .changes_nothing()
+            .current_release,
+        1
     );
 }
 

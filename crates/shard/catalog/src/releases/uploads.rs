@@ -21,6 +21,7 @@ use crate::library_changes::{resolve_requirement, store_version};
 /// each, by its name. Most are empty.
 pub(super) fn upload_changed(
     files: &[SourceFile],
+    version: Option<u32>,
     author: &str,
     extensions: Extensions,
     budget: Budget,
@@ -31,6 +32,7 @@ pub(super) fn upload_changed(
             .iter()
             .map(|file| (file.name.as_str(), file))
             .collect(),
+        version,
         author,
         extensions,
         transaction,
@@ -60,6 +62,8 @@ pub(super) fn upload_changed(
 struct Uploads<'a, 'v> {
     /// The release's libraries that have not been dealt with, by name.
     pending: BTreeMap<&'a str, &'a SourceFile>,
+    /// The number of the new versions. `None`: each gets its library's next one.
+    version: Option<u32>,
     author: &'a str,
     extensions: Extensions,
     transaction: &'a mut Transaction<'v>,
@@ -122,6 +126,7 @@ impl<'a> Uploads<'a, '_> {
             name: file.name.clone(),
             source: file.source.clone(),
             uploaded_by: self.author.to_owned(),
+            version: self.version.unwrap_or(0),
             ..Default::default()
         };
 

@@ -1,0 +1,281 @@
+//! Makes the releases of a library that is uploaded by itself, and is thus a project of its own.
+
+use cirrus_kv::Transaction;
+use cirrus_lua::Extensions;
+use cirrus_proto::internal::v1::{PromoteRelease, RollBackRelease, reply};
+use cirrus_proto::releases::DEFAULT_PROJECT;
+use cirrus_proto::v1::{
+    ActivateLibraryRequest, ActivateLibraryResponse, DefinitionKind, LibraryActivation,
+    LintWarning, RollbackLibraryRequest, RollbackLibraryResponse, UploadLibraryRequest,
+};
+use cirrus_proto::{Failure, Reason};
+
+use super::{Activated, Budget, canaries, carry_over, owners, records, release_of, shadows};
+use crate::reads::Reads;
+use crate::{libraries, library_changes};
+
+/// A release that makes calls run a stored version.
+struct Activation<'a> {
+    library: &'a str,
+    version: u64,
+    /// 0: the version runs for all users.
+    canary_percent: u32,
+    author: &'a str,
+}
+
+/// Stores a source as its library's next version, and releases that unless it is only staged.
+///
+/// # Errors
+/// CHANGE_REFUSED if a deployed project has the library or its name; LIBRARY_INVALID;
+/// LIBRARY_VERSIONS_FULL; INVALID_FIELD.
+pub fn upload(
+    request: &UploadLibraryRequest,
+    transaction: &mut Transaction<'_>,
+    extensions: Extensions,
+) -> Result<reply::Kind, Failure> {
+    let name = &request.name;
+    open_project(name, transaction)?;
+    let existing = libraries::find(transaction, name)?;
+    let is_first = existing.is_none();
+    if request.canary_percent != 0 && existing.is_none_or(|library| library.is_removed()) {
+        let problem = format!("{name} has no version yet that could run for the other users");
+        return Err(Failure::invalid_field("canary_percent", problem));
+    }
+
+    let mut staged = UploadLibraryRequest {
+        stage_only: true,
+        ..request.clone()
+    };
+    if staged.version == 0 {
+        staged.version = super::next_number(transaction, name, [name])?;
+    }
+    let mut response = library_changes::upload(&staged, transaction, extensions)?;
+
+    let activation = Activation {
+        library: name,
+        version: staged.version.into(),
+        canary_percent: request.canary_percent,
+        author: &request.uploaded_by,
+    };
+    if is_first {
+        // A library's first version is active as soon as it is stored.
+        record(&activation, 0, transaction)?;
+    } else if !request.stage_only {
+        response.activation = Some(release(&activation, transaction)?);
+        let warnings = libraries::pinned_dependants(transaction, name, activation.version)?;
+        response
+            .warnings
+            .extend(warnings.into_iter().map(pinned_dependant));
+    }
+    Ok(reply::Kind::UploadLibrary(Box::new(response)))
+}
+
+fn pinned_dependant(message: String) -> LintWarning {
+    LintWarning {
+        code: "pinned-dependant".to_owned(),
+        message,
+        ..LintWarning::default()
+    }
+}
+
+/// Releases a stored version, or promotes it if it is the canary.
+///
+/// # Errors
+/// CHANGE_REFUSED as in [`upload`]; LIBRARY_NOT_FOUND; INVALID_FIELD.
+pub fn activate(
+    request: &ActivateLibraryRequest,
+    transaction: &mut Transaction<'_>,
+) -> Result<reply::Kind, Failure> {
+    let name = &request.name;
+    open_project(name, transaction)?;
+    libraries::version(transaction, name, request.version)?;
+    let before = libraries::active(transaction, name)?.activation;
+
+    let percent = request.canary_percent;
+    if percent != 0 && request.version == before.active_version {
+        let problem = format!(
+            "version {} is the active one, which cannot be its own canary",
+            request.version
+        );
+        return Err(Failure::invalid_field("version", problem));
+    }
+
+    if request.version == before.canary_version {
+        let promotion = PromoteRelease {
+            project: name.clone(),
+            from_release: 0,
+        };
+        canaries::promote(&promotion, percent, &request.activated_by, transaction)?;
+    } else {
+        let activation = Activation {
+            library: name,
+            version: request.version,
+            canary_percent: percent,
+            author: &request.activated_by,
+        };
+        release(&activation, transaction)?;
+    }
+
+    let activation = Some(libraries::active(transaction, name)?.activation);
+    Ok(reply::Kind::ActivateLibrary(ActivateLibraryResponse {
+        activation,
+    }))
+}
+
+/// Rolls back the current release, unless that would remove the library.
+///
+/// # Errors
+/// CHANGE_REFUSED as in [`upload`]; LIBRARY_NOT_FOUND; NOTHING_TO_ROLL_BACK.
+pub fn roll_back(
+    request: &RollbackLibraryRequest,
+    transaction: &mut Transaction<'_>,
+) -> Result<reply::Kind, Failure> {
+    let name = &request.name;
+    open_project(name, transaction)?;
+    let undone = libraries::active(transaction, name)?.activation;
+
+    let current = records::current_plan(transaction, name)?;
+    let mut changes = current.altered(DefinitionKind::Library);
+    if !changes.any(|change| change.name == *name && change.version_before != 0) {
+        let problem = format!("library {name} had no other version active before");
+        return Err(Failure::new(Reason::NothingToRollBack, problem).with("library", name));
+    }
+    roll_back_current(name, &request.activated_by, transaction)?;
+
+    let response = RollbackLibraryResponse {
+        activation: Some(libraries::active(transaction, name)?.activation),
+        undone: Some(undone),
+    };
+    Ok(reply::Kind::RollbackLibrary(response))
+}
+
+/// Removes the releases of a library that is about to be deleted with all its versions.
+///
+/// # Errors
+/// LIBRARY_IN_USE if a deployed project has the library.
+pub(crate) fn delete_project(name: &str, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
+    let owner = owners::owner_of(transaction, DefinitionKind::Library, name)?;
+    if !owner.is_empty() {
+        let problem = format!(
+            "library {name} belongs to the project {owner}: delete its file, and run `cirrus deploy`"
+        );
+        return Err(library_changes::in_use(name, problem));
+    }
+
+    let is_own_project =
+        name != DEFAULT_PROJECT && owners::of_project(transaction, name)?.is_empty();
+    if is_own_project {
+        records::remove_project(name, transaction)?;
+    }
+    Ok(())
+}
+
+/// Checks that a library is a project of its own, and completes that project's history.
+fn open_project(name: &str, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
+    if let Some(problem) = conflict_with_deployed_project(name, transaction)? {
+        return Err(Failure::new(Reason::ChangeRefused, problem).with("library", name));
+    }
+    carry_over::record(name, transaction)
+}
+
+fn conflict_with_deployed_project(
+    name: &str,
+    reads: &dyn Reads,
+) -> Result<Option<String>, Failure> {
+    let owner = owners::owner_of(reads, DefinitionKind::Library, name)?;
+    if !owner.is_empty() {
+        return Ok(Some(format!(
+            "library {name} belongs to the project {owner}: change it with `cirrus deploy`, \
+             `cirrus deploy --canary` or `cirrus rollback {owner}`"
+        )));
+    }
+    if !owners::of_project(reads, name)?.is_empty() {
+        return Ok(Some(format!(
+            "library {name} has the name of a project: add its file to that project, and run \
+             `cirrus deploy`"
+        )));
+    }
+    Ok(None)
+}
+
+/// Makes a stored version the project's next release, in place of its canary if it has one.
+fn release(
+    wanted: &Activation<'_>,
+    transaction: &mut Transaction<'_>,
+) -> Result<LibraryActivation, Failure> {
+    let name = wanted.library;
+    if libraries::active(transaction, name)?
+        .activation
+        .canary_version
+        != 0
+    {
+        roll_back_current(name, wanted.author, transaction)?;
+    }
+    let library = libraries::active(transaction, name)?;
+    let active_version = library.activation.active_version;
+
+    let mut activation = LibraryActivation {
+        active_version: wanted.version,
+        activated_at_ms: transaction.now_ms(),
+        activated_by: wanted.author.to_owned(),
+        ..LibraryActivation::default()
+    };
+    if wanted.canary_percent != 0 {
+        activation.active_version = active_version;
+        activation.canary_version = wanted.version;
+        activation.canary_percent = wanted.canary_percent;
+    }
+    library_changes::activate(name, activation.clone(), transaction)?;
+
+    if wanted.version == active_version {
+        // This changes no code. It only ends the library's suspensions.
+        records::note_change(name, transaction)?;
+    } else if library.is_removed() {
+        record(wanted, 0, transaction)?;
+    } else {
+        record(wanted, active_version, transaction)?;
+    }
+    Ok(activation)
+}
+
+/// Adds the release of an activation that has replaced `version_before`, or else with 0, nothing.
+fn record(
+    activation: &Activation<'_>,
+    version_before: u64,
+    transaction: &mut Transaction<'_>,
+) -> Result<(), Failure> {
+    let name = activation.library;
+    let activated = Activated {
+        library: name.to_owned(),
+        owner: String::new(),
+        version_before,
+        version_after: activation.version,
+        at_ms: transaction.now_ms(),
+        author: activation.author.to_owned(),
+    };
+
+    // An older version comes back under a new number.
+    let project = records::project(transaction, name)?;
+    let number = activation.version.max(project.last_release + 1);
+    let release = release_of(name, project.current_release, number, &[activated]);
+    records::add_release(&release, transaction)?;
+    shadows::end(name, transaction)
+}
+
+fn roll_back_current(
+    name: &str,
+    author: &str,
+    transaction: &mut Transaction<'_>,
+) -> Result<(), Failure> {
+    let request = RollBackRelease {
+        project: name.to_owned(),
+        from_release: 0,
+    };
+    super::roll_back(
+        &request,
+        author,
+        transaction,
+        Budget::begin(Budget::CHANGES),
+    )
+    .map(drop)
+}
