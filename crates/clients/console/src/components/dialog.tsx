@@ -48,13 +48,20 @@ export function Dialog({ title, confirm, isDestructive, onConfirm, onClose, chil
 }
 
 /** A button that asks first. The question stays as it was at the click, even if the page changes behind it. */
-export function DialogButton({ label, look, ...question }: Question & { label: string; look?: "primary" | "link" }) {
+export function DialogButton({
+  label,
+  look,
+  isHidden,
+  ...question
+}: Question & { label: string; look?: "primary" | "link"; isHidden?: boolean }) {
   const [asked, setAsked] = useState<Question>();
   return (
     <>
-      <button type="button" class={look} onClick={() => setAsked(question)}>
-        {label}
-      </button>
+      {!isHidden && (
+        <button type="button" class={look} onClick={() => setAsked(question)}>
+          {label}
+        </button>
+      )}
       {asked && <Dialog {...asked} onClose={() => setAsked(undefined)} />}
     </>
   );

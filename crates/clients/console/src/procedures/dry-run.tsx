@@ -20,10 +20,10 @@ function parseArguments(text: string): Value[] {
   }
 }
 
-export function DryRun({ versions, isEdited }: { versions: Library[]; isEdited: boolean }) {
+export function DryRun({ versions, current, isEdited }: { versions: Library[]; current: Library; isEdited: boolean }) {
   const [version, setVersion] = useState("");
   const [chosen, choose] = useState("");
-  const library = versions.find((one) => String(one.version) === version) ?? versions.at(-1)!;
+  const library = versions.find((one) => String(one.version) === version) ?? current;
   const name = library.functions.includes(chosen) ? chosen : (library.functions[0] ?? "");
   const declaration = library.declarations.find((one) => one.name === name);
   const keyLabels = declaration?.keys.length ? declaration.keys.map((key) => `Key ${key}`) : ["Key"];
@@ -48,7 +48,7 @@ export function DryRun({ versions, isEdited }: { versions: Library[]; isEdited: 
           <Select
             label="Version"
             value={version}
-            options={[["", "newest"], ...versions.map((one) => String(one.version)).reverse()]}
+            options={[["", "current"], ...versions.map((one) => String(one.version)).reverse()]}
             onChange={setVersion}
           />
         </div>
@@ -60,7 +60,9 @@ export function DryRun({ versions, isEdited }: { versions: Library[]; isEdited: 
           <button class="primary" aria-busy={call.isRunning}>
             Try it
           </button>
-          <span class="muted">{isEdited ? "Save first to try your changes." : "It reads real data, and writes nothing."}</span>
+          <span class="muted">
+            {isEdited ? "It runs an uploaded version, without your changes." : "It reads real data, and writes nothing."}
+          </span>
         </div>
       </Form>
       <Failure error={call.error} />

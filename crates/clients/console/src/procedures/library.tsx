@@ -1,25 +1,25 @@
-import { type ListLibraryVersionsResponse, Procedures } from "cirrus-db/v1/procedures";
+import { type Library, type ListLibraryVersionsResponse, Procedures } from "cirrus-db/v1/procedures";
 import { useState } from "preact/hooks";
 import template from "../../../../cli/src/commands/procedures/new/library.lua";
 import { utf8 } from "../bytes";
 import { DialogButton } from "../components/dialog";
-import { Badge, Empty, Failure, Loaded, Notice } from "../components/feedback";
+import { Badge, Empty, Loaded, Notice } from "../components/feedback";
+import { Field } from "../components/form";
 import { Card, Page, Tabs } from "../components/layout";
 import { useDraft } from "../draft";
-import { useAction, useQuery } from "../requests";
-import { href } from "../route";
+import { useQuery } from "../requests";
 import { db, hasReason, useSession } from "../session";
 import { DryRun } from "./dry-run";
 import { Errors } from "./errors";
 import { Logs } from "./logs";
-import { loadSource } from "./lua";
+import { isRemoved, loadSource } from "./lua";
 import { LuaEditor } from "./lua-editor";
 import { Tests } from "./tests";
 import { Versions } from "./versions";
 
-const TABS = { source: "Source", tests: "Tests", versions: "Versions", errors: "Errors", logs: "Logs" };
+const TABS = { source: "Source", tests: "Tests", releases: "Releases", errors: "Errors", logs: "Logs" };
 
-/** Returns null for a library that was never saved. */
+/** Returns null for a library that was never uploaded. */
 async function loadVersions(name: string, signal?: AbortSignal): Promise<ListLibraryVersionsResponse | null> {
   try {
     return await db.raw.send(Procedures.method.listLibraryVersions, { name }, { signal });
@@ -29,36 +29,46 @@ async function loadVersions(name: string, signal?: AbortSignal): Promise<ListLib
   }
 }
 
+/** Returns the canary, or else the active version. The newest version may have been rolled back. */
+function currentOf(library: ListLibraryVersionsResponse | null | undefined): Library | undefined {
+  const number = library?.activation?.canaryVersion || library?.activation?.activeVersion;
+  return library?.versions.find((one) => one.version === number && !isRemoved(one));
+}
+
 export function LibraryPage({ name, tab }: { name: string; tab: string }) {
   const { identity } = useSession();
   const library = useQuery((signal) => loadVersions(name, signal), [], 3000);
-  const newest = library.data?.versions.at(-1)?.version;
-  const stored = useQuery(async (signal) => (newest ? loadSource(name, newest, signal) : template.replaceAll("LIBRARY", name)), [newest]);
+  const current = currentOf(library.data);
+  const version = current?.version;
+  const stored = useQuery(
+    async (signal) => (version ? loadSource(name, version, signal) : template.replaceAll("LIBRARY", name)),
+    [version],
+  );
   const [draft, setDraft] = useDraft(`source.${name}`);
-  // The version in which the editing began. Somebody else may save another one meanwhile.
+  // The version in which the editing began. Somebody else may replace it meanwhile.
   const [base, setBase] = useDraft(`base.${name}`);
   const edit = (text: string) => {
-    if (draft === undefined) setBase(String(newest));
+    if (draft === undefined) setBase(String(version));
     setDraft(text === stored.data ? undefined : text);
   };
   const source = { ...stored, data: draft ?? stored.data };
-  const [versionWarning, setVersionWarning] = useState<string>();
-  const save = useAction(async () => {
-    if ((await loadVersions(name))?.versions.at(-1)?.version !== newest) {
+  const [versionWarnings, setVersionWarnings] = useState<string[]>([]);
+  const upload = async (canaryPercent: number) => {
+    if (currentOf(await loadVersions(name))?.version !== version) {
       library.reload();
-      throw new Error("Nothing was saved, since somebody has just saved another version. Look at it first.");
+      throw new Error("Nothing was uploaded, since somebody has just changed the library. Look at it first.");
     }
-    const request = { name, source: utf8(source.data!), stageOnly: newest !== undefined, uploadedBy: identity.caller };
+    const request = { name, source: utf8(source.data!), canaryPercent, uploadedBy: identity.caller };
     const { warnings } = await db.raw.send(Procedures.method.uploadLibrary, request);
     // The editor shows the warnings about single lines.
-    setVersionWarning(warnings.find((warning) => warning.line === 0)?.message);
+    setVersionWarnings(warnings.filter(({ line }) => line === 0).map(({ message }) => message));
     setDraft(undefined);
     library.reload();
-  });
+  };
   const { activeVersion = 0n, canaryVersion = 0n, canaryPercent } = library.data?.activation ?? {};
   const badges = (
     <>
-      {activeVersion > 0 && <Badge tone="good">Version {String(activeVersion)} is active</Badge>}
+      {current && <Badge tone="good">Version {String(activeVersion)} is active</Badge>}
       {canaryVersion > 0 && (
         <Badge tone="warning">
           Version {String(canaryVersion)} is a canary for {canaryPercent} %
@@ -77,15 +87,32 @@ export function LibraryPage({ name, tab }: { name: string; tab: string }) {
           isDestructive
           onConfirm={async () => setDraft(undefined)}
         >
-          <p>What you have typed since the last saved version will be lost.</p>
+          <p>What you have typed since the last upload will be lost.</p>
         </DialogButton>
       )}
-      <button class="primary" disabled={newest !== undefined && !isEdited} aria-busy={save.isRunning} onClick={() => save.run()}>
-        {newest ? "Save as a new version" : "Save and activate"}
-      </button>
+      <DialogButton
+        label="Upload"
+        look="primary"
+        isHidden={source.data === undefined || library.data?.isDeployed || (current && !isEdited)}
+        title={`Upload ${name}?`}
+        confirm="Upload it"
+        onConfirm={(field) => upload(Number(field("percent")) < 100 ? Number(field("percent")) : 0)}
+      >
+        <Field
+          label="Percent of the users"
+          name="percent"
+          type="number"
+          min={1}
+          max={100}
+          defaultValue="100"
+          required
+          readOnly={!current}
+          hint="Their calls run this source at once, on real data. Below 100, the release is a canary. It replaces an earlier canary."
+        />
+      </DialogButton>
     </>
   );
-  const unsaved = <Empty title="Nothing is saved yet">Save the source first.</Empty>;
+  const absent = <Empty title="No such library">Upload the source first.</Empty>;
   return (
     <Page title={name} parent="procedures" actions={badges}>
       <Tabs base={["procedures", name]} tabs={TABS} current={tab} />
@@ -94,27 +121,29 @@ export function LibraryPage({ name, tab }: { name: string; tab: string }) {
           <>
             {tab === "source" && (
               <div class="columns wide-first">
-                <Card title={isEdited || !newest ? "Not saved" : `Version ${newest}`} actions={buttons}>
-                  <Failure error={save.error} />
-                  {versionWarning && <Notice tone="warning">Saved, but {versionWarning}.</Notice>}
-                  {isEdited && newest !== undefined && base !== String(newest) && (
-                    <Notice tone="warning">Version {String(newest)} was saved while you were editing. Your text lacks its changes.</Notice>
-                  )}
-                  {!isEdited && newest !== undefined && newest !== activeVersion && newest !== canaryVersion && (
+                <Card title={isEdited || !current ? "Not uploaded" : `Version ${version}`} actions={buttons}>
+                  {versions?.isDeployed && (
                     <Notice tone="info">
-                      Version {String(newest)} is saved, but runs no calls. Try it, and then{" "}
-                      <a href={href("procedures", name, "versions")}>roll it out</a>.
+                      This library belongs to the project {versions.project}. To change it, use <code>cirrus deploy</code>.
                     </Notice>
                   )}
-                  <div class="stack" inert={save.isRunning}>
-                    <Loaded query={source}>{(text) => <LuaEditor value={text} onChange={edit} />}</Loaded>
-                  </div>
+                  {versionWarnings.map((warning) => (
+                    <Notice tone="warning">Uploaded, but {warning}.</Notice>
+                  ))}
+                  {isEdited && current && base !== String(version) && (
+                    <Notice tone="warning">
+                      Version {String(version)} took effect while you were editing. Your text is not based on it.
+                    </Notice>
+                  )}
+                  <Loaded query={source}>{(text) => <LuaEditor value={text} onChange={edit} />}</Loaded>
                 </Card>
-                <Card title="Dry run">{versions ? <DryRun versions={versions.versions} isEdited={isEdited} /> : unsaved}</Card>
+                <Card title="Dry run">
+                  {versions && current ? <DryRun versions={versions.versions} current={current} isEdited={isEdited} /> : absent}
+                </Card>
               </div>
             )}
             {tab === "tests" && <Loaded query={source}>{(text) => <Tests name={name} source={text} />}</Loaded>}
-            {tab === "versions" && (versions ? <Versions name={name} library={versions} onChange={library.reload} /> : unsaved)}
+            {tab === "releases" && (versions ? <Versions name={name} library={versions} onChange={library.reload} /> : absent)}
             {tab === "errors" && <Errors library={name} />}
             {tab === "logs" && <Logs library={name} />}
           </>

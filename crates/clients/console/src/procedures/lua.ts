@@ -4,7 +4,7 @@ import { StreamLanguage } from "@codemirror/language";
 import { lua as mode } from "@codemirror/legacy-modes/mode/lua";
 import { type Diagnostic, linter, lintGutter } from "@codemirror/lint";
 import type { Extension, Text } from "@codemirror/state";
-import { type LintWarning, Procedures } from "cirrus-db/v1/procedures";
+import { type Library, type LintWarning, Procedures } from "cirrus-db/v1/procedures";
 import types from "../../../../tools/lua-tools/src/types.d.luau";
 import { textIfValid, utf8 } from "../bytes";
 import { db } from "../session";
@@ -55,6 +55,9 @@ export function lintedLua(isTest: boolean, onProblems: (problems: string[]) => v
   );
   return [lua, completion, lint, lintGutter()];
 }
+
+/** A release removes a library by storing a version without functions. */
+export const isRemoved = (library: Library) => library.functions.length === 0;
 
 export async function loadSource(name: string, version: bigint, signal: AbortSignal): Promise<string> {
   const source = textIfValid((await db.raw.send(Procedures.method.getLibrary, { name, version }, { signal })).source);

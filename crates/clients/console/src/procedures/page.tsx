@@ -11,6 +11,7 @@ import { db, useSession } from "../session";
 import { Functions } from "./functions";
 import { LibraryPage } from "./library";
 import { Logs } from "./logs";
+import { isRemoved } from "./lua";
 import { Releases } from "./releases";
 
 export function ProceduresPage({ name, tab = "source" }: { name: string | undefined; tab: string | undefined }) {
@@ -46,7 +47,7 @@ function Libraries() {
         {({ libraries }) => (
           <Table
             label="Libraries"
-            rows={libraries}
+            rows={libraries.filter((library) => !isRemoved(library))}
             empty={
               <Empty title="No libraries">
                 A library is a Lua file whose functions run next to the data. Write one here, or use `cirrus proc upload`.

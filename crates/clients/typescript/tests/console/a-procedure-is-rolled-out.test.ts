@@ -1,6 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Procedures } from "cirrus-db/v1/procedures";
+import { Projects, ReleaseOutcome } from "cirrus-db/v1/projects";
 import { launch, Visitor } from "../browser.js";
 import { eventually } from "../eventually.js";
 import { kill, TestCluster } from "../nodes/cluster.js";
@@ -14,9 +15,10 @@ test("on three nodes", async (context) => {
   const browser = await launch(context);
   const visitor = await Visitor.open(browser, cluster.endpoints[0]!);
 
-  await context.test("a procedure is edited, linted, tested, tried, made a canary, and rolled back", async () => {
+  await context.test("a procedure is edited, linted, tested, made a canary, tried, and rolled back", async () => {
     await visitor.go("procedures/counter");
-    await visitor.click("Save and activate");
+    await visitor.click("Upload");
+    await visitor.confirm("Upload it");
     await visitor.sees("Version 1 is active");
     await visitor.type("Source", SECOND.replace("kv.incr", "kv.inc"));
     await visitor.sees(/Line 1: .*incr/);
@@ -29,8 +31,10 @@ test("on three nodes", async (context) => {
     await visitor.sees(/actual: +44/);
     await visitor.inspect("tests");
     await visitor.go("procedures/counter");
-    await visitor.click("Save as a new version");
-    await visitor.sees("Version 2 is saved, but runs no calls");
+    await visitor.click("Upload");
+    await visitor.fill({ "Percent of the users": "50" });
+    await visitor.confirm("Upload it");
+    await visitor.sees("Version 2 is a canary for 50 %");
     await visitor.fill({ Key: "ada", Arguments: "3" });
     await visitor.click("Try it");
     await visitor.sees("Version 2 returns 6");
@@ -38,10 +42,8 @@ test("on three nodes", async (context) => {
     await visitor.inspect("source");
     assert.equal(await db.get("ada"), undefined);
 
-    await visitor.go("procedures/counter/versions");
-    await visitor.click("Canary");
-    await visitor.fill({ "Percent of the users": "50" });
-    await visitor.confirm("Start the canary");
+    await visitor.go("procedures/counter/releases");
+    await visitor.sees("canary, 50 %");
     const failures = async () => {
       const calls = await Promise.allSettled(Array.from({ length: 40 }, (_, user) => db.call("counter.add", `user${user}`, [9])));
       return calls.filter(({ status }) => status === "rejected").length;
@@ -54,19 +56,52 @@ test("on three nodes", async (context) => {
       .waitFor();
     await visitor.inspect("versions");
     await visitor.click("Roll back");
-    await visitor.confirm("Return to version 1");
+    await visitor.confirm("Return to release 1");
     assert.equal(await failures(), 0);
   });
 
-  await context.test("a rollback names the version to which it returns, also after a canary was given up", async () => {
-    for (const version of [1, 2, 3]) await cluster.upload("shop", `function version() return ${version} end`);
-    await db.raw.send(Procedures.method.activateLibrary, { name: "shop", version: 1n, canaryPercent: 10 });
-    await db.raw.send(Procedures.method.activateLibrary, { name: "shop", version: 3n });
-    await visitor.go("procedures/shop/versions");
+  await context.test("after a rollback, the editor opens the version that runs", async () => {
+    await visitor.go("procedures/counter");
+    await visitor.page.getByRole("heading", { name: "Version 1", exact: true }).waitFor();
+    const source = await visitor.page.getByRole("textbox", { name: "Source", exact: true }).innerText();
+    assert.doesNotMatch(source, /too much/);
+  });
+
+  const deploy = async (edition: number, names: string[], canaryPercent = 0) => {
+    const libraries = names.map((name) => ({ name, source: Buffer.from(`function edition() return ${edition} end`) }));
+    const { report } = await db.raw.send(Projects.method.deploy, { project: { name: "shop", libraries }, canaryPercent });
+    assert.equal(report?.outcome, ReleaseOutcome.APPLIED);
+  };
+
+  await context.test("a deployed library cannot be uploaded, and its project's canary is promoted as a whole", async () => {
+    await deploy(1, ["cart", "stock"]);
+    await deploy(2, ["cart", "stock"], 1);
+    await visitor.go("procedures/cart");
+    await visitor.sees("This library belongs to the project shop");
+    await visitor.type("Source", "function edition() return 9 end");
+    await visitor.sees("Not uploaded");
+    assert.equal(await visitor.page.getByRole("button", { name: "Upload" }).count(), 0);
+
+    await visitor.go("procedures/cart/releases");
+    await visitor.click("Promote");
+    await visitor.confirm("Promote it");
+    assert.equal(String(await db.call("stock.edition", "ada")), "2");
+  });
+
+  await context.test("a rollback is refused if a colleague has deployed meanwhile", async () => {
     await visitor.click("Roll back");
-    const promise = await visitor.page.getByRole("button", { name: "Return to version" }).innerText();
-    await visitor.confirm(promise);
-    assert.equal(promise, `Return to version ${await db.call("shop.version", "ada")}`);
+    await deploy(3, ["cart"]);
+    await visitor.click("Return to release 1");
+    await visitor.sees(/Nothing was changed.*the current release of shop is 3, not 2/);
+    await visitor.confirm("Cancel");
+    assert.equal(String(await db.call("cart.edition", "ada")), "3");
+  });
+
+  await context.test("a removed library is not listed", async () => {
+    await visitor.go("procedures");
+    const libraries = visitor.page.getByRole("group", { name: "Libraries", exact: true });
+    await libraries.getByRole("link", { name: "cart" }).waitFor();
+    assert.equal(await libraries.getByRole("link", { name: "stock" }).count(), 0);
   });
 
   await context.test("a test finds the cluster's libraries, and one that fills memory or never ends is stopped", async () => {

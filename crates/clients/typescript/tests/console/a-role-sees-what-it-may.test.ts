@@ -5,6 +5,7 @@ import { Cirrus } from "cirrus-db";
 import { Access } from "cirrus-db/v1/access";
 import { History } from "cirrus-db/v1/history";
 import { Procedures } from "cirrus-db/v1/procedures";
+import { Projects } from "cirrus-db/v1/projects";
 import { launch, Visitor } from "../browser.js";
 import { PATIENCE_MS } from "../eventually.js";
 import { TestCluster } from "../nodes/cluster.js";
@@ -84,7 +85,7 @@ test("on a secure cluster", async (context) => {
       return new Response(new Uint8Array(await answer.body()), { headers: answer.headers() });
     };
     const db = new Cirrus({ endpoints: [new URL(reader.page.url()).origin], token, fetch, timeoutMs: PATIENCE_MS });
-    const { uploadLibrary, activateLibrary, rollbackLibrary, testLibrary, changeTimers } = Procedures.method;
+    const { uploadLibrary, testLibrary, changeTimers } = Procedures.method;
     const attempts = [
       () => db.put("{ada}.mail", "changed"),
       () => db.delete("{ada}.mail"),
@@ -92,8 +93,8 @@ test("on a secure cluster", async (context) => {
       () => db.database("ada", "notes").remove(),
       () => db.call("shop.run", "ada"),
       () => db.raw.send(uploadLibrary, {}),
-      () => db.raw.send(activateLibrary, {}),
-      () => db.raw.send(rollbackLibrary, {}),
+      () => db.raw.send(Projects.method.promote, {}),
+      () => db.raw.send(Projects.method.rollback, {}),
       () => db.raw.send(testLibrary, {}),
       () => db.raw.send(changeTimers, {}),
       () => db.raw.send(Access.method.changeAccess, { change: { case: "setRole", value: { name: "reader", rules: ["allow all"] } } }),
