@@ -39,7 +39,7 @@ const COVERING_SEEDS_MIN: u64 = 50;
 /// Counters of rare events. Each should be reached by some seed. `cirrus_proposals_skipped_total`
 /// is not among them: openraft already refuses the proposals of a deposed leader, so that its fence
 /// is only a second barrier.
-const RARE_PATHS: [(&str, &str); 54] = [
+const RARE_PATHS: [(&str, &str); 55] = [
     ("serving_majorities", "majorities that served during faults"),
     ("cirrus_command_prefetches_total", "prefetches for commands"),
     ("bank_transfers", "transfers in the bank"),
@@ -78,6 +78,7 @@ const RARE_PATHS: [(&str, &str); 54] = [
         "interrupted_releases",
         "deploys and rollbacks without a verdict",
     ),
+    ("checked_canaries", "canaries that calls confirmed"),
     ("redis_scripts", "Redis scripts that ran"),
     ("cirrus_redis_large_commands_total", "large Redis units"),
     ("redis_messages", "messages that subscribers got"),

@@ -10,6 +10,7 @@
 //! | `roles` | grants and revokes | that an acknowledged change is in force |
 //! | `members` | lets end users join and leave a workspace | that each gets her own results, and none after her removal |
 //! | `releases` | deploys a project, rolls it back, and abandons some requests | that no call sees a part of a release, and that each report is true |
+//! | `canaries` | deploys canaries of two libraries, promotes them, rolls them back, and abandons some requests | that each user runs one release, and one that the last command allows |
 //! | `shadows` | calls a library that has a shadow, and then one with a bad canary | that the shadow finds only what differs and leaves nothing, and that the canary ends |
 //! | `watchers` | watches counters | that each change arrives once, in order |
 //! | `live` | keeps live queries open | that their results are whole, never go back, and end up current |
@@ -25,6 +26,7 @@
 
 mod backups;
 mod bank;
+mod canaries;
 pub(crate) mod checks;
 mod connections;
 mod contention;
@@ -136,6 +138,7 @@ impl Workloads {
                 site.clone(),
             )));
             others.push(spawn_local(releases::run(client.clone(), site.clone())));
+            others.push(spawn_local(canaries::run(client.clone(), site.clone())));
             others.push(spawn_local(shadows::run(client.clone(), site.clone())));
             others.push(post::start(client, site).await?);
             others.push(spawn_local(overload::run(

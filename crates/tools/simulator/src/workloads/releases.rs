@@ -247,7 +247,7 @@ pub(crate) fn times_applied(listing: &ListReleasesResponse, author: &str) -> usi
 }
 
 /// Returns `None` if the client has died before its reply.
-async fn perhaps_abandon<T>(request: impl Future<Output = T>) -> Option<T> {
+pub(super) async fn perhaps_abandon<T>(request: impl Future<Output = T>) -> Option<T> {
     if rand::random_bool(0.7) {
         return Some(request.await);
     }

@@ -4,8 +4,8 @@
 use anyhow::{Result, ensure};
 use cirrus_client::Client;
 use cirrus_proto::v1::{
-    ActivateLibraryRequest, CallRequest, DeployRequest, Project, ReleaseOutcome, ShadowSettings,
-    SourceFile,
+    CallRequest, DeployRequest, Project, ReleaseOutcome, ShadowSettings, SourceFile,
+    UploadLibraryRequest,
 };
 use cirrus_tests::wait::within;
 
@@ -13,6 +13,8 @@ use super::Site;
 use crate::progress::PATIENCE;
 
 const NAME: &str = "shadowed";
+/// With the library's name, a delayed upload would be this project's release, and end the shadow.
+const PROJECT: &str = "shadowing";
 const USERS: u32 = 3;
 const CALL_PAUSE_MS_MAX: u64 = 1500;
 const SHADOW_DURATION_MS: u64 = 24 * 3_600_000;
@@ -32,6 +34,7 @@ function differing(user)
 end";
 
 const CANARY_LIBRARY: &str = "mine";
+const CRASHING_SOURCE: &str = "function f() assert(false) end";
 /// Enough for each node to judge the canary after a few rounds.
 const CANARY_USERS: u32 = 24;
 
@@ -71,7 +74,7 @@ async fn start_shadow(client: &Client) -> Result<()> {
     };
     let request = DeployRequest {
         project: Some(Project {
-            name: NAME.to_owned(),
+            name: PROJECT.to_owned(),
             libraries: vec![library],
             ..Project::default()
         }),
@@ -106,7 +109,7 @@ async fn call_and_check(client: &Client) -> Result<bool> {
         return Ok(false);
     }
 
-    let report = client.admin().get_shadow(NAME).await.unwrap_or_default();
+    let report = client.admin().get_shadow(PROJECT).await.unwrap_or_default();
     let [differing, same] = &report.functions[..] else {
         return Ok(false);
     };
@@ -119,17 +122,17 @@ async fn call_and_check(client: &Client) -> Result<bool> {
 async fn check_canary(client: &Client) -> Result<()> {
     let admin = client.admin();
     within(PATIENCE, "a canary starts", async || {
-        // A second rollback would activate version 1 for all.
-        for source in ["function f() assert(false) end", "function f() end"] {
+        // A second rollback would return to the first of these, for all users.
+        for source in [CRASHING_SOURCE, "function f() end"] {
             admin.upload_library(CANARY_LIBRARY, source).await?;
         }
-        let request = ActivateLibraryRequest {
+        let request = UploadLibraryRequest {
             name: CANARY_LIBRARY.to_owned(),
-            version: 1,
+            source: CRASHING_SOURCE.into(),
             canary_percent: 50,
             ..Default::default()
         };
-        Ok(admin.activate_library(request).await?)
+        Ok(admin.upload_library_with(request).await?)
     })
     .await?;
 
