@@ -2,7 +2,7 @@
 
 use mlua::{Error, Lua};
 
-use crate::errors::PRELUDE;
+use crate::errors::{PRELUDE, TRACEBACK};
 
 /// Maximum number of frames to keep of a stack.
 const FRAMES_MAX: usize = 20;
@@ -80,6 +80,19 @@ pub(crate) fn take_stack(lua: &Lua, error: Option<&Error>) -> Vec<Frame> {
         .filter_map(parse_frame)
         .take(FRAMES_MAX)
         .collect()
+}
+
+/// Formats a stack as mlua appends it to an error's message.
+pub(crate) fn traceback(frames: &[Frame]) -> String {
+    let mut text = TRACEBACK.to_owned();
+    for frame in frames {
+        let what = match &frame.function {
+            Some(name) => format!("function '{name}'"),
+            None => "?".to_owned(),
+        };
+        text += &format!("\n\t{}:{}: in {what}", frame.source, frame.line);
+    }
+    text
 }
 
 /// Parses "desk:3: in function 'open'". Preludes and native functions have no line.

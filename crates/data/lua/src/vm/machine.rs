@@ -491,8 +491,8 @@ impl VirtualMachine {
             Ok(results)
         });
         outcome.or_else(|error| {
-            let error = raised::with_contents(&self.lua, error);
-            Err(self.unmask_memory_error(error)?)
+            let error = self.unmask_memory_error(error)?;
+            Err(raised::with_contents(&self.lua, error))
         })
     }
 
@@ -501,7 +501,7 @@ impl VirtualMachine {
     #[cold]
     fn unmask_memory_error(&self, error: mlua::Error) -> mlua::Result<mlua::Error> {
         let has_handler_failed =
-            matches!(&error, mlua::Error::RuntimeError(text) if text == "error in error handling");
+            matches!(&error, mlua::Error::RuntimeError(text) if text == raised::HANDLER_FAILED);
         if has_handler_failed && self.used_bytes() + PAGE_BYTES_MAX > memory_limit(&self.lua)? {
             return Ok(mlua::Error::MemoryError(OUT_OF_MEMORY.to_owned()));
         }

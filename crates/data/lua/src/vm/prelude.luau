@@ -7,7 +7,7 @@
 -- The API's functions run their operations with `gate.enter`. Its error is UNAVAILABLE while no procedure is running.
 local gate, UNAVAILABLE, globals = ...
 
-local error, type, tonumber, gcinfo = error, type, tonumber, gcinfo
+local error, type, tonumber, tostring, gcinfo = error, type, tonumber, tostring, gcinfo
 
 -- Luau's own function returns nil for an `integer`, so that `tonumber(id) or 0` would be 0. One that a double might not hold exactly
 -- stays as it is, because a rounded id would be somebody else's.
@@ -120,6 +120,19 @@ local function finish(internal)
             internal.note_raised(message)
         end
         error(message, if number > 0 then number + 1 else number)
+    end
+
+    -- Luau's own function refuses a table as its message. An assertion that holds rarely gets here, since the compiler inlines it.
+    function globals.assert(...)
+        local value, message = ...
+        if value then
+            return ...
+        end
+        if HAS_ADDRESS[type(message)] then
+            internal.note_raised(message)
+            error(message)
+        end
+        error(if message == nil then "assertion failed!" else tostring(message), 2)
     end
 end
 

@@ -29,6 +29,8 @@ fn every_kind_of_error_leaves_its_stack_and_a_success_none() {
         "local ticket return ticket.title",
         "error('ABORTED', 'no')",
         "error({})",
+        "assert(false, {})",
+        "error(setmetatable({}, {__tostring = function() return nil end}))",
         "kv.get('')",
         r"error('\nstack traceback:\n\tforged:9: in ?')",
     ] {

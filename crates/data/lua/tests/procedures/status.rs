@@ -171,6 +171,17 @@ fn a_raised_table_shows_its_contents() {
         ("pcall(error, {1}) error('other')", "lib:2: other"),
         ("coroutine.wrap(function() error({3}) end)()", "lib:2: {3}"),
         ("error(print)", "lib:2: a function"),
+        ("assert(false, {wait_ms = 5})", "lib:2: {wait_ms = 5}"),
+        (
+            "error(select(2, pcall(assert, nil, {6}))[1] .. '!')",
+            "lib:2: 6!",
+        ),
+        ("assert(false, 'text')", "lib:2: text"),
+        ("assert(nil)", "lib:2: assertion failed!"),
+        (
+            "error(setmetatable({7}, {__tostring = function() error('again') end}))",
+            "lib:2: {7} (its __tostring has failed)",
+        ),
         (
             "error(setmetatable({}, {__tostring = function() return 'own' end}))",
             "lib:2: own",
