@@ -185,7 +185,7 @@ fn databases_are_there() {
         end
 
         function test_nobody_elses_are_meant()
-            expect.error('SQL_INVALID', call, 'notes.add', 'bob', 'first')
+            expect.error('PROCEDURE_FAILED', call, 'notes.add', 'bob', 'first')
             local _, problem = pcall(sql.query, 'notes', 'SELECT 1')
             expect.match(problem, 'a database needs a user')
         end",

@@ -192,7 +192,7 @@ async fn or_leaves_both_as_they_were() -> TestResult {
         for (how, expected) in [
             ("error", Reason::ProcedureFailed),
             ("nothing", Reason::ProcedureReturnedNothing),
-            ("statement", Reason::SqlInvalid),
+            ("statement", Reason::ProcedureFailed),
             ("time", Reason::CallTimeout),
             ("elsewhere", Reason::ProcedureFailed),
         ] {

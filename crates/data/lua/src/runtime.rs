@@ -174,7 +174,8 @@ impl Runtime {
     /// Fails with [`Reason::InvalidField`] if the declaration does not allow the arguments, and
     /// with [`Reason::LibraryInvalid`] if [`inspect`](crate::inspect) would refuse the source. If
     /// an operation on a key or a database fails and the script does not catch the error, the call
-    /// fails with the operation's reason. The other reasons are [`Reason::FunctionNotFound`],
+    /// fails with the operation's reason, unless the script's SQL is broken. The other reasons are
+    /// [`Reason::FunctionNotFound`],
     /// [`Reason::ProcedureFailed`] (the message begins with `library:line:`),
     /// [`Reason::ProcedureReturnedNothing`], [`Reason::CallTimeout`], [`Reason::CallKilled`],
     /// [`Reason::CallMemory`], [`Reason::ResultTooLarge`] and [`Reason::ReadOnly`].
@@ -672,7 +673,7 @@ fn script_failure(
 
 /// Creates the failure of a call that ended with an uncaught error. If an operation on a key or a
 /// database raised the error, the call fails with that operation's reason, and the message names
-/// the script's line.
+/// the script's line. Broken SQL is an exception.
 fn call_failed(
     library: &str,
     message: String,
@@ -681,8 +682,16 @@ fn call_failed(
 ) -> Failure {
     let mut failure = match raised {
         Some(RaisedFailure { text, failure }) if message.ends_with(&text) => failure,
-        _ => Failure::new(Reason::ProcedureFailed, message),
+        _ => Failure::new(Reason::ProcedureFailed, message.clone()),
     };
+    // These reasons have the status INVALID_ARGUMENT, which would blame the procedure's caller.
+    if matches!(
+        failure.reason,
+        Reason::SqlInvalid | Reason::SqlNotAllowed | Reason::SqlReadOnly
+    ) {
+        failure.reason = Reason::ProcedureFailed;
+        failure.message = message;
+    }
     let Some(line) = line else {
         return failure;
     };

@@ -532,7 +532,8 @@ fn steps_have_the_statement_and_no_values() {
 fn a_missing_table_names_the_database_in_which_it_was_sought() {
     let (mut shard, _) = shard();
     let (reason, message) = failed(shard.run("sql.query('psots', 'lost')"));
-    assert_eq!(reason, Reason::SqlInvalid);
+    assert_eq!(reason, Reason::ProcedureFailed);
+    assert!(message.starts_with("lib:2: SQL_INVALID: "), "{message}");
     assert!(
         message.contains("posts in the database \"psots\"; check the dbname"),
         "{message}"

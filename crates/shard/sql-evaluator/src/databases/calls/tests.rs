@@ -174,7 +174,7 @@ fn keys_and_databases_change_together_or_not_at_all() {
         ),
         (
             "sql.exec('bank', 'UPDATE saving SET balance = 1')",
-            Reason::SqlInvalid,
+            Reason::ProcedureFailed,
         ),
         (
             "sql.exec('other', 'CREATE TABLE t (x)') sql.exec('other', 'INSERT INTO t VALUES \
@@ -340,10 +340,10 @@ fn results_say_what_was_done() {
         ),
     ]);
     let failure = shard.fails("sql.query('d', 'SELECT a.id, b.id FROM t a, t b')");
-    assert_eq!(failure.reason, Reason::SqlInvalid);
+    assert_eq!(failure.reason, Reason::ProcedureFailed);
     assert_eq!(
         failure.message,
-        "lib:2: two columns are named \"id\": give them different names with AS"
+        "lib:2: SQL_INVALID: two columns are named \"id\": give them different names with AS"
     );
     // The error is found before the statement takes effect.
     let caught = "pcall(sql.exec, 'd', 'DELETE FROM t RETURNING id, id') return sql.query('d', \
@@ -355,15 +355,17 @@ fn results_say_what_was_done() {
         "sql.exec('d', 'ATTACH ? AS other', 'x')",
         "sql.exec('d', 'PRAGMA journal_mode = wal')",
     ] {
-        assert_eq!(shard.fails(body).reason, Reason::SqlNotAllowed, "{body}");
+        let failure = shard.fails(body);
+        assert_eq!(failure.reason, Reason::ProcedureFailed, "{body}");
+        assert!(failure.message.contains("SQL_NOT_ALLOWED: "), "{failure}");
     }
     assert_eq!(
         shard.fails("sql.exec('d', 'SELECT 1; SELECT 2')").reason,
-        Reason::SqlInvalid
+        Reason::ProcedureFailed
     );
     assert_eq!(
         shard.fails("sql.exec('d', 'SELECT ?', 1, 2)").reason,
-        Reason::SqlInvalid
+        Reason::ProcedureFailed
     );
     assert_eq!(
         shard
@@ -527,12 +529,9 @@ fn a_read_only_call_reads() {
     ] {
         assert_eq!(shard.fails(body).reason, Reason::ReadOnly, "{body}");
     }
-    assert_eq!(
-        shard
-            .fails("sql.query('bank', 'DELETE FROM savings')")
-            .reason,
-        Reason::SqlReadOnly
-    );
+    let failure = shard.fails("sql.query('bank', 'DELETE FROM savings')");
+    assert_eq!(failure.reason, Reason::ProcedureFailed);
+    assert!(failure.message.contains("SQL_READ_ONLY: "), "{failure}");
 }
 
 #[test]
