@@ -154,7 +154,7 @@ impl CommandError {
         text
     }
 
-    fn for_programs(&self) -> Value {
+    pub(crate) fn for_programs(&self) -> Value {
         let metadata: Map<String, Value> = self
             .metadata
             .iter()

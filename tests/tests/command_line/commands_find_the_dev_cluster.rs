@@ -260,6 +260,7 @@ async fn logs_and_failed_calls_are_printed_also_after_a_restart() -> TestResult 
         Ok(())
     };
     eventually_with_backoff("the call is printed", async || is_printed("ada").await).await?;
+    assert_eq!(printed(&stderr, "deploy")?[0]["outcome"], "deployed");
 
     for line in ["dev stop-node 1 --kill", "dev start-node 1"] {
         let done = run(home, line).await?;

@@ -98,7 +98,7 @@ pub(crate) async fn run(mut arguments: DevArgs, format: Format) -> Outcome {
     }
 
     // Whoever waits for the word "ready" expects to find the project deployed.
-    let mut reloader = Reloader::new(&plans, &credentials, &terminal);
+    let mut reloader = Reloader::new(&plans, &credentials, &terminal, format);
     let starting = async {
         let ready = wait_until_ready(&arguments, &plans, &credentials).await?;
         reloader.deploy().await;

@@ -9,12 +9,14 @@ use std::time::{Duration, SystemTime};
 
 use cirrus_client::v1::{ReleaseOutcome, ReleaseReport};
 use cirrus_client::{Client, ClientConfig, Credentials};
+use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::layout::NodePlan;
 use super::terminal::Terminal;
+use crate::arguments::Format;
 use crate::commands::projects::RELEASE_TIMEOUT_MIN;
-use crate::commands::projects::report::{problem_text, summary};
+use crate::commands::projects::report::{self, Direction, problem_text, summary};
 use crate::failure::CommandError;
 use crate::library_directory::{is_hidden, is_type_definitions};
 use crate::output;
@@ -28,6 +30,7 @@ pub(super) struct Reloader {
     endpoints: Vec<String>,
     credentials: Credentials,
     terminal: Terminal,
+    format: Format,
     /// The files as they were just before the last deploy has read them.
     deployed: FileStamps,
 }
@@ -45,11 +48,13 @@ impl Reloader {
         plans: &[NodePlan],
         credentials: &Credentials,
         terminal: &Terminal,
+        format: Format,
     ) -> Reloader {
         Reloader {
             endpoints: plans.iter().map(|plan| plan.address.clone()).collect(),
             credentials: credentials.clone(),
             terminal: terminal.clone(),
+            format,
             deployed: FileStamps::new(),
         }
     }
@@ -76,7 +81,18 @@ impl Reloader {
         }
 
         let began = Instant::now();
-        match self.send().await {
+        let sent = self.send().await;
+        if self.format == Format::Json {
+            let object = match sent {
+                Ok(outcome) => report::object(&outcome, Direction::Deploy { skips_sql: false }),
+                Err(error) => error.for_programs(),
+            };
+            self.terminal
+                .report(json!({ "deploy": object }).to_string());
+            return;
+        }
+
+        match sent {
             Ok(outcome) => print(&self.terminal, &outcome, began.elapsed()),
             Err(error) => {
                 let error =

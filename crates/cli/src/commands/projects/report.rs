@@ -16,7 +16,7 @@ use crate::failure::Outcome;
 use crate::output;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Direction {
+pub(crate) enum Direction {
     Deploy {
         /// Whether its rollback must skip the check of SQL, as it has itself.
         skips_sql: bool,
@@ -187,7 +187,7 @@ fn undo(report: &ReleaseReport, direction: Direction) -> Option<String> {
     ))
 }
 
-pub(super) fn object(report: &ReleaseReport, direction: Direction) -> Value {
+pub(crate) fn object(report: &ReleaseReport, direction: Direction) -> Value {
     let outcome = match report.outcome() {
         ReleaseOutcome::Applied => match direction {
             Direction::Deploy { .. } => "deployed",
