@@ -19,6 +19,7 @@ const BOXED: &[&str] = &[
     "Command.kind.restore_user",
     "Command.kind.change_item",
     "Command.kind.delete_range",
+    "Command.kind.read_call",
     "StoredValue.collection",
     "Command.kind.sql_commit",
     "Command.kind.redis_commit",
@@ -152,6 +153,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         config.boxed(format!(".cirrus.internal.v1.{field}"));
     }
     config
+        .boxed(".cirrus.v1.CallRequest.eval")
         .boxed(".cirrus.v1.PutResponse.previous")
         .boxed(".cirrus.v1.DeleteResponse.previous");
 

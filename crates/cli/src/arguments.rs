@@ -40,8 +40,8 @@ pub(crate) use jobs::{JobsArgs, JobsCommand};
 pub(crate) use kubernetes::{BackupOptions, KubernetesCommand};
 
 pub(crate) use procedures::{
-    Author, CallArguments, LibraryName, LogsArgs, Missed, PinnedLibrary, ProcedureCommand,
-    ScheduleArguments, TestArguments, TimerArguments, TimerVerb, interval,
+    Author, CallArguments, EvalArguments, LibraryName, LogsArgs, Missed, PinnedLibrary,
+    ProcedureCommand, ScheduleArguments, TestArguments, TimerArguments, TimerVerb, interval,
 };
 pub(crate) use projects::{Check, DeployArguments, ProjectCommand, RollbackArguments};
 pub(crate) use security::{
@@ -348,6 +348,8 @@ pub(crate) enum Command {
     Project(ProjectCommand),
     /// Call a Lua procedure and print its result: a string as it is, anything else as JSON.
     Call(CallArguments),
+    /// Evaluate Lua code on a user's data; a dry run unless --commit is given.
+    Eval(EvalArguments),
     /// Run libraries' tests without a server; exit 1 if any fail.
     Test(TestArguments),
     /// Print what procedures have logged on all nodes or, with --follow, new lines as they are

@@ -14,6 +14,7 @@ mod a_suspended_procedure_holds_nobody_up;
 mod activations_hold_across_failovers;
 mod an_upload_is_visible_everywhere;
 mod any_call_can_be_killed;
+mod evaluated_code_does_only_what_its_caller_may;
 mod libraries_are_tested_without_a_server;
 mod operators_control_timers;
 mod the_recipes_hold;

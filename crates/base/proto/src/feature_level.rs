@@ -17,6 +17,8 @@ pub const RESTORE_JOBS: u32 = 4;
 /// The level at which a library's version is its release's number, and a deploy can be a canary
 /// (decision 171).
 pub const ONE_HISTORY: u32 = 4;
+/// The level at which a call may bring its own code (decision 176).
+pub const EVAL: u32 = 4;
 /// Stands for [`ClusterLevel::Unknown`] in messages, files and metrics.
 pub const UNKNOWN: u32 = 0;
 

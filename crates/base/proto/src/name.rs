@@ -4,6 +4,12 @@ use crate::Failure;
 
 /// Maximum length of a name, in characters.
 pub const NAME_CHARACTERS_MAX: usize = 64;
+/// The library of code that is sent with a call. No stored library can have this name.
+pub const EVAL_LIBRARY: &str = "(eval)";
+/// The only function of [`EVAL_LIBRARY`].
+pub const EVAL_FUNCTION: &str = "code";
+/// The procedure that the gateway enters into a call with `eval`.
+pub const EVAL_PROCEDURE: &str = "(eval).code";
 /// A failure quotes at most this many characters of a malformed name.
 const QUOTED_CHARACTERS_MAX: usize = 160;
 

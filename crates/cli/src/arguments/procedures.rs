@@ -205,6 +205,20 @@ pub(crate) struct CallArguments {
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct EvalArguments {
+    /// A Lua expression, or statements that may end with `return`.
+    #[arg(value_name = "CODE")]
+    pub(crate) code: String,
+    /// A user's name or key, which the code gets as `key`. Its shard runs the code, and SQL uses
+    /// its user's databases.
+    #[arg(long, value_name = "KEY")]
+    pub(crate) key: OsString,
+    /// Keep the code's changes. Without this flag, they are only reported.
+    #[arg(long)]
+    pub(crate) commit: bool,
+}
+
+#[derive(Debug, Args)]
 pub(crate) struct ScheduleArguments {
     /// library.function, or library@version.function
     #[arg(value_name = "LIB[@VERSION].FUNCTION")]

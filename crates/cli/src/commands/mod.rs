@@ -90,6 +90,7 @@ pub(crate) fn run(cli: Cli) -> Outcome {
         Command::Call(arguments) => {
             on_one_thread(procedures::run(&global, ProcedureCommand::Call(arguments)))
         }
+        Command::Eval(arguments) => on_one_thread(procedures::call::eval(&global, arguments)),
         Command::Test(arguments) => {
             on_one_thread(procedures::run(&global, ProcedureCommand::Test(arguments)))
         }

@@ -2,7 +2,7 @@
 
 use cirrus_proto::Failure;
 use cirrus_proto::routing::key_of_user;
-use cirrus_proto::v1::SqlDatabase;
+use cirrus_proto::v1::{SqlDatabase, SqlStatement};
 
 use crate::transactions::Reach;
 
@@ -51,6 +51,15 @@ pub trait KeyScope {
     /// Like [`KeyScope::check`], but for a database.
     fn check_database(&self, database: &SqlDatabase, _writes: bool) -> Result<(), Failure> {
         self.check(&key_of_user(&database.user))
+    }
+
+    /// Fails if the call may use the database, but not with these statements.
+    fn check_statements(
+        &self,
+        _database: &SqlDatabase,
+        _statements: &[SqlStatement],
+    ) -> Result<(), Failure> {
+        Ok(())
     }
 }
 

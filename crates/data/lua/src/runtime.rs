@@ -232,6 +232,28 @@ impl Runtime {
         outcome
     }
 
+    /// Like [`Self::call`], but in a virtual machine of its own, and without keeping the library.
+    /// This is for a caller's own code, which could tell from a shared heap what others have read.
+    #[cold]
+    pub fn call_isolated(
+        &mut self,
+        invocation: Invocation<'_>,
+        transaction: &mut Transaction<'_>,
+        scope: &dyn KeyScope,
+        databases: Option<&mut dyn SqlDatabases>,
+    ) -> Result<CallOutcome, Failure> {
+        let machine = self.machine.take();
+        let libraries = std::mem::take(&mut self.libraries);
+        let idle_bytes = self.idle_bytes;
+
+        let outcome = self.call(invocation, transaction, scope, databases);
+
+        self.libraries = libraries;
+        self.machine = machine;
+        self.idle_bytes = idle_bytes;
+        outcome
+    }
+
     /// Runs a call whose arguments are checked, within its limits.
     fn run(
         &mut self,

@@ -37,7 +37,11 @@ pub fn of_sql_query(databases: Resource<'_>, check: Check<'_>) -> Result<(), Fai
     check(Action::Sql, databases)
 }
 
-fn of_right(right: Right<'_>, check: Check<'_>) -> Result<(), Failure> {
+/// Checks what one right takes.
+///
+/// # Errors
+/// The first error of `check`.
+pub fn of_right(right: Right<'_>, check: Check<'_>) -> Result<(), Failure> {
     match right {
         Right::ReadKey(key) => check(Action::Read, Resource::Key(key)),
         Right::WriteKey(key) => check(Action::Write, Resource::Key(key)),
@@ -85,6 +89,10 @@ fn of_right(right: Right<'_>, check: Check<'_>) -> Result<(), Failure> {
 /// # Errors
 /// The first error of `check`.
 pub fn of_call(call: &CallRequest, read_only: bool, check: Check<'_>) -> Result<(), Failure> {
+    if call.eval.is_some() {
+        return of_eval(call, check);
+    }
+
     // These show what the procedure reads and writes, or bring back code that was replaced for a
     // reason.
     if call.dry_run || call.trace || call.procedure.contains('@') {
@@ -104,6 +112,18 @@ pub fn of_call(call: &CallRequest, read_only: bool, check: Check<'_>) -> Result<
             },
         )
     })
+}
+
+/// Checks what it takes to send Lua code with a call. What the code does is decided while it runs.
+fn of_eval(call: &CallRequest, check: Check<'_>) -> Result<(), Failure> {
+    let eval = Resource::Eval {
+        key: &call.key,
+        dry_run: call.dry_run,
+    };
+    check(Action::Upload, eval)?;
+
+    let mut keys = [&call.key].into_iter().chain(&call.more_keys);
+    keys.try_for_each(|key| check(Action::Call, Resource::Script(key)))
 }
 
 /// Returns a request's database as a resource.

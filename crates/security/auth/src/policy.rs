@@ -400,6 +400,9 @@ impl Policy {
         if caller.kind() == CallerKind::Node {
             return Decision::because(true, "a node may do everything");
         }
+        if matches!(resource, Resource::Eval { .. }) && caller.end_user().is_some() {
+            return Decision::because(false, "an end user may never evaluate code; use an account");
+        }
         if caller.read_only && !only_reads {
             return Decision::because(false, "the token may only read");
         }

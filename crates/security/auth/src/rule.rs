@@ -128,6 +128,13 @@ pub enum Resource<'a> {
     },
     /// Redis's scripts and functions, in a request with this key.
     Script(&'a [u8]),
+    /// An operator's request to evaluate Lua code.
+    Eval {
+        /// The call's key.
+        key: &'a [u8],
+        /// Whether the code's writes are discarded.
+        dry_run: bool,
+    },
     /// An administrator's request, in words.
     Request(&'a str),
 }
@@ -174,6 +181,10 @@ impl fmt::Display for Resource<'_> {
                 )
             }
             Resource::Script(key) => write!(f, "{SCRIPT_PROCEDURE} with key {}", shown_key(key)),
+            Resource::Eval { key, dry_run } => {
+                let mode = if *dry_run { " as a dry run" } else { "" };
+                write!(f, "Lua code for eval with key {}{mode}", shown_key(key))
+            }
             Resource::Request(request) => f.write_str(&shown(request.as_bytes())),
         }
     }
@@ -192,7 +203,7 @@ impl<'a> Resource<'a> {
             }
             Resource::User(user) | Resource::Database(user, _) => Some(user),
             Resource::AllData(user) => user,
-            Resource::Databases(_) | Resource::Request(_) => None,
+            Resource::Databases(_) | Resource::Eval { .. } | Resource::Request(_) => None,
         }
     }
 }
@@ -460,7 +471,7 @@ impl Rule {
                     && has_key(key)
                     && self.matches_procedure(SCRIPT_PROCEDURE)
             }
-            Resource::Request(_) => true,
+            Resource::Eval { .. } | Resource::Request(_) => true,
         };
         fits && self.matches_user(resource, variables)
     }

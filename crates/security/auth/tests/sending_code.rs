@@ -7,7 +7,7 @@ use cirrus_proto::internal::v1::{
     Caller, CallerKind, Command, SqlExecute, StoredAccess, StoredAccount,
 };
 use cirrus_proto::v1::{
-    BatchRequest, Role, SqlDatabase, SqlExecuteRequest, SqlRunRequest, SqlStatement,
+    BatchRequest, CallRequest, Role, SqlDatabase, SqlExecuteRequest, SqlRunRequest, SqlStatement,
     WriteOperation, sql_run_request, write_operation,
 };
 
@@ -240,4 +240,41 @@ fn nobody_changes_stored_functions_without_the_right_to_send_scripts() {
             .decide_for_library(("app", true), &[b"eve"], Action::Write, &functions)
             .allowed
     );
+}
+
+fn may_evaluate(rules: &[&str], caller: &Caller) -> bool {
+    let policy = policy(rules);
+    let request = CallRequest {
+        key: "eve".into(),
+        eval: Some(Box::default()),
+        ..Default::default()
+    };
+    let mut allowed = true;
+    needs::of_call(&request, false, &mut |action, resource| {
+        allowed &= policy.decide(caller, action, &resource).allowed;
+        Ok(())
+    })
+    .unwrap();
+    allowed
+}
+
+#[test]
+fn evaluating_code_takes_upload_and_scripts_and_is_never_for_end_users() {
+    let eve = Caller::account("eve");
+    assert!(may_evaluate(&["allow upload", SCRIPTS], &eve));
+    assert!(!may_evaluate(&["allow all"], &eve));
+    assert!(!may_evaluate(&[SCRIPTS], &eve));
+
+    let with_jwt = Caller {
+        kind: CallerKind::Jwt.into(),
+        roles: vec!["r".to_owned()],
+        ..eve.clone()
+    };
+    let for_one_user = Caller {
+        only_user: "eve".into(),
+        ..eve
+    };
+    for end_user in [with_jwt, for_one_user] {
+        assert!(!may_evaluate(&["allow all", SCRIPTS], &end_user));
+    }
 }

@@ -52,8 +52,12 @@ impl<'a> Suspect<'a> {
 
     /// Whether the caller has chosen the code, and not only the data on which it runs.
     pub(crate) fn is_callers_code(&self) -> bool {
-        matches!(self.principal, Principal::Client(_))
-            && matches!(self.code, Code::Sql(_) | Code::Script(_))
+        let is_sent = match self.code {
+            Code::Call(request) => request.eval.is_some(),
+            Code::Sql(_) | Code::Script(_) => true,
+            Code::Handler(_) | Code::Upgrade(_) | Code::Definition(_) => false,
+        };
+        is_sent && matches!(self.principal, Principal::Client(_))
     }
 
     /// Returns hashes that are the same on all nodes, and for all tokens that reach the same data.
@@ -104,6 +108,9 @@ impl Code<'_> {
     /// Hashes what the client has sent, without the keys and the database.
     fn request_hash(&self) -> Option<u64> {
         match self {
+            Code::Call(CallRequest {
+                eval: Some(code), ..
+            }) => Some(hash(&[code.source.as_bytes()])),
             // Without arguments, only the user's data can have caused a crash that other users do
             // not have.
             Code::Call(request) if request.args.is_empty() && request.values.is_empty() => None,

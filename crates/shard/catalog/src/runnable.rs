@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use cirrus_lua::{LibrarySource, check_callable};
+use cirrus_proto::name::EVAL_FUNCTION;
 use cirrus_proto::v1::ProcedureDeclaration;
 use cirrus_proto::{Failure, Principal};
 
@@ -101,6 +102,24 @@ pub struct Found {
 }
 
 impl Found {
+    /// Describes the result of [`cirrus_lua::eval_library`], which no catalog stores.
+    pub fn of_eval(source: LibrarySource, catalog: Arc<CatalogSnapshot>) -> Found {
+        let runnable = Runnable {
+            source,
+            required: Vec::new(),
+            strict_quotes: true,
+            strict_returns: true,
+            declarations: Vec::new(),
+            functions: vec![EVAL_FUNCTION.to_owned()],
+        };
+        Found {
+            runnable: Arc::new(runnable),
+            catalog,
+            canary_version: 0,
+            terms: Terms::default(),
+        }
+    }
+
     /// Describes the called function for the governor. Functions that the library does not export
     /// share one name, since clients could make up any number of names.
     pub fn called<'a>(

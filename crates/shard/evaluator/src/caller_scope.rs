@@ -1,12 +1,14 @@
-//! The rights of a command whose keys are only known as it runs, such as a Redis script or the
-//! deletion of a range.
+//! The rights of a command whose keys are only known as it runs, such as a Redis script,
+//! evaluated Lua code, or the deletion of a range.
 
 use std::cell::RefCell;
 
-use cirrus_auth::{Action, Policy, Resource};
-use cirrus_kv::KeyScope;
+use cirrus_auth::{Action, Policy, Resource, needs};
+use cirrus_kv::{KeyScope, Right};
+use cirrus_lua::CallScope;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Caller;
+use cirrus_proto::v1::{SqlDatabase, SqlStatement};
 
 use crate::rights::Rights;
 
@@ -40,6 +42,24 @@ impl<'a> CallerScope<'a> {
             resource,
         )
     }
+
+    /// Fails unless the caller could send a request that needs this right.
+    fn require_right(&self, right: Right<'_>) -> Result<(), Failure> {
+        needs::of_right(right, &mut |action, resource| {
+            self.require(action, &resource)
+        })
+    }
+}
+
+impl CallScope for CallerScope<'_> {
+    fn check_handler(&self, procedure: &str, key: &[u8]) -> Result<(), Failure> {
+        let call = Resource::Call {
+            procedure,
+            key,
+            read_only: false,
+        };
+        self.require(Action::Call, &call)
+    }
 }
 
 impl KeyScope for CallerScope<'_> {
@@ -55,7 +75,7 @@ impl KeyScope for CallerScope<'_> {
         Ok(())
     }
 
-    /// Redis's commands scan only prefixes.
+    /// A range needs the right to its start as a prefix. [`Self::shows`] decides about each key.
     fn check_scan(&self, prefix: &[u8], _: Option<&[u8]>) -> Result<(), Failure> {
         self.require(Action::Read, &Resource::Prefix(prefix))
     }
@@ -64,5 +84,36 @@ impl KeyScope for CallerScope<'_> {
         self.policy
             .decide(self.caller, Action::Read, &Resource::Key(key))
             .allowed
+    }
+
+    /// The stash belongs to no user, so it takes the rights to read and write all keys.
+    fn check_stash(&self) -> Result<(), Failure> {
+        let all_keys = Resource::Prefix(b"");
+        self.require(Action::Read, &all_keys)?;
+        self.require(Action::Write, &all_keys)
+    }
+
+    fn check_whole_user(&self, user: &[u8]) -> Result<(), Failure> {
+        self.require_right(Right::DeleteUser(user))
+    }
+
+    fn check_database(&self, database: &SqlDatabase, writes: bool) -> Result<(), Failure> {
+        self.require_right(Right::ReadDatabase(Some(database)))?;
+        if writes {
+            self.require_right(Right::WriteDatabase(Some(database)))?;
+        }
+        Ok(())
+    }
+
+    fn check_statements(
+        &self,
+        database: &SqlDatabase,
+        statements: &[SqlStatement],
+    ) -> Result<(), Failure> {
+        self.require_right(Right::SendSql {
+            database: Some(database),
+            statements,
+            are_scripts: false,
+        })
     }
 }

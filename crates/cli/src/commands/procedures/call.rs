@@ -1,4 +1,4 @@
-//! `cirrus call`: calls a procedure, and prints its result.
+//! `cirrus call` and `cirrus eval`: run a procedure or a piece of Lua, and print the result.
 
 use std::io;
 use std::process::ExitCode;
@@ -7,8 +7,8 @@ use bytes::Bytes;
 use cirrus_client::json::{ToJson, array, from_json, joined, to_json};
 use cirrus_client::v1::lua_value::Kind;
 use cirrus_client::v1::{
-    self, CallEffect, CallRequest, CallResponse, CallStep, DatabaseEffect, DryRun, LuaValue,
-    ReadConsistency, Timer, TimerId,
+    self, CallEffect, CallRequest, CallResponse, CallStep, DatabaseEffect, DryRun, LuaCode,
+    LuaValue, ReadConsistency, Timer, TimerId,
 };
 use cirrus_client::{ClientError, Failure, Reason};
 use cirrus_proto::{counted, json_object};
@@ -16,18 +16,39 @@ use comfy_table::Table;
 use serde_json::{Map, Value, json};
 
 use super::timers;
-use crate::arguments::{CallArguments, Format, Global};
+use crate::arguments::{CallArguments, EvalArguments, Format, Global};
 use crate::failure::{CommandError, Outcome, success_if};
 use crate::json_arguments;
 use crate::output::{self, argument_bytes, cell};
 
-/// Calls a procedure. With text output, only the result goes to standard output; the details of a
-/// dry run or trace go to standard error.
 pub(super) async fn run(global: &Global, arguments: CallArguments) -> Outcome {
-    let wants_steps = arguments.dry_run || arguments.trace;
-    let is_traced = arguments.trace;
+    send(global, request(arguments)?).await
+}
+
+pub(crate) async fn eval(global: &Global, arguments: EvalArguments) -> Outcome {
+    let code = LuaCode {
+        source: arguments.code,
+    };
+    let request = CallRequest {
+        eval: Some(Box::new(code)),
+        key: argument_bytes(arguments.key),
+        typed_result: true,
+        dry_run: !arguments.commit,
+        // The steps contain the log lines. A dry run always has them.
+        trace: arguments.commit,
+        failure_in_response: arguments.commit,
+        ..Default::default()
+    };
+    send(global, request).await
+}
+
+/// Makes a call. With text output, only the result goes to standard output; the details of a dry
+/// run or trace go to standard error.
+async fn send(global: &Global, request: CallRequest) -> Outcome {
+    let wants_steps = request.dry_run || request.trace;
+    let is_traced = request.trace;
+    let is_eval = request.eval.is_some();
     let client = global.client().await?;
-    let request = request(arguments)?;
     let answer = client
         .raw()
         .send(request)
@@ -59,6 +80,10 @@ pub(super) async fn run(global: &Global, arguments: CallArguments) -> Outcome {
     }
     if wants_steps {
         explain(&answer);
+    }
+    let has_report = |dry_run: &DryRun| *dry_run != DryRun::default();
+    if is_eval && dry_run_failure.is_none() && answer.dry_run.as_ref().is_some_and(has_report) {
+        output::explain("nothing was written; to make these changes, add --commit");
     }
     match dry_run_failure {
         Some(failure) => Err(call_error(failure)),

@@ -1,6 +1,6 @@
 //! `cirrus call`, `test`, `logs` and `proc`: the commands for procedures and their libraries.
 
-mod call;
+pub(super) mod call;
 pub(super) mod errors;
 mod limits;
 mod lint;

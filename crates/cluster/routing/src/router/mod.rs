@@ -516,7 +516,7 @@ impl Router {
             seed: seed.to_bytes().to_vec().into(),
             missed,
         };
-        let kind = command::Kind::ReadCall(read_call);
+        let kind = command::Kind::ReadCall(Box::new(read_call));
         Ok(Command::new(query.principal(), kind))
     }
 

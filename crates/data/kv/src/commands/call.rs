@@ -1,10 +1,11 @@
 //! Describes procedure calls. `cirrus-evaluator` runs them.
 
 use bytes::Bytes;
-use cirrus_proto::Failure;
 use cirrus_proto::limits::Limits;
-use cirrus_proto::v1::{CallRequest, Cause, LuaValue, ReadConsistency};
+use cirrus_proto::name::EVAL_PROCEDURE;
+use cirrus_proto::v1::{CallRequest, Cause, LuaCode, LuaValue, ReadConsistency};
 use cirrus_proto::value::VALUE_DEPTH_MAX;
+use cirrus_proto::{Failure, feature_level};
 use prost::Message;
 
 use super::batch::at_operation;
@@ -30,13 +31,20 @@ impl Description for CallRequest {
         Some(&self.procedure)
     }
 
+    fn feature_level(&self) -> Option<u32> {
+        self.eval.is_some().then_some(feature_level::EVAL)
+    }
+
     fn scope(&self) -> Scope<'_> {
         Scope::Keys(&self.key, &self.more_keys)
     }
 
     fn validate(&self, limits: &Limits) -> Result<(), Failure> {
         check_key(&self.key, limits)?;
-        check_procedure(&self.procedure)?;
+        match &self.eval {
+            None => check_procedure(&self.procedure)?,
+            Some(code) => check_eval(self, code, limits)?,
+        }
         for (index, key) in self.more_keys.iter().enumerate() {
             check_key(key, limits).map_err(|failure| at_operation("more_keys", index, failure))?;
         }
@@ -53,6 +61,26 @@ impl Description for CallRequest {
             read_only: false,
         })
     }
+}
+
+/// Checks a call that brings its own code.
+fn check_eval(request: &CallRequest, code: &LuaCode, limits: &Limits) -> Result<(), Failure> {
+    // The gateway has entered this name if the client has left the field empty.
+    if request.procedure != EVAL_PROCEDURE {
+        return Err(Failure::invalid_field(
+            "procedure",
+            "must be empty if `eval` is set",
+        ));
+    }
+    if request.consistency != ReadConsistency::Unspecified as i32 {
+        let problem = "must not be set with `eval`, whose code runs on the shard's leader";
+        return Err(Failure::invalid_field("consistency", problem));
+    }
+    if code.source.trim().is_empty() {
+        let problem = "must be a Lua expression, or statements";
+        return Err(Failure::invalid_field("eval.source", problem));
+    }
+    limits.check_source("eval.source", code.source.as_bytes())
 }
 
 /// Checks the form, the number and the size of a call's arguments.

@@ -162,6 +162,7 @@ fn validate_call(
     let forbidden_fields = [
         ("consistency", has_consistency),
         ("request_id", request.request_id.is_some()),
+        ("eval", request.eval.is_some()),
         ("dry_run", request.dry_run),
         ("trace", request.trace),
         ("failure_in_response", request.failure_in_response),

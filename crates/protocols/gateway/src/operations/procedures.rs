@@ -6,6 +6,7 @@ use cirrus_auth::{Action, Resource};
 use cirrus_control_plane::redaction::REDACTED;
 use cirrus_kv::schedules;
 use cirrus_proto::internal::v1::{Command, command};
+use cirrus_proto::name::EVAL_PROCEDURE;
 use cirrus_proto::{Failure, Reason, v1};
 use cirrus_routing::Routed;
 use tokio::time::Instant;
@@ -186,6 +187,10 @@ async fn run_call(
 ) -> Result<Routed<v1::CallResponse>, Failure> {
     let format = ResultFormat::of(&request, shards.feature_level())?;
     format.rewrite_request(&mut request);
+    // Logs, metrics and the history need a name for the code.
+    if request.eval.is_some() && request.procedure.is_empty() {
+        request.procedure = EVAL_PROCEDURE.to_owned();
+    }
     let prepare = |response: &mut v1::CallResponse| {
         format.rewrite_response(response);
         if let Some(failure) = &mut response.failure {

@@ -11,7 +11,7 @@ use cirrus_kv::Transaction;
 use cirrus_kv::schedules::{Tick, call_at};
 use cirrus_kv::timers::Timer;
 use cirrus_lua::{
-    AnyKey, Arguments, CallOutcome, Invocation, KeyScope, Runtime, Trace, fit_arguments,
+    AnyKey, Arguments, CallOutcome, CallScope, Invocation, KeyScope, Runtime, Trace, fit_arguments,
 };
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::name::ProcedureName;
@@ -24,6 +24,7 @@ use super::databases::CallDatabases;
 use super::handlers::CatalogHandlers;
 use super::library_scope::{LibraryScope, users_of};
 use super::read_recorder::Reads;
+use crate::caller_scope::CallerScope;
 use crate::features::AttachedDatabases;
 use crate::rights::Rights;
 
@@ -134,7 +135,7 @@ impl<'r> Callee<'r> {
         };
         let handlers = CatalogHandlers {
             catalog: &self.found.catalog,
-            scope: library_scope.as_ref(),
+            scope: library_scope.as_ref().map(|scope| scope as &dyn CallScope),
             candidate,
         };
         let invocation = Invocation {
@@ -188,6 +189,23 @@ impl<'r> Callee<'r> {
             declaration: self.declaration(),
             users: users_of(request),
         })
+    }
+
+    /// Returns what the caller may do, if it has sent the code itself, and the cluster checks
+    /// rights. This scope then replaces the library's.
+    #[inline]
+    pub(super) fn caller_scope<'a>(
+        &'a self,
+        request: &CallRequest,
+        rights: &'a Rights,
+    ) -> Option<CallerScope<'a>> {
+        if request.eval.is_some()
+            && let Principal::Client(caller) = self.principal
+            && let Some(policy) = self.policy.as_deref()
+        {
+            return Some(CallerScope::new(rights, policy, caller));
+        }
+        None
     }
 
     pub(super) fn library_version(&self) -> u64 {

@@ -5,19 +5,17 @@ use std::sync::Arc;
 
 use cirrus_catalog::releases::Candidate;
 use cirrus_catalog::{CatalogSnapshot, Runnable};
-use cirrus_lua::{CallScope as _, Handlers, check_trigger};
+use cirrus_lua::{CallScope, Handlers, check_trigger};
 use cirrus_proto::Failure;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::Trigger;
-
-use super::library_scope::LibraryScope;
 
 /// The handlers in this node's catalog, as one running call may use them.
 pub(super) struct CatalogHandlers<'a> {
     /// That of the running call.
     pub(super) catalog: &'a Arc<CatalogSnapshot>,
     /// `None` if the cluster checks no rights.
-    pub(super) scope: Option<&'a LibraryScope<'a>>,
+    pub(super) scope: Option<&'a dyn CallScope>,
     /// In a shadow: the release whose libraries replace the active ones.
     pub(super) candidate: Option<&'a Candidate>,
 }

@@ -9,7 +9,7 @@ use cirrus_lua::KeyScope;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{KeyRange, ReadSet};
 use cirrus_proto::routing::routing_key;
-use cirrus_proto::v1::SqlDatabase;
+use cirrus_proto::v1::{SqlDatabase, SqlStatement};
 
 /// Maximum number of users whose data a live query may read. A [`ReadSet`] names one more at most,
 /// which shows that there were too many.
@@ -178,6 +178,14 @@ impl KeyScope for ReadRecorder<'_> {
         self.scope.check_database(database, writes)?;
         self.reads.borrow_mut().add_database(database);
         Ok(())
+    }
+
+    fn check_statements(
+        &self,
+        database: &SqlDatabase,
+        statements: &[SqlStatement],
+    ) -> Result<(), Failure> {
+        self.scope.check_statements(database, statements)
     }
 }
 

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_auth::{Policy, needs};
-use cirrus_catalog::{CATALOG_WAIT, CatalogHandle, CatalogSnapshot};
+use cirrus_catalog::{CATALOG_WAIT, CatalogHandle, CatalogSnapshot, Found};
 use cirrus_kv::schedules::{Tick, call_at};
 use cirrus_kv::timers::{self, Timer};
 use cirrus_kv::{Savepoint, Transaction};
 use cirrus_lua::{
-    AnyKey, CallControl, CallOutcome, CallResult, Frame, KeyScope, Runtime, Trace, check_trigger,
-    fit_arguments,
+    AnyKey, CallControl, CallOutcome, CallResult, CallScope, Frame, KeyScope, Runtime, Trace,
+    check_trigger, eval_library, fit_arguments,
 };
 use cirrus_proto::internal::v1::{Caller, ReadSet};
 use cirrus_proto::limits::Limits;
@@ -282,6 +282,11 @@ impl CallRunner {
         transaction: &Transaction<'_>,
         thread: ThreadKind,
     ) -> Result<Callee<'r>, Stopped> {
+        // The compiler cannot be stopped, so it must not run on a shared thread.
+        if request.eval.is_some() && thread == ThreadKind::Shared {
+            return Err(self.move_to_own_thread(request));
+        }
+
         // Only the shard's own thread may wait for this node's catalog to catch up.
         let index = transaction.head().catalog_index;
         let catalog = match thread {
@@ -303,7 +308,10 @@ impl CallRunner {
         request: &'r CallRequest,
     ) -> Result<Callee<'r>, Stopped> {
         let procedure = ProcedureName::parse(&request.procedure)?;
-        let found = catalog.runnable(&procedure, &request.key)?;
+        let found = match &request.eval {
+            None => catalog.runnable(&procedure, &request.key)?,
+            Some(code) => Found::of_eval(eval_library(&code.source)?, catalog),
+        };
 
         let policy = self.rights.for_call(&found.catalog)?;
         let mut callee = Callee::new(procedure, found, policy, principal, request);
@@ -426,8 +434,14 @@ impl CallRunner {
         }
 
         let library_scope = callee.library_scope(request, Some(&self.rights));
-        let mut scope: &dyn KeyScope = match &library_scope {
-            Some(library_scope) => library_scope,
+        let caller_scope = callee.caller_scope(request, &self.rights);
+        let call_scope: Option<&dyn CallScope> = match (&caller_scope, &library_scope) {
+            (Some(caller_scope), _) => Some(caller_scope),
+            (None, Some(library_scope)) => Some(library_scope),
+            (None, None) => None,
+        };
+        let mut scope: &dyn KeyScope = match call_scope {
+            Some(call_scope) => call_scope,
             None => &AnyKey,
         };
         let recorder;
@@ -437,7 +451,7 @@ impl CallRunner {
         }
         let handlers = CatalogHandlers {
             catalog: &callee.found.catalog,
-            scope: library_scope.as_ref(),
+            scope: call_scope,
             candidate: None,
         };
         let invocation = callee.invocation(request, &handlers, trace, thread);
@@ -458,9 +472,13 @@ impl CallRunner {
             return Err(stopped);
         }
         let mut databases = CallDatabases::new(databases, &callee.found);
-        let outcome = self
-            .runtime
-            .call(invocation, transaction, scope, Some(&mut databases));
+        let outcome = if request.eval.is_some() {
+            self.runtime
+                .call_isolated(invocation, transaction, scope, Some(&mut databases))
+        } else {
+            self.runtime
+                .call(invocation, transaction, scope, Some(&mut databases))
+        };
         let took = began.elapsed();
         let cpu = self.runtime.cpu_of_last_call();
 

@@ -106,6 +106,9 @@ fn run(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value], mode: Mode) 
 
     let writes = mode == Mode::Execute;
     access.scope.check_database(&parsed.database, writes)?;
+    access
+        .scope
+        .check_statements(&parsed.database, &parsed.statements)?;
     if writes && access.transaction.is_read_only() {
         let problem = "a read-only procedure cannot change databases; sql.query reads them";
         return Err(Failure::new(Reason::ReadOnly, problem).into());
