@@ -17,6 +17,21 @@ impl StoredSchema {
         self.version.max(last_withdrawn)
     }
 
+    /// Returns the number of the last migration of the versions up to `version` that are not
+    /// withdrawn; 0 if they have none.
+    pub fn last_migration_up_to(&self, version: u64) -> u64 {
+        let mut steps = self.plan.iter().flat_map(|plan| &plan.steps);
+        let last_step = steps.rfind(|step| step.version <= version);
+        last_step.map_or(0, |step| step.last_migration)
+    }
+
+    /// Returns the record of a version if that is withdrawn.
+    pub fn find_withdrawn(&self, version: u64) -> Option<SqlWithdrawnVersion> {
+        let withdrawn = self.plan.iter().flat_map(|plan| &plan.withdrawn);
+        let mut summaries = withdrawn.filter_map(|record| record.summary);
+        summaries.find(|summary| summary.version == version)
+    }
+
     /// Returns the DDL with the order of columns that the databases have; `None` if that is the
     /// order in the DDL itself.
     fn reordered_ddl(&self) -> Option<String> {

@@ -36,8 +36,14 @@ pub(crate) fn check_rollback(
         if !is_expected || !findings.wants(ReleaseCheck::Migrations) {
             continue;
         }
+
+        // The numbers of a withdrawn version's migrations may stand for other ones by now.
+        let last_expected = match current.find_withdrawn(earlier.version) {
+            Some(_) => current.last_migration_up_to(earlier.version),
+            None => earlier.last_migration,
+        };
         for migration in &current.migrations {
-            if migration.number > earlier.last_migration {
+            if migration.number > last_expected {
                 check_migration(dbname, migration, findings);
             }
         }
