@@ -22,6 +22,8 @@ const BOXED: &[&str] = &[
     "Command.kind.read_call",
     "StoredValue.collection",
     "Command.kind.sql_commit",
+    "Command.kind.sql_put_schema",
+    "Reply.kind.sql_put_schema",
     "Command.kind.redis_commit",
     "RedisCommit.step.finish",
     "Command.kind.sql_one_shot_statement",

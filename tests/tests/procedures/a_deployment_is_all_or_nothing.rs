@@ -247,6 +247,45 @@ async fn a_schema_must_fit_the_real_databases_and_all_constant_sql() -> TestResu
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_mistyped_column_is_corrected_until_a_database_has_it() -> TestResult {
+    let desk = Desk::start().await?;
+    desk.call("desk.open").await?;
+    desk.write(SCHEMA, "CREATE TABLE tickets (title TEXT, txet TEXT)")?;
+    desk.deploys(&[]).await?;
+
+    desk.write(SCHEMA, "CREATE TABLE tickets (title TEXT, text TEXT)")?;
+    let before = desk.definitions().await?;
+    let planned = desk
+        .report(&["deploy", desk.path()?], &["--dry-run"])
+        .await?;
+    assert_eq!(desk.definitions().await?, before);
+    let deployed = desk.deploys(&[]).await?;
+    assert_eq!(deployed["plan"], planned["plan"]);
+    let plan = deployed["plan"].to_string();
+    assert!(plan.contains("withdraws version 2"), "{plan}");
+
+    desk.call("desk.open").await?;
+    desk.write(SCHEMA, "CREATE TABLE tickets (title TEXT, body TEXT)")?;
+    desk.deploy_is_refused(&["1 database has run version 3"])
+        .await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rollback_checks_the_migration_that_has_replaced_another() -> TestResult {
+    const MIGRATION: &str = "schemas/desk/1-tidy.sql";
+    let desk = Desk::start().await?;
+    desk.write(MIGRATION, "DELETE FROM tickets WHERE title = ''")?;
+    desk.deploys(&[]).await?;
+    desk.write(MIGRATION, "UPDATE tickets SET title = upper(title)")?;
+    desk.deploys(&[]).await?;
+
+    desk.is_refused(&["rollback", "desk"], &["UPDATE tickets SET title"])
+        .await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_function_stays_while_something_refers_to_it() -> TestResult {
     const SNOOZE: &str = "function snooze(key) timer.set('t', now() + 3600000, 'desk.open') end";
     let desk = Desk::start().await?;

@@ -200,6 +200,8 @@ async fn only_an_unfinished_rollout_is_corrected_by_an_amendment() -> TestResult
     assert_eq!(client.admin().schema_status("notes").await?.rollout, None);
 
     client.admin().put_schema(schema(&[TABLE, MISTAKE])).await?;
+    let insert = "INSERT INTO t VALUES (1)";
+    client.database("ada", "notes").execute(insert, ()).await?;
     assert!(client.admin().put_schema(amended(&[TABLE])).await.is_err());
     Ok(())
 }

@@ -6,6 +6,7 @@ mod a_small_insert_replicates_little;
 mod a_version_can_be_withdrawn;
 mod all_databases_are_reached;
 mod an_orm_costs_what_execute_does;
+mod an_unused_version_can_be_corrected;
 mod changes_have_any_size;
 mod databases_are_measured;
 mod databases_come_and_go_unchanged;

@@ -19,6 +19,8 @@ pub const RESTORE_JOBS: u32 = 4;
 pub const ONE_HISTORY: u32 = 4;
 /// The level at which a call may bring its own code (decision 176).
 pub const EVAL: u32 = 4;
+/// The level at which a schema replaces the versions that no database has run (decision 175).
+pub const SCHEMA_CORRECTIONS: u32 = 4;
 /// Stands for [`ClusterLevel::Unknown`] in messages, files and metrics.
 pub const UNKNOWN: u32 = 0;
 

@@ -206,7 +206,8 @@ pub(crate) struct SetSchemaArguments {
     #[arg(value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
     pub(crate) foreign_keys: Option<bool>,
     /// Allow changes to earlier migrations, for the databases on which they have failed. Those of
-    /// an unfinished rollout may change in any way, which withdraws their versions.
+    /// an unfinished rollout may change in any way, which withdraws their versions. A migration
+    /// that no database has run may change without this flag.
     #[arg(long)]
     pub(crate) amend: bool,
     /// Store nothing, but try the upgrade on copies of real databases. The exit status is 1 if one

@@ -10,6 +10,7 @@
 //! | --- | --- |
 //! | `preview` | that the catalog accepts the release, and who owns its definitions; rollouts |
 //! | `constant_sql` | that the libraries' statements fit the schemas |
+//! | `corrections` | that no database has run the versions which a schema replaces |
 //! | `references` | that no library or role names a function that goes |
 //! | `migrations` | that a schema allows a rollback |
 //! | `live_data` | that real databases can be upgraded, and that no timer needs a function that goes |
@@ -22,6 +23,7 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod constant_sql;
+pub mod corrections;
 mod findings;
 mod live_data;
 mod migrations;

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use cirrus_kv::Transaction;
 use cirrus_proto::internal::v1::{StoredSchema, StoredSphivedbSettings, Table, reply};
-use cirrus_proto::v1::{SqlPutSphivedbSettingsRequest, SqlSchema};
+use cirrus_proto::v1::{SqlPutSchemaResponse, SqlPutSphivedbSettingsRequest, SqlSchema};
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
@@ -161,6 +161,19 @@ pub fn write_versions(
         }
     }
     Ok(())
+}
+
+/// Says for a release's plan which versions a stored schema has replaced. Empty if there are none.
+pub(crate) fn describe_replaced(reply: reply::Kind) -> Result<String, Failure> {
+    let response = SqlPutSchemaResponse::try_from(Some(reply))?;
+    Ok(match response.replaced_versions.as_slice() {
+        [] => String::new(),
+        [version] => format!("withdraws version {version}"),
+        versions => {
+            let numbers: Vec<String> = versions.iter().map(u64::to_string).collect();
+            format!("withdraws versions {}", numbers.join(", "))
+        }
+    })
 }
 
 /// Returns the range of dbfiles that `POST /sphivedb` offers.

@@ -22,7 +22,7 @@ mod transactions;
 mod yielding;
 
 pub use databases::{
-    SchemaChange, SchemasByDbname, SqliteSchemas, database_id, database_message,
+    SchemaChange, SchemaCorrection, SchemasByDbname, SqliteSchemas, database_id, database_message,
     databases_for_shadow, databases_in_memory, result_sets, results, schema_of, statements,
 };
 pub use feature::SqlFeature;

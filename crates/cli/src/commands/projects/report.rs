@@ -5,8 +5,8 @@ use std::io;
 use std::process::ExitCode;
 
 use cirrus_client::v1::{
-    ReleaseAction, ReleaseChange, ReleaseCheck, ReleaseOutcome, ReleasePlan, ReleaseProblem,
-    ReleaseReport,
+    DefinitionKind, ReleaseAction, ReleaseChange, ReleaseCheck, ReleaseOutcome, ReleasePlan,
+    ReleaseProblem, ReleaseReport,
 };
 use cirrus_proto::json_object;
 use serde_json::Value;
@@ -149,8 +149,16 @@ pub(crate) fn summary(plan: &ReleasePlan) -> String {
         .changes
         .iter()
         .filter(|change| change.action() != ReleaseAction::Unchanged);
-    let parts: Vec<String> = changed.map(ToString::to_string).collect();
+    let parts: Vec<String> = changed.map(summary_part).collect();
     output::on_one_line(&parts.join(", "))
+}
+
+/// A schema's detail names the versions that are withdrawn, which even a summary must not omit.
+fn summary_part(change: &ReleaseChange) -> String {
+    if change.kind() == DefinitionKind::Schema && !change.detail.is_empty() {
+        return format!("{change} ({})", change.detail);
+    }
+    change.to_string()
 }
 
 fn conclusion(plan: &ReleasePlan, outcome: ReleaseOutcome, direction: Direction) -> String {

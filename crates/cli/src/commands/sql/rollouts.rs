@@ -161,11 +161,15 @@ pub(super) async fn dry_run(global: &Global, request: SqlTrySchemaRequest) -> Ou
     let failed = failed_trials.count();
     match global.output {
         Format::Json => {
-            output::json(&json!({
+            let mut object = json!({
                 "databases": answer.databases,
                 "failed": failed,
                 "trials": array(&answer.trials, trial_object),
-            }))?;
+            });
+            if !answer.replaced_versions.is_empty() {
+                object["replaced_versions"] = json!(answer.replaced_versions);
+            }
+            output::json(&object)?;
         }
         Format::Table => print_trials(&answer)?,
     }
@@ -174,6 +178,10 @@ pub(super) async fn dry_run(global: &Global, request: SqlTrySchemaRequest) -> Ou
 }
 
 fn print_trials(answer: &SqlTrySchemaResponse) -> std::io::Result<()> {
+    for version in &answer.replaced_versions {
+        output::line(format!("version {version} would be withdrawn"))?;
+    }
+
     let mut failures = Vec::new();
     for trial in &answer.trials {
         if let Some(failure) = &trial.failure {

@@ -64,16 +64,14 @@ async fn set(global: &Global, arguments: SetSchemaArguments) -> Outcome {
     let answer = client.admin().put_schema(request).await?;
     // People see the new version at once, since its rollout may take long.
     if global.output == Format::Table {
-        if answer.withdrawn_version > 0 {
-            withdrawals::print_withdrawn(dbname, &[answer.withdrawn_version])?;
-        }
-        output::line(set_line(dbname, answer.version, answer.changed))?;
+        print_stored(dbname, &answer)?;
     }
 
     let mut object = json_object!(answer { version, changed });
     if answer.withdrawn_version > 0 {
         object["withdrawn_version"] = answer.withdrawn_version.into();
     }
+    add_correction(&answer, &mut object);
     let mut exit_code = ExitCode::SUCCESS;
     if let Some(rollout) = rollouts::watch(&client, dbname, arguments.options.no_wait).await? {
         exit_code = rollouts::exit_code(&rollout);
@@ -130,6 +128,30 @@ fn put_request(arguments: &SetSchemaArguments) -> Result<SqlPutSchemaRequest, Co
         amend: arguments.amend,
         ..request
     })
+}
+
+/// Says which versions a request has withdrawn, and which one is current now.
+fn print_stored(dbname: &str, answer: &SqlPutSchemaResponse) -> io::Result<()> {
+    for version in &answer.replaced_versions {
+        output::line(format!("{dbname} version {version} is withdrawn"))?;
+    }
+    if answer.replaced_versions.is_empty() && answer.withdrawn_version > 0 {
+        withdrawals::print_withdrawn(dbname, &[answer.withdrawn_version])?;
+    }
+    if !answer.warning.is_empty() {
+        output::explain(format!("warning: {}", answer.warning));
+    }
+    output::line(set_line(dbname, answer.version, answer.changed))
+}
+
+/// Adds to a JSON object what a request has replaced, if anything.
+fn add_correction(answer: &SqlPutSchemaResponse, object: &mut Value) {
+    if !answer.replaced_versions.is_empty() {
+        object["replaced_versions"] = json!(answer.replaced_versions);
+    }
+    if !answer.warning.is_empty() {
+        object["warning"] = json!(answer.warning);
+    }
 }
 
 fn set_line(dbname: &str, version: u64, changed: bool) -> String {
@@ -269,11 +291,13 @@ async fn import(global: &Global, path: &Path) -> Outcome {
     match global.output {
         Format::Json => {
             let schemas = imported.iter().map(|(dbname, answer)| {
-                json_object!(answer {
+                let mut object = json_object!(answer {
                     dbname: dbname,
                     version,
                     changed
-                })
+                });
+                add_correction(answer, &mut object);
+                object
             });
             output::json(&json!({
                 "first_dbfile": first_dbfile,
@@ -283,7 +307,7 @@ async fn import(global: &Global, path: &Path) -> Outcome {
         }
         Format::Table => {
             for (dbname, answer) in &imported {
-                output::line(set_line(dbname, answer.version, answer.changed))?;
+                print_stored(dbname, answer)?;
             }
             output::line(format!("dbfiles {first_dbfile} to {last_dbfile}"))?;
         }

@@ -7,6 +7,7 @@ mod schedule_metrics;
 pub(crate) mod schedule_runner;
 mod schedules;
 pub(crate) mod schema_catch_up;
+mod schema_corrections;
 pub(crate) mod schemas;
 
 use std::sync::Arc;

@@ -92,7 +92,7 @@ impl Definitions {
     }
 
     /// Like [`Self::stored_schema`], but returns version 0 if all versions are withdrawn.
-    async fn schema_record(
+    pub(super) async fn schema_record(
         &self,
         dbname: String,
         deadline: Instant,

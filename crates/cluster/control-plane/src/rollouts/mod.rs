@@ -80,13 +80,23 @@ impl Rollouts {
     ) -> Result<SqlTrySchemaResponse, Failure> {
         let size = sample_size(request.sample)?;
         let last_start = deadline - deadline.saturating_duration_since(Instant::now()) / 4;
-        let Some(change) = request.schema else {
+        let Some(mut change) = request.schema else {
             return Err(Failure::invalid_field("schema", "must be set"));
         };
 
+        self.definitions
+            .find_unused_versions(&mut change, deadline)
+            .await?;
+        let replaced_versions = change.unused_versions.clone();
+
         let schema = self.candidate(change, deadline).await?;
-        self.try_upgrades(&schema, size, usize::MAX, last_start, deadline)
-            .await
+        let tried = self
+            .try_upgrades(&schema, size, usize::MAX, last_start, deadline)
+            .await?;
+        Ok(SqlTrySchemaResponse {
+            replaced_versions,
+            ..tried
+        })
     }
 
     /// Like [`Self::try_schema`], for a version that is planned already. The sample has up to
@@ -122,6 +132,7 @@ impl Rollouts {
         Ok(SqlTrySchemaResponse {
             databases: sample.offered as u64,
             trials,
+            replaced_versions: Vec::new(),
         })
     }
 

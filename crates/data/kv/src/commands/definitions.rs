@@ -8,13 +8,14 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::name::check_name;
 use cirrus_proto::v1::{
     ActivateLibraryRequest, Cause, DeleteLibraryRequest, DeleteScheduleRequest, LibraryPin,
-    MissedTicks, RollbackLibraryRequest, ScheduleProcedureRequest, SetLibraryLimitsRequest,
-    SqlChangeRolloutRequest, SqlPutSchemaRequest, SqlPutSphivedbSettingsRequest,
-    SqlWithdrawSchemaRequest, UploadLibraryRequest,
+    MissedTicks, RequestId, RollbackLibraryRequest, ScheduleProcedureRequest,
+    SetLibraryLimitsRequest, SqlChangeRolloutRequest, SqlPutSchemaRequest,
+    SqlPutSphivedbSettingsRequest, SqlWithdrawSchemaRequest, UploadLibraryRequest,
 };
 use prost::Message;
 
@@ -93,12 +94,47 @@ definitions! {
         Cost::Small, Space::NotNeeded, |request, _| check_name("name", &request.name);
     SqlChangeRolloutRequest:
         Cost::Small, Space::NotNeeded, |_, _| Ok(());
-    SqlPutSchemaRequest:
-        Cost::Long, Space::Needed, check_schema;
     SqlWithdrawSchemaRequest:
         Cost::Long, Space::NotNeeded, |_, _| Ok(());
     SqlPutSphivedbSettingsRequest:
         Cost::Small, Space::Needed, |request, _| check_sphivedb_settings(request);
+}
+
+impl Description for SqlPutSchemaRequest {
+    fn request_id(&self) -> Option<&RequestId> {
+        self.request_id.as_ref()
+    }
+
+    /// Each attempt of a request may find other unused versions. It is still the same request.
+    fn without_request_id(&self) -> Option<Kind> {
+        let copy = SqlPutSchemaRequest {
+            request_id: None,
+            unused_versions: Vec::new(),
+            ..self.clone()
+        };
+        Some(copy.into())
+    }
+
+    fn properties(&self) -> Properties {
+        Properties::new(
+            Cause::Definition,
+            Shards::Catalog,
+            Cost::Long,
+            Space::Needed,
+        )
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard
+    }
+
+    fn validate(&self, limits: &Limits) -> Result<(), Failure> {
+        check_schema(self, limits)
+    }
+
+    fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
+        require(INTERNAL)
+    }
 }
 
 fn check_upload(request: &UploadLibraryRequest, limits: &Limits) -> Result<(), Failure> {

@@ -34,11 +34,17 @@ impl Description for ChangeRelease {
     /// Each attempt of a request runs the checks again, and may approve another plan. It is still
     /// the same request, and must get the first verdict.
     fn without_request_id(&self) -> Option<Kind> {
-        Some(Kind::ChangeRelease(Box::new(ChangeRelease {
+        let mut copy = ChangeRelease {
             request_id: None,
             verdict: None,
             ..self.clone()
-        })))
+        };
+        if let Some(Change::Deploy(project)) = &mut copy.change {
+            for schema in &mut project.schemas {
+                schema.unused_versions.clear();
+            }
+        }
+        Some(Kind::ChangeRelease(Box::new(copy)))
     }
 
     fn properties(&self) -> Properties {

@@ -360,10 +360,7 @@ impl Planner<'_> {
         };
         Err(invalid(
             "ddl",
-            format!(
-                "{problem}; only a migration can drop or change a table or a column. To replace a \
-                 mistaken version instead, first run `cirrus sql schema withdraw DBNAME VERSION`"
-            ),
+            format!("{problem}; only a migration can drop or change a table or a column"),
         ))
     }
 

@@ -9,7 +9,7 @@ use cirrus_proto::v1::{
     self, DefinitionKind, ReleaseAction, ReleaseCheck, ReleaseReport, TestResult,
 };
 use cirrus_proto::{Failure, counted};
-use cirrus_releases::{Findings, Preview, ReleaseRequest};
+use cirrus_releases::{Findings, Preview, ReleaseRequest, corrections};
 use tokio::time::Instant;
 
 use super::access::check_keeps_roles_of_jwts;
@@ -81,25 +81,24 @@ async fn shadow_report(
 async fn release(
     gateway: &Gateway,
     context: &RequestContext,
-    request: ReleaseRequest,
+    mut request: ReleaseRequest,
 ) -> Result<ReleaseReport, Failure> {
     let _permit = gateway.capacity.releases.try_acquire(context.tenant)?;
     let deadline = context.long_deadline(&gateway.shards.deadlines());
 
     // The checks change nothing, so a node that stops can leave them to another one.
-    let checks = check(gateway, context, &request, deadline);
+    let checks = check(gateway, context, &mut request, deadline);
     let preview = gateway.stopping.or(checks).await?;
-    gateway
-        .node
-        .releases()
-        .conclude(request, preview, deadline)
-        .await
+    let releases = gateway.node.releases();
+    let mut report = releases.conclude(request, preview, deadline).await?;
+    corrections::warn_of_stranded(gateway.node.definitions(), &mut report, deadline).await;
+    Ok(report)
 }
 
 async fn check(
     gateway: &Gateway,
     context: &RequestContext,
-    request: &ReleaseRequest,
+    request: &mut ReleaseRequest,
     deadline: Instant,
 ) -> Result<Preview, Failure> {
     if request
@@ -114,7 +113,8 @@ async fn check(
     }
 
     let releases = gateway.node.releases();
-    let mut preview = releases.preview(request, deadline).await?;
+    let definitions = gateway.node.definitions();
+    let mut preview = corrections::preview(releases, definitions, request, deadline).await?;
     if let Some(job) = &preview.tests {
         run_tests(gateway, context, job, &mut preview.findings, deadline).await?;
     }
@@ -129,6 +129,7 @@ async fn check(
                 .refuse_for(ReleaseCheck::Definitions, "the release", &failure);
         }
     }
+    corrections::count_again(definitions, request, &mut preview.findings, deadline).await?;
 
     // This comes last, since the caller may lose its rights while the other checks run.
     authorize(gateway, context, request, &preview).await?;

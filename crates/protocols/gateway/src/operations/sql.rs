@@ -93,8 +93,7 @@ operations! {
         };
     v1::SqlPutSchemaRequest => one, Need::Right(Action::Schema),
         |gateway, context, request| {
-            let router = gateway.node.router();
-            router.change_and_propagate(request.into(), context.deadline).await?.try_into()
+            gateway.node.definitions().put_schema(request, context.deadline).await
         };
     v1::SqlTrySchemaRequest => one, Need::Right(Action::Schema),
         |gateway, context, request| {

@@ -240,12 +240,13 @@ impl<'a, 'v> Draft<'a, 'v> {
         engine: &dyn SchemaEngine,
     ) -> Result<(), Failure> {
         let before = schema_position(self.transaction, &request.dbname)?;
-        engine.put(request, self.transaction)?;
+        let reply = engine.put(request, self.transaction)?;
         let after = schema_position(self.transaction, &request.dbname)?;
 
-        self.changes
-            .described
-            .push(describe_schema(&before, &after));
+        self.changes.described.push(ReleaseChange {
+            detail: schemas::describe_replaced(reply)?,
+            ..describe_schema(&before, &after)
+        });
         self.changes.schemas_before.push(before);
         self.changes.schemas_after.push(after);
         Ok(())

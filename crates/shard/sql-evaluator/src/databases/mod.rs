@@ -15,5 +15,5 @@ pub use self::commands::SchemasByDbname;
 pub(crate) use self::commands::{CallUpgrades, Schemas, SharedPool, SqlCommands};
 pub use self::messages::{database_id, database_message, result_sets, results, statements};
 pub(crate) use self::metrics::describe;
-pub use self::schema_changes::SchemaChange;
+pub use self::schema_changes::{SchemaChange, SchemaCorrection};
 pub use self::schema_engine::{SqliteSchemas, schema_of};

@@ -1,5 +1,6 @@
 //! Checks new versions of a schema and withdrawals with SQLite, and stores them in the catalog.
 
+use cirrus_catalog::releases::Budget;
 use cirrus_catalog::{Reads, rollouts, schemas};
 use cirrus_kv::Transaction;
 use cirrus_proto::Failure;
@@ -10,6 +11,17 @@ use cirrus_proto::v1::{
 };
 use cirrus_sql::{DatabaseId, NewVersion, SchemaVersions};
 
+/// Maximum number of versions that one correction replaces. The catalog keeps no more than these.
+const REPLACED_VERSIONS_MAX: usize = 16;
+
+/// A schema that is refused, but would be accepted without the latest versions.
+pub struct SchemaCorrection {
+    /// Why the schema does not fit the current version.
+    pub refusal: Failure,
+    /// The versions that it must replace, the oldest first. Never empty.
+    pub versions: Vec<u64>,
+}
+
 /// A change to a dbname's schema. It is made in memory, so that a dry run can make it, too.
 pub struct SchemaChange {
     dbname: String,
@@ -17,6 +29,8 @@ pub struct SchemaChange {
     stored: SchemaVersions,
     /// The versions after the change.
     versions: SchemaVersions,
+    /// The version before those that the change has replaced, if it has replaced any.
+    before_replaced: Option<StoredSchema>,
     /// The version for requests, if a rollout is unfinished.
     stable_version: Option<u64>,
     /// What a new version gets.
@@ -40,6 +54,7 @@ impl SchemaChange {
             dbname: dbname.to_owned(),
             versions: stored.clone(),
             stored,
+            before_replaced: None,
             stable_version: rollouts::stable(reads, dbname)?.map(|stable| stable.version),
             new,
         })
@@ -59,17 +74,85 @@ impl SchemaChange {
         request: &SqlPutSchemaRequest,
         limits: &SqlLimits,
     ) -> Result<SqlPutSchemaResponse, Failure> {
-        let mut withdrawn_version = 0;
+        let mut response = SqlPutSchemaResponse::default();
         if let Err(refusal) = store_unless_current(&mut self.versions, request, self.new, limits) {
-            withdrawn_version = self.correct_rollout(request, limits).ok_or(refusal)?;
+            let unused = &request.unused_versions;
+            if let Some(first) = self.replace(unused, request, limits) {
+                response.withdrawn_version = first;
+                response.replaced_versions.clone_from(unused);
+            } else {
+                response.withdrawn_version =
+                    self.correct_rollout(request, limits).ok_or(refusal)?;
+            }
         }
 
-        let version = self.current().version;
-        Ok(SqlPutSchemaResponse {
-            version,
-            changed: version == self.new.number,
-            withdrawn_version,
-        })
+        response.version = self.current().version;
+        response.changed = response.version == self.new.number;
+        Ok(response)
+    }
+
+    /// Finds as few of the latest versions as a refused request must replace. Returns `None` if the
+    /// request is accepted as it is, or if no such versions are found. Blocks like [`Self::put`].
+    pub fn find_correction(
+        mut self,
+        request: &SqlPutSchemaRequest,
+        limits: &SqlLimits,
+    ) -> Option<SchemaCorrection> {
+        let candidates = self.replaceable_versions();
+        if candidates.is_empty() {
+            return None;
+        }
+
+        let budget = Budget::begin(Budget::CHANGES);
+        let refusal = self.put(request, limits).err()?;
+        for start in (0..candidates.len()).rev().take(REPLACED_VERSIONS_MAX) {
+            budget.check().ok()?;
+            let versions = candidates[start..].to_vec();
+            if self.replace(&versions, request, limits).is_some() {
+                return Some(SchemaCorrection { refusal, versions });
+            }
+        }
+        None
+    }
+
+    /// Returns the versions that a request may withdraw, the oldest first. During a rollout,
+    /// requests use the stable version, so that one and those before it must stay.
+    fn replaceable_versions(&self) -> Vec<u64> {
+        let stable_version = self.stable_version.unwrap_or(0);
+        let mut versions = self.versions.line();
+        versions.retain(|version| *version > stable_version);
+        versions
+    }
+
+    /// Withdraws the `unused` versions, stores the request, and returns the first of them. Returns
+    /// `None`, and changes nothing, if the request does not fit then either.
+    fn replace(
+        &mut self,
+        unused: &[u64],
+        request: &SqlPutSchemaRequest,
+        limits: &SqlLimits,
+    ) -> Option<u64> {
+        // If another version was stored in the meantime, nobody has counted its databases.
+        let first = *unused.first()?;
+        if !self.replaceable_versions().ends_with(unused) {
+            return None;
+        }
+
+        // A request that does not name this setting keeps it, whichever version has brought it.
+        let request = SqlPutSchemaRequest {
+            foreign_keys: request.foreign_keys.or(Some(self.current().foreign_keys)),
+            ..request.clone()
+        };
+        let mut corrected = self.versions.clone();
+        corrected
+            .withdraw(first, self.new.created_at_ms, limits)
+            .ok()?;
+        let before_replaced = corrected.current().clone();
+        store_unless_current(&mut corrected, &request, self.new, limits).ok()?;
+
+        self.versions = corrected;
+        self.before_replaced = Some(before_replaced);
+        Some(first)
     }
 
     /// If a request amends an unfinished rollout, withdraws as few of its versions as it takes to
@@ -79,14 +162,14 @@ impl SchemaChange {
         request: &SqlPutSchemaRequest,
         limits: &SqlLimits,
     ) -> Option<u64> {
-        // The versions that apply to all are only withdrawn on an explicit request, since any
-        // number of databases may have run them.
-        let stable_version = self.stable_version.filter(|_| request.amend)?;
-        let mut candidates = self.versions.line();
-        candidates.retain(|version| *version > stable_version);
+        // Without a rollout, the versions apply to all, and any number of databases may have run
+        // them.
+        if !request.amend || self.stable_version.is_none() {
+            return None;
+        }
 
         let mut corrected = self.versions.clone();
-        for version in candidates.into_iter().rev() {
+        for version in self.replaceable_versions().into_iter().rev() {
             corrected
                 .withdraw(version, self.new.created_at_ms, limits)
                 .ok()?;
@@ -154,14 +237,16 @@ pub(super) fn put(
     let response = change.put(request, limits)?;
 
     if response.changed {
-        let before = change.stored.current();
+        // A new rollout leaves requests at this version, so it must not be a withdrawn one.
+        let before_replaced = change.before_replaced.as_ref();
+        let before = before_replaced.unwrap_or(change.stored.current());
         rollouts::begin(before, change.current(), request.rollout, transaction)?;
         change.write(transaction)?;
     } else if response.withdrawn_version > 0 {
         rollouts::follow_withdrawal(dbname, response.version, response.version, transaction)?;
         change.write(transaction)?;
     }
-    Ok(reply::Kind::SqlPutSchema(response))
+    Ok(reply::Kind::SqlPutSchema(Box::new(response)))
 }
 
 /// Withdraws a version of a schema and all later ones, and stores the undo for it, if there is one.
