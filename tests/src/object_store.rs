@@ -21,7 +21,7 @@ from moto.moto_server.werkzeug_app import create_backend_app
 from werkzeug.serving import make_server
 logging.disable()
 s3, numbers, seen = create_backend_app('s3'), itertools.count(1), set()
-faults = {'refuse': '', 'hold': '', 'pass_first': ''}
+faults = {'refuse': '', 'hold': '', 'pass_first': '', 'not_found': ''}
 
 def answer(request, respond):
     path = request['PATH_INFO']
@@ -35,9 +35,12 @@ def answer(request, respond):
     target = (request['REQUEST_METHOD'], path, request.get('HTTP_RANGE'))
     if faults['pass_first'] and target not in seen:
         seen.add(target)
-        return s3(request, respond)
-    while faults['hold'] and faults['hold'] in path:
-        time.sleep(0.05)
+    else:
+        while faults['hold'] and faults['hold'] in path:
+            time.sleep(0.05)
+    if faults['not_found']:
+        respond('404 Not Found', [('Content-Length', '0')])
+        return []
     return s3(request, respond)
 
 server = make_server('127.0.0.1', 0, answer, threaded=True)
@@ -139,6 +142,12 @@ impl ObjectStore {
     pub async fn hold_repeated(&self, text: &str) -> Result<()> {
         self.set_fault("pass_first?yes").await?;
         self.hold(text).await
+    }
+
+    /// With true, answers every request with "404 Not Found", like a proxy without a backend.
+    pub async fn set_not_found(&self, is_not_found: bool) -> Result<()> {
+        let value = if is_not_found { "yes" } else { "" };
+        self.set_fault(&format!("not_found?{value}")).await
     }
 
     async fn set_fault(&self, fault: &str) -> Result<()> {

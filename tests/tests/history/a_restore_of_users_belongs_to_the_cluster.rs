@@ -83,6 +83,22 @@ impl HalfDone {
         Ok(values)
     }
 
+    async fn wait_for_failed_attempt(&self) -> Result<()> {
+        eventually_with_backoff("an attempt has failed for lack of the store", async || {
+            let jobs = self.client.admin().list_user_restores().await?;
+            ensure!(jobs[0].problem.contains("ARCHIVE_UNAVAILABLE"), "{jobs:?}");
+            Ok(())
+        })
+        .await
+    }
+
+    /// Lets the store deny all its files, beginning with the one that the restore waits for.
+    async fn hide_files(&self) -> Result<()> {
+        self.store.set_not_found(true).await?;
+        self.store.hold("").await?;
+        self.wait_for_failed_attempt().await
+    }
+
     async fn undo(&self) -> Result<()> {
         let id = transaction_text(self.job.restore_id);
         let cirrus = self.cluster.command_line();
@@ -149,12 +165,7 @@ async fn and_outlasts_its_client_its_node_and_its_store() -> TestResult {
     for node_id in restore.cluster.node_ids() {
         restore.cluster.start_again(node_id)?;
     }
-    eventually_with_backoff("an attempt has failed for lack of the store", async || {
-        let jobs = restore.client.admin().list_user_restores().await?;
-        ensure!(jobs[0].problem.contains("ARCHIVE_UNAVAILABLE"), "{jobs:?}");
-        Ok(())
-    })
-    .await?;
+    restore.wait_for_failed_attempt().await?;
 
     restore.store.hold("").await?;
     restore.store.set_up(true);
@@ -202,5 +213,18 @@ async fn and_spares_the_next_holder_of_an_erased_name() -> TestResult {
 
     (&mut restore.request).await??;
     assert_eq!(restore.values().await?, ["old", "next holder"]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn and_outlasts_a_store_that_denies_all_its_files() -> TestResult {
+    let restore = HalfDone::start(one_node()).await?;
+    restore.hide_files().await?;
+
+    restore.store.set_not_found(false).await?;
+    let name = restore.job.name();
+    let cirrus = restore.cluster.command_line();
+    cirrus.json(&["jobs", "follow", &name]).await?;
+    assert_eq!(restore.values().await?, ["old", "old"]);
     Ok(())
 }

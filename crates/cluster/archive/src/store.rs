@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -44,6 +45,10 @@ const INSTANCE_METADATA_ADDRESS: &str = "169.254.169.254";
 ///
 /// All methods fail with ARCHIVE_UNAVAILABLE if the store cannot be used, and with ARCHIVE_DAMAGED
 /// if a file is damaged, or is missing although it is needed.
+///
+/// A proxy without a backend and a share that is not mounted claim that every file is missing. So
+/// once a handle or its clone has read the [marker](Self::marker), it only believes in a missing
+/// file or an empty folder if the marker is still there, and a second look finds nothing either.
 #[derive(Clone)]
 pub struct Archive {
     url: Arc<str>,
@@ -52,6 +57,8 @@ pub struct Archive {
     is_directory: bool,
     /// For reads, listings and deletions.
     retry: RetryPolicy,
+    /// Until this is set, the place may be new, and so rightly be empty.
+    has_seen_marker: Arc<AtomicBool>,
 }
 
 /// Where archives are. By default, a URL says so itself.
@@ -75,6 +82,7 @@ impl Stores {
                 store,
                 is_directory: false,
                 retry: NO_RETRIES,
+                has_seen_marker: Arc::default(),
             });
         }
 
@@ -89,6 +97,7 @@ impl Stores {
             store,
             root,
             retry: NO_RETRIES,
+            has_seen_marker: Arc::default(),
         })
     }
 }
@@ -164,7 +173,25 @@ impl Archive {
 
     /// Returns whose archive this is; `None` if the place is unused.
     pub async fn marker(&self) -> Result<Option<ArchiveMarker>, Failure> {
-        self.read_if_present(MARKER).await
+        let marker = self.read_if_present::<ArchiveMarker>(MARKER).await?;
+        if marker.is_some() {
+            self.has_seen_marker.store(true, Ordering::Relaxed);
+        }
+        Ok(marker)
+    }
+
+    fn expects_marker(&self) -> bool {
+        self.has_seen_marker.load(Ordering::Relaxed)
+    }
+
+    /// Fails with ARCHIVE_UNAVAILABLE if the store does not show the marker.
+    async fn check_shows_marker(&self) -> Result<(), Failure> {
+        match self.fetch_once(MARKER).await? {
+            Some(_) => Ok(()),
+            None => Err(self.unavailable(&format!(
+                "the file {MARKER} has vanished. Check the store, or check its mount"
+            ))),
+        }
     }
 
     /// Like [`Archive::marker`], but fails with INVALID_FIELD if the place is unused.
@@ -432,6 +459,13 @@ impl Archive {
 
     /// Reads a file without decoding it. Returns `None` if it is missing.
     async fn fetch(&self, name: &str) -> Result<Option<Fetched>, Failure> {
+        let found = self.retrying(|| self.fetch_once(name)).await?;
+        if found.is_some() || name == MARKER || !self.expects_marker() {
+            return Ok(found);
+        }
+
+        // The store may have come back between the first look and the check.
+        self.retrying(|| self.check_shows_marker()).await?;
         self.retrying(|| self.fetch_once(name)).await
     }
 
@@ -469,12 +503,17 @@ impl Archive {
         let store = self.store.clone();
         let path = self.path(name);
         let request = self.bounded(async move { if_found(store.head(&path).await) });
-        let Some(found) = request.await? else {
-            return Err(self.damaged(name, "is missing"));
+        let size_bytes = match request.await? {
+            Some(found) => found.size,
+            // A fetch tells a lost file from a store that is away.
+            None => match self.fetch(name).await? {
+                Some(file) => file.size_bytes,
+                None => return Err(self.damaged(name, "is missing")),
+            },
         };
 
-        format::check_size(found.size as usize).map_err(|problem| self.damaged(name, problem))?;
-        Ok(found.size)
+        format::check_size(size_bytes as usize).map_err(|problem| self.damaged(name, problem))?;
+        Ok(size_bytes)
     }
 
     /// Reads parts of a file, which must lie within it.
@@ -531,6 +570,7 @@ impl Archive {
         let mut unlisted = self.begin_listing(folder, start.as_ref());
         let mut is_in_order = !self.is_directory;
         let mut retries = self.retry.start();
+        let mut doubts_emptiness = self.expects_marker();
         let mut files = Vec::new();
         loop {
             let page = match self.next_page(unlisted).await {
@@ -547,6 +587,13 @@ impl Archive {
                     continue;
                 }
             };
+
+            if doubts_emptiness && files.is_empty() && page.files.is_empty() {
+                self.retrying(|| self.check_shows_marker()).await?;
+                doubts_emptiness = false;
+                unlisted = self.begin_listing(folder, start.as_ref());
+                continue;
+            }
 
             let is_last_page = page.files.len() < PAGE_FILES;
             for file in page.files {

@@ -421,6 +421,41 @@ async fn a_write_never_fills_the_place_of_a_missing_mount() {
     archive.write_segment(segment(0, 5)).await.unwrap();
 }
 
+#[tokio::test]
+async fn a_store_that_shows_no_files_for_a_while_has_lost_none() {
+    let (directory, archive) = new_archive().await;
+    archive.check_is(1).await.unwrap();
+    archive.write_segment(segment(0, 2)).await.unwrap();
+    back_up(&archive, 1, (0, 2), false).await;
+    let base = indexed_base();
+    let written = archive.write_chunk(&base, Table::Data, page_of_noise());
+    let chunk = written.await.unwrap();
+
+    let place = directory.path().join("a b");
+    let away = directory.path().join("away");
+    std::fs::rename(&place, &away).unwrap();
+    let mut log = ArchivedLog::new(archive.clone());
+    let failures = [
+        archive.manifest(1).await.unwrap_err(),
+        archive.manifest_until(20).await.unwrap_err(),
+        archive.end().await.unwrap_err(),
+        archive.read_chunk(&base, &chunk).await.unwrap_err(),
+        archive
+            .read_blocks(&base, &chunk, |_| true)
+            .await
+            .unwrap_err(),
+        log.read(&cursor(0), 0).await.unwrap_err(),
+    ];
+    for failure in failures {
+        assert_eq!(failure.reason, Reason::ArchiveUnavailable, "{failure}");
+    }
+
+    std::fs::rename(&away, &place).unwrap();
+    assert_eq!(read_all(&mut log, 0, 0).await, Ok(vec![1, 2]));
+    let lost = archive.manifest(2).await.unwrap_err();
+    assert_eq!(lost.reason, Reason::ArchiveDamaged);
+}
+
 fn end_at(until_ms: u64) -> ArchiveEnd {
     ArchiveEnd {
         until_ms,

@@ -124,6 +124,13 @@ impl KeySource {
         let mut ring_archive = archive.clone();
         if !key_ring_url.is_empty() {
             ring_archive = self.stores.open(key_ring_url).await?.with_retries();
+            // A store that is away looks like an unused place, and must not end a running restore.
+            if ring_archive.marker().await?.is_none() {
+                let text = format!(
+                    "this node sees no backups at {key_ring_url}: check that URL, and its mount"
+                );
+                return Err(Failure::new(Reason::ArchiveUnavailable, text));
+            }
             record = newer_record(record, &ring_archive).await?;
         }
 
