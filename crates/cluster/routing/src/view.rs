@@ -7,12 +7,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use cirrus_catalog::timer_controls::TimerControls;
-use cirrus_catalog::{self as catalog, KnownNode};
+use cirrus_catalog::{self as catalog, CatalogSnapshot, KnownNode};
 use cirrus_evaluator::Evaluators;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{
-    Command, LogCursor, StoredBackups, StoredLayout, StoredUserRestore,
-};
+use cirrus_proto::internal::v1::{Command, LogCursor, StoredBackups, StoredLayout};
 use cirrus_proto::limits::{CurrentLimits, Limits, SqlLimits};
 use cirrus_proto::settings::TRANSFER_MIB_PER_SECOND;
 use cirrus_proto::v1::SlotRange;
@@ -311,9 +309,10 @@ impl ClusterView {
         self.evaluators.timer_controls()
     }
 
-    /// Returns the restores of users, the oldest first. Fails like [`Self::timer_controls`].
-    pub fn user_restores(&self) -> Result<Vec<StoredUserRestore>, Failure> {
-        self.evaluators.user_restores()
+    /// Returns the catalog as far as this node has applied it. Fails with NOT_READY before the node
+    /// has the catalog.
+    pub fn catalog(&self) -> Result<Arc<CatalogSnapshot>, Failure> {
+        self.evaluators.catalog().current()
     }
 
     /// Returns the index of the catalog's log at which the snapshot was read.

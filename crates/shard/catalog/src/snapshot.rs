@@ -12,6 +12,7 @@ use arc_swap::ArcSwap;
 use cirrus_auth::Policy;
 use cirrus_kv::View;
 use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::StoredUserRestore;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::LibraryActivation;
 use cirrus_replication::Shard;
@@ -23,7 +24,7 @@ use crate::schema_engine::{CompiledSchema, SchemaEngine};
 use crate::terms::Terms;
 use crate::timer_controls::TimerControls;
 use crate::view::not_ready;
-use crate::{access, libraries, releases};
+use crate::{access, libraries, releases, user_restores};
 
 /// Maximum total size of the decoded sources, in bytes. A required library counts once for each
 /// library that requires it.
@@ -60,6 +61,7 @@ pub(crate) struct Decoded {
     schemas: Mutex<HashMap<String, Option<CompiledSchema>>>,
     policy: OnceLock<Arc<Policy>>,
     timer_controls: OnceLock<Arc<TimerControls>>,
+    user_restores: OnceLock<Vec<StoredUserRestore>>,
     release_count: OnceLock<u64>,
 }
 
@@ -125,6 +127,14 @@ impl CatalogSnapshot {
             TimerControls::read(reads).map(Arc::new)
         })?;
         Ok(controls.clone())
+    }
+
+    /// Returns the restores of users, including those that have ended, the oldest first.
+    pub fn user_restores(&self) -> Result<&[StoredUserRestore], Failure> {
+        let jobs = self.get_or_decode(&self.decoded.user_restores, |reads| {
+            user_restores::all(reads)
+        })?;
+        Ok(jobs.as_slice())
     }
 
     /// Whether any project has been deployed.

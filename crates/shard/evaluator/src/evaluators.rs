@@ -12,7 +12,7 @@ use cirrus_kv::sessions::{self, Admission};
 use cirrus_platform::chance::Seed;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
-    Caller, Command, EndCanary, FollowLocalLogsResponse, Query, StoredUserRestore, reply,
+    Caller, Command, EndCanary, FollowLocalLogsResponse, Query, reply,
 };
 use cirrus_proto::limits::Limits;
 use cirrus_proto::name::ProcedureName;
@@ -116,12 +116,6 @@ impl Evaluators {
     /// NOT_READY before the node has the catalog; INTERNAL if the stored data is unreadable.
     pub fn timer_controls(&self) -> Result<Arc<TimerControls>, Failure> {
         self.context.catalog.current()?.timer_controls()
-    }
-
-    /// Returns the restores of users in this node's catalog. Fails like [`Self::timer_controls`].
-    pub fn user_restores(&self) -> Result<Vec<StoredUserRestore>, Failure> {
-        let catalog = self.context.catalog.current()?;
-        catalog.read(|reads| cirrus_catalog::user_restores::all(reads))
     }
 
     /// Returns the rights and keys that are in force.

@@ -1,19 +1,19 @@
 //! What the layout says about restores and recoveries, each of which begins a new branch of the
 //! cluster's history.
 
+use super::job_names::RESTORES;
 use crate::internal::v1::{StoredBranch, StoredLayout, StoredRestore};
 use crate::v1::{Origin, RestoreState, RestoreStatus};
 
 impl RestoreStatus {
     /// Returns the name by which `cirrus jobs` knows the restore with an id.
     pub fn job_name_of(job_id: u64) -> String {
-        format!("restore-{job_id:016x}")
+        RESTORES.name_of(job_id)
     }
 
     /// The reverse of [`Self::job_name_of`]. Returns `None` for the name of any other job.
     pub fn job_id_of(name: &str) -> Option<u64> {
-        let digits = name.strip_prefix("restore-")?;
-        u64::from_str_radix(digits, 16).ok().filter(|id| *id != 0)
+        RESTORES.id_of(name)
     }
 }
 

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::job_names::USER_RESTORES;
 use crate::internal::v1::StoredUserRestore;
 use crate::v1::{RestoreState, UserRestoreJob, UserToRestore};
 use crate::{Failure, Reason};
@@ -25,13 +26,12 @@ impl UserToRestore {
 impl UserRestoreJob {
     /// Returns the name by which `cirrus jobs` knows the restore of users with an id.
     pub fn name_of(restore_id: u64) -> String {
-        format!("restore-user-{restore_id:016x}")
+        USER_RESTORES.name_of(restore_id)
     }
 
     /// The reverse of [`Self::name_of`]. Returns `None` for the name of any other job.
     pub fn restore_id_of(name: &str) -> Option<u64> {
-        let digits = name.strip_prefix("restore-user-")?;
-        u64::from_str_radix(digits, 16).ok().filter(|id| *id != 0)
+        USER_RESTORES.id_of(name)
     }
 
     /// Returns the name by which `cirrus jobs` knows this job.

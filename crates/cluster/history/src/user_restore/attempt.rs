@@ -26,7 +26,7 @@ use tokio::time::Instant;
 
 use super::claim::{Claim, StoredPlan};
 use super::cordons::Cordons;
-use super::erasures::{counts_of, was_erased_between, was_erased_since};
+use super::erasures::{counts_of, was_erased_since};
 use super::partner_search::{PartnerSearch, by_slots};
 use super::partners::{Findings, Goal, Treatment};
 use super::search::Damage;
@@ -426,10 +426,11 @@ impl Attempt<'_> {
 
         // An erasure that is complete would not delete these names from the catalog again.
         let first_ring = self.first_ring.as_deref();
+        let first_counts = counts_of(first_ring, users);
         let ring = self.service.keys.ring()?;
         let mut planned = Vec::new();
         for user in users {
-            if was_erased_between(first_ring, ring.as_deref(), user) {
+            if was_erased_since(&first_counts, ring.as_deref(), user) {
                 self.leave_out_erased(user)?;
             } else {
                 planned.push(user.clone());

@@ -35,24 +35,16 @@ async fn change_job(
     command: ChangeUserRestore,
     deadline: Instant,
 ) -> Result<Changed, Failure> {
-    let mut retries = RETRY.start_until(deadline);
-    loop {
-        match router
-            .change_catalog(command.clone().into(), deadline)
-            .await
-        {
-            Ok(executed) => {
-                let changed = UserRestoreChanged::try_from(executed.reply.kind)?;
-                return Ok(Changed {
-                    stored: changed.stored,
-                    plan: changed.plan,
-                    catalog_index: executed.applied_index,
-                });
-            }
-            Err(failure) if failure.is_permanent() || !retries.can_retry() => return Err(failure),
-            Err(_) => retries.pause().await,
-        }
-    }
+    let send = || router.change_catalog(command.clone().into(), deadline);
+    let may_pass = |failure: &Failure| !failure.is_permanent();
+    let executed = RETRY.start_until(deadline).run(send, may_pass).await?;
+
+    let changed = UserRestoreChanged::try_from(executed.reply.kind)?;
+    Ok(Changed {
+        stored: changed.stored,
+        plan: changed.plan,
+        catalog_index: executed.applied_index,
+    })
 }
 
 /// Cancels a job unless it is complete, and makes all shards refuse its further steps. Returns the

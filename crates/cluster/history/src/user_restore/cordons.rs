@@ -80,20 +80,18 @@ impl<'a> Cordons<'a> {
     /// Makes sure that all cordons stand. Fails if another restore has revoked this one.
     pub(super) async fn confirm(&self) -> Result<(), Failure> {
         let deadline = Instant::now() + REQUEST_TIMEOUT;
-        let mut retries = RETRY.start_until(deadline);
-        loop {
-            let mut sending = Vec::new();
-            for (shard_id, users) in self.users_by_shard()? {
-                sending.push(self.send(shard_id, users, deadline));
-            }
-            match try_join_all(sending).await {
-                Ok(_) => return Ok(()),
-                Err(failure) if failure.is_permanent() || !retries.can_retry() => {
-                    return Err(failure);
-                }
-                Err(_) => retries.pause().await,
-            }
+        let send = || self.send_all(deadline);
+        let may_pass = |failure: &Failure| !failure.is_permanent();
+        RETRY.start_until(deadline).run(send, may_pass).await
+    }
+
+    async fn send_all(&self, deadline: Instant) -> Result<(), Failure> {
+        let mut sending = Vec::new();
+        for (shard_id, users) in self.users_by_shard()? {
+            sending.push(self.send(shard_id, users, deadline));
         }
+        try_join_all(sending).await?;
+        Ok(())
     }
 
     /// Stops renewing the cordon of a user who is restored. Its leader has lifted it already.

@@ -31,7 +31,7 @@ use super::claim::Claim;
 use super::desired_state::{DesiredState, has_data};
 use super::desired_timers::DesiredTimers;
 use super::erased_users::timers_reaching_erased_users;
-use super::erasures::{erasure_count, was_erased_between};
+use super::erasures::{counts_of, erasure_count, was_erased_since};
 use super::{UserRestore, own_moments, recorded_moment};
 use crate::past::excerpt::Excerpt;
 use crate::token::new_token;
@@ -247,7 +247,8 @@ impl Attempt<'_> {
     ) -> Result<UserDifference, Failure> {
         // The shard notices an erasure that has come after the data was read.
         let ring = sources.key_ring.as_deref();
-        if was_erased_between(self.first_ring.as_deref(), ring, user) {
+        let first_counts = counts_of(self.first_ring.as_deref(), std::slice::from_ref(user));
+        if was_erased_since(&first_counts, ring, user) {
             return Err(Failure::erased_during_restore());
         }
 

@@ -11,17 +11,7 @@ pub(super) fn erasure_count(ring: Option<&KeyRing>, user: &[u8]) -> u32 {
     ring.map_or(0, |ring| ring.generation(ring.leaf(user)))
 }
 
-/// Whether a later key ring has erased a restore's source or its target since an earlier one.
-pub(super) fn was_erased_between(
-    earlier: Option<&KeyRing>,
-    later: Option<&KeyRing>,
-    user: &UserToRestore,
-) -> bool {
-    let mut names = [&user.user, user.target()].into_iter();
-    names.any(|name| erasure_count(earlier, name) != erasure_count(later, name))
-}
-
-/// Returns the erasure counts that a plan stores for these users.
+/// Returns how often these users had been erased, in the form that a plan stores.
 pub(super) fn counts_of(ring: Option<&KeyRing>, users: &[UserToRestore]) -> BTreeMap<u64, u32> {
     let mut counts = BTreeMap::new();
     let Some(ring) = ring else {
@@ -37,7 +27,7 @@ pub(super) fn counts_of(ring: Option<&KeyRing>, users: &[UserToRestore]) -> BTre
     counts
 }
 
-/// Whether a key ring has erased a restore's source or its target since a plan got these counts.
+/// Whether a key ring has erased a restore's source or its target since it had these counts.
 pub(super) fn was_erased_since(
     counts: &BTreeMap<u64, u32>,
     ring: Option<&KeyRing>,

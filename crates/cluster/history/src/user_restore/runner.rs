@@ -51,10 +51,10 @@ impl UserRestoreRunner {
     }
 
     /// Notes the heartbeats of these jobs, and returns the jobs that need another attempt.
-    fn observe(&mut self, jobs: Vec<StoredUserRestore>) -> Vec<StoredUserRestore> {
+    fn observe(&mut self, jobs: &[StoredUserRestore]) -> Vec<StoredUserRestore> {
         let earlier = std::mem::take(&mut self.heartbeats);
         let mut stalled = Vec::new();
-        for job in jobs.into_iter().filter(StoredUserRestore::is_running) {
+        for job in jobs.iter().filter(|job| job.is_running()) {
             let mut heartbeat = Heartbeat {
                 attempt: job.attempt,
                 count: job.heartbeat_count,
@@ -69,7 +69,7 @@ impl UserRestoreRunner {
 
             self.heartbeats.insert(job.restore_id(), heartbeat);
             if job.has_given_up || heartbeat.seen_at.elapsed() >= SILENCE_MAX {
-                stalled.push(job);
+                stalled.push(job.clone());
             }
         }
         stalled
@@ -86,11 +86,14 @@ impl Task for UserRestoreRunner {
             self.heartbeats.clear();
             return Ok(Next::Period);
         }
-        let jobs = cluster.user_restores()?;
+        let catalog = cluster.catalog()?;
+        let stalled = self.observe(catalog.user_restores()?);
+        // An attempt may take hours, and must not keep the snapshot's memory.
+        drop(catalog);
 
         // One job at a time, since each may take hundreds of megabytes.
         let mut outcome = Ok(Next::Period);
-        for job in self.observe(jobs) {
+        for job in stalled {
             if let Err(failure) = self.service.take_over(&job).boxed().await {
                 outcome = Err(failure);
             }
