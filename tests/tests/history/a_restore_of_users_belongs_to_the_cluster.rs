@@ -32,6 +32,11 @@ struct HalfDone {
 impl HalfDone {
     /// Both users had the value "old" at the restore's moment, and "new" afterwards.
     async fn start(options: ClusterOptions) -> Result<HalfDone> {
+        HalfDone::start_with_growth(options, 0).await
+    }
+
+    /// Like [`Self::start`], but the first user has also grown since the moment.
+    async fn start_with_growth(options: ClusterOptions, growth_mb: u32) -> Result<HalfDone> {
         let store = ObjectStore::start().await?;
         let options = ClusterOptions {
             shards: 2,
@@ -52,6 +57,11 @@ impl HalfDone {
         let at_ms = moment().await?;
         for user in [&first, &second] {
             client.put(user.clone(), "new").await?;
+        }
+
+        for number in 0..growth_mb {
+            let key = format!("{{{first}}}.{number}");
+            client.put(key, vec![0_u8; 1_000_000]).await?;
         }
 
         // A restore reads all users once before it changes the first one.
@@ -226,5 +236,12 @@ async fn and_outlasts_a_store_that_denies_all_its_files() -> TestResult {
     let cirrus = restore.cluster.command_line();
     cirrus.json(&["jobs", "follow", &name]).await?;
     assert_eq!(restore.values().await?, ["old", "old"]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn and_knows_at_once_that_a_user_is_too_large_to_undo() -> TestResult {
+    let restore = HalfDone::start_with_growth(one_node(), 17).await?;
+    assert!(restore.job.is_too_large_to_undo, "{:?}", restore.job);
     Ok(())
 }

@@ -9,7 +9,7 @@ use cirrus_proto::internal::v1::change_user_restore::Change;
 use cirrus_proto::internal::v1::{
     ChangeUserRestore, StoredUserRestore, UserRestoreChanged, UserRestorePlan, UserRestoreProgress,
 };
-use cirrus_proto::v1::{RestoreState, UserDifference, UserRestoreJob};
+use cirrus_proto::v1::{RestoreState, UserRestoreJob};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
 use cirrus_routing::{REQUEST_TIMEOUT, Router};
 use parking_lot::Mutex;
@@ -83,6 +83,7 @@ struct State {
     record: Record,
     /// As in [`UserRestoreJob`].
     finished_count: u64,
+    /// Whether the catalog says so already.
     is_too_large_to_undo: bool,
 }
 
@@ -171,10 +172,25 @@ impl<'a> Claim<'a> {
         self.state.lock().finished_count = count;
     }
 
-    pub(super) fn count_finished_user(&self, difference: &UserDifference) {
-        let mut state = self.state.lock();
-        state.finished_count += 1;
-        state.is_too_large_to_undo |= difference.is_too_large_to_undo;
+    pub(super) fn count_finished_user(&self) {
+        self.state.lock().finished_count += 1;
+    }
+
+    /// Stores that a user is too large for an undo. The user must not change before that has
+    /// succeeded, since no later attempt could find it out.
+    pub(super) async fn store_too_large_to_undo(&self) -> Result<(), Failure> {
+        let is_stored = self.state.lock().is_too_large_to_undo;
+        if is_stored {
+            return Ok(());
+        }
+
+        let progress = UserRestoreProgress {
+            is_too_large_to_undo: true,
+            ..self.progress(RestoreState::Running)
+        };
+        self.store(Change::Progress(progress)).await?;
+        self.state.lock().is_too_large_to_undo = true;
+        Ok(())
     }
 
     /// Stores the users who are restored next. None of them may change before that has succeeded.
@@ -182,7 +198,12 @@ impl<'a> Claim<'a> {
         if !self.has_begun() {
             self.state.lock().record = Record::Unconfirmed;
         }
-        match self.send(Change::Plan(plan)).await? {
+        self.store(Change::Plan(plan)).await
+    }
+
+    /// Commits a change. Fails if the claim has ended, since the change then has no effect.
+    async fn store(&self, change: Change) -> Result<(), Failure> {
+        match self.send(change).await? {
             Some(stored) if stored.is_held_by(self.attempt) => Ok(()),
             _ => Err(self.ended()),
         }
@@ -241,10 +262,8 @@ impl<'a> Claim<'a> {
     }
 
     fn progress(&self, state: RestoreState) -> UserRestoreProgress {
-        let own = self.state.lock();
         UserRestoreProgress {
-            finished_count: own.finished_count,
-            is_too_large_to_undo: own.is_too_large_to_undo,
+            finished_count: self.state.lock().finished_count,
             state: state.into(),
             ..UserRestoreProgress::default()
         }

@@ -269,12 +269,15 @@ impl Attempt<'_> {
             attempt: self.claim.as_ref().map_or(0, Claim::attempt),
             ..RestoreUser::default()
         };
-        let difference = service.restore_user(&desired, &command, present).await?;
+        let claim = self.claim.as_ref();
+        let difference = service
+            .restore_user(&desired, &command, claim, present)
+            .await?;
         if let Some(cordons) = &self.cordons {
             cordons.forget(&desired.user);
         }
-        if let Some(claim) = &self.claim {
-            claim.count_finished_user(&difference);
+        if let Some(claim) = claim {
+            claim.count_finished_user();
         }
         Ok(difference)
     }
@@ -347,6 +350,7 @@ impl UserRestore {
         &self,
         desired: &DesiredState,
         command: &RestoreUser,
+        claim: Option<&Claim<'_>>,
         present: &mut Present,
     ) -> Result<UserDifference, Failure> {
         let present_data = present.excerpt.data(&desired.user)?;
@@ -360,7 +364,7 @@ impl UserRestore {
         let mut may_have_happened = false;
         loop {
             let outcome = self
-                .attempt_restore(desired, command, present, &tokens, &mut staged)
+                .attempt_restore(desired, command, claim, present, &tokens, &mut staged)
                 .await;
             let Err(failure) = outcome else {
                 return Ok(difference);
@@ -396,6 +400,7 @@ impl UserRestore {
         &self,
         desired: &DesiredState,
         command: &RestoreUser,
+        claim: Option<&Claim<'_>>,
         present: &mut Present,
         tokens: &[u64],
         staged: &mut Staged,
@@ -450,6 +455,11 @@ impl UserRestore {
         let data_at_guard = present.excerpt.data(user)?;
         desired.check_may_replace(data_at_guard, self.cluster.now_ms())?;
         let comparison = desired.compare(data_at_guard, self.cluster.now_ms())?;
+        if comparison.difference.is_too_large_to_undo
+            && let Some(claim) = claim
+        {
+            claim.store_too_large_to_undo().await?;
+        }
         send_step(Step::Publish(comparison.restored)).await
     }
 }
