@@ -7,12 +7,12 @@ use cirrus_proto::change_json::transaction_text;
 use cirrus_proto::v1::{
     Moment, RestoreUsersRequest, RestoreUsersResponse, UserRestoreJob, UserToRestore,
 };
-use cirrus_tests::backups::moment;
+use cirrus_tests::backups::{moment, wait_archived};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::object_store::ObjectStore;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::shards::keys_of_shard;
-use cirrus_tests::wait::eventually_with_backoff;
+use cirrus_tests::wait::{eventually, eventually_with_backoff};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
@@ -243,5 +243,58 @@ async fn and_outlasts_a_store_that_denies_all_its_files() -> TestResult {
 async fn and_knows_at_once_that_a_user_is_too_large_to_undo() -> TestResult {
     let restore = HalfDone::start_with_growth(one_node(), 17).await?;
     assert!(restore.job.is_too_large_to_undo, "{:?}", restore.job);
+
+    let cancel = ["jobs", "cancel", &restore.job.name()];
+    let ended = restore.cluster.command_line().succeeds(&cancel).await?;
+    assert!(ended.contains("too large for an undo"), "{ended}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn and_offers_only_what_works_after_a_gap_in_the_archive() -> TestResult {
+    let config = "[replication]\n\
+                  catch_up_log_mib = 2\n\
+                  snapshot_log_mib = 1\n\
+                  keep_log_mib = 1\n\
+                  snapshot_log_entries = 50\n\
+                  keep_log_entries = 10\n";
+    let options = ClusterOptions {
+        config: config.to_owned(),
+        ..one_node()
+    };
+    let restore = HalfDone::start(options).await?;
+    let cluster = &restore.cluster;
+    let cirrus = cluster.command_line();
+    let name = restore.job.name();
+    wait_archived(cluster).await?;
+
+    restore.hide_files().await?;
+    let large_key = format!("{{{}}}.large", restore.first);
+    eventually("the log is purged", async || {
+        for _ in 0..20 {
+            let value = vec![7_u8; 100_000];
+            restore.client.put(large_key.clone(), value).await?;
+        }
+        ensure!(cluster.metric(1, "cirrus_archive_gaps_total").await? > 0.0);
+        Ok(())
+    })
+    .await?;
+    restore.store.set_not_found(false).await?;
+
+    let failure = cirrus.fails(&["jobs", "follow", &name]).await?;
+    let cancelled = cirrus.succeeds(&["jobs", "cancel", &name]).await?;
+    for text in [&failure, &cancelled] {
+        assert!(text.contains("cannot be undone"), "{text}");
+        assert!(!text.contains("--undo"), "{text}");
+    }
+    assert_eq!(restore.values().await?, ["old", "new"]);
+
+    assert!(failure.contains("--without-partners"), "{failure}");
+    let at = restore.at_ms.to_string();
+    let users = ["restore-user", &restore.first, &restore.second];
+    let finish = [&users[..], &["--at", &at, "--without-partners"]].concat();
+    let finished = cirrus.run(&finish).await?;
+    assert_eq!(finished.code, 0, "{finished:?}");
+    assert_eq!(restore.values().await?, ["old", "old"]);
     Ok(())
 }

@@ -247,6 +247,7 @@ fn record(
     let finished_count = progress.finished_count.min(job.user_count);
     job.finished_count = job.finished_count.max(finished_count);
     job.is_too_large_to_undo |= progress.is_too_large_to_undo;
+    job.has_incomplete_history |= progress.has_incomplete_history;
     job.failure_reason.clone_from(&progress.failure_reason);
     job.state = progress.state;
     store(&mut stored, transaction)

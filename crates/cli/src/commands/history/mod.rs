@@ -1,5 +1,6 @@
 //! `cirrus history`, and the other commands that read the stream of changes.
 
+mod aftermath;
 mod partners;
 mod search;
 mod timers;

@@ -9,12 +9,13 @@ use cirrus_client::v1::{
     DatabaseDifference, KeyDifference, Moment, RestoreUsersRequest, RestoreUsersResponse,
     SearchResult, UserDifference, UserRestoreJob, UserToRestore,
 };
-use cirrus_client::{Client, ClientError, Failure};
+use cirrus_client::{Client, ClientError, Failure, Reason};
 use cirrus_proto::change_json::transaction_text;
 use cirrus_proto::json::{array, null_if_unset};
 use cirrus_proto::{counted, json_object};
 use serde_json::{Map, Value};
 
+use super::aftermath::{Aftermath, Ending, undo_command};
 use super::partners::{self, Treatment};
 use super::search::{self, search_of};
 use super::{WHAT_A_USER_IS, database_name, shell_words, timers, user_jobs};
@@ -107,7 +108,7 @@ pub(crate) async fn run(global: &Global, client: &Client, request: RestoreUsersR
 
     if let Err(error) = outcome {
         let Some(restore_id) = report.job_that_outlives(&error) else {
-            return Err(report.failure(error));
+            return Err(report.failure(client, error).await);
         };
         output::explain(format!(
             "{}. Waiting for the cluster, which does not report the further users one by one.",
@@ -154,6 +155,8 @@ struct Report {
     changed_users: BTreeSet<Bytes>,
     /// Whether one of the finished users is too large for an undo.
     is_too_large_to_undo: bool,
+    /// Whether the history lacks what an undo would need.
+    has_incomplete_history: bool,
     /// Why printing has failed. It is reported at the end, since a closed pipe must not stop the
     /// restore halfway.
     print_error: Option<io::Error>,
@@ -180,6 +183,7 @@ impl Report {
             finished_count: 0,
             changed_users: BTreeSet::new(),
             is_too_large_to_undo: false,
+            has_incomplete_history: false,
             print_error: None,
         }
     }
@@ -195,6 +199,7 @@ impl Report {
         if message.restore_id != 0 {
             self.restore_id = Some(message.restore_id);
             self.is_job = message.is_job;
+            self.has_incomplete_history = message.has_incomplete_history;
             if let Some(note) = self.note_on_interruption(message.restore_id)
                 && self.format == Format::Table
             {
@@ -239,7 +244,8 @@ impl Report {
     fn note_on_interruption(&self, restore_id: u64) -> Option<String> {
         if !self.is_job {
             // Half of such a restore leaves transactions split.
-            let note = format!("If this is interrupted: {}", self.ways_on());
+            let advice = self.aftermath().describe(Ending::Unfinished);
+            let note = format!("If this is interrupted: {advice}");
             return self.with_partners.then_some(note);
         }
         if !io::stderr().is_terminal() {
@@ -270,7 +276,14 @@ impl Report {
     }
 
     /// Returns the error of a restore that has failed, with a note on how far it has come.
-    fn failure(&self, error: ClientError) -> CommandError {
+    async fn failure(&self, client: &Client, error: ClientError) -> CommandError {
+        // The cluster knows more about a job. If it does not answer, the messages have to do.
+        if let Some(restore_id) = self.restore_id.filter(|_| self.is_job)
+            && let Ok(job) = user_jobs::find(client, restore_id).await
+        {
+            return user_jobs::explain_failure(&job, error.into());
+        }
+
         let finished = self.finished_count;
         // The first user may have changed, although its message has not arrived.
         let may_have_begun = finished > 0 || self.restore_id.is_some();
@@ -280,11 +293,16 @@ impl Report {
 
         // With partners, more users are restored than the request names.
         let progress = if self.with_partners {
-            format!("Users who are done: {finished}, so transactions may be split now")
+            format!("Users who are done: {finished}")
         } else {
             format!("{finished} of {} users are done", self.requested_count)
         };
-        let note = format!("{progress}. To go on: {}", self.ways_on());
+        let reason = error.failure.as_ref().map(|failure| failure.reason);
+        let mut aftermath = self.aftermath();
+        // An undo reads the same logs.
+        aftermath.has_incomplete_history |= reason == Some(Reason::HistoryPurged);
+
+        let note = format!("{progress}. {}", aftermath.describe(Ending::Unfinished));
         let error = CommandError::from(error).map_message(|message| format!("{message}. {note}"));
         match self.restore_id {
             Some(id) => error.with("restore_id", transaction_text(id)),
@@ -292,22 +310,22 @@ impl Report {
         }
     }
 
-    /// Says how to deal with a restore that has not come to its end.
-    fn ways_on(&self) -> String {
-        let finish = "repeat the command with the same moment to finish it";
-        match self.restore_id {
-            Some(_) => format!("{finish}, or take it back with `{}`", self.undo_command()),
-            None => finish.to_owned(),
-        }
-    }
-
-    fn undo_command(&self) -> String {
-        let Some(id) = self.restore_id else {
-            let began = time_with_ms(self.began_ms);
-            let users = shell_words(&self.changed_users);
-            return format!("cirrus restore-user --at {began} {users}");
+    fn aftermath(&self) -> Aftermath {
+        let command = match self.restore_id {
+            Some(id) => undo_command(id, self.with_partners),
+            None => {
+                let began = time_with_ms(self.began_ms);
+                let users = shell_words(&self.changed_users);
+                format!("cirrus restore-user --at {began} {users}")
+            }
         };
-        user_jobs::undo_command(id, self.with_partners)
+        Aftermath {
+            is_copy: self.is_copy,
+            with_partners: self.with_partners,
+            is_too_large_to_undo: self.is_too_large_to_undo,
+            has_incomplete_history: self.has_incomplete_history,
+            undo_command: command,
+        }
     }
 
     /// Returns the last line of a restore that has succeeded.
@@ -315,14 +333,10 @@ impl Report {
         let users = counted(self.changed_users.len(), "user");
         if self.dry_run {
             format!("This was a dry run: nothing has changed. {users} would change.")
-        } else if self.is_copy {
-            "The copy is complete.".to_owned()
-        } else if self.changed_users.is_empty() {
+        } else if self.changed_users.is_empty() && !self.is_copy {
             format!("Nothing had to change. {WHAT_A_USER_IS}")
-        } else if self.is_too_large_to_undo {
-            format!("Restored {users}. What this has replaced is too large for an undo.")
         } else {
-            format!("Restored {users}. To undo this: {}", self.undo_command())
+            self.aftermath().describe(Ending::Complete { users })
         }
     }
 }

@@ -22,6 +22,7 @@ interface Report {
   partners?: Partners;
   /** In hexadecimal, as the command line takes it. */
   restoreId?: string;
+  hasIncompleteHistory?: boolean;
 }
 
 const USERS_SHOWN = 20;
@@ -31,9 +32,10 @@ export function Restore({ user, past, onRestored }: { user: string; past: PastMo
   const restore = async (dryRun: boolean, signal?: AbortSignal) => {
     const request = { users: [{ user: unescapeBytes(user), moment: past.moment }], dryRun, withPartners };
     const report: Report = { users: [] };
-    for await (const { finished, partners, restoreId } of db.raw.stream(History.method.restoreUsers, request, { signal })) {
+    for await (const { finished, partners, restoreId, hasIncompleteHistory } of db.raw.stream(History.method.restoreUsers, request, { signal })) {
       if (finished && (finished.keyCount > 0 || finished.timerCount > 0 || finished.databases.length > 0)) report.users.push(finished);
       if (restoreId) report.restoreId = restoreId.toString(16).padStart(16, "0");
+      if (hasIncompleteHistory) report.hasIncompleteHistory = true;
       report.partners = partners ?? report.partners;
     }
     return report;
@@ -43,13 +45,14 @@ export function Restore({ user, past, onRestored }: { user: string; past: PastMo
   const [asked, setAsked] = useState<Report>();
   const ask = useAction(async () => setAsked(await restore(true)));
   const confirm = async () => {
-    const { users, partners, restoreId } = await restore(false);
+    const { users, partners, restoreId, hasIncompleteHistory } = await restore(false);
     const undo = restoreId
       ? `run: cirrus restore-user --undo ${restoreId}${withPartners ? " --with-partners" : ""}`
       : "choose the restore in the list of changes.";
     const late = partners?.areLate && !withPartners ? ` ${counted(partners.count, "user")} became partners during the restore.` : "";
     const isTooLarge = users.some((one) => one.isTooLargeToUndo);
-    const wayBack = isTooLarge ? "What this has replaced is too large for an undo." : `To undo this, ${undo}`;
+    let wayBack = isTooLarge ? "What this has replaced is too large for an undo." : `To undo this, ${undo}`;
+    if (hasIncompleteHistory) wayBack = "This cannot be undone, since the archive has a gap.";
     onRestored(`Restored ${counted(users.length, "user")} to ${past.label}.${late} ${wayBack}`);
   };
   return (

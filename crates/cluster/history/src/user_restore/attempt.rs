@@ -122,6 +122,13 @@ impl Attempt<'_> {
         }
         self.restore_each(&pending, &RepeatedRuns::new()).await?;
 
+        // The outage that has ended an earlier attempt may have left a gap in another shard's log.
+        if let Some(claim) = &self.claim
+            && !self.service.has_history_of(self.restore_id).await?
+        {
+            claim.store_incomplete_history().await?;
+        }
+
         let mut goal = Goal {
             restored: own_moments(&plan.users),
             ..Goal::default()
@@ -409,11 +416,16 @@ impl Attempt<'_> {
         if let Some(cordons) = &self.cordons {
             cordons.confirm().await?;
         }
+        let has_incomplete_history = !self.service.has_history_of(self.restore_id).await?;
         self.store_plan(FIRST_ROUND, users).await?;
+        if has_incomplete_history && let Some(claim) = &self.claim {
+            claim.store_incomplete_history().await?;
+        }
 
         let response = RestoreUsersResponse {
             restore_id: self.restore_id,
             is_job: self.claim.is_some(),
+            has_incomplete_history,
             ..RestoreUsersResponse::default()
         };
         self.send(response).await

@@ -193,6 +193,15 @@ impl<'a> Claim<'a> {
         Ok(())
     }
 
+    /// Stores that the history lacks what an undo would need.
+    pub(super) async fn store_incomplete_history(&self) -> Result<(), Failure> {
+        let progress = UserRestoreProgress {
+            has_incomplete_history: true,
+            ..self.progress(RestoreState::Running)
+        };
+        self.store(Change::Progress(progress)).await
+    }
+
     /// Stores the users who are restored next. None of them may change before that has succeeded.
     pub(super) async fn store_plan(&self, plan: UserRestorePlan) -> Result<(), Failure> {
         if !self.has_begun() {
@@ -275,6 +284,8 @@ impl<'a> Claim<'a> {
             Err(failure) if failure.is_permanent() => UserRestoreProgress {
                 problem: failure.message.clone(),
                 failure_reason: failure.reason.as_str().to_owned(),
+                // An undo reads the same logs.
+                has_incomplete_history: failure.reason == Reason::HistoryPurged,
                 ..self.progress(RestoreState::Failed)
             },
             Err(failure) => UserRestoreProgress {

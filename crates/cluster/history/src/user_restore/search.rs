@@ -14,7 +14,7 @@ use cirrus_proto::v1::{
     ChangeAddress, ChangeSearch, GetLibraryRequest, Moment, RequestId, SearchResult, SlotRange,
     SqlDatabase, UserToRestore,
 };
-use cirrus_proto::{Failure, Reason, time_with_ms};
+use cirrus_proto::{CATALOG_SHARD, Failure, Reason, time_with_ms};
 use cirrus_routing::REQUEST_TIMEOUT;
 use tokio::time::Instant;
 
@@ -320,6 +320,24 @@ impl UserRestore {
             cursors: cursors_after(&archive.manifest(number).await?),
             begins_at_ms: 0,
         })
+    }
+
+    /// Whether the archive, as far as it has come, has the logs that the undo of a restore reads.
+    pub(super) async fn has_history_of(&self, restore_id: u64) -> Result<bool, Failure> {
+        let start = match self.start_before_restore(restore_id).await {
+            Ok(start) => start,
+            // An undo would fail in the same way.
+            Err(failure) if failure.is_permanent() => return Ok(false),
+            Err(failure) => return Err(failure),
+        };
+        let archive = self.past.archive().await?;
+        let gaps = archive.versioned_end().await?.end.gaps;
+
+        let meets_gap = |cursor: &LogCursor| {
+            let mut own_gaps = gaps.iter().filter(|gap| gap.shard_id == cursor.shard_id);
+            cursor.shard_id != CATALOG_SHARD && own_gaps.any(|gap| gap.last_index > cursor.index)
+        };
+        Ok(!start.cursors.iter().any(meets_gap))
     }
 
     /// Returns when a pattern's version was uploaded; `None` if it names none that exists.
