@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use cirrus_client::Client;
-use cirrus_proto::v1::{SqlExportRequest, SqlQueryRequest};
+use cirrus_proto::v1::{DeployRequest, Project, SourceFile, SqlExportRequest, SqlQueryRequest};
 use cirrus_tests::backups::moment;
 use cirrus_tests::cluster::TestCluster;
 use cirrus_tests::node_client::call_request;
@@ -410,5 +410,62 @@ async fn a_restore_that_was_undone_is_made_again() -> TestResult {
             .await?;
         assert_eq!(balance(&client, "user0").await?, 0);
     }
+    Ok(())
+}
+
+/// Deploys the project "shop". Each library stores its mark under the key of its caller.
+async fn deploy_shop(client: &Client, cart_mark: u32, stock_mark: u32) -> Result<()> {
+    let library = |name: &str, mark: u32| SourceFile {
+        name: name.to_owned(),
+        source: format!("function add(user) kv.put(user, '{name} {mark}') return 1 end").into(),
+    };
+    let project = Project {
+        name: "shop".to_owned(),
+        libraries: vec![library("cart", cart_mark), library("stock", stock_mark)],
+        ..Project::default()
+    };
+    let request = DeployRequest {
+        project: Some(project),
+        ..DeployRequest::default()
+    };
+    let report = client.admin().deploy(request).await?;
+    ensure!(report.problems.is_empty(), "{report:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_release_is_undone_with_all_its_libraries_and_no_others() -> TestResult {
+    let (cluster, client) = TestCluster::with_shape(1, 2).await?;
+    let cirrus = cluster.command_line();
+    cluster.begin_archive().await?;
+    let values = async || {
+        let mut values = Vec::new();
+        for user in ["user0", "user1"] {
+            let value = client.get(user).await?.unwrap_or_default();
+            values.push(String::from_utf8(value.to_vec())?);
+        }
+        anyhow::Ok(values)
+    };
+    for (cart_mark, stock_mark) in [(1, 1), (2, 1), (3, 3)] {
+        deploy_shop(&client, cart_mark, stock_mark).await?;
+        book(&client, "cart.add", 0).await?;
+        book(&client, "stock.add", 1).await?;
+    }
+
+    let undo = |release: &'static str| ["restore-user", "--changed-by", release];
+    cirrus.succeeds(&undo("shop@3")).await?;
+    assert_eq!(values().await?, ["cart 2", "stock 1"]);
+    let restored = cirrus.succeeds(&undo("shop@2")).await?;
+    assert!(restored.contains("Restored 1 user"), "{restored}");
+    assert_eq!(values().await?, ["cart 1", "stock 1"]);
+
+    let unknown = cirrus.run(&undo("shop@4")).await?;
+    assert!(unknown.errors.contains("has not changed"), "{unknown:?}");
+    for mark in 4..=17 {
+        deploy_shop(&client, mark, mark).await?;
+    }
+    let too_old = cirrus.fails(&undo("shop@1")).await?;
+    assert!(too_old.contains("too old"), "{too_old}");
+    assert!(too_old.contains("LIBRARY@VERSION"), "{too_old}");
     Ok(())
 }

@@ -135,16 +135,17 @@ pub(crate) struct RestoreUserArgs {
     #[arg(long, value_name = "REQUEST", group = "moment", value_parser = request_id)]
     pub(crate) before: Option<RequestId>,
     /// Return each user to just before these procedures first changed that user. Without USER: all
-    /// users whom they changed.
-    #[arg(long, value_name = "LIBRARY[@VERSION][.FUNCTION]", group = "moment")]
+    /// users whom they changed. PROJECT@RELEASE names the libraries that a release has added or
+    /// changed, and `LIBRARY[@VERSION][.FUNCTION]` names one library.
+    #[arg(long, value_name = "PROCEDURES", group = "moment")]
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub(crate) changed_by: Option<String>,
     /// Return each user of an earlier restore to just before it. That restore has printed its id,
     /// and `cirrus history` shows it as the transaction.
     #[arg(long, value_name = "RESTORE", group = "moment", value_parser = restore_id)]
     pub(crate) undo: Option<u64>,
-    /// How far back --before and --changed-by search. [default: the upload of the version, or else
-    /// 1 day ago]
+    /// How far back --before and --changed-by search. [default: the time of the release or
+    /// version, or else 1 day ago]
     #[arg(long, value_name = "TIME", value_parser = moments::parse)]
     #[arg(conflicts_with_all = ["at", "undo"])]
     pub(crate) since: Option<u64>,

@@ -240,7 +240,7 @@ impl ClusterNode {
             &cluster,
             &router,
             &past,
-            &definitions,
+            &reader,
             evaluators.quarantine().clone(),
         );
         let torn_search = TornSearch::new(&reader, &past);

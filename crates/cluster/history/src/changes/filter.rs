@@ -36,10 +36,11 @@ pub(super) struct Filter {
 }
 
 /// Names procedures of one library. The version and the function may be left open.
+#[derive(PartialEq, Eq)]
 pub(crate) struct ProcedurePattern {
     pub(crate) library: String,
     pub(crate) version: Option<u64>,
-    function: Option<String>,
+    pub(crate) function: Option<String>,
 }
 
 impl ProcedurePattern {

@@ -3,6 +3,7 @@
 //! | file | holds |
 //! | --- | --- |
 //! | `search` | the users whom a procedure, a request or a restore has changed |
+//! | `procedures` | the library versions that a search for a release means |
 //! | `attempt` | the order in which a request's users and their partners are dealt with |
 //! | `claim`, `runner` | how the cluster finishes a restore that has lost its node or its store |
 //! | `partner_search` | which parts of the logs are read to find the partners |
@@ -23,6 +24,7 @@ mod erased_users;
 mod erasures;
 mod partner_search;
 mod partners;
+mod procedures;
 mod restore_id;
 mod runner;
 mod search;
@@ -32,7 +34,6 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cirrus_control_plane::Definitions;
 use cirrus_encryption::Keys;
 use cirrus_kv::restoring::USERS_MAX;
 use cirrus_proto::feature_level::RESTORE_JOBS;
@@ -44,7 +45,7 @@ use cirrus_proto::v1::{
 };
 use cirrus_proto::{Failure, Reason};
 use cirrus_quarantine::Quarantine;
-use cirrus_routing::{ClusterView, REQUEST_TIMEOUT, Router};
+use cirrus_routing::{ClusterView, REQUEST_TIMEOUT, ReplicaReader, Router};
 use cirrus_sql::DatabaseId;
 use futures::FutureExt as _;
 use tokio::sync::mpsc;
@@ -104,7 +105,7 @@ pub struct UserRestore {
     cluster: Arc<ClusterView>,
     router: Arc<Router>,
     past: Arc<Past>,
-    definitions: Arc<Definitions>,
+    reader: Arc<ReplicaReader>,
     quarantine: Arc<Quarantine>,
 }
 
@@ -115,7 +116,7 @@ impl UserRestore {
         cluster: &Arc<ClusterView>,
         router: &Arc<Router>,
         past: &Arc<Past>,
-        definitions: &Arc<Definitions>,
+        reader: &Arc<ReplicaReader>,
         quarantine: Arc<Quarantine>,
     ) -> Arc<Self> {
         Arc::new(UserRestore {
@@ -123,7 +124,7 @@ impl UserRestore {
             cluster: cluster.clone(),
             router: router.clone(),
             past: past.clone(),
-            definitions: definitions.clone(),
+            reader: reader.clone(),
             quarantine,
         })
     }

@@ -1,5 +1,5 @@
-//! Finds the users whom a procedure, a request or a restore has changed, and for each the moment
-//! before the first such change.
+//! Finds the users whom a release, a procedure, a request or a restore has changed, and for each
+//! the moment before the first such change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,8 +11,8 @@ use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::{CommandRecord, LogCursor};
 use cirrus_proto::v1::change_search::MadeBy;
 use cirrus_proto::v1::{
-    ChangeAddress, ChangeSearch, GetLibraryRequest, Moment, RequestId, SearchResult, SlotRange,
-    SqlDatabase, UserToRestore,
+    ChangeAddress, ChangeSearch, Moment, RequestId, SearchResult, SlotRange, SqlDatabase,
+    UserToRestore,
 };
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, time_with_ms};
 use cirrus_routing::REQUEST_TIMEOUT;
@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 use super::UserRestore;
 use super::partner_search::{changed_users, is_published_restore};
+use super::procedures::Procedures;
 use super::restore_id::backup_number_of;
 use crate::changes::filter::ProcedurePattern;
 use crate::log_reader::{LogStart, cursors_after};
@@ -36,26 +37,15 @@ const INVALID_NAMES_SHOWN: usize = 100;
 
 /// What has made the changes that are to be undone.
 enum Author {
-    Procedures(ProcedurePattern),
+    Procedures(Procedures),
     Request(RequestId),
     Restore(u64),
 }
 
 impl Author {
-    fn of(search: &ChangeSearch) -> Result<Author, Failure> {
-        match &search.made_by {
-            Some(MadeBy::Procedure(text)) => Ok(Author::Procedures(ProcedurePattern::parse(text)?)),
-            Some(MadeBy::Request(id)) if !id.client_id.is_empty() => {
-                Ok(Author::Request(id.clone()))
-            }
-            Some(MadeBy::RestoreId(id)) if *id != 0 => Ok(Author::Restore(*id)),
-            _ => Err(Failure::invalid_field("search.made_by", "must be set")),
-        }
-    }
-
     fn has_made(&self, record: &CommandRecord) -> bool {
         match self {
-            Author::Procedures(pattern) => pattern.matches(record),
+            Author::Procedures(procedures) => procedures.matches(record),
             Author::Request(id) => {
                 record.client_id == id.client_id && record.sequence == id.sequence
             }
@@ -245,7 +235,7 @@ impl UserRestore {
             return Err(Failure::invalid_field("search.users", problem));
         }
         let mut survey = Survey {
-            author: Author::of(search)?,
+            author: self.author_of(search).await?,
             named_users: search.users.iter().cloned().collect(),
             since_ms: 0,
             damages: BTreeMap::new(),
@@ -289,6 +279,32 @@ impl UserRestore {
         Ok(found)
     }
 
+    async fn author_of(&self, search: &ChangeSearch) -> Result<Author, Failure> {
+        match &search.made_by {
+            Some(MadeBy::Procedure(text)) => Ok(Author::Procedures(self.procedures(text).await?)),
+            Some(MadeBy::Request(id)) if !id.client_id.is_empty() => {
+                Ok(Author::Request(id.clone()))
+            }
+            Some(MadeBy::RestoreId(id)) if *id != 0 => Ok(Author::Restore(*id)),
+            _ => Err(Failure::invalid_field("search.made_by", "must be set")),
+        }
+    }
+
+    /// Returns the procedures that a text names, by a catalog with all acknowledged releases.
+    async fn procedures(&self, text: &str) -> Result<Procedures, Failure> {
+        let pattern = ProcedurePattern::parse(text)?;
+
+        let catalog_index = self.reader.log_end(CATALOG_SHARD).await?.index;
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        if !self.cluster.await_catalog(catalog_index, deadline).await {
+            let problem = "this node has not caught up with the catalog";
+            return Err(Failure::new(Reason::NotReady, problem));
+        }
+
+        let catalog = self.cluster.catalog()?;
+        catalog.read(|reads| Procedures::resolve(pattern, reads))
+    }
+
     /// Returns something that precedes all of an author's changes, if there is such a thing.
     async fn first_sign_of(&self, author: &Author) -> Result<Option<FirstSign>, Failure> {
         match author {
@@ -296,8 +312,8 @@ impl UserRestore {
                 let start = self.start_before_restore(*id).await?;
                 Ok(Some(FirstSign::Backup(start)))
             }
-            Author::Procedures(pattern) => {
-                let uploaded_ms = self.upload_time(pattern).await?;
+            Author::Procedures(procedures) => {
+                let uploaded_ms = procedures.uploaded_at_ms;
                 Ok(uploaded_ms.map(|at_ms| FirstSign::Upload { at_ms }))
             }
             Author::Request(_) => Ok(None),
@@ -338,23 +354,6 @@ impl UserRestore {
             cursor.shard_id != CATALOG_SHARD && own_gaps.any(|gap| gap.last_index > cursor.index)
         };
         Ok(!start.cursors.iter().any(meets_gap))
-    }
-
-    /// Returns when a pattern's version was uploaded; `None` if it names none that exists.
-    async fn upload_time(&self, pattern: &ProcedurePattern) -> Result<Option<u64>, Failure> {
-        let Some(version) = pattern.version else {
-            return Ok(None);
-        };
-        let request = GetLibraryRequest {
-            name: pattern.library.clone(),
-            version,
-        };
-        let deadline = Instant::now() + REQUEST_TIMEOUT;
-        match self.definitions.get_library(request, deadline).await {
-            Ok(found) => Ok(found.library.map(|library| library.uploaded_at_ms)),
-            Err(failure) if failure.reason == Reason::LibraryNotFound => Ok(None),
-            Err(failure) => Err(failure),
-        }
     }
 
     /// Sorts the users of a survey into those who are restored, and those who are left out.

@@ -1,0 +1,107 @@
+//! Finds out which procedures a search means: those of a library, or those of a release.
+
+use cirrus_catalog::{Reads, libraries, releases};
+use cirrus_proto::internal::v1::CommandRecord;
+use cirrus_proto::v1::{DefinitionKind, Library, ReleaseAction, ReleaseChange, ReleasePlan};
+use cirrus_proto::{Failure, Reason};
+
+use crate::changes::filter::ProcedurePattern;
+
+/// The procedures whose changes are to be undone.
+pub(super) struct Procedures {
+    patterns: Vec<ProcedurePattern>,
+    /// When the first of their versions was stored; `None` if that is not known.
+    pub(super) uploaded_at_ms: Option<u64>,
+}
+
+impl Procedures {
+    /// Reads `NAME@N` as release N of a project, and any other pattern as that of a library. If
+    /// the library NAME has a version N that this release has not stored, it means that version.
+    ///
+    /// # Errors
+    /// INVALID_FIELD if the release is no longer stored, or has stored no library.
+    pub(super) fn resolve(
+        pattern: ProcedurePattern,
+        reads: &dyn Reads,
+    ) -> Result<Procedures, Failure> {
+        let (Some(number), None) = (pattern.version, &pattern.function) else {
+            return Procedures::of(vec![pattern], reads);
+        };
+        let name = &pattern.library;
+        let versions = versions_of(reads, name)?;
+        let is_version = versions.iter().any(|library| library.version == number);
+
+        let kept_releases = releases::list(reads, name)?.releases.into_iter();
+        let plans: Vec<ReleasePlan> = kept_releases.filter_map(|release| release.plan).collect();
+        let Some(plan) = plans.iter().find(|plan| plan.release_after == number) else {
+            let is_too_old = plans.iter().any(|plan| plan.release_after > number);
+            // The history may have calls of a version that was deleted since.
+            let may_be_deleted_version = versions.first().is_some_and(|old| old.version > number);
+            if is_too_old && !is_version && !may_be_deleted_version {
+                let problem = format!(
+                    "release {number} of {name} is too old, since only the last {} are stored. \
+                     Name each of its libraries instead, as LIBRARY@VERSION",
+                    plans.len()
+                );
+                return Err(Failure::invalid_field("procedure", problem));
+            }
+            return Procedures::of(vec![pattern], reads);
+        };
+
+        let stored: Vec<ProcedurePattern> = plan.changes.iter().filter_map(stored_by).collect();
+        if is_version && !stored.contains(&pattern) {
+            return Procedures::of(vec![pattern], reads);
+        }
+        if stored.is_empty() {
+            let problem = format!(
+                "release {number} of {name} has added or changed no library: see \
+                 `cirrus releases {name}`"
+            );
+            return Err(Failure::invalid_field("procedure", problem));
+        }
+        Procedures::of(stored, reads)
+    }
+
+    fn of(patterns: Vec<ProcedurePattern>, reads: &dyn Reads) -> Result<Procedures, Failure> {
+        let mut upload_times_ms = Vec::new();
+        for pattern in &patterns {
+            for library in versions_of(reads, &pattern.library)? {
+                if pattern.version == Some(library.version) {
+                    upload_times_ms.push(library.uploaded_at_ms);
+                }
+            }
+        }
+        Ok(Procedures {
+            patterns,
+            uploaded_at_ms: upload_times_ms.into_iter().min(),
+        })
+    }
+
+    /// Whether a command is a call of one of these procedures.
+    pub(super) fn matches(&self, record: &CommandRecord) -> bool {
+        self.patterns.iter().any(|pattern| pattern.matches(record))
+    }
+}
+
+/// Returns the library version that a release's change has stored, if any.
+fn stored_by(change: &ReleaseChange) -> Option<ProcedurePattern> {
+    let is_library = change.kind() == DefinitionKind::Library;
+    let is_new = matches!(
+        change.action(),
+        ReleaseAction::Added | ReleaseAction::Changed
+    );
+    (is_library && is_new).then(|| ProcedurePattern {
+        library: change.name.clone(),
+        version: Some(change.version_after),
+        function: None,
+    })
+}
+
+/// Returns a library's stored versions, the oldest first; none if there is no such library.
+fn versions_of(reads: &dyn Reads, name: &str) -> Result<Vec<Library>, Failure> {
+    match libraries::versions(reads, name) {
+        Ok(listing) => Ok(listing.versions),
+        Err(failure) if failure.reason == Reason::LibraryNotFound => Ok(Vec::new()),
+        Err(failure) => Err(failure),
+    }
+}
