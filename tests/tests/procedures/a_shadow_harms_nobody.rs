@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use cirrus_client::v1::{
-    DeployRequest, Project, ReleaseOutcome, Role, ShadowFunctionReport, ShadowSettings, SourceFile,
-    SqlPutSchemaRequest,
+    DeployRequest, Project, ReleaseOutcome, Role, ShadowFunctionReport, ShadowOutcome,
+    ShadowSettings, SourceFile, SqlPutSchemaRequest,
 };
 use cirrus_client::{Client, LuaValue};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
@@ -54,6 +54,7 @@ async fn shadow(client: &Client, active: Project, candidate: Project) -> Result<
     request.shadow = Some(ShadowSettings {
         percent: 100,
         duration_ms: 3_600_000,
+        ..ShadowSettings::default()
     });
     let report = client.admin().deploy(request).await?;
     ensure!(report.outcome() == ReleaseOutcome::Shadowing, "{report:?}");
@@ -153,6 +154,7 @@ async fn the_buggy_bank_is_stopped_with_its_balance_shown() -> TestResult {
         shown.contains("ended at") && shown.contains("{ada}.balance"),
         "{shown}"
     );
+    assert!(shown.contains("verdict: failed"), "{shown}");
     Ok(())
 }
 
@@ -204,6 +206,116 @@ async fn a_release_is_deployed_once_enough_calls_were_equal_and_not_before() -> 
     Ok(())
 }
 
+/// Returns a library in which each edition changes `profile`, and only the last one breaks `like`.
+fn feed(edition: u32) -> String {
+    format!(
+        "function profile() return {edition} end
+function like(user) return kv.incr(user, {edition} == 3 and 2 or 1) end
+function unused() end"
+    )
+}
+
+/// Deploys an edition with a shadow. `like` is only called once `profile` has differed.
+async fn deploy_feed(
+    cluster: &TestCluster,
+    client: &Client,
+    edition: u32,
+    options: &[&str],
+) -> Result<Run> {
+    let directory = tempfile::tempdir()?;
+    std::fs::write(directory.path().join("app.lua"), feed(edition))?;
+
+    let is_compared = async |function: &str| {
+        client.call(&format!("app.{function}"), "ada", ()).await?;
+        let findings = client.admin().get_shadow("default").await?;
+        ensure!(findings.shadow.is_some_and(|shadow| shadow.running));
+        let mut reports = findings.functions.iter();
+        ensure!(
+            reports.any(|report| report.procedure.ends_with(function) && report.compared() > 0)
+        );
+        anyhow::Ok(())
+    };
+    let calling = async {
+        eventually_with_backoff("profile is compared", async || is_compared("profile").await)
+            .await?;
+        eventually_with_backoff("like is compared", async || is_compared("like").await).await?;
+        for _ in 0..u64::MAX {
+            client.call("app.profile", "ada", ()).await?;
+        }
+        anyhow::bail!("the calls have ended")
+    };
+
+    let command_line = cluster.command_line();
+    let path = directory.path().to_str().context("a path")?;
+    let mut arguments = vec!["deploy", path, "--shadow", "100"];
+    arguments.extend_from_slice(options);
+    tokio::select! {
+        run = command_line.run(&arguments) => run,
+        failure = calling => failure,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_intended_change_hides_no_bug_and_can_be_accepted() -> TestResult {
+    let (cluster, client) = start(1).await?;
+    client.admin().upload_library("app", feed(1)).await?;
+
+    let run = deploy_feed(&cluster, &client, 3, &[]).await?;
+    assert_eq!(run.code, 1, "{run:?}");
+    let flags = "add --accept app.like --accept app.profile";
+    assert!(run.errors.contains(flags), "{run:?}");
+    assert!(run.errors.contains("no call of app.unused"), "{run:?}");
+
+    let accept = ["--accept", "app.profile"];
+    let run = deploy_feed(&cluster, &client, 3, &accept).await?;
+    assert_eq!(run.code, 1, "{run:?}");
+    let verdict = client.admin().get_shadow("default").await?.verdict;
+    let verdict = verdict.context("no verdict")?;
+    assert_eq!(verdict.outcome(), ShadowOutcome::Failed);
+    assert_eq!(verdict.unaccepted_functions, ["app.like"]);
+
+    let run = deploy_feed(&cluster, &client, 2, &accept).await?;
+    assert_eq!(run.code, 0, "{run:?}");
+    assert!(run.errors.contains("no call of app.unused"), "{run:?}");
+    assert_eq!(client.call("app.profile", "ada", ()).await?, 2_i64.into());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_function_of_the_release_can_be_accepted() -> TestResult {
+    let (_cluster, client) = start(1).await?;
+    let active = "function kept() end function gone() end";
+    client.admin().upload_library("app", active).await?;
+
+    for (name, expected) in [
+        ("app.gone", ReleaseOutcome::Refused),
+        ("kept", ReleaseOutcome::Refused),
+        ("app.kept", ReleaseOutcome::Shadowing),
+    ] {
+        let request = DeployRequest {
+            project: Some(Project {
+                name: "default".to_owned(),
+                ..app("function kept() end")
+            }),
+            shadow: Some(ShadowSettings {
+                percent: 100,
+                duration_ms: 3_600_000,
+                wanted_calls: 1,
+                accepted_functions: vec![name.to_owned()],
+            }),
+            ..DeployRequest::default()
+        };
+        let report = client.admin().deploy(request).await?;
+        assert_eq!(report.outcome(), expected, "{report:?}");
+        let mut problems = report.problems.iter();
+        assert!(
+            problems.all(|problem| problem.message.contains(name)),
+            "{report:?}"
+        );
+    }
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn time_and_chance_make_no_difference() -> TestResult {
     const LOTTERY: &str = "function later() end
@@ -244,6 +356,7 @@ function crash() assert(V == 1) end
 function refusal() error('NOT_FOUND', 'message ' .. V) end
 function code() error(V == 1 and 'NOT_FOUND' or 'ABORTED', 'no') end
 function reason() error('ABORTED', 'no', 'REASON_' .. V) end
+function worse() if V == 1 then error('NOT_FOUND', 'no') end assert(false) end
 function ddl() sql.exec('d', `CREATE TABLE IF NOT EXISTS t{V} (n)`) end
 function value(key) log.info('version ' .. V) kv.put('{value}' .. V, 'x') end
 function expiry(key) kv.put(key, 'x', { ttl_ms = V * 1e6 }) end
@@ -280,6 +393,7 @@ if V == 1 then function gone() end end";
         ("code", "different, result"),
         ("expiry", "different, key \"expiry\""),
         ("reason", "different, result"),
+        ("worse", "failed, result"),
         ("ddl", "different, rows of sqlite_schema in ddl/d"),
         ("order", "equal"),
         ("clock", "different, timer \"t\""),
@@ -455,7 +569,7 @@ async fn a_candidate_that_crashes_is_not_deployed_and_live_calls_go_on() -> Test
     let arguments = ["deploy", path, "--shadow", "1", "--timeout-ms", "60000"];
     let (run, ()) = tokio::try_join!(command_line.run(&arguments), crashing)?;
     assert_eq!(run.code, 1, "{run:?}");
-    assert!(run.errors.contains("behaves differently"), "{run:?}");
+    assert!(run.errors.contains("app.f fails in"), "{run:?}");
     assert_eq!(client.admin().list_libraries().await?[0].version, 1);
     Ok(())
 }

@@ -21,6 +21,8 @@ pub const ONE_HISTORY: u32 = 4;
 pub const EVAL: u32 = 4;
 /// The level at which a schema replaces the versions that no database has run (decision 175).
 pub const SCHEMA_CORRECTIONS: u32 = 4;
+/// The level at which the catalog stores what a shadow's verdict depends on (decision 173).
+pub const SHADOW_VERDICTS: u32 = 4;
 /// Stands for [`ClusterLevel::Unknown`] in messages, files and metrics.
 pub const UNKNOWN: u32 = 0;
 

@@ -5,7 +5,7 @@ use std::fmt;
 use crate::internal::v1::ChangeRelease;
 use crate::v1::{
     DefinitionKind, ReleaseAction, ReleaseChange, ReleaseCheck, ReleasePlan, Shadow,
-    ShadowFunctionReport,
+    ShadowFunctionReport, ShadowOutcome,
 };
 
 /// The project of the libraries that are deployed without one. Nothing belongs to it, so its
@@ -79,6 +79,14 @@ impl ShadowFunctionReport {
     /// Returns the number of calls that both versions have run.
     pub fn compared(&self) -> u64 {
         self.equal + self.different + self.failed
+    }
+}
+
+impl ShadowOutcome {
+    /// Returns its name in lower case, such as "passed".
+    pub fn name(self) -> String {
+        let name = self.as_str_name().trim_start_matches("SHADOW_OUTCOME_");
+        name.to_ascii_lowercase()
     }
 }
 

@@ -76,6 +76,11 @@ pub(crate) struct ShadowOptions {
     #[arg(long = "shadow", value_name = "CALLS")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) shadow_calls: Option<u64>,
+    /// Let the shadow pass although this function behaves differently. Repeat it for each function.
+    ///
+    /// A call that fails with the release still stops the deploy.
+    #[arg(long, value_name = "LIBRARY.FUNCTION", requires = "shadow_calls")]
+    pub(crate) accept: Vec<String>,
     /// The share of the live calls on which it is tried.
     #[arg(
         long,

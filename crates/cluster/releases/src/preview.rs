@@ -95,6 +95,13 @@ impl Previewer<'_> {
             return Ok(preview);
         }
 
+        if let Some(settings) = &self.request.command.shadow
+            && let Err(failure) = releases::shadows::check_accepted(settings, &plan, &after)
+        {
+            refuse_definition(failure, &mut preview.findings)?;
+            return Ok(preview);
+        }
+
         let before = Committed(self.catalog);
         let transition = self.transition(&before, &after, &plan);
         preview.removed_functions = check_catalog(&transition, &mut preview.findings)?;

@@ -72,13 +72,25 @@ impl Comparison<'_> {
             report.both_failed = u64::from(active.result.is_err());
             return Ok(report);
         }
-        if active.result.is_ok() && candidate.result.is_err() {
-            report.failed = 1;
-        } else {
-            report.different = 1;
-        }
-        report.examples.push(example(job, differences));
+
+        let failed = self.has_candidate_failed();
+        report.failed = u64::from(failed);
+        report.different = u64::from(!failed);
+        report.examples.push(ShadowExample {
+            failed,
+            ..example(job, differences)
+        });
         Ok(report)
+    }
+
+    /// Whether runs that differ count as the candidate's failure, which nobody can accept.
+    fn has_candidate_failed(&self) -> bool {
+        let Err(failure) = &self.candidate.result else {
+            return false;
+        };
+        // A refusal may become another refusal on purpose, but not a crash.
+        let is_refusal = failure.metadata.contains_key("code");
+        self.active.result.is_ok() || !is_refusal
     }
 
     fn differences(&self) -> Result<Vec<ShadowDifference>, Skip> {
@@ -255,7 +267,10 @@ pub(super) fn report_crash(job: &Job, failure: &Failure) -> ShadowFunctionReport
     ShadowFunctionReport {
         procedure: job.request.procedure.clone(),
         failed: 1,
-        examples: vec![example(job, vec![crash])],
+        examples: vec![ShadowExample {
+            failed: true,
+            ..example(job, vec![crash])
+        }],
         ..ShadowFunctionReport::default()
     }
 }
@@ -290,6 +305,7 @@ fn example(job: &Job, mut differences: Vec<ShadowDifference>) -> ShadowExample {
         call: excerpt(&format!("({})", arguments.join(", ")), 0),
         at_ms: job.time_ms,
         differences,
+        failed: false,
     }
 }
 

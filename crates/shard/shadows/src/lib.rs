@@ -4,6 +4,7 @@
 //! ```text
 //! a call ends ─► `job`: its inputs, and a snapshot ─► queue ─► `worker`: runs both versions
 //!                                                  ─► `comparison` and `rows` ─► `tally`
+//! the tallies of all nodes ─► `verdict`
 //! ```
 //!
 //! Invariants:
@@ -18,6 +19,7 @@ mod rows;
 mod tally;
 #[cfg(test)]
 mod tests;
+mod verdict;
 mod worker;
 
 use std::collections::BTreeMap;
@@ -45,6 +47,7 @@ use tokio::sync::mpsc;
 use self::job::Job;
 pub use self::tally::ShadowTally;
 use self::tally::Skip;
+pub use self::verdict::judge;
 
 /// Maximum number of calls that wait for their comparison.
 const QUEUED_JOBS_MAX: usize = 64;

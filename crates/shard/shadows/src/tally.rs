@@ -7,7 +7,7 @@ use cirrus_proto::v1::ShadowFunctionReport;
 
 /// The calls of further functions are counted together, under [`OTHER_FUNCTIONS`].
 const FUNCTIONS_MAX: usize = 1024;
-const OTHER_FUNCTIONS: &str = "(others)";
+pub(super) const OTHER_FUNCTIONS: &str = "(others)";
 const EXAMPLES_PER_FUNCTION: usize = 3;
 /// An example has less than 8 KiB.
 const EXAMPLES_MAX: usize = 64;
@@ -84,6 +84,11 @@ impl ShadowTally {
             if total.examples.len() < EXAMPLES_PER_FUNCTION && self.example_count < EXAMPLES_MAX {
                 total.examples.push(example);
                 self.example_count += 1;
+            } else if example.failed
+                && let Some(kept) = total.examples.iter_mut().rfind(|kept| !kept.failed)
+            {
+                // A function's intended differences must not crowd out its rare failures.
+                *kept = example;
             }
         }
     }
@@ -112,6 +117,24 @@ mod tests {
     use cirrus_proto::v1::ShadowExample;
 
     use super::*;
+
+    #[test]
+    fn a_failure_gets_an_example_after_many_differences() {
+        let mut tally = ShadowTally::default();
+        for call in 0..100 {
+            tally.add(ShadowFunctionReport {
+                examples: vec![ShadowExample {
+                    failed: call == 50,
+                    ..ShadowExample::default()
+                }],
+                ..ShadowFunctionReport::default()
+            });
+        }
+
+        let functions = tally.functions();
+        let failed = functions[0].examples.iter().map(|example| example.failed);
+        assert_eq!(Vec::from_iter(failed), [false, false, true]);
+    }
 
     #[test]
     fn a_full_tally_loses_examples_and_names_but_no_difference() {

@@ -226,7 +226,15 @@ messages! {
         taken_from,
     }
     ShadowDifference { subject, active, candidate }
-    ShadowExample { call, at_ms, differences }
+    ShadowExample { call, at_ms, differences, failed }
+    ShadowVerdict as verdict {
+        outcome: verdict.outcome().name(),
+        reasons,
+        sampled_calls,
+        unaccepted_functions,
+        unseen_functions,
+        is_final,
+    }
 }
 
 // Security.

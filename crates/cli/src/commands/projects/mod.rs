@@ -58,11 +58,12 @@ pub(super) async fn deploy(global: &Global, arguments: DeployArguments) -> Outco
         request.shadow = Some(ShadowSettings {
             percent: arguments.shadow.shadow_percent,
             duration_ms: u64::try_from(timeout_ms).unwrap_or(u64::MAX),
+            wanted_calls,
+            accepted_functions: arguments.shadow.accept,
         });
         let deploy = shadow::ShadowedDeploy {
             client: &client,
             project: &project.name,
-            wanted_calls,
             direction,
             format: global.output,
         };

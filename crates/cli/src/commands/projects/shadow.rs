@@ -1,13 +1,13 @@
-//! `cirrus deploy --shadow` and `cirrus shadow`.
+//! `cirrus deploy --shadow` and `cirrus shadow`. The cluster gives the verdict.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use cirrus_client::Client;
 use cirrus_client::v1::{
-    DeployRequest, GetShadowResponse, ReleaseOutcome, ReleaseReport, ShadowExample,
+    DeployRequest, GetShadowResponse, ReleaseOutcome, ReleaseReport, Shadow, ShadowExample,
+    ShadowFunctionReport, ShadowOutcome, ShadowVerdict,
 };
 use cirrus_proto::json_object;
 use serde_json::{Value, json};
@@ -20,26 +20,13 @@ use crate::failure::{CommandError, Outcome};
 use crate::output;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The nodes go on comparing queued calls for about this long after a shadow has ended.
-const DRAIN_TIME: Duration = Duration::from_millis(2500);
 
 /// A deploy that waits for its shadow.
 pub(super) struct ShadowedDeploy<'d> {
     pub(super) client: &'d Client,
     pub(super) project: &'d str,
-    pub(super) wanted_calls: u64,
     pub(super) direction: Direction,
     pub(super) format: Format,
-}
-
-/// What a shadow's report means for its deploy.
-#[derive(Debug, PartialEq, Eq)]
-enum Verdict {
-    Passed,
-    /// With the reason.
-    Failed(String),
-    /// With what is missing.
-    Incomplete(String),
 }
 
 impl ShadowedDeploy<'_> {
@@ -55,19 +42,19 @@ impl ShadowedDeploy<'_> {
             return report::print(&release, self.direction, self.format);
         }
 
-        let verdict = self.await_verdict(release.shadow_id).await?;
-        admin.stop_shadow(self.project, release.shadow_id).await?;
-        if verdict == Verdict::Passed {
-            tokio::time::sleep(DRAIN_TIME).await;
-        }
-        let findings = self.findings(release.shadow_id).await?;
+        let shadow_id = release.shadow_id;
+        let is_decided = |verdict: &ShadowVerdict| verdict.outcome() != ShadowOutcome::Pending;
+        let before_stop = self.await_verdict(shadow_id, is_decided).await?;
+        admin.stop_shadow(self.project, shadow_id).await?;
+        let findings = self
+            .await_verdict(shadow_id, |verdict| verdict.is_final)
+            .await?;
         if self.format == Format::Table {
             print_findings(&findings)?;
         }
 
-        let objection = find_objection(verdict, judge(&findings, self.wanted_calls));
-        let unseen = self.unseen_functions(&release, &findings).await?;
-        if objection.is_none() {
+        let objections = find_objections(&before_stop, &findings);
+        if objections.is_empty() {
             // The shadow says nothing about a release that somebody else has deployed meanwhile.
             let from_release = release.plan.map(|plan| plan.release_before);
             let request = DeployRequest {
@@ -78,156 +65,127 @@ impl ShadowedDeploy<'_> {
             let outcome = with_spinner(admin.deploy(request)).await;
             release = outcome.map_err(|error| with_advice(error, self.project))?;
         }
-
-        if !unseen.is_empty() {
-            let names = output::on_one_line(&unseen.join(", "));
-            release
-                .warnings
-                .push(format!("the shadow has seen no call of {names} succeed"));
-        }
-
-        self.conclude(&release, &findings, objection)
+        self.conclude(release, &findings, &objections)
     }
 
-    /// Prints how the deploy has ended. `objection` says why the shadow has stopped it.
+    /// Prints how the deploy has ended. `objections` say why the shadow has stopped it.
     fn conclude(
         &self,
-        release: &ReleaseReport,
+        mut release: ReleaseReport,
         findings: &GetShadowResponse,
-        objection: Option<String>,
+        objections: &[String],
     ) -> Outcome {
-        match (self.format, objection) {
-            (Format::Json, objection) => {
-                let mut object = report::object(release, self.direction);
+        let is_stopped = !objections.is_empty();
+        match self.format {
+            Format::Json => {
+                release.warnings.extend(unseen_warning(findings));
+                let mut object = report::object(&release, self.direction);
                 object["shadow"] = findings_object(findings);
-                object["stopped_because"] = json!(objection);
+                object["stopped_because"] = json!(is_stopped.then(|| objections.join("; ")));
                 output::json(&object)?;
             }
-            (Format::Table, Some(objection)) => output::explain(format!(
-                "nothing was deployed: {objection}; to do it anyway, leave out --shadow"
-            )),
-            (Format::Table, None) => report::print_for_people(release, self.direction)?,
+            Format::Table if is_stopped => explain_refusal(findings, objections),
+            Format::Table => report::print_for_people(&release, self.direction)?,
         }
-        Ok(report::exit_status(release))
+        Ok(report::exit_status(&release))
     }
 
-    /// Returns the active functions that a release concerns, and about which its shadow says
-    /// nothing.
-    async fn unseen_functions(
+    /// Returns the shadow's first report with the awaited verdict.
+    async fn await_verdict(
         &self,
-        release: &ReleaseReport,
-        findings: &GetShadowResponse,
-    ) -> Result<Vec<String>, CommandError> {
-        let plan = release.plan.clone().unwrap_or_default();
-        let mut unseen = BTreeSet::new();
-        for library in self.client.admin().list_libraries().await? {
-            if plan
-                .shadowed_libraries()
-                .any(|change| change.name == library.name)
-            {
-                let functions = library.functions.iter();
-                unseen.extend(functions.map(|function| format!("{}.{function}", library.name)));
-            }
-        }
-        for function in &findings.functions {
-            if function.compared() > function.both_failed {
-                unseen.remove(&function.procedure);
-            }
-        }
-        Ok(Vec::from_iter(unseen))
-    }
-
-    /// Waits until the shadow has a verdict, or has ended.
-    async fn await_verdict(&self, shadow_id: u64) -> Result<Verdict, CommandError> {
+        shadow_id: u64,
+        is_awaited: fn(&ShadowVerdict) -> bool,
+    ) -> Result<GetShadowResponse, CommandError> {
+        let admin = self.client.admin();
         let spinner = indicatif::ProgressBar::new_spinner();
         loop {
-            let findings = self.findings(shadow_id).await?;
-            let is_running = findings
-                .shadow
-                .as_ref()
-                .is_some_and(|shadow| shadow.running);
-            match judge(&findings, self.wanted_calls) {
-                Verdict::Incomplete(missing) if is_running => {
-                    spinner.set_message(format!("the shadow runs: {missing}"));
-                    spinner.tick();
-                }
-                // Somebody may have stopped it in order to prevent this deploy.
-                Verdict::Passed if !is_running => {
-                    return Ok(Verdict::Failed("the shadow has ended early".to_owned()));
-                }
-                verdict => return Ok(verdict),
+            let findings = admin.get_shadow(self.project).await?;
+            if findings.shadow.as_ref().map(|shadow| shadow.id) != Some(shadow_id) {
+                let problem = "nothing was deployed: another shadow has replaced this one";
+                return Err(CommandError::local(problem).into_answer());
             }
+            let Some(verdict) = &findings.verdict else {
+                admin.stop_shadow(self.project, shadow_id).await?;
+                return Err(CommandError::local(
+                    "nothing was deployed: the cluster gives no verdict on a shadow before feature \
+                     level 4; see `cirrus upgrade status`",
+                ));
+            };
+            if is_awaited(verdict) {
+                return Ok(findings);
+            }
+
+            let news = match verdict.reasons.last() {
+                Some(missing) if verdict.outcome() == ShadowOutcome::Pending => {
+                    format!("the shadow runs: {}", output::on_one_line(missing))
+                }
+                _ => "the nodes compare the last calls".to_owned(),
+            };
+            spinner.set_message(news);
+            spinner.tick();
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
+}
 
-    async fn findings(&self, shadow_id: u64) -> Result<GetShadowResponse, CommandError> {
-        let findings = self.client.admin().get_shadow(self.project).await?;
-        if findings
-            .shadow
-            .as_ref()
-            .is_none_or(|shadow| shadow.id != shadow_id)
-        {
-            let problem = "nothing was deployed: another shadow has replaced this one";
-            return Err(CommandError::local(problem).into_answer());
+/// Returns why a shadow stops its deploy. The shadow must pass both while it runs, and after the
+/// nodes have compared their queued calls.
+fn find_objections(before_stop: &GetShadowResponse, last: &GetShadowResponse) -> Vec<String> {
+    for findings in [last, before_stop] {
+        let verdict = findings.verdict.clone().unwrap_or_default();
+        if verdict.outcome() == ShadowOutcome::Passed {
+            continue;
         }
-        Ok(findings)
+        if verdict.reasons.is_empty() {
+            return vec!["the shadow has not passed".to_owned()];
+        }
+        return verdict.reasons;
     }
+
+    // Somebody may have stopped the shadow in order to prevent this deploy.
+    if before_stop
+        .shadow
+        .as_ref()
+        .is_some_and(|shadow| shadow.running)
+    {
+        Vec::new()
+    } else {
+        vec!["the shadow has ended early".to_owned()]
+    }
+}
+
+fn explain_refusal(findings: &GetShadowResponse, objections: &[String]) {
+    output::explain("nothing was deployed:");
+    for objection in objections {
+        output::explain(format!("  {}", output::on_one_line(objection)));
+    }
+
+    let mut flags = String::new();
+    if let Some(verdict) = &findings.verdict {
+        for function in &verdict.unaccepted_functions {
+            flags += &format!(" --accept {}", output::shell_cell(function.as_bytes()));
+        }
+    }
+    if flags.is_empty() {
+        output::explain("to deploy anyway, leave out --shadow and its options");
+    } else {
+        output::explain(format!("if the differences are intended, add{flags}"));
+    }
+}
+
+/// Returns the warning about the functions of which the verdict says nothing, if there are any.
+fn unseen_warning(findings: &GetShadowResponse) -> Option<String> {
+    let unseen = &findings.verdict.as_ref()?.unseen_functions;
+    if unseen.is_empty() {
+        return None;
+    }
+    let names = output::on_one_line(&unseen.join(", "));
+    Some(format!("the shadow has seen no call of {names} succeed"))
 }
 
 fn has_differences(findings: &GetShadowResponse) -> bool {
     let mut functions = findings.functions.iter();
     functions.any(|function| function.different > 0 || function.failed > 0)
-}
-
-fn judge(findings: &GetShadowResponse, wanted_calls: u64) -> Verdict {
-    let functions = &findings.functions;
-    if has_differences(findings) {
-        return Verdict::Failed("the release behaves differently".to_owned());
-    }
-
-    // A call that both versions refuse has hardly run either.
-    let succeeded: u64 = functions
-        .iter()
-        .map(|function| function.equal - function.both_failed)
-        .sum();
-    let incomparable: u64 = functions
-        .iter()
-        .map(|function| function.skipped_incomparable)
-        .sum();
-    if succeeded + incomparable < wanted_calls {
-        return Verdict::Incomplete(format!(
-            "{succeeded} of {wanted_calls} calls have succeeded"
-        ));
-    }
-    // These may be just the calls that the release changes.
-    if incomparable > 0 {
-        return Verdict::Failed(format!("{incomparable} of the calls could not be compared"));
-    }
-
-    // The other functions' calls say nothing about it.
-    if let Some(skipped) = functions.iter().find(|function| function.compared() == 0) {
-        let procedure = output::on_one_line(&skipped.procedure);
-        return Verdict::Incomplete(format!("all calls of {procedure} were skipped"));
-    }
-    // It may hide a difference.
-    if let Some(gap) = findings.gaps.first() {
-        return Verdict::Incomplete(gap.clone());
-    }
-    Verdict::Passed
-}
-
-/// Returns why a shadow stops its deploy. It must pass both before it is stopped, and after the
-/// nodes have compared their queued calls. They keep their findings when it ends, so a gap that
-/// only appears then is a real one.
-fn find_objection(before_stop: Verdict, after_drain: Verdict) -> Option<String> {
-    match (before_stop, after_drain) {
-        (Verdict::Failed(reason), _) | (_, Verdict::Failed(reason)) => Some(reason),
-        (Verdict::Incomplete(missing), _) | (_, Verdict::Incomplete(missing)) => {
-            Some(format!("the shadow has ended, and {missing}"))
-        }
-        (Verdict::Passed, Verdict::Passed) => None,
-    }
 }
 
 pub(super) async fn show(global: &Global, project: Option<String>, stop: bool) -> Outcome {
@@ -263,12 +221,31 @@ pub(super) async fn show(global: &Global, project: Option<String>, stop: bool) -
         output::time(shadow.ends_at_ms)
     ))?;
     print_findings(&findings)?;
+    if let Some(verdict) = &findings.verdict {
+        print_verdict(verdict)?;
+    }
     Ok(ExitCode::SUCCESS)
+}
+
+fn print_verdict(verdict: &ShadowVerdict) -> io::Result<()> {
+    let heading = if verdict.is_final {
+        "verdict"
+    } else {
+        "verdict so far"
+    };
+    output::line(format!("{heading}: {}", verdict.outcome().name()))?;
+    for reason in &verdict.reasons {
+        output::line(format!("  {}", output::on_one_line(reason)))?;
+    }
+    Ok(())
 }
 
 fn print_findings(findings: &GetShadowResponse) -> io::Result<()> {
     for gap in &findings.gaps {
         output::explain(format!("warning: {gap}"));
+    }
+    if let Some(warning) = unseen_warning(findings) {
+        output::explain(format!("warning: {warning}"));
     }
     if findings.functions.is_empty() {
         return output::line("the shadow has seen no calls");
@@ -287,7 +264,7 @@ fn print_findings(findings: &GetShadowResponse) -> io::Result<()> {
         table.add_row([
             output::on_one_line(&function.procedure),
             function.equal.to_string(),
-            function.different.to_string(),
+            different_cell(function, findings.shadow.as_ref()),
             function.failed.to_string(),
             function.slower.to_string(),
             function.skipped_for_load.to_string(),
@@ -307,6 +284,14 @@ fn print_findings(findings: &GetShadowResponse) -> io::Result<()> {
         output::explain("examples need the right to read all data, and an erasure drops them");
     }
     Ok(())
+}
+
+fn different_cell(function: &ShadowFunctionReport, shadow: Option<&Shadow>) -> String {
+    if shadow.is_some_and(|shadow| shadow.accepted_functions.contains(&function.procedure)) {
+        format!("{} (accepted)", function.different)
+    } else {
+        function.different.to_string()
+    }
 }
 
 fn print_example(procedure: &str, example: &ShadowExample) -> io::Result<()> {
@@ -330,56 +315,47 @@ fn findings_object(findings: &GetShadowResponse) -> Value {
         started_by,
         ends_at_ms,
         running,
+        wanted_calls,
+        accepted_functions,
         functions: findings.functions,
-        gaps: findings.gaps
+        gaps: findings.gaps,
+        verdict: findings.verdict
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use cirrus_client::v1::ShadowFunctionReport;
-
     use super::*;
 
-    #[test]
-    fn a_shadow_only_passes_on_what_it_has_seen() {
-        let verdict_after = |change: fn(&mut GetShadowResponse)| {
-            let mut findings = GetShadowResponse::default();
-            findings.functions.push(ShadowFunctionReport {
-                equal: 10,
-                ..Default::default()
-            });
-            change(&mut findings);
-            judge(&findings, 10)
-        };
-        assert_eq!(
-            verdict_after(|all| all.functions[0].skipped_for_load = 99),
-            Verdict::Passed
-        );
+    const GAP: &str = "node 2 does not answer";
 
-        for verdict in [
-            verdict_after(|all| all.functions[0].equal = 9),
-            verdict_after(|all| all.functions[0].both_failed = 1),
-            verdict_after(|all| all.functions.push(Default::default())),
-            verdict_after(|all| all.gaps.push("node 2 does not answer".to_owned())),
-        ] {
-            assert!(matches!(verdict, Verdict::Incomplete(_)), "{verdict:?}");
-        }
-        for verdict in [
-            verdict_after(|all| all.functions[0].different = 1),
-            verdict_after(|all| all.functions[0].failed = 1),
-            verdict_after(|all| all.functions[0].skipped_incomparable = 1),
-        ] {
-            assert!(matches!(verdict, Verdict::Failed(_)), "{verdict:?}");
+    fn findings(running: bool, outcome: ShadowOutcome) -> GetShadowResponse {
+        let reason = (outcome != ShadowOutcome::Passed).then(|| GAP.to_owned());
+        GetShadowResponse {
+            shadow: Some(Shadow {
+                running,
+                ..Shadow::default()
+            }),
+            verdict: Some(ShadowVerdict {
+                outcome: outcome.into(),
+                reasons: Vec::from_iter(reason),
+                ..ShadowVerdict::default()
+            }),
+            ..GetShadowResponse::default()
         }
     }
 
     #[test]
-    fn a_gap_stops_the_deploy_even_if_it_appears_during_the_drain() {
-        let gap = || Verdict::Incomplete("node 2 does not answer".to_owned());
-        let expected = Some("the shadow has ended, and node 2 does not answer".to_owned());
-        assert_eq!(find_objection(Verdict::Passed, gap()), expected);
-        assert_eq!(find_objection(gap(), Verdict::Passed), expected);
-        assert_eq!(find_objection(Verdict::Passed, Verdict::Passed), None);
+    fn a_deploy_needs_a_shadow_that_passes_both_while_it_runs_and_after_the_drain() {
+        let passing = findings(true, ShadowOutcome::Passed);
+        let passed = findings(false, ShadowOutcome::Passed);
+        let failed = findings(false, ShadowOutcome::Failed);
+        assert!(find_objections(&passing, &passed).is_empty());
+        assert_eq!(find_objections(&passing, &failed), [GAP]);
+        assert_eq!(find_objections(&failed, &passed), [GAP]);
+        assert_eq!(
+            find_objections(&passed, &passed),
+            ["the shadow has ended early"]
+        );
     }
 }

@@ -1,4 +1,4 @@
-import { type GetShadowResponse, Projects, type Shadow, type ShadowFunctionReport } from "cirrus-db/v1/projects";
+import { type GetShadowResponse, Projects, type Shadow, type ShadowFunctionReport, ShadowOutcome, type ShadowVerdict } from "cirrus-db/v1/projects";
 import { escapeBytes, escapeText, utf8 } from "../bytes";
 import { Badge, Empty, Loaded, Notice, type Tone } from "../components/feedback";
 import { Card } from "../components/layout";
@@ -18,15 +18,14 @@ export function LatestShadow({ project }: { project: string }) {
   );
 }
 
-function Report({ report: { shadow, functions, gaps } }: { report: GetShadowResponse }) {
+function Report({ report: { shadow, functions, gaps, verdict } }: { report: GetShadowResponse }) {
   if (!shadow) return <Empty title="No shadow">A shadow tries a release on live calls, without any effect.</Empty>;
   return (
     <>
       <Summary shadow={shadow} />
       <Changes plan={shadow.plan!} />
-      {gaps.map((gap) => (
-        <Notice tone="warning">{gap}</Notice>
-      ))}
+      {/* A verdict has the gaps among its reasons. */}
+      {verdict ? <Verdict verdict={verdict} /> : gaps.map((gap) => <Notice tone="warning">{gap}</Notice>)}
       <Table
         label="Shadow report"
         rows={functions}
@@ -34,7 +33,7 @@ function Report({ report: { shadow, functions, gaps } }: { report: GetShadowResp
         columns={[
           ["Function", ({ procedure }) => escapeText(procedure), "data"],
           ["Equal", ({ equal }) => count(equal), "number"],
-          ["Different", ({ different }) => highlighted(different, "bad"), "number"],
+          ["Different", (report) => differentCalls(report, shadow), "number"],
           ["Failed", ({ failed }) => highlighted(failed, "bad"), "number"],
           ["Slower", ({ slower }) => highlighted(slower, "warning"), "number"],
           ["Skipped for load", ({ skippedForLoad }) => count(skippedForLoad), "number"],
@@ -54,6 +53,36 @@ function Summary({ shadow: { running, percent, startedAtMs, startedBy, endsAtMs 
       {time(endsAtMs)}.{startedBy && ` Started by ${escapeText(startedBy)}.`}
     </p>
   );
+}
+
+function Verdict({ verdict: { outcome, reasons, unseenFunctions, isFinal } }: { verdict: ShadowVerdict }) {
+  let tone: Tone = "info";
+  let name = "pending";
+  if (outcome === ShadowOutcome.PASSED) {
+    tone = "good";
+    name = "passed";
+  } else if (outcome === ShadowOutcome.FAILED) {
+    tone = "bad";
+    name = "failed";
+  }
+
+  return (
+    <>
+      <Notice tone={tone}>
+        <strong>{`${isFinal ? "Verdict" : "Verdict so far"}: ${name}`}</strong>
+        {reasons.map((reason) => (
+          <div>{escapeText(reason)}</div>
+        ))}
+      </Notice>
+      {unseenFunctions.length > 0 && (
+        <Notice tone="warning">{`The shadow has seen no call of ${escapeText(unseenFunctions.join(", "))} succeed.`}</Notice>
+      )}
+    </>
+  );
+}
+
+function differentCalls({ procedure, different }: ShadowFunctionReport, { acceptedFunctions }: Shadow) {
+  return acceptedFunctions.includes(procedure) ? `${count(different)} (accepted)` : highlighted(different, "bad");
 }
 
 const highlighted = (calls: bigint, tone: Tone) => (calls > 0 ? <Badge tone={tone}>{count(calls)}</Badge> : "0");

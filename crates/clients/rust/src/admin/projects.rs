@@ -33,6 +33,7 @@ impl Admin<'_> {
     }
 
     /// Returns a project's latest shadow, if it has one, with what all nodes have found so far.
+    /// The report has a verdict if the shadow was started with `wanted_calls`.
     pub async fn get_shadow(
         &self,
         project: impl Into<String>,

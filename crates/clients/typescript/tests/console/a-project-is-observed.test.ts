@@ -58,7 +58,7 @@ test("on the page for procedures", async (context) => {
     await deploy("kiosk", 10);
     await choose("kiosk");
     await visitor.sees("No shadow");
-    const shadow = { percent: 100, durationMs: 3_600_000n };
+    const shadow = { percent: 100, durationMs: 3_600_000n, wantedCalls: 1n };
     const { report } = await db.raw.send(Projects.method.deploy, { project: project("kiosk", 99), shadow });
     assert.equal(report?.outcome, ReleaseOutcome.SHADOWING);
 
@@ -71,6 +71,9 @@ test("on the page for procedures", async (context) => {
       return /^kiosk\.price \| 0 \| [1-9]/.test(price) && /^kiosk\.stock \| [1-9][\d,]* \| 0 /.test(stock);
     });
     assert.match(await cells("Examples of differences", "kiosk.price"), /ada.* \| result \| .*10.* \| .*99/);
+    await visitor.sees("Verdict so far: failed");
+    await visitor.sees(/kiosk\.price behaves differently/);
+    await visitor.sees("The shadow has seen no call of kiosk.crash succeed.");
     await visitor.inspect("shadow");
 
     await db.raw.send(Projects.method.stopShadow, { project: "kiosk", shadowId: report.shadowId });

@@ -10,7 +10,7 @@ use cirrus_proto::v1::{
     GetShadowResponse, ListCallErrorsRequest, ListCallErrorsResponse, ListRunningCallsRequest,
     ListRunningCallsResponse, Shadow,
 };
-use cirrus_shadows::{ShadowTally, Shadows};
+use cirrus_shadows::{ShadowTally, Shadows, judge};
 use futures::future::ok;
 use tokio::time::Instant;
 
@@ -110,8 +110,11 @@ impl Calls {
         }
     }
 
-    /// Adds up what the nodes that answer before the deadline have found for a shadow.
+    /// Adds up what the nodes that answer before the deadline have found for a shadow, and judges
+    /// that.
     pub async fn shadow_report(&self, shadow: Shadow, deadline: Instant) -> GetShadowResponse {
+        // A verdict is only final if the nodes were asked after their last comparisons.
+        let asked_at_ms = self.cluster.now_ms();
         let question = execute_request::Kind::ShadowFindings(shadow.id);
         let local = self.shadows.findings(shadow.id);
         let answers = self
@@ -131,9 +134,13 @@ impl Calls {
                 tally.add(function);
             }
         }
+
+        let functions = tally.functions();
+        let verdict = judge(&shadow, &functions, &report.gaps, asked_at_ms);
         GetShadowResponse {
             shadow: Some(shadow),
-            functions: tally.functions(),
+            functions,
+            verdict,
             ..report
         }
     }

@@ -134,7 +134,14 @@ fn check_shadow(settings: &ShadowSettings) -> Result<(), Failure> {
         "shadow.duration_ms",
         settings.duration_ms,
         SHADOW_DURATION_MS,
-    )
+    )?;
+
+    let accepted = &settings.accepted_functions;
+    if settings.wanted_calls == 0 && !accepted.is_empty() {
+        let problem = "must be at least 1 with accepted_functions, not 0";
+        return Err(Failure::invalid_field("shadow.wanted_calls", problem));
+    }
+    check_names("shadow.accepted_functions", accepted.iter())
 }
 
 fn check_project(project: &Project, limits: &Limits) -> Result<(), Failure> {

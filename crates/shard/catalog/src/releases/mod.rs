@@ -78,7 +78,7 @@ pub fn commit(
             return Err(Failure::new(Reason::NotReady, problem).retry_after(RETRY_DELAY));
         }
 
-        if let Some(settings) = command.shadow
+        if let Some(settings) = &command.shadow
             && !approved.changes_nothing()
         {
             verdict.shadow_id =

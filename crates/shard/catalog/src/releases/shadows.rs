@@ -8,18 +8,20 @@
 //!
 //! Neither is a definition, so a restore starts no shadow.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use cirrus_kv::{Savepoint, Transaction, effect, tables};
 use cirrus_proto::internal::v1::definition::Value;
 use cirrus_proto::internal::v1::{Definition, Done, StoredCandidate, Table, reply};
 use cirrus_proto::v1::{
-    DefinitionKind, ReleaseAction, ReleasePlan, Shadow, ShadowSettings, StopShadowRequest,
+    DefinitionKind, ReleaseAction, ReleaseChange, ReleasePlan, Shadow, ShadowSettings,
+    StopShadowRequest,
 };
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
+use crate::libraries;
 use crate::reads::{Reads, decode};
 use crate::security::access;
 
@@ -53,16 +55,54 @@ pub fn find(reads: &dyn Reads, project: &str) -> Result<Option<Shadow>, Failure>
     stored.map(|stored| decode("shadow", stored)).transpose()
 }
 
+/// Checks that a release has all functions whose differences a shadow would accept. `applied` is
+/// the catalog after the release.
+///
+/// # Errors
+/// INVALID_FIELD for the first name that the release lacks; INTERNAL.
+pub fn check_accepted(
+    settings: &ShadowSettings,
+    plan: &ReleasePlan,
+    applied: &dyn Reads,
+) -> Result<(), Failure> {
+    let functions = functions_after(plan.of_kind(DefinitionKind::Library), applied)?;
+    for name in &settings.accepted_functions {
+        if !functions.contains(name) {
+            let problem = format!(
+                "names {name:?}, but the release has no such function; write LIBRARY.FUNCTION"
+            );
+            return Err(Failure::invalid_field("shadow.accepted_functions", problem));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the functions that some libraries have after a release, as "library.function".
+fn functions_after<'p>(
+    changes: impl Iterator<Item = &'p ReleaseChange>,
+    applied: &dyn Reads,
+) -> Result<BTreeSet<String>, Failure> {
+    let mut functions = BTreeSet::new();
+    for change in changes.filter(|change| change.version_after != 0) {
+        let library = libraries::version(applied, &change.name, change.version_after)?;
+        for function in library.header.functions {
+            functions.insert(format!("{}.{function}", change.name));
+        }
+    }
+    Ok(functions)
+}
+
 /// Takes back the release that the transaction has applied since a savepoint, and stores it as a
 /// shadow instead. Returns the shadow's id.
 pub(super) fn start(
     plan: &ReleasePlan,
-    settings: ShadowSettings,
+    settings: &ShadowSettings,
     author: &str,
     transaction: &mut Transaction<'_>,
     since: Savepoint,
 ) -> Result<u64, Failure> {
     let candidate = describe_candidate(plan, transaction, since)?;
+    let candidate_functions = functions_after(plan.shadowed_libraries(), transaction)?;
     transaction.rollback_to(since);
 
     let project = &plan.project;
@@ -89,6 +129,9 @@ pub(super) fn start(
         started_by: author.to_owned(),
         ends_at_ms: now_ms + settings.duration_ms,
         running: true,
+        wanted_calls: settings.wanted_calls,
+        accepted_functions: settings.accepted_functions.clone(),
+        candidate_functions: Vec::from_iter(candidate_functions),
     };
 
     transaction.write(

@@ -474,11 +474,12 @@ fn start_shadow(catalog: &mut Catalog, project: Project) -> Result<u64, Failure>
     let settings = cirrus_proto::v1::ShadowSettings {
         percent: 100,
         duration_ms: 60_000,
+        ..Default::default()
     };
     catalog.memory.try_run(|transaction| {
         let before = transaction.savepoint();
         let plan = deploy(&project, "", transaction, &WithoutSql, &[], unlimited())?;
-        shadows::start(&plan, settings, "", transaction, before)
+        shadows::start(&plan, &settings, "", transaction, before)
     })
 }
 

@@ -81,6 +81,7 @@ async fn start_shadow(client: &Client) -> Result<()> {
         shadow: Some(ShadowSettings {
             percent: 100,
             duration_ms: SHADOW_DURATION_MS,
+            ..ShadowSettings::default()
         }),
         ..DeployRequest::default()
     };
