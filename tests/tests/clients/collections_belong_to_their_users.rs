@@ -70,6 +70,15 @@ async fn a_restore_a_split_and_an_erasure_cover_all_pages() -> TestResult {
         .call("HSET h secret-700 new\nRENAME l other\nDEL s\nSET z 1\nXACK x g 0-1")
         .await?;
     cluster.change(&["split", "--to", "4"]).await?;
+    let dry_run = cirrus
+        .run(&["restore-user", "db0", "--at", &at, "--dry-run"])
+        .await?;
+    for expected in [
+        r#"(hash of 1500 elements, with "secret-700" = "new") → (hash of 1500 elements, with"#,
+        "1 → (zset of 1500 elements)",
+    ] {
+        assert!(dry_run.output.contains(expected), "{dry_run:?}");
+    }
     cirrus
         .succeeds(&["restore-user", "db0", "--at", &at, "--as", "db1"])
         .await?;

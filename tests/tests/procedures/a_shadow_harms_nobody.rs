@@ -413,6 +413,13 @@ if V == 1 then function gone() end end";
         );
     }
 
+    let hash = report_on(&client, "hash").await?;
+    let shown = &hash.examples[0].differences[0].candidate;
+    assert!(
+        shown.starts_with(r#"a hash of 40 elements, with "20" = "222"#),
+        "{shown}"
+    );
+
     assert!(
         verdict_on(&client, &client, "value")
             .await?

@@ -53,3 +53,4 @@ pub use runner::{
 pub use skipper::Skipper;
 pub use spec::{Keys, Kind, Spec};
 pub use time_limit::TimeLimit;
+pub use tree::CollectionReader;

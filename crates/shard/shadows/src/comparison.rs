@@ -16,8 +16,9 @@ use cirrus_proto::internal::v1::{StoredTimer, Table};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::lua_value::Kind;
 use cirrus_proto::v1::{
-    LuaMapEntry, LuaValue, ShadowDifference, ShadowExample, ShadowFunctionReport,
+    LuaMapEntry, LuaValue, ShadowDifference, ShadowExample, ShadowFunctionReport, SlotRange,
 };
+use cirrus_redis_commands::CollectionReader;
 use prost::Message as _;
 
 use super::job::Job;
@@ -44,6 +45,8 @@ pub(super) struct Run<'v> {
 pub(super) struct Comparison<'c> {
     pub(super) context: &'c ShadowContext,
     pub(super) job: &'c Job,
+    /// The slots of the job's shard.
+    pub(super) shard_slots: SlotRange,
     pub(super) active: Run<'c>,
     pub(super) candidate: Run<'c>,
 }
@@ -160,23 +163,63 @@ impl Comparison<'_> {
             if differences.len() == DIFFERENCES_MAX {
                 break;
             }
-            let subject = format!("key {}", bytes_text(key));
-            let describe = |transaction: &Transaction<'_>| {
-                let value = transaction.get_any(key)?;
-                Ok(value.map(|value| value_text(&value, transaction.now_ms())))
-            };
-
-            if let Some(found) = self.by_text(&subject, describe)? {
-                differences.push(found);
-            } else if !self.have_same_elements(key)? {
-                differences.push(difference(
-                    &subject,
-                    "a collection",
-                    "one with other elements",
-                ));
-            }
+            differences.extend(self.key_difference(key)?);
         }
         Ok(differences)
+    }
+
+    fn key_difference(&self, key: &Bytes) -> Result<Option<ShadowDifference>, Failure> {
+        let active = self.active.transaction.get_any(key)?;
+        let candidate = self.candidate.transaction.get_any(key)?;
+        let active_text = |description: Option<String>| {
+            value_text(
+                active.as_ref(),
+                description,
+                self.active.transaction.now_ms(),
+            )
+        };
+        let candidate_text = |description: Option<String>| {
+            value_text(
+                candidate.as_ref(),
+                description,
+                self.candidate.transaction.now_ms(),
+            )
+        };
+        if active_text(None) == candidate_text(None) && self.have_same_elements(key)? {
+            return Ok(None);
+        }
+
+        let active_reader = self.open_collection(&self.active, key, active.as_ref());
+        let candidate_reader = self.open_collection(&self.candidate, key, candidate.as_ref());
+        let left = active_reader.as_ref();
+        let right = candidate_reader.as_ref();
+        let active_shown = active_text(left.map(|reader| reader.describe(right)));
+        let mut candidate_shown = candidate_text(right.map(|reader| reader.describe(left)));
+        if candidate_shown == active_shown {
+            candidate_shown += ", but stored differently";
+        }
+
+        let subject = format!("key {}", bytes_text(key));
+        Ok(Some(difference(&subject, &active_shown, &candidate_shown)))
+    }
+
+    /// Opens the collection that a run leaves under a key, if it leaves one.
+    fn open_collection<'r>(
+        &self,
+        run: &'r Run<'_>,
+        key: &'r [u8],
+        value: Option<&'r Value>,
+    ) -> Option<CollectionReader<'r>> {
+        let is_local = self.shard_slots.has_key(key);
+        let transaction = &run.transaction;
+        CollectionReader::open(value?, routing_key(key), move |page_key: &[u8]| {
+            // Missing another shard's page would make a call incomparable that is known to differ.
+            if !is_local && !transaction.has_written(Table::Objects, page_key) {
+                return None;
+            }
+            // The difference is certain already, so an unreadable page only shortens its text.
+            transaction.read(Table::Objects, page_key).ok()?
+        })
     }
 
     /// Compares the collections under a key, if both runs leave one. Their stamps and the ids of
@@ -387,10 +430,14 @@ fn lua_text(value: &LuaValue) -> String {
     }
 }
 
-/// Describes all of a value, except for a collection's elements.
-fn value_text(value: &Value, now_ms: u64) -> String {
-    let mut text = match value.collection {
-        Some(_) => format!("a {}", value.value_type().name()),
+/// Describes all of a value, but a collection's elements only by their `description`.
+fn value_text(value: Option<&Value>, description: Option<String>, now_ms: u64) -> String {
+    let Some(value) = value else {
+        return NOTHING.to_owned();
+    };
+    let mut text = match description {
+        Some(description) => format!("a {description}"),
+        None if value.collection.is_some() => format!("a {}", value.value_type().name()),
         None => bytes_text(&value.value),
     };
     if value.expires_at_ms != 0 {

@@ -189,6 +189,7 @@ impl Runners {
         let comparison = Comparison {
             context,
             job,
+            shard_slots,
             active: run_active()?,
             candidate: early_candidate.unwrap_or_else(run_candidate)?,
         };

@@ -16,10 +16,10 @@ use cirrus_proto::internal::v1::{
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::parts::cut_into_parts;
 use cirrus_proto::routing::routing_key;
-use cirrus_proto::v1::ValueType;
 use cirrus_proto::v1::{DatabaseDifference, KeyDifference, UserDifference};
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_quarantine::{Code, Quarantine, Suspect};
+use cirrus_redis_commands::CollectionReader;
 use cirrus_sql::{DatabaseId, Databases, has_contents_of};
 use cirrus_sql_evaluator::{database_id, database_message};
 
@@ -103,15 +103,28 @@ fn decoded_value(stored: Option<&Bytes>) -> Result<Option<Value>, Failure> {
     live_value(stored, 0)
 }
 
-/// Returns what people are shown of a value: a string's beginning, or a collection's type.
-fn shown_value(value: Value) -> Bytes {
-    match value.value_type() {
-        ValueType::STRING => {
-            let length = value.value.len().min(VALUE_BYTES_SHOWN);
-            value.value.slice(..length)
-        }
-        collection => format!("({})", collection.name()).into(),
-    }
+/// Opens a value's collection, if it has one. Its pages are stored under `user` in `data`.
+fn open_collection<'a>(
+    value: Option<&'a Value>,
+    user: &'a [u8],
+    data: &'a MemoryView,
+) -> Option<CollectionReader<'a>> {
+    let objects = data.table(Table::Objects);
+    CollectionReader::open(value?, user, move |key: &[u8]| objects.get(key).cloned())
+}
+
+/// Returns what people are shown of a value: a string's beginning, or how its `collection` differs
+/// from the `other` one.
+fn shown_value(
+    value: &Value,
+    collection: Option<&CollectionReader<'_>>,
+    other: Option<&CollectionReader<'_>>,
+) -> Bytes {
+    let shown = match collection {
+        Some(collection) => Bytes::from(format!("({})", collection.describe(other))),
+        None => value.value.clone(),
+    };
+    shown.slice(..shown.len().min(VALUE_BYTES_SHOWN))
 }
 
 /// Returns how much a key counts towards the limit, with its stored value or as a deletion.
@@ -389,11 +402,12 @@ impl DesiredState {
                 *undo_bytes += pair_bytes(key, present_keys.get(key));
                 difference.key_count += 1;
                 if difference.keys.len() < KEYS_SHOWN {
-                    difference.keys.push(KeyDifference {
-                        key: key.clone(),
-                        present: present_value.map(shown_value),
-                        restored: desired_value.map(shown_value),
-                    });
+                    difference.keys.push(self.key_difference(
+                        key,
+                        present,
+                        present_value.as_ref(),
+                        desired_value.as_ref(),
+                    ));
                 }
             }
             if differs || sends_all {
@@ -404,6 +418,28 @@ impl DesiredState {
             }
         }
         Ok(())
+    }
+
+    /// Describes a key that differs. Only a dry run has the pages of the `present` collections.
+    fn key_difference(
+        &self,
+        key: &Bytes,
+        present: &MemoryView,
+        present_value: Option<&Value>,
+        desired_value: Option<&Value>,
+    ) -> KeyDifference {
+        // The source has one user's keys, whose name may differ from that of the target.
+        let source_key = self.source.table(Table::Data).keys().next().unwrap_or(key);
+        let present_reader = open_collection(present_value, routing_key(key), present);
+        let desired_reader = open_collection(desired_value, routing_key(source_key), &self.source);
+
+        let before = present_reader.as_ref();
+        let after = desired_reader.as_ref();
+        KeyDifference {
+            key: key.clone(),
+            present: present_value.map(|value| shown_value(value, before, after)),
+            restored: desired_value.map(|value| shown_value(value, after, before)),
+        }
     }
 
     /// Fails with WRITE_SET_TOO_LARGE unless the keys and timers fit into one log entry, both by

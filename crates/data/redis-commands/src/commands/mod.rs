@@ -7,6 +7,7 @@
 
 pub(crate) mod algebra;
 pub(crate) mod bitmap;
+mod description;
 pub(crate) mod dump;
 pub(crate) mod expiry;
 pub(crate) mod geo;

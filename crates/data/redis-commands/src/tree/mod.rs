@@ -52,6 +52,7 @@
 
 mod bulk;
 mod page;
+mod reader;
 mod size;
 #[cfg(test)]
 mod tests;
@@ -68,6 +69,7 @@ use cirrus_proto::v1::ValueType;
 
 use self::page::{Entry, Link};
 pub(crate) use self::page::{VARINT_BYTES_MAX, read_varint};
+pub use self::reader::CollectionReader;
 use crate::context::{ELEMENT_WORK, KEY_WORK};
 use crate::ranks::End;
 use crate::{Context, Error, Result};

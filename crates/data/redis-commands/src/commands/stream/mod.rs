@@ -73,11 +73,12 @@ use cirrus_proto::v1::ValueType;
 
 use self::id::Id;
 use self::layout::{Group, HEAD_KEY, Head, PendingEntry, Region};
+use super::members::Member;
 use crate::arguments::{integer, shown};
 use crate::context::ELEMENT_WORK;
 use crate::error::ensure;
 use crate::ranks::{self, End};
-use crate::tree::{Element, Tree};
+use crate::tree::{CollectionReader, Element, Tree};
 use crate::{Context, Error, Reply, Result, request};
 
 /// An open stream. After a change it must be [saved](Stream::save).
@@ -99,6 +100,21 @@ struct NamedGroup {
 struct Consumer {
     name: Bytes,
     seen_at_ms: u64,
+}
+
+/// Returns the number of a stream's entries; `None` if a page is not available.
+pub(super) fn length_of(stream: &CollectionReader<'_>) -> Option<u64> {
+    stream.rank_of(HEAD_KEY)
+}
+
+/// Returns an entry for people: its id as the name, and its fields and values with spaces between.
+pub(super) fn entry_as_member(mut entry: Element) -> Option<Member> {
+    let words = request::take(&mut entry.value).ok()?;
+    let words: Vec<&[u8]> = words.iter().map(|word| &word[..]).collect();
+    Some(Member {
+        name: Id::of_key(&entry.key).text(),
+        value: Bytes::from(words.join(&b' ')),
+    })
 }
 
 /// Opening and saving.
