@@ -30,6 +30,10 @@ function large(key)
     kept = string.rep(key, 333334)
     return #kept
 end
+function rank(key)
+    redis.call("zadd", key .. "z", 5, "secret")
+    return #redis.call("ZRANGE", key .. "z", 0, -1)
+end
 function many(key)
     for i = 1, 2000 do kv.get(key) end
     return "done"
@@ -117,6 +121,15 @@ async fn what_a_call_would_do_is_told_and_not_done() -> TestResult {
             );
             assert_eq!(failure.code, i32::from(expected.code()), "{function}");
         }
+
+        let ranking = call(&node, "rank", true, false).await?.steps;
+        let commands = ranking
+            .iter()
+            .map(|step| (&step.key[..], step.text.as_str()));
+        assert_eq!(
+            Vec::from_iter(commands),
+            [(&b"{a}1z"[..], "ZADD"), (&b"{a}1z"[..], "ZRANGE")]
+        );
         assert_eq!(call(&node, "many", true, false).await?.steps.len(), 1000);
         assert_eq!(node.value("{a}1").await?, Some(b"value".to_vec()));
     }

@@ -63,7 +63,15 @@ fn run(access: &mut Access<'_, '_>, arguments: &[Value]) -> cirrus_redis_command
             context.home = key_of_user(routing_key(call_key)).into();
         }
     }
-    context.call(spec, &words)
+    let outcome = context.call(spec, &words);
+    drop(context);
+
+    if access.is_traced() {
+        let first_key = spec.keys_of(&words).next().cloned().unwrap_or_default();
+        let command = spec.name.replace('|', " ").to_ascii_uppercase();
+        access.describe_step(first_key, command);
+    }
+    outcome
 }
 
 /// Limits a command to the processor time that its call has left.

@@ -20,14 +20,15 @@ pub struct Step {
     /// The function's name, such as `kv.put`, `_get` or `log`.
     pub operation: String,
     /// The first argument if it is a string or a number, cut to 1 KiB. For most operations, this is
-    /// a key. For SQL, it is the database, as "user/dbname".
+    /// a key. For SQL, it is the database, as "user/dbname". For `redis.call`, it is the
+    /// command's first key.
     pub key: Bytes,
     /// When the step began, counted from the start of the call.
     pub at: Duration,
     /// How long it took.
     pub took: Duration,
-    /// The line that was logged, the SQL statement with the sizes of its parameters, or the error
-    /// that was raised; otherwise empty.
+    /// The line that was logged, the SQL statement with the sizes of its parameters, the name of
+    /// Redis's command, or the error that was raised; otherwise empty.
     pub text: String,
 }
 

@@ -73,8 +73,7 @@ pub struct Access<'a, 'v> {
     trace: Option<&'a Trace>,
     /// The line that the running operation has logged.
     logged: String,
-    /// For the trace: the database that the running operation uses, and a description of the
-    /// statements. Only SQL operations set this.
+    /// For the trace: what the running operation is about, unless that is its first argument.
     described: Option<StepDescription>,
 }
 
@@ -114,6 +113,19 @@ impl<'a, 'v> Access<'a, 'v> {
             logged: String::new(),
             described: None,
         }
+    }
+
+    /// Whether the call's steps are recorded.
+    #[inline]
+    pub fn is_traced(&self) -> bool {
+        self.trace.is_some()
+    }
+
+    /// Gives the running operation's step its key and its text. Call this only if the call
+    /// [is traced](Self::is_traced). Neither may have values, which the caller might not be allowed
+    /// to read.
+    pub fn describe_step(&mut self, key: Bytes, text: String) {
+        self.described = Some(StepDescription { key, text });
     }
 
     /// Sets the call's global variables.
@@ -301,7 +313,7 @@ impl<'a, 'v> Access<'a, 'v> {
         arguments: &[Value],
         outcome: &Answer,
     ) -> StepDescription {
-        // SQL operations describe themselves.
+        // Some operations, such as those of SQL, describe themselves.
         if let Some(mut description) = self.described.take() {
             if let Err(raised) = outcome {
                 description.text = format!("{raised}: {}", description.text);
