@@ -1,8 +1,7 @@
 //! Runs the commands on a page of the documentation, as its reader would.
 //!
 //! A page shows commands in `console` blocks, with the output after each, or in `sh` blocks without
-//! output. If the first line of a Lua block names a file, the reader writes that file. The same
-//! holds for any block whose caption is a link to a file.
+//! output. If the first line of a Lua block names a file, the reader writes that file.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -56,28 +55,19 @@ pub fn manual_pages(docs: &Path) -> Result<Vec<String>> {
 pub fn steps(page: &str) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
     let parts: Vec<&str> = page.split("\n```").collect();
-    for [prose, block] in parts.as_chunks().0 {
+    for [_prose, block] in parts.as_chunks().0 {
         let (kind, text) = block.split_once('\n').context("a block without an end")?;
         match kind {
             "console" => steps.extend(session(text)?),
             "sh" => steps.extend(script(text)),
             _ => {
-                let file = captioned_file(prose).or_else(|| named_file(text));
+                let file = named_file(text);
                 let text = format!("{text}\n");
                 steps.extend(file.map(|file| Step::Write { file, text }));
             }
         }
     }
     Ok(steps)
-}
-
-/// Returns the file that the last line before a block names, if that line is only a link and a
-/// colon.
-fn captioned_file(prose: &str) -> Option<PathBuf> {
-    let caption = prose.trim_end().lines().last()?;
-    let link = caption.strip_prefix("[`")?.strip_suffix("):")?;
-    let (name, _target) = link.split_once("`](")?;
-    Some(PathBuf::from(name))
 }
 
 /// Returns the file that a block's first line names: `-- shop/stock.lua`, or

@@ -15,6 +15,7 @@ mod pages_can_use_the_whole_api;
 mod python_client_by_reflection;
 mod redis_answers_are_true;
 mod redis_clients_keep_their_writes;
+mod the_microblog_works;
 mod the_pages_for_clients_are_true;
 mod the_python_package_serves_programs;
 mod the_rust_client_serves_programs;

@@ -9,7 +9,7 @@ use cirrus_tests::cluster::{ClusterOptions, TestCluster, cirrus_binary};
 use cirrus_tests::command_line::CommandLine;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::pages::{Reader, Step, manual_pages, steps};
-use cirrus_tests::python::with_grpc;
+use cirrus_tests::python::{with_cirrus, with_grpc};
 use cirrus_tests::secure_setup::reserve_dev_ports;
 use rusqlite::Connection;
 
@@ -257,12 +257,11 @@ const SHADOW_CALLS: Page = Page {
     ..SHARED_DATA
 };
 
-const TUTORIAL: Page = Page {
-    name: "docs/tutorials/tutorial.md",
-    // These install the newest packages from npm, or need them. The example's script `run` takes
-    // the same steps with locked packages, and `two-browsers-share-expenses.test.ts` starts that.
-    untyped: &["npm", "npx", "PORT=", "WEBHOOK_URL=", "kill $server"],
-    ..CONTAINERS
+const MICROBLOG: Page = Page {
+    name: "docs/tutorials/microblog.md",
+    untyped: &[],
+    varying: &[],
+    ..README
 };
 
 const CONTAINERS: Page = Page {
@@ -284,7 +283,7 @@ const CONTAINERS: Page = Page {
 };
 
 const PAGES: &[Page] = &[
-    TUTORIAL,
+    MICROBLOG,
     SHADOW_CALLS,
     DIAGNOSIS,
     PROJECTS,
@@ -445,6 +444,7 @@ async fn newcomer(home: &Path) -> Result<Reader> {
 async fn in_the_readme_and_then_the_tutorials_in_one_shell() -> TestResult {
     let binary = cirrus_binary()?.display().to_string();
     let python = with_grpc().await?.display().to_string();
+    let python_with_cirrus = with_cirrus().await?.display().to_string();
     let (port, _reserved) = reserve_dev_ports()?;
     let replacements = [
         (
@@ -452,8 +452,16 @@ async fn in_the_readme_and_then_the_tutorials_in_one_shell() -> TestResult {
             format!("./scripts/run --binary '{binary}' --base-port {port}"),
         ),
         ("cirrus dev &", format!("cirrus dev --base-port {port} &")),
+        (
+            "cirrus dev --secure &",
+            format!("cirrus dev --secure --base-port {port} &"),
+        ),
         ("127.0.0.1:7101", format!("127.0.0.1:{}", port + 1)),
         ("127.0.0.1:7181", format!("127.0.0.1:{}", port + 81)),
+        (
+            "python3 project/",
+            format!("'{python_with_cirrus}' project/"),
+        ),
         ("python3", format!("'{python}'")),
     ];
 

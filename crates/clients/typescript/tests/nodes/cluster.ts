@@ -113,7 +113,7 @@ async function isReady({ endpoint, process: child, log }: TestNode): Promise<boo
 }
 
 /** The ports are below those that the system gives to outgoing connections, which could take one before its node does. */
-export async function freeBasePort(offsets: number[]): Promise<number> {
+async function freeBasePort(offsets: number[]): Promise<number> {
   for (;;) {
     const basePort = 20_000 + Math.floor(Math.random() * 10_000);
     try {
