@@ -19,6 +19,7 @@
 //! | `timers` | [`Timers`], [`TimerRunner`], [`TimerUpkeep`], [`TimerMonitor`] | timers and messages |
 //! | `replicas`, `catalog_watcher` | the sweeps, [`CatalogWatcher`] | create, clean and remove this node's replicas |
 //! | `health` | [`Condition`] | lists what can be wrong |
+//! | `paced_jobs` | | what the runners of rollouts and backfills share |
 //! | `planning` | | pure functions that choose moves and splits |
 //!
 //! Where a part needs something from `cirrus-history` or `cirrus-security-admin`, which are above
@@ -40,6 +41,7 @@ mod forwarded_commands;
 mod health;
 mod identity;
 mod membership;
+mod paced_jobs;
 mod placement;
 mod planning;
 mod recovery;

@@ -1,27 +1,22 @@
 //! The task with which the catalog's leader upgrades the databases of the running rollouts, a page
 //! at a time.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use cirrus_catalog::running_rollouts;
+use cirrus_kv::View;
 use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{SqlAdvanceRollout, StoredRollout};
 use cirrus_proto::v1::{SlotRange, SqlDatabase, SqlDatabaseInfo, SqlListRequest};
-use cirrus_proto::{CATALOG_SHARD, Failure, Principal, Reason};
+use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_replication::Replication;
 use cirrus_routing::{Databases, Router};
 use futures::future::join_all;
 use tokio::time::Instant;
 
 use crate::definitions::schemas::list_request;
-
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// One upgrade after another reaches about this rate. A higher one needs several at once.
-const RATE_OF_ONE: u32 = 100;
-const AT_ONCE_MAX: u32 = 32;
+use crate::paced_jobs::{Job, REQUEST_TIMEOUT, Rounds, next_round};
 
 /// A rollout as the catalog has it.
 #[derive(PartialEq)]
@@ -30,15 +25,32 @@ struct RunningRollout {
     stored: StoredRollout,
 }
 
+impl Job for RunningRollout {
+    /// The dbname and the version. A shard that does not know the version yet would answer that
+    /// there is nothing to upgrade.
+    type Version = (String, u64);
+
+    const AT_ONCE_MAX: u32 = 32;
+
+    fn read_all(view: &dyn View) -> Result<Vec<Self>, Failure> {
+        let rollouts = running_rollouts(view)?.into_iter();
+        Ok(rollouts
+            .map(|(dbname, stored)| RunningRollout { dbname, stored })
+            .collect())
+    }
+
+    fn version(&self) -> Self::Version {
+        let rollout = self.stored.rollout.as_ref();
+        let version = rollout.map_or(0, |rollout| rollout.version);
+        (self.dbname.clone(), version)
+    }
+}
+
 /// The task that runs rollouts.
 pub struct RolloutRunner {
     router: Arc<Router>,
     databases: Arc<Databases>,
-    replication: Arc<Replication>,
-    /// The catalog's position when it last had no running rollout.
-    idle_at: Option<u64>,
-    /// The dbnames and versions that all shards are known to require.
-    propagated: BTreeSet<(String, u64)>,
+    rounds: Rounds<RunningRollout>,
 }
 
 impl RolloutRunner {
@@ -51,57 +63,8 @@ impl RolloutRunner {
         RolloutRunner {
             router: router.clone(),
             databases: databases.clone(),
-            replication: replication.clone(),
-            idle_at: None,
-            propagated: BTreeSet::new(),
+            rounds: Rounds::new(router, replication),
         }
-    }
-
-    /// Returns the catalog's next index, if this node leads it.
-    fn position(&self) -> Option<u64> {
-        self.replication
-            .shard(CATALOG_SHARD)
-            .filter(|catalog| catalog.leads())
-            .map(|catalog| catalog.applied_next())
-    }
-
-    /// Returns the running rollouts; none unless this node leads the catalog.
-    async fn running(&self) -> Result<Vec<RunningRollout>, Failure> {
-        let replica = self.replication.shard(CATALOG_SHARD);
-        let Some(catalog) = replica.filter(|catalog| catalog.leads()) else {
-            return Ok(Vec::new());
-        };
-
-        let rollouts = catalog.read_state(running_rollouts).await?;
-        Ok(rollouts
-            .into_iter()
-            .map(|(dbname, stored)| RunningRollout { dbname, stored })
-            .collect())
-    }
-
-    /// Makes all shards require the versions of these rollouts, unless they already do. A shard
-    /// that does not know the version yet would answer that there is nothing to upgrade.
-    async fn propagate_versions(
-        &mut self,
-        rollouts: &[RunningRollout],
-        position: u64,
-    ) -> Result<(), Failure> {
-        let mut versions = BTreeSet::new();
-        for running in rollouts {
-            if let Some(rollout) = &running.stored.rollout {
-                versions.insert((running.dbname.clone(), rollout.version));
-            }
-        }
-        if self.propagated == versions {
-            return Ok(());
-        }
-
-        // The rollouts were read after `position`, so the present position is preferred.
-        let applied_index = self.position().unwrap_or(position).saturating_sub(1);
-        let deadline = Instant::now() + REQUEST_TIMEOUT;
-        self.router.propagate(applied_index, deadline).await?;
-        self.propagated = versions;
-        Ok(())
     }
 
     /// Upgrades a rollout's next page of databases, which takes about a second, and stores the
@@ -150,26 +113,16 @@ impl RolloutRunner {
         progress.examined = page.databases.len() as u64;
         let chosen = choose_outdated(page.databases, rollout.version, percent);
 
-        let batch_size = (rate / RATE_OF_ONE).clamp(1, AT_ONCE_MAX) as usize;
-        let mut last_position = None;
-        for (index, batch) in chosen.chunks(batch_size).enumerate() {
-            let began = Instant::now();
-
-            // Stop as soon as the rollout has been changed, or this node no longer leads.
-            let position = self.position();
-            let may_have_changed = index == 0 || position != last_position;
-            last_position = position;
-            if may_have_changed && !self.running().await?.contains(running) {
+        let mut pace = self.rounds.pace(running, rate);
+        for batch in chosen.chunks(pace.batch_size()) {
+            if !pace.begin_batch().await? {
                 return Ok(());
             }
-
             self.upgrade_batch(batch, progress).await?;
             if rollout.failed + progress.failed > options.failures_max() {
                 return Ok(());
             }
-
-            let batch_time = Duration::from_secs(batch.len() as u64) / rate;
-            tokio::time::sleep_until(began + batch_time).await;
+            pace.end_batch(batch.len()).await;
         }
         progress.next_page_token = Some(page.next_page_token);
         Ok(())
@@ -232,26 +185,7 @@ impl Task for RolloutRunner {
     const CADENCE: Cadence = Cadence::every_ms(500);
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        let Some(position) = self.position() else {
-            return Ok(Next::Period);
-        };
-        if self.idle_at == Some(position) {
-            return Ok(Next::Period);
-        }
-
-        let rollouts = self.running().await?;
-        if rollouts.is_empty() {
-            // If the catalog has changed during the read, the next round must read it again.
-            let is_unchanged = self.position() == Some(position);
-            self.idle_at = is_unchanged.then_some(position);
-            return Ok(Next::Period);
-        }
-
-        self.propagate_versions(&rollouts, position).await?;
-        let outcomes = join_all(rollouts.iter().map(|running| self.run_page(running))).await;
-        for outcome in outcomes {
-            outcome?;
-        }
-        Ok(Next::After(Duration::ZERO))
+        let rollouts = self.rounds.begin().await?;
+        next_round(join_all(rollouts.iter().map(|running| self.run_page(running))).await)
     }
 }
