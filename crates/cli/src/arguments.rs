@@ -1,5 +1,6 @@
 //! The command-line arguments.
 
+mod backfill;
 mod cluster;
 mod debug;
 mod history;
@@ -27,6 +28,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use crate::moments::parse_ttl;
 use crate::target::{DEFAULT_ENDPOINT, Target};
 use crate::version;
+pub(crate) use backfill::BackfillArgs;
 pub(crate) use cluster::{
     AddArgs, ChangeOptions, ClusterCommand, SettingsCommand, SplitArgs, UpgradeCommand,
     UpgradeRunArgs, VerifyArgs,
@@ -249,7 +251,8 @@ pub(crate) enum Command {
     Backup(BackupCommand),
     /// Fill a new, empty cluster from backups, up to any moment.
     Restore(RestoreArgs),
-    /// List, follow or cancel long operations: backups, restores, rollouts, jobs on timers, moves.
+    /// List, follow or cancel long operations: backups, restores, backfills, rollouts, jobs on
+    /// timers, moves.
     Jobs(JobsArgs),
     /// Show what changed, when, and by which procedure and request.
     History(HistoryArgs),
@@ -350,6 +353,11 @@ pub(crate) enum Command {
     Call(CallArguments),
     /// Evaluate Lua code on a user's data; a dry run unless --commit is given.
     Eval(EvalArguments),
+    /// Call a Lua procedure exactly once for each user; exit 1 if a user fails.
+    ///
+    /// The function gets the user's name as its key. The cluster runs the backfill by itself, also
+    /// after this command has ended: see `cirrus jobs`.
+    Backfill(BackfillArgs),
     /// Run libraries' tests without a server; exit 1 if any fail.
     Test(TestArguments),
     /// Print what procedures have logged on all nodes or, with --follow, new lines as they are

@@ -1,5 +1,6 @@
 //! Libraries in Lua: uploads, calls, limits, schedules, timers and messages.
 
+mod a_backfill_calls_each_user_once;
 mod a_call_that_crashes_is_quarantined;
 mod a_call_without_an_error_commits;
 mod a_deployment_is_all_or_nothing;

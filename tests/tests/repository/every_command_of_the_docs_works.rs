@@ -94,6 +94,11 @@ const RECIPES: Page = Page {
     untyped: &[],
     varying: &["cirrus call rate.take"],
 };
+const BACKFILLS: Page = Page {
+    name: "docs/guides/backfills.md",
+    varying: &[],
+    ..RECIPES
+};
 const SCHEMAS: Page = Page {
     name: "docs/guides/schemas.md",
     nodes: 1,
@@ -301,6 +306,7 @@ const PAGES: &[Page] = &[
     SQL,
     TRANSACTIONS,
     RECIPES,
+    BACKFILLS,
     CONCEPTS,
     LIVE_QUERIES,
     HTTP,
@@ -553,6 +559,12 @@ async fn about_keys() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn in_the_recipes() -> TestResult {
     RECIPES.type_all().await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn about_backfills() -> TestResult {
+    BACKFILLS.type_all().await?;
     Ok(())
 }
 

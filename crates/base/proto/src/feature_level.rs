@@ -23,6 +23,8 @@ pub const EVAL: u32 = 4;
 pub const SCHEMA_CORRECTIONS: u32 = 4;
 /// The level at which the catalog stores what a shadow's verdict depends on (decision 173).
 pub const SHADOW_VERDICTS: u32 = 4;
+/// The level at which the cluster runs backfills (decision 174).
+pub const BACKFILLS: u32 = 4;
 /// Stands for [`ClusterLevel::Unknown`] in messages, files and metrics.
 pub const UNKNOWN: u32 = 0;
 

@@ -12,6 +12,7 @@
 //!
 //! Next stop on a request's path: `cirrus-client` sends it, `cirrus-grpc` receives it.
 
+mod backfills;
 mod caller;
 pub mod change_json;
 pub mod cipher;

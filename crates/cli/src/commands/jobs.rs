@@ -7,8 +7,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use cirrus_client::v1::{
-    BackupTargetStatus, CreateBackupResponse, PauseMovesRequest, Plan, RestoreState, RestoreStatus,
-    SqlChangeRolloutRequest, SqlRollout, SqlRolloutState, TimerJob, UserRestoreJob,
+    Backfill, BackfillState, BackupTargetStatus, CreateBackupResponse, PauseMovesRequest, Plan,
+    RestoreState, RestoreStatus, SqlChangeRolloutRequest, SqlRollout, SqlRolloutState, TimerJob,
+    UserRestoreJob,
 };
 use cirrus_client::{Client, ClientError};
 use cirrus_proto::json::array;
@@ -17,6 +18,7 @@ use serde_json::{Value, json};
 
 use super::backup::{create, restore};
 use super::history::user_jobs;
+use super::procedures::backfill;
 use crate::arguments::{Format, Global, JobsArgs, JobsCommand};
 use crate::failure::{CommandError, Outcome, success_if};
 use crate::output::{self, on_one_line, size};
@@ -47,6 +49,7 @@ enum Kind {
     Restore { job_id: u64 },
     UserRestore { restore_id: u64 },
     Backup(BackupTargetStatus),
+    Backfill { backfill_id: u64 },
     Rollout { dbname: String },
     Timers { job_id: String },
     Moves,
@@ -130,6 +133,23 @@ impl Job {
         })
     }
 
+    fn of_backfill(job: Backfill) -> Option<Job> {
+        let state = match job.state() {
+            BackfillState::Running => State::Running,
+            BackfillState::Stopped => State::Failed,
+            _ => return None,
+        };
+        Some(Job {
+            name: Backfill::name_of(job.id),
+            state,
+            progress: format!("{}: {}", job.procedure, backfill::progress_text(&job)),
+            problem: backfill::problem_text(&job),
+            kind: Kind::Backfill {
+                backfill_id: job.id,
+            },
+        })
+    }
+
     fn of_rollout(dbname: String, rollout: SqlRollout) -> Option<Job> {
         let state = match rollout.state() {
             SqlRolloutState::Running => State::Running,
@@ -209,6 +229,9 @@ impl Listing {
         for job in listing.or_empty(admin.list_user_restores().await) {
             listing.jobs.extend(Job::of_user_restore(job));
         }
+        for job in listing.or_empty(admin.list_backfills().await) {
+            listing.jobs.extend(Job::of_backfill(job));
+        }
         for schema in listing.or_empty(admin.list_schemas().await) {
             if let Some(rollout) = schema.rollout {
                 listing.jobs.extend(Job::of_rollout(schema.dbname, rollout));
@@ -270,7 +293,10 @@ async fn find(client: &Client, name: &str) -> Result<Job, CommandError> {
 
 /// Waits for a job. The exit status is not 0 if it fails or is paused.
 async fn follow(global: &Global, client: &Client, name: &str) -> Outcome {
-    // The cluster remembers its latest restores, so these also work after the end.
+    // The cluster remembers its latest restores and backfills, so these also work after the end.
+    if let Some(backfill_id) = Backfill::id_of(name) {
+        return backfill::follow(global, client, backfill_id).await;
+    }
     if let Some(restore_id) = UserRestoreJob::restore_id_of(name) {
         return user_jobs::follow(global, client, restore_id).await;
     }
@@ -344,6 +370,10 @@ async fn cancel(global: &Global, client: &Client, name: &str) -> Outcome {
         Kind::Backup(target) => {
             admin.stop_backups(target.url.clone()).await?;
             format!("The cluster no longer backs up to {}.", target.url)
+        }
+        Kind::Backfill { backfill_id } => {
+            admin.cancel_backfill(backfill_id).await?;
+            "The backfill is cancelled. What it has changed stays so.".to_owned()
         }
         Kind::Rollout { dbname } => {
             let request = SqlChangeRolloutRequest {

@@ -91,6 +91,9 @@ pub(crate) fn run(cli: Cli) -> Outcome {
             on_one_thread(procedures::run(&global, ProcedureCommand::Call(arguments)))
         }
         Command::Eval(arguments) => on_one_thread(procedures::call::eval(&global, arguments)),
+        Command::Backfill(arguments) => {
+            on_one_thread(procedures::backfill::run(&global, arguments))
+        }
         Command::Test(arguments) => {
             on_one_thread(procedures::run(&global, ProcedureCommand::Test(arguments)))
         }

@@ -33,7 +33,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
     ),
     (
         "Procedures and SQL",
-        &["call", "eval", "test", "logs", "proc", "sql"],
+        &["call", "eval", "backfill", "test", "logs", "proc", "sql"],
     ),
     (
         "Running a cluster",

@@ -16,6 +16,7 @@
 //! | `stops` | [`StopLeases`], [`StopOrders`] | decide when this node may stop; stop or restart it on request |
 //! | `status`, `verification` | [`LocalStatus`], [`Surveyor`], [`Verifier`] | report on nodes; compare replicas |
 //! | `definitions`, `rollouts` | [`Definitions`], [`ScheduleRunner`], [`Rollouts`] | libraries, schedules and schemas |
+//! | `backfills` | [`BackfillRunner`] | calls a procedure for each user |
 //! | `timers` | [`Timers`], [`TimerRunner`], [`TimerUpkeep`], [`TimerMonitor`] | timers and messages |
 //! | `replicas`, `catalog_watcher` | the sweeps, [`CatalogWatcher`] | create, clean and remove this node's replicas |
 //! | `health` | [`Condition`] | lists what can be wrong |
@@ -32,6 +33,7 @@
 //! - A data directory always belongs to the same node of the same cluster.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
+mod backfills;
 mod backstop;
 mod catalog_watcher;
 mod debugging;
@@ -53,6 +55,7 @@ mod timers;
 mod verification;
 mod wording;
 
+pub use backfills::BackfillRunner;
 pub use backstop::{Backstop, QuarantineFile};
 pub use catalog_watcher::CatalogWatcher;
 pub use cirrus_replication::Timing;

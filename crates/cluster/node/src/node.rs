@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_control_plane::{
-    Backstop, CanaryRollback, CatalogWatcher, Debugging, Definitions, ExpirySweep,
+    BackfillRunner, Backstop, CanaryRollback, CatalogWatcher, Debugging, Definitions, ExpirySweep,
     ForwardedCommands, HealthSource, LayoutEditor, LeftoverSweep, LocalStatus, Membership,
     Placement, Planner, QuarantineFile, Reconciler, Reconciliation, Recovery, RecoveryPeers,
     Registrar, ReplicaCreator, ReplicaRemoval, RestoreLock, RolloutRunner, Rollouts,
@@ -292,6 +292,7 @@ impl ClusterNode {
         ));
         tasks.start(ScheduleRunner::new(&cluster, &router, &replication));
         tasks.start(RolloutRunner::new(&router, &databases, &replication));
+        tasks.start(BackfillRunner::new(&router, &replication));
         tasks.start(SchemaCatchUp::new(&evaluators, &reader));
         tasks.start(CanaryRollback::new(&evaluators, &router));
         tasks.start(TimerRunner::new(&cluster, &router, &replication));

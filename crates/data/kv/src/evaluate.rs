@@ -9,7 +9,7 @@ use crate::commands::batch::evaluate_batch;
 use crate::commands::{item, single_key, transact};
 use crate::transactions::commits;
 use crate::users::tag_index;
-use crate::{Transaction, archiving, split, sweep, timers};
+use crate::{Transaction, archiving, backfill_marks, split, sweep, timers};
 
 /// Runs a key-value command, or a sweep, which removes expired data. Adds the command's writes to
 /// the transaction, and returns its reply. If the command fails, the transaction stays as it was.
@@ -70,6 +70,9 @@ fn run(
         }
         Some(Kind::ChangeTimers(command)) => {
             reply::Kind::Sweep(change_timers(command, transaction)?)
+        }
+        Some(Kind::SweepBackfillMarks(request)) => {
+            reply::Kind::Sweep(backfill_marks::sweep(request, transaction)?)
         }
         Some(Kind::SplitShard(request)) => reply::Kind::Done(split::split(request, transaction)?),
         Some(Kind::BackfillTagIndex(request)) => {

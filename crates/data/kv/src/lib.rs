@@ -45,6 +45,7 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 pub mod archiving;
+pub mod backfill_marks;
 pub mod collections;
 mod commands;
 pub mod erasures;

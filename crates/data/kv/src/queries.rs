@@ -115,6 +115,7 @@ pub fn describe_query(query: &Query) -> QueryDescription<'_> {
             | Kind::TimerPauses(_)
             | Kind::TimerJobs(_)
             | Kind::UserRestores(_)
+            | Kind::Backfills(_)
             | Kind::SqlGetSchema(_)
             | Kind::SqlListSchemas(_)
             | Kind::SqlGetSphivedbSettings(_),

@@ -126,6 +126,8 @@ pub enum Resource<'a> {
         /// Whether the call cannot write.
         read_only: bool,
     },
+    /// Calls of this procedure with any key. A rule that may deny one of them denies all.
+    CallWithAnyKey(&'a str),
     /// Redis's scripts and functions, in a request with this key.
     Script(&'a [u8]),
     /// An operator's request to evaluate Lua code.
@@ -180,6 +182,9 @@ impl fmt::Display for Resource<'_> {
                     shown_key(key)
                 )
             }
+            Resource::CallWithAnyKey(procedure) => {
+                write!(f, "{} with any key", shown(procedure.as_bytes()))
+            }
             Resource::Script(key) => write!(f, "{SCRIPT_PROCEDURE} with key {}", shown_key(key)),
             Resource::Eval { key, dry_run } => {
                 let mode = if *dry_run { " as a dry run" } else { "" };
@@ -203,7 +208,10 @@ impl<'a> Resource<'a> {
             }
             Resource::User(user) | Resource::Database(user, _) => Some(user),
             Resource::AllData(user) => user,
-            Resource::Databases(_) | Resource::Eval { .. } | Resource::Request(_) => None,
+            Resource::Databases(_)
+            | Resource::CallWithAnyKey(_)
+            | Resource::Eval { .. }
+            | Resource::Request(_) => None,
         }
     }
 }
@@ -460,6 +468,12 @@ impl Rule {
             }
             Resource::Call { procedure, key, .. } => {
                 has_key(key) && self.matches_procedure(procedure)
+            }
+            Resource::CallWithAnyKey(procedure) if self.denies => {
+                return self.dbname.is_none() && self.matches_procedure(procedure);
+            }
+            Resource::CallWithAnyKey(procedure) => {
+                self.prefix.is_none() && self.dbname.is_none() && self.matches_procedure(procedure)
             }
             Resource::Script(key) => {
                 // A general rule can deny scripts. Only one that names them in full allows them.

@@ -124,3 +124,18 @@ fn all_of_a_users_data_is_denied_if_any_part_may_be() {
         assert!(!allows(&rules, Read, Resource::AllData(None)), "{denial}");
     }
 }
+
+#[test]
+fn a_backfill_needs_the_right_to_call_with_any_key() {
+    let any_key = Resource::CallWithAnyKey("notes.mend");
+    assert!(allows(&["allow call procedure=notes.mend"], Call, any_key));
+
+    for condition in ["user=ada", "prefix={ada}"] {
+        let partial = format!("allow call {condition}");
+        assert!(!allows(&[&partial], Call, any_key), "{partial}");
+        let denial = format!("deny call {condition}");
+        assert!(!allows(&["allow all", &denial], Call, any_key), "{denial}");
+    }
+    let rules = ["allow all", "deny call procedure=notes.wipe"];
+    assert!(allows(&rules, Call, any_key));
+}

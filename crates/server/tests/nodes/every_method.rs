@@ -50,6 +50,7 @@ const FOR_NO_SINGLE_USER: &str = "Sql/List,Access/GetAccess,Access/ChangeAccess,
      Procedures/ListTimerJobs,Procedures/CancelTimerJob,Procedures/ListCallErrors,\
      Cluster/GetLogFilter,Cluster/SetLogFilter,Cluster/GetDiagnostics,Cluster/StopNode,\
      Cluster/RestartNode,\
+     Procedures/StartBackfill,Procedures/ListBackfills,Procedures/ChangeBackfill,\
      Procedures/ListTimerPauses,Procedures/ImportTimers,Cluster/Top,Cluster/KillActivity,\
      Procedures/ChangeTimers,Procedures/LintLibrary,Procedures/TestLibrary,Security/\
      GetSecurityStatus,Security/InviteNode,Security/IssueCertificate,Security/RotateAuthority,\

@@ -20,9 +20,9 @@ use prost::Message as _;
 
 use crate::releases::single_files;
 use crate::{
-    CATALOG_SHARD, CatalogHandle, Committed, Reads, SchemaEngine, backups, cluster, layout,
-    libraries, library_changes, releases, rollouts, schedules, schemas, security, timer_controls,
-    user_restores,
+    CATALOG_SHARD, CatalogHandle, Committed, Reads, SchemaEngine, backfills, backups, cluster,
+    layout, libraries, library_changes, releases, rollouts, schedules, schemas, security,
+    timer_controls, user_restores,
 };
 
 /// Evaluates the catalog's commands, and answers its queries.
@@ -80,6 +80,11 @@ impl CatalogEvaluator {
             Kind::ScheduleProcedure(request) => schedules::create(request, transaction),
             Kind::DeleteSchedule(request) => schedules::delete(request, transaction),
             Kind::ControlTimers(request) => timer_controls::change(request, transaction),
+
+            // Backfills.
+            Kind::StartBackfill(request) => backfills::start(request, transaction),
+            Kind::ChangeBackfill(request) => backfills::change(request, transaction),
+            Kind::AdvanceBackfill(page) => backfills::advance(page, transaction),
 
             // Schemas.
             Kind::SqlPutSchema(request) => self.supervised(&request.encode_to_vec(), || {
@@ -141,6 +146,7 @@ impl CatalogEvaluator {
                 pauses: timer_controls::pauses(reads)?,
             }),
             Kind::UserRestores(_) => Answer::UserRestores(list_user_restores(reads)?),
+            Kind::Backfills(request) => Answer::Backfills(backfills::list(request, reads)?),
             Kind::SqlGetSchema(request) => Answer::SqlGetSchema(Box::new(SqlGetSchemaResult {
                 schema: Some(schemas::required(reads, &request.dbname)?),
             })),

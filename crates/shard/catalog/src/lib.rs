@@ -12,6 +12,7 @@
 //! | schedules | `schedules` |
 //! | pauses of timers, and the jobs that retry or drop them | `timer_controls` |
 //! | the jobs that restore users | `user_restores` |
+//! | the jobs that call a procedure for each user | `backfills` |
 //! | schemas of databases, SPHiveDB's settings | `schemas` |
 //! | roles, secrets, erasures | `security` |
 //!
@@ -21,6 +22,7 @@
 //! Requests read one `snapshot` of it. SQL attaches through `schema_engine`.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
+pub mod backfills;
 mod backups;
 mod cluster;
 mod evaluator;

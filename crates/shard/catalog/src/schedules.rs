@@ -260,12 +260,25 @@ fn name_is_taken(existing: &Schedule) -> Failure {
 /// Fails if the function does not exist, or if its declaration does not allow the schedule's
 /// arguments.
 pub(super) fn check_callable(schedule: &Schedule, reads: &dyn Reads) -> Result<(), Failure> {
-    let procedure = ProcedureName::parse(&schedule.procedure)?;
+    match callable_declaration(&schedule.procedure, &schedule.key, reads)? {
+        Some(declaration) => check_fits_declaration(schedule, &declaration),
+        None => Ok(()),
+    }
+}
+
+/// Returns the declaration of the function that a call with this key would run, if it has one.
+/// Fails if the function does not exist, or is a handler.
+pub(super) fn callable_declaration(
+    name: &str,
+    key: &[u8],
+    reads: &dyn Reads,
+) -> Result<Option<ProcedureDeclaration>, Failure> {
+    let procedure = ProcedureName::parse(name)?;
     let library = procedure.library;
     let active = libraries::usable(reads, library)?;
     let version = match procedure.version {
         Some(version) => version,
-        None => libraries::version_for(library, &active.activation, &schedule.key),
+        None => libraries::version_for(library, &active.activation, key),
     };
     let header = libraries::version(reads, library, version)?.header;
 
@@ -273,19 +286,18 @@ pub(super) fn check_callable(schedule: &Schedule, reads: &dyn Reads) -> Result<(
     cirrus_lua::check_callable(library, function, &header.functions, &header.declarations)?;
 
     let mut declarations = header.declarations.iter();
-    match declarations.find(|declaration| declaration.name == function) {
-        Some(declaration) => check_fits_declaration(schedule, declaration),
-        None => Ok(()),
-    }
+    let Some(declaration) = declarations.find(|declaration| declaration.name == function) else {
+        return Ok(None);
+    };
+    check_trigger(name, Some(declaration), Trigger::Unspecified)?;
+    Ok(Some(declaration.clone()))
 }
 
-/// Checks that the function is no handler, and accepts the call of the schedule's first tick.
+/// Checks that the function accepts the call of the schedule's first tick.
 fn check_fits_declaration(
     schedule: &Schedule,
     declaration: &ProcedureDeclaration,
 ) -> Result<(), Failure> {
-    check_trigger(&schedule.procedure, Some(declaration), Trigger::Unspecified)?;
-
     let first_tick = cirrus_kv::schedules::next(schedule, None, 0).tick();
     let call = cirrus_kv::schedules::call_at(schedule, first_tick, Some(declaration));
     let key_count = 1 + call.more_keys.len();

@@ -23,7 +23,7 @@ use cirrus_proto::{Failure, Reason};
 use prost::Message;
 
 use crate::reads::{Reads, decode};
-use crate::user_restores;
+use crate::{backfills, user_restores};
 
 const PAUSES: &str = "timer-pause/";
 const JOBS: &str = "timer-job/";
@@ -459,6 +459,7 @@ fn forget_users(
     }
 
     user_restores::forget_users(&users, transaction)?;
+    backfills::forget_users(&users, transaction)?;
 
     // The archive's copy of the catalog may have the names even if the catalog had none left.
     archiving::note_erasure(transaction)?;

@@ -14,6 +14,7 @@
 //! | `run_supervised` | runs a call through the quarantine |
 //! | `run` | chooses the code for the command's kind |
 
+mod backfills;
 mod cordons;
 mod guarded;
 mod participant;
@@ -273,6 +274,7 @@ impl ShardEvaluator {
             }
             Kind::ReadCall(read) => self.read_call(command, read, transaction)?,
             Kind::RunSchedule(request) => return self.run_schedule(request, transaction, thread),
+            Kind::RunBackfill(request) => return self.run_backfill(request, transaction, thread),
             Kind::RunTimer(request) => {
                 return timers::run(self, command, request, transaction, thread);
             }

@@ -124,7 +124,7 @@ impl ShardFeature for ShardRedis {
         };
         let respects_locks = match command.kind {
             Some(Kind::RedisCommit(_)) => false,
-            Some(Kind::RunTimer(_) | Kind::RunSchedule(_)) => true,
+            Some(Kind::RunTimer(_) | Kind::RunSchedule(_) | Kind::RunBackfill(_)) => true,
             _ => matches!(command.principal(), Principal::Client(_)),
         };
 

@@ -1,5 +1,6 @@
 //! `cirrus call`, `test`, `logs` and `proc`: the commands for procedures and their libraries.
 
+pub(super) mod backfill;
 pub(super) mod call;
 pub(super) mod errors;
 mod limits;

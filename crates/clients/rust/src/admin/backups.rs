@@ -12,9 +12,9 @@ use tonic::Code;
 use super::Admin;
 use crate::ClientError;
 
-/// How a client finds another node that reports on a restore.
-const FOLLOW_RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(500));
-const FOLLOW_TIMEOUT: Duration = Duration::from_secs(60);
+/// How a client finds another node that reports on a job.
+pub(super) const FOLLOW_RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(500));
+pub(super) const FOLLOW_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Admin<'_> {
     /// Begins a backup. [`Admin::backup_status`] shows its progress.

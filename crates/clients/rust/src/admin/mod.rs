@@ -4,6 +4,7 @@
 //! These requests have many fields, and gain more with each release. Therefore they use the
 //! protocol's messages ([`v1`](crate::v1)), which `proto/cirrus/v1` documents.
 
+mod backfills;
 mod backups;
 mod cluster;
 mod databases;

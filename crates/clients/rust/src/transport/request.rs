@@ -93,7 +93,7 @@ unary_requests!([
     ListLibraryVersionsRequest, ListSchedulesRequest, ListTimerJobsRequest, ListTimerPausesRequest,
     ListLibrariesRequest, GetLibraryRequest, ListReleasesRequest, GetShadowRequest, GetPlanRequest,
     ListEventsRequest, GetSettingsRequest, SqlGetSchemaRequest, SqlListSchemasRequest,
-    ListUserRestoresRequest,
+    ListUserRestoresRequest, ListBackfillsRequest,
 ] {
     no_request_id!();
 
@@ -215,7 +215,7 @@ unary_requests!([
     UploadLibraryRequest, DeleteLibraryRequest, ActivateLibraryRequest, RollbackLibraryRequest,
     SetLibraryLimitsRequest, ScheduleProcedureRequest, DeleteScheduleRequest,
     SqlChangeRolloutRequest, SqlWithdrawSchemaRequest, SqlPutSchemaRequest,
-    SqlPutSphivedbSettingsRequest,
+    SqlPutSphivedbSettingsRequest, StartBackfillRequest, ChangeBackfillRequest,
 ] {
     has_request_id!();
 

@@ -12,13 +12,15 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::name::check_name;
 use cirrus_proto::v1::{
-    ActivateLibraryRequest, Cause, DeleteLibraryRequest, DeleteScheduleRequest, LibraryPin,
-    MissedTicks, RequestId, RollbackLibraryRequest, ScheduleProcedureRequest,
-    SetLibraryLimitsRequest, SqlChangeRolloutRequest, SqlPutSchemaRequest,
-    SqlPutSphivedbSettingsRequest, SqlWithdrawSchemaRequest, UploadLibraryRequest,
+    ActivateLibraryRequest, Cause, ChangeBackfillRequest, DeleteLibraryRequest,
+    DeleteScheduleRequest, LibraryPin, MissedTicks, RequestId, RollbackLibraryRequest,
+    ScheduleProcedureRequest, SetLibraryLimitsRequest, SqlChangeRolloutRequest,
+    SqlPutSchemaRequest, SqlPutSphivedbSettingsRequest, SqlWithdrawSchemaRequest,
+    StartBackfillRequest, UploadLibraryRequest,
 };
 use prost::Message;
 
+use super::backfills;
 use super::batch::at_operation;
 use super::description::{
     Cost, Description, INTERNAL, Properties, Require, Shards, Space, has_request_id,
@@ -96,6 +98,10 @@ definitions! {
         Cost::Small, Space::NotNeeded, |_, _| Ok(());
     SqlWithdrawSchemaRequest:
         Cost::Long, Space::NotNeeded, |_, _| Ok(());
+    StartBackfillRequest:
+        Cost::Small, Space::Needed, backfills::check_start;
+    ChangeBackfillRequest:
+        Cost::Small, Space::NotNeeded, |request, _| backfills::check_change(request);
     SqlPutSphivedbSettingsRequest:
         Cost::Small, Space::Needed, |request, _| check_sphivedb_settings(request);
 }
@@ -211,7 +217,7 @@ pub(super) fn check_schedule(
 
 /// Checks a schedule's call against the limits for schedules, which are lower than those for other
 /// calls.
-fn check_schedule_size(request: &ScheduleProcedureRequest) -> Result<(), Failure> {
+pub(super) fn check_schedule_size(request: &ScheduleProcedureRequest) -> Result<(), Failure> {
     let name_bytes = request.procedure.len();
     check_limit(
         "procedure",

@@ -10,9 +10,11 @@
 //! | `sql` | changes to databases |
 //! | `definitions`, `releases` | changes to libraries, schedules and schemas, singly and together |
 //! | `timers` | what runs and changes timers and messages |
+//! | `backfills` | what starts, changes and runs backfills |
 //! | `transactions` | locks, unlocks and the other steps of transactions across shards |
 //! | `internal` | what nodes send to each other and to themselves |
 
+mod backfills;
 pub(crate) mod batch;
 mod call;
 mod definitions;

@@ -137,7 +137,7 @@ tables! {
     },
     Catalog => TableDescription {
         ownership: Ownership::Shard,
-        sealing: Sealing::ForCluster(is_secret),
+        sealing: Sealing::ForCluster(is_sealed_in_catalog),
         restore: Restore::IntoCatalog(is_restored_in_catalog),
     },
 }
@@ -155,8 +155,13 @@ fn is_progress(key: &[u8]) -> bool {
     name_of_progress(key).is_some()
 }
 
-fn is_secret(key: &[u8]) -> bool {
+/// The prefix of the catalog's entries with the failures of backfills. Their messages may quote
+/// users' data.
+pub const BACKFILL_FAILURES_PREFIX: &str = "backfill-failure/";
+
+fn is_sealed_in_catalog(key: &[u8]) -> bool {
     SecurityRecord::is_secret(Table::Catalog, key)
+        || key.starts_with(BACKFILL_FAILURES_PREFIX.as_bytes())
 }
 
 /// Whether a restore copies an entry of the catalog: a definition, or a pause or a job of timers,

@@ -8,6 +8,7 @@
 //! 5, user, 2, receiver, sequence    StoredTimer: a message
 //! 5, user, 3 and 4                  the stash (`stash_keys.rs`)
 //! 5, user, 5, hash                  the mark of an imported timer or message, with its expiry
+//! 5, user, 5, start time            the mark of a backfill (`backfill_marks.rs`)
 //! 6, 0, user, 1, name               StoredTimerSummary, in the index of failures: a timer
 //! 6, 0, user, 2, receiver, sequence the same for a message
 //! 6, due time, user, 1, name        StoredTimerSummary, in the due index: a timer

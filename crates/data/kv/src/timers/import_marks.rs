@@ -2,6 +2,7 @@
 //!
 //! A mark lasts for [`IMPORT_MARK_LIFETIME`], and the sweep of expired data then deletes it. Each
 //! mark has one entry in an index by which the sweep finds it, and never changes.
+//! [Backfills](crate::backfill_marks) store their marks in the same form.
 
 use std::time::Duration;
 
@@ -34,10 +35,10 @@ pub(crate) fn index_key_of(key: &[u8], stored: &[u8]) -> Result<Option<Bytes>, F
     if !is_import_mark(key) {
         return Ok(None);
     }
-    let Ok(expiry) = <[u8; 8]>::try_from(stored) else {
+    let Some(expiry) = stored.first_chunk::<8>() else {
         return Err(Failure::internal("the mark of an import has no expiry"));
     };
-    Ok(Some(mark_expiry_key(u64::from_be_bytes(expiry), key)))
+    Ok(Some(mark_expiry_key(u64::from_be_bytes(*expiry), key)))
 }
 
 /// Removes expired marks, as far as the budget allows. Returns whether some are left.
@@ -53,15 +54,18 @@ pub(crate) fn sweep(
         if !budget.allows(transaction) {
             return Ok(true);
         }
-        let Some(mark_key) = mark_of_expiry(&index_key) else {
-            return Err(Failure::internal(
-                "the index of imports has a malformed key",
-            ));
-        };
-
-        transaction.write_unlimited(Table::Objects, mark_key, None);
-        transaction.write_unlimited(Table::Objects, index_key, None);
+        remove(index_key, transaction)?;
         budget.spend();
     }
     Ok(false)
+}
+
+/// Removes an entry of the index, and its mark.
+pub(crate) fn remove(index_key: Bytes, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
+    let Some(mark_key) = mark_of_expiry(&index_key) else {
+        return Err(Failure::internal("the index of marks has a malformed key"));
+    };
+    transaction.write_unlimited(Table::Objects, mark_key, None);
+    transaction.write_unlimited(Table::Objects, index_key, None);
+    Ok(())
 }

@@ -158,6 +158,7 @@ macro_rules! operations {
 
 // The tables come after the macro that they use.
 mod access;
+mod backfills;
 mod backups;
 mod cluster;
 mod history;
@@ -176,6 +177,7 @@ mod users;
 pub(crate) fn methods() -> impl Iterator<Item = &'static Method> {
     let tables = [
         access::METHODS,
+        backfills::METHODS,
         backups::METHODS,
         cluster::METHODS,
         history::METHODS,

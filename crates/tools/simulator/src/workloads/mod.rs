@@ -12,6 +12,7 @@
 //! | `releases` | deploys a project, rolls it back, and abandons some requests | that no call sees a part of a release, and that each report is true |
 //! | `canaries` | deploys canaries of two libraries, promotes them, rolls them back, and abandons some requests | that each user runs one release, and one that the last command allows |
 //! | `shadows` | calls a library that has a shadow, and then one with a bad canary | that the shadow finds only what differs and leaves nothing, and that the canary ends |
+//! | `backfills` | calls a procedure for each user | that each call takes effect once, also in another shard |
 //! | `watchers` | watches counters | that each change arrives once, in order |
 //! | `live` | keeps live queries open | that their results are whole, never go back, and end up current |
 //! | `connections` | runs transactions that span requests, rollouts, and queries over all users | that each takes effect once, or not at all |
@@ -24,6 +25,7 @@
 //! | `poison` | sends code that crashes its node | that it fails, while all other checks span the restart |
 //! | `disaster` | destroys a majority, and recovers | that the survivors serve, and have the data |
 
+mod backfills;
 mod backups;
 mod bank;
 mod canaries;
@@ -140,6 +142,7 @@ impl Workloads {
             others.push(spawn_local(releases::run(client.clone(), site.clone())));
             others.push(spawn_local(canaries::run(client.clone(), site.clone())));
             others.push(spawn_local(shadows::run(client.clone(), site.clone())));
+            others.push(spawn_local(backfills::run(client.clone(), site.clone())));
             others.push(post::start(client, site).await?);
             others.push(spawn_local(overload::run(
                 client.clone(),

@@ -1,0 +1,91 @@
+//! Backfills, which call a procedure once for each user.
+
+use cirrus_proto::v1::{
+    Backfill, BackfillFailure, BackfillOptions, BackfillState, ChangeBackfillRequest,
+    ListBackfillsRequest, StartBackfillRequest,
+};
+
+use super::Admin;
+use super::backups::{FOLLOW_RETRY, FOLLOW_TIMEOUT};
+use crate::ClientError;
+
+impl Admin<'_> {
+    /// Starts a backfill, which the cluster then runs by itself.
+    pub async fn start_backfill(
+        self,
+        request: StartBackfillRequest,
+    ) -> Result<Backfill, ClientError> {
+        Ok(self.raw.send(request).await?.backfill.unwrap_or_default())
+    }
+
+    /// Returns the latest backfills, the oldest first.
+    pub async fn list_backfills(self) -> Result<Vec<Backfill>, ClientError> {
+        let request = ListBackfillsRequest::default();
+        Ok(self.raw.send(request).await?.backfills)
+    }
+
+    /// Returns the users for whom a backfill has failed.
+    pub async fn backfill_failures(
+        self,
+        backfill_id: u64,
+    ) -> Result<Vec<BackfillFailure>, ClientError> {
+        let request = ListBackfillsRequest { backfill_id };
+        Ok(self.raw.send(request).await?.failures)
+    }
+
+    /// Waits until a backfill no longer runs, and returns it. It has succeeded if its state is
+    /// `Done`, and `failed` is 0. Gives up after a minute without any answer.
+    pub async fn follow_backfill(
+        self,
+        backfill_id: u64,
+        mut progress: impl FnMut(&Backfill),
+    ) -> Result<Backfill, ClientError> {
+        let mut retries = FOLLOW_RETRY.start_for(FOLLOW_TIMEOUT);
+        loop {
+            match self.list_backfills().await {
+                Ok(backfills) => {
+                    let found = backfills.into_iter().find(|found| found.id == backfill_id);
+                    let backfill = found.ok_or_else(|| Backfill::unknown(backfill_id))?;
+                    if backfill.state() != BackfillState::Running {
+                        return Ok(backfill);
+                    }
+                    progress(&backfill);
+                    retries = FOLLOW_RETRY.start_for(FOLLOW_TIMEOUT);
+                }
+                Err(error) => {
+                    let is_permanent = error.failure.as_ref().is_some_and(|f| f.is_permanent());
+                    if is_permanent || !retries.can_retry() {
+                        return Err(error);
+                    }
+                }
+            }
+            retries.pause().await;
+        }
+    }
+
+    /// Makes a stopped backfill call the users who have failed, and those whom it has not called
+    /// yet. Of a running backfill, this only changes the options that are set.
+    pub async fn resume_backfill(
+        self,
+        backfill_id: u64,
+        options: BackfillOptions,
+    ) -> Result<Backfill, ClientError> {
+        let request = ChangeBackfillRequest {
+            backfill_id,
+            state: BackfillState::Running.into(),
+            options: Some(options),
+            request_id: None,
+        };
+        Ok(self.raw.send(request).await?.backfill.unwrap_or_default())
+    }
+
+    /// Ends a backfill for good. Once this has returned, no further call takes effect.
+    pub async fn cancel_backfill(self, backfill_id: u64) -> Result<Backfill, ClientError> {
+        let request = ChangeBackfillRequest {
+            backfill_id,
+            state: BackfillState::Cancelled.into(),
+            ..ChangeBackfillRequest::default()
+        };
+        Ok(self.raw.send(request).await?.backfill.unwrap_or_default())
+    }
+}

@@ -1,0 +1,137 @@
+//! The marks by which a backfill recognises the users whom it has called (docs/decisions/0174).
+//!
+//! A mark is stored like that of an import, so splits, deletions, erasures and restores treat it as
+//! its user's data. Its expiry is never reached, and only groups a backfill's marks in their index.
+//! The value has the expiry, and then a [`BackfillOutcome`].
+//!
+//! Marks name their backfill by the time of its start. Ids begin again in a cluster that is
+//! restored from a backup, which may have the old cluster's marks.
+
+use bytes::Bytes;
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::{BackfillOutcome, SweepBackfillMarks, SweepOutcome, Table};
+use prost::Message as _;
+
+use crate::Transaction;
+use crate::sweep::first_keys;
+use crate::tables::timer_keys::{import_mark_key, mark_expiries_from, mark_expiry_key};
+use crate::timers::import_marks;
+
+/// No clock reaches this time, so the sweep of expired data leaves these marks alone.
+const FIRST_EXPIRY_MS: u64 = 1 << 62;
+/// Maximum number of marks that one command deletes.
+const SWEEP_MARKS_MAX: usize = 500;
+
+fn mark_key(started_at_ms: u64, user: &[u8]) -> Bytes {
+    import_mark_key(user, &started_at_ms.to_be_bytes())
+}
+
+fn expiry_ms(started_at_ms: u64) -> u64 {
+    FIRST_EXPIRY_MS.saturating_add(started_at_ms)
+}
+
+/// Returns the outcome that a backfill has stored for a user.
+///
+/// # Errors
+/// INTERNAL if the mark is unreadable.
+pub fn find(
+    started_at_ms: u64,
+    user: &[u8],
+    transaction: &Transaction<'_>,
+) -> Result<Option<BackfillOutcome>, Failure> {
+    let Some(stored) = transaction.read(Table::Objects, &mark_key(started_at_ms, user))? else {
+        return Ok(None);
+    };
+    let Some(after_expiry) = stored.get(size_of::<u64>()..) else {
+        return Err(Failure::internal("the mark of a backfill has no expiry"));
+    };
+    let outcome = BackfillOutcome::decode(after_expiry).map_err(Failure::internal)?;
+    Ok(Some(outcome))
+}
+
+/// Stores a backfill's outcome for a user, or replaces it.
+///
+/// # Errors
+/// Those of [`Transaction::write`].
+pub fn store(
+    started_at_ms: u64,
+    user: &[u8],
+    outcome: &BackfillOutcome,
+    transaction: &mut Transaction<'_>,
+) -> Result<(), Failure> {
+    let key = mark_key(started_at_ms, user);
+    let expires_at_ms = expiry_ms(started_at_ms);
+    let index_key = mark_expiry_key(expires_at_ms, &key);
+
+    let mut stored = expires_at_ms.to_be_bytes().to_vec();
+    stored.extend(outcome.encode_to_vec());
+    transaction.write(Table::Objects, key, stored.into())?;
+    transaction.write_unlimited(Table::Objects, index_key, Some(Bytes::new()));
+    Ok(())
+}
+
+/// Deletes the next marks of some backfills that have ended.
+pub(crate) fn sweep(
+    request: &SweepBackfillMarks,
+    transaction: &mut Transaction<'_>,
+) -> Result<SweepOutcome, Failure> {
+    let start = mark_expiries_from(expiry_ms(request.first_started_at_ms));
+    let end = mark_expiries_from(expiry_ms(request.last_started_at_ms).saturating_add(1));
+    let index_keys = first_keys(
+        transaction,
+        Table::Objects,
+        &start,
+        Some(&end),
+        SWEEP_MARKS_MAX,
+    )?;
+
+    let removed = index_keys.len();
+    for index_key in index_keys {
+        import_marks::remove(index_key, transaction)?;
+    }
+    Ok(SweepOutcome {
+        removed: removed as u32,
+        more: removed == SWEEP_MARKS_MAX,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use cirrus_proto::internal::v1::SweepExpired;
+
+    use super::*;
+    use crate::MemoryShard;
+
+    #[test]
+    fn a_mark_outlasts_any_outage_and_goes_only_with_its_own_backfill() {
+        let mut shard = MemoryShard::default();
+        let outcome = BackfillOutcome {
+            attempt: 3,
+            ..BackfillOutcome::default()
+        };
+        for started_at_ms in [7, 8, 9] {
+            shard
+                .try_run(|transaction| store(started_at_ms, b"ada", &outcome, transaction))
+                .unwrap();
+        }
+
+        shard.advance_to(1 << 50);
+        let of_expired = SweepExpired { limit: 100 };
+        shard
+            .try_run(|transaction| crate::sweep::sweep(&of_expired, transaction))
+            .unwrap();
+        let of_second = SweepBackfillMarks {
+            first_started_at_ms: 8,
+            last_started_at_ms: 8,
+            slots: None,
+        };
+        shard
+            .try_run(|transaction| sweep(&of_second, transaction))
+            .unwrap();
+
+        let found = |started_at_ms| find(started_at_ms, b"ada", &shard.begin()).unwrap();
+        assert_eq!(found(7), Some(outcome.clone()));
+        assert_eq!(found(8), None);
+        assert_eq!(found(9), Some(outcome));
+    }
+}

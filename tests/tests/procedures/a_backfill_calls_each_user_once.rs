@@ -1,0 +1,164 @@
+//! A backfill calls its procedure exactly once for each user, whatever happens to its client, the
+//! leaders and the shards. It reports the users who have failed, and can repeat only their calls.
+
+use std::process::Stdio;
+
+use anyhow::{Context as _, Result, ensure};
+use cirrus_client::Client;
+use cirrus_proto::CATALOG_SHARD;
+use cirrus_proto::v1::{Backfill, BackfillOptions, CallRequest};
+use cirrus_tests::cluster::{ClusterOptions, TestCluster, cirrus_binary};
+use cirrus_tests::outcome::TestResult;
+use cirrus_tests::wait::eventually;
+use tokio::process::Command;
+
+/// The variable CIRRUS_BACKFILL_USERS replaces this number, for example with 100000.
+const USERS: u64 = 3000;
+/// So few users are called per second that the backfill outlasts the faults, unless it is hurried.
+const SLOW_RATE: u32 = 5;
+const USERS_PER_CREATION: u64 = 100;
+
+/// Every tenth call also writes to a user that is often in another shard. That user's name sorts
+/// first, so the backfill has passed it before it exists.
+const LIBRARY: &str = r#"
+    function create(key, first, last)
+        for number = tonumber(first), tonumber(last) do
+            kv.put("calls/{user" .. number .. "}", "0")
+        end
+    end
+
+    function count(user)
+        kv.incr("calls/{" .. user .. "}")
+        if string.sub(user, -1) == "0" then kv.incr("{a}tenths") end
+    end
+
+    function picky(user)
+        local name = kv.get("{" .. user .. "}name")
+        if name == "" then error("INVALID_ARGUMENT", "no name") end
+        if name ~= "done" then kv.incr("{" .. user .. "}calls") end
+    end
+"#;
+
+fn user_count() -> Result<u64> {
+    match std::env::var("CIRRUS_BACKFILL_USERS") {
+        Ok(number) => Ok(number.parse()?),
+        Err(_) => Ok(USERS),
+    }
+}
+
+async fn create_users(client: &Client, count: u64) -> Result<()> {
+    for first in (1..=count).step_by(USERS_PER_CREATION as usize) {
+        let last = count.min(first + USERS_PER_CREATION - 1);
+        let request = CallRequest {
+            procedure: "users.create".to_owned(),
+            key: "any".into(),
+            args: vec![first.to_string().into(), last.to_string().into()],
+            typed_result: true,
+            ..Default::default()
+        };
+        client.raw().send(request).await?;
+    }
+    Ok(())
+}
+
+/// Waits until the only backfill has changed more users than this, and returns it.
+async fn progress_beyond(client: &Client, changed: u64) -> Result<Backfill> {
+    eventually("the backfill goes on", async || {
+        let mut backfills = client.admin().list_backfills().await?;
+        let backfill = backfills.pop().context("no backfill")?;
+        ensure!(backfill.changed > changed, "{backfill:?}");
+        Ok(backfill)
+    })
+    .await
+}
+
+async fn set_rate(client: &Client, backfill: &Backfill, rate: u32) -> Result<()> {
+    let options = BackfillOptions {
+        users_per_second: Some(rate),
+        failures_max: None,
+    };
+    client.admin().resume_backfill(backfill.id, options).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn through_a_killed_client_a_split_and_a_killed_leader() -> TestResult {
+    let user_count = user_count()?;
+    let mut cluster = TestCluster::start(ClusterOptions::failover(2)).await?;
+    let client = cluster.client(true).await?;
+    client.admin().upload_library("users", LIBRARY).await?;
+    create_users(&client, user_count).await?;
+    client.put("index-without-a-user", "").await?;
+
+    let mut terminal = Command::new(cirrus_binary()?)
+        .args(["backfill", "users.count", "--rate", &SLOW_RATE.to_string()])
+        .env("CIRRUS_ENDPOINTS", cluster.endpoints().join(","))
+        .stderr(Stdio::null())
+        .kill_on_drop(true)
+        .spawn()?;
+    progress_beyond(&client, 0).await?;
+    terminal.kill().await?;
+
+    cluster.change(&["split", "--to", "4"]).await?;
+    let jobs = cluster.command_line().run(&["jobs"]).await?;
+    assert!(jobs.output.contains("backfill-1"), "{jobs:?}");
+
+    // The leader dies in the middle of a page, whose calls the next leader must not repeat.
+    let leader = cluster.leader_of_shard(CATALOG_SHARD).await?;
+    let before = progress_beyond(&client, 0).await?;
+    set_rate(&client, &before, 200).await?;
+    progress_beyond(&client, before.changed + 100).await?;
+    cluster.kill9(leader).await?;
+    cluster.next_leader_of_shard(CATALOG_SHARD, leader).await?;
+
+    // This is refused if the backfill has ended meanwhile, which does no harm.
+    let hurried = set_rate(&client, &before, 10_000).await;
+    let done = client.admin().follow_backfill(before.id, |_| {}).await?;
+    assert_eq!(done.changed, user_count, "{done:?}, {hurried:?}");
+    let command_line = cluster.command_line();
+    let report = command_line.json(&["jobs", "follow", "backfill-1"]).await?;
+    assert_eq!(report["state"], "done");
+
+    let counters = client.scan_prefix("calls/").collect().await?;
+    assert_eq!(counters.len() as u64, user_count);
+    for counter in counters {
+        assert_eq!(counter.value, "1", "{:?}", counter.key);
+    }
+    let tenths = client.get("{a}tenths").await?.context("no tenths")?;
+    assert_eq!(tenths, (user_count / 10).to_string());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_a_dry_run_and_a_failure_only_the_failed_users_are_repeated() -> TestResult {
+    let (cluster, client) = TestCluster::with_shape(1, 2).await?;
+    let command_line = cluster.command_line();
+    client.admin().upload_library("users", LIBRARY).await?;
+    client.put("{ada}name", "Ada").await?;
+    client.put("{bob}name", "").await?;
+    client.put("{eve}name", "done").await?;
+
+    let dry_run = ["backfill", "users.picky", "--dry-run"];
+    let run = command_line.run(&dry_run).await?;
+    assert_eq!(run.code, 1, "{run:?}");
+    let counts = "1 user would change, 1 unchanged, 1 failed";
+    assert!(run.output.contains(counts), "{run:?}");
+    assert_eq!(client.get("{ada}calls").await?, None);
+
+    let run = command_line.run(&["backfill", "users.picky"]).await?;
+    assert_eq!(run.code, 1, "{run:?}");
+    let is_failure = |line: &str| line.starts_with("bob") && line.contains("no name");
+    assert!(run.output.lines().any(is_failure), "{run:?}");
+
+    client.put("{bob}name", "Bob").await?;
+    let resumption = ["backfill", "--resume", "backfill-2"];
+    let report = command_line.json(&resumption).await?;
+    assert_eq!(report["changed"], 2);
+    for key in ["{ada}calls", "{bob}calls"] {
+        assert_eq!(client.get(key).await?.context("not called")?, "1");
+    }
+
+    let refusal = command_line.fails(&["backfill", "users.missing"]).await?;
+    assert!(refusal.contains("missing"), "{refusal}");
+    Ok(())
+}
