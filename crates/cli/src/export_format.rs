@@ -4,7 +4,7 @@
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use cirrus_client::v1::SqlMigrationFormat;
+use cirrus_client::v1::{LuaModule, SqlMigrationFormat};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -74,6 +74,8 @@ pub(crate) enum Line {
         source: Text,
         uploaded_by: String,
         pins: Vec<Pin>,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        modules: Vec<Module>,
         /// Whether double quotes only stand for names. The exports of version 0.2 lack this.
         #[serde(default)]
         strict_quotes: bool,
@@ -160,6 +162,32 @@ impl TryFrom<String> for MigrationFormat {
 pub(crate) struct Pin {
     pub(crate) name: String,
     pub(crate) version: u64,
+}
+
+/// A module that a version of a library carries.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Module {
+    path: String,
+    source: Text,
+}
+
+impl From<LuaModule> for Module {
+    fn from(module: LuaModule) -> Module {
+        Module {
+            path: module.path,
+            source: Text(module.source),
+        }
+    }
+}
+
+impl From<Module> for LuaModule {
+    fn from(module: Module) -> LuaModule {
+        LuaModule {
+            path: module.path,
+            source: module.source.0,
+        }
+    }
 }
 
 /// Bytes: a string if they are UTF-8, and otherwise `{"base64": …}`, as in a procedure's arguments.

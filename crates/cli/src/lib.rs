@@ -29,6 +29,7 @@ mod library_tests;
 mod moments;
 mod output;
 mod project;
+mod project_sources;
 mod retry;
 mod scheduling;
 mod schema_directory;

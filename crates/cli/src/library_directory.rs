@@ -103,6 +103,26 @@ impl LibraryDirectory {
             .collect())
     }
 
+    /// Returns the names of the libraries and tests, without their extensions.
+    pub(crate) fn stems(&self) -> Result<Vec<String>, CommandError> {
+        Ok(self
+            .sources()?
+            .into_iter()
+            .filter(|file| !file.is_numbered_version())
+            .map(|file| file.stem)
+            .collect())
+    }
+
+    /// Returns the file with the source at a path, such as `lib/text`.
+    pub(crate) fn file_at(&self, path: &str) -> Option<PathBuf> {
+        let mut files = EXTENSIONS
+            .iter()
+            .map(|extension| self.path.join(format!("{path}.{extension}")));
+        let file = files.find(|file| file.is_file())?;
+        // Write the path as the user would, without a leading "./".
+        Some(file.strip_prefix(".").unwrap_or(&file).to_owned())
+    }
+
     /// Returns all files with Lua source, sorted by name.
     fn sources(&self) -> Result<Vec<SourceFile>, CommandError> {
         let failed = |error: io::Error| CommandError::local(at(&self.path, error));

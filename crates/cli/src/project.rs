@@ -1,4 +1,4 @@
-//! Reads a project's directory: its project file, libraries, tests and schemas
+//! Reads a project's directory: its project file, libraries, modules, tests and schemas
 //! (docs/guides/projects.md).
 
 use std::collections::BTreeMap;
@@ -10,7 +10,6 @@ use cirrus_client::json::from_json;
 use cirrus_client::v1::{
     DeployRequest, LibraryRoles, MissedTicks, Project, Role, ScheduleProcedureRequest, SourceFile,
 };
-use cirrus_lua_tools::LibrarySources as _;
 use cirrus_proto::name::check_name;
 use cirrus_proto::releases::DEFAULT_PROJECT;
 use figment::providers::{Format as _, Toml};
@@ -20,6 +19,7 @@ use crate::arguments::{Check, Missed, interval};
 use crate::failure::CommandError;
 use crate::library_directory::LibraryDirectory;
 use crate::output::at;
+use crate::project_sources::{read_modules, read_top_level};
 use crate::schema_directory;
 
 /// The file that makes a directory a project.
@@ -55,7 +55,7 @@ struct ScheduleEntry {
 
 /// What a project file says.
 pub(crate) struct Manifest {
-    /// Without libraries, tests and schemas, which have their own files.
+    /// Without libraries, modules, tests and schemas, which have their own files.
     pub(crate) project: Project,
     pub(crate) skip_checks: Vec<Check>,
 }
@@ -137,7 +137,7 @@ pub(crate) fn check_project_name(name: &str) -> Result<(), String> {
 /// belong to no project.
 pub(crate) fn deploy_request(path: &Path, author: String) -> Result<DeployRequest, CommandError> {
     let directory = LibraryDirectory::new(path);
-    let libraries = read_libraries(&directory)?;
+    let libraries = read_top_level(&directory)?;
     let manifest = match Manifest::read(path)? {
         Some(manifest) => manifest,
         None if libraries.is_empty() => {
@@ -157,6 +157,7 @@ pub(crate) fn deploy_request(path: &Path, author: String) -> Result<DeployReques
 
     let project = Project {
         libraries,
+        modules: read_modules(&directory)?,
         tests: read_tests(&directory)?,
         schemas: schema_directory::read(path)?,
         ..manifest.project
@@ -171,17 +172,6 @@ pub(crate) fn deploy_request(path: &Path, author: String) -> Result<DeployReques
         author,
         ..Default::default()
     })
-}
-
-fn read_libraries(directory: &LibraryDirectory) -> Result<Vec<SourceFile>, CommandError> {
-    let mut files = Vec::new();
-    for name in directory.libraries()? {
-        let source = directory
-            .source(&name, None)
-            .map_err(|failure| CommandError::local(failure.message))?;
-        files.push(SourceFile { name, source });
-    }
-    Ok(files)
 }
 
 fn read_tests(directory: &LibraryDirectory) -> Result<Vec<SourceFile>, CommandError> {

@@ -289,7 +289,8 @@ async fn a_rollback_checks_the_migration_that_has_replaced_another() -> TestResu
 async fn a_function_stays_while_something_refers_to_it() -> TestResult {
     const SNOOZE: &str = "function snooze(key) timer.set('t', now() + 3600000, 'desk.open') end";
     let desk = Desk::start().await?;
-    desk.write("desk.lua", &format!("{OPEN}{SNOOZE}"))?;
+    let declared = format!("---@procedure open\n{OPEN}---@procedure snooze\n{SNOOZE}");
+    desk.write("desk.lua", &declared)?;
     desk.write(
         "mail.lua",
         "local desk = require('desk') function f(key) desk.open(key) end",
@@ -447,13 +448,68 @@ async fn a_call_that_is_running_when_a_release_arrives_sees_only_one() -> TestRe
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shared_code_is_checked_and_tested_but_cannot_be_called() -> TestResult {
+    const STORE: &str = "local common = require('../common')
+        function count() return sql.query('desk', 'SELECT title FROM tickets') end
+        function most() return common.MOST end";
+    let desk = Desk::start().await?;
+    let cirrus = desk.cluster.command_line();
+    std::fs::create_dir(desk.directory.join("lib"))?;
+    desk.write("lib/store.lua", STORE)?;
+    desk.write("lib/unused.lua", "this is no Lua")?;
+    desk.write("common.lua", "return { MOST = 7, wipe = function() end }")?;
+    desk.write(
+        "shop.lua",
+        "local store = require('./lib/store') function most() return store.most() end",
+    )?;
+    desk.write(
+        "tests.lua",
+        "function test_it()
+            expect.equal(call('shop.most', 'k'), require('./lib/store').most())
+            expect.error('LIBRARY_NOT_FOUND', call, 'common.wipe', 'k')
+        end",
+    )?;
+
+    cirrus.succeeds(&["test", desk.path()?]).await?;
+    let lint = cirrus
+        .run(&["proc", "lint", desk.path()?, "-o", "json"])
+        .await?;
+    assert!(lint.output.contains("lib/store.lua"), "{lint:?}");
+    let types = cirrus
+        .succeeds(&["proc", "types", "--typescript", desk.path()?])
+        .await?;
+    assert!(types.contains("most") && !types.contains("wipe"), "{types}");
+
+    desk.deploys(&[]).await?;
+    assert_eq!(desk.call("shop.most").await?, LuaValue::from(7));
+    let wiped = desk.client.call("common.wipe", "k", ()).await;
+    assert_eq!(
+        wiped.err().and_then(|error| error.reason()),
+        Some(Reason::LibraryNotFound)
+    );
+
+    let file = format!("{}/shop.lua", desk.path()?);
+    let upload = cirrus.run(&["proc", "upload", &file]).await?;
+    assert!(upload.errors.contains("`cirrus deploy`"), "{upload:?}");
+
+    std::fs::remove_file(desk.directory.join("tests.lua"))?;
+    desk.write("lib/store.lua", &STORE.replace("title", "subject"))?;
+    desk.deploy_is_refused(&["sql: lib/store:2: "]).await?;
+    desk.write("lib/store.lua", &STORE.replace("most", "highest"))?;
+    desk.deploy_is_refused(&["references: shop:1: it uses ./lib/store.most"])
+        .await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_export_keeps_what_a_release_has_pinned_and_removed() -> TestResult {
     let desk = Desk::start().await?;
     desk.write(
         "a.lua",
-        "local b = require('b') function f() return b.f() end",
+        "local b, c = require('b'), require('c') function f() return b.f() + c.f() end",
     )?;
-    desk.write("b.lua", "function f() return 1 end")?;
+    desk.write("b.lua", "---@procedure f\nfunction f() return 1 end")?;
+    desk.write("c.lua", "return { f = require('./b').f }")?;
     std::fs::remove_file(desk.directory.join("desk.lua"))?;
     desk.deploys(&[]).await?;
     desk.write(
@@ -465,7 +521,7 @@ async fn an_export_keeps_what_a_release_has_pinned_and_removed() -> TestResult {
     let file = format!("{}/export.jsonl", desk.path()?);
     let import = other.command_line().run(&["import", "json", &file]).await?;
     assert_eq!(import.code, 0, "{import:?}");
-    client.call("a.f", "k", ()).await?;
+    assert_eq!(client.call("a.f", "k", ()).await?, LuaValue::from(2));
     let removed = client.call("desk.open", "k", ()).await;
     assert_eq!(
         removed.err().and_then(|error| error.reason()),

@@ -10,6 +10,8 @@ pub const MIN: u32 = 3;
 /// The highest level that this program supports, which is that of version 0.4. Whatever version
 /// 0.3 would misread waits for it.
 pub const MAX: u32 = 4;
+/// The level at which libraries can have modules, and require paths (decision 172).
+pub const MODULES: u32 = 4;
 /// The level of the API for keys and calls that decision 136 describes.
 pub const KEYS_AND_CALLS: u32 = 4;
 /// The level at which a restore belongs to the cluster (decisions 167 and 169).

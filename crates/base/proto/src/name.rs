@@ -1,6 +1,7 @@
 //! Checks the names of libraries, schedules and procedures.
 
 use crate::Failure;
+use crate::v1::LibraryRequirement;
 
 /// Maximum length of a name, in characters.
 pub const NAME_CHARACTERS_MAX: usize = 64;
@@ -33,6 +34,13 @@ pub fn check_name(field: &str, name: &str) -> Result<(), Failure> {
         ));
     }
     Ok(())
+}
+
+impl LibraryRequirement {
+    /// Whether the source names the version itself. If not, the upload has chosen it.
+    pub fn names_version(&self) -> bool {
+        self.written.contains('@')
+    }
 }
 
 /// A procedure's name: "library.function", or "library@version.function" for a specific version.

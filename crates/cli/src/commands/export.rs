@@ -388,17 +388,19 @@ async fn version_line(client: &Client, library: Library) -> Result<Line, Command
         .get_library(library.name.clone(), library.version)
         .await?;
 
-    // Only `require`s without a version need a pin. For those, the text in the source (`written`)
-    // is just the library's name.
-    let pins = library
+    // Only `require`s without a version need a pin.
+    let mut pins: Vec<Pin> = library
         .requires
         .into_iter()
-        .filter(|required| required.written == required.name)
+        .filter(|required| !required.names_version())
         .map(|required| Pin {
             name: required.name,
             version: required.version,
         })
         .collect();
+    // A library may be required both by its name and by its path.
+    pins.sort_by(|one, other| one.name.cmp(&other.name));
+    pins.dedup();
     let version = u32::try_from(library.version)
         .map_err(|_| CommandError::local("a library's version is too high"))?;
 
@@ -408,6 +410,7 @@ async fn version_line(client: &Client, library: Library) -> Result<Line, Command
         source: Text(answer.source),
         uploaded_by: library.uploaded_by,
         pins,
+        modules: answer.modules.into_iter().map(Into::into).collect(),
         strict_quotes: library.strict_quotes,
         strict_returns: library.strict_returns,
         // Each declared function can be called, so any further one is undeclared.

@@ -20,6 +20,7 @@ use crate::failure::CommandError;
 use crate::library_directory::LibraryDirectory;
 use crate::output::at;
 use crate::project::Manifest;
+use crate::project_sources::ProjectSources;
 use crate::schema_directory;
 
 /// The results of a test run.
@@ -88,8 +89,8 @@ fn run_file(
         source: &source,
     };
     let settings = settings(path, options.seed)?;
-    let libraries = LibraryDirectory::of_file(path);
-    let linker = Linker::new(&libraries, &settings.limits);
+    let sources = ProjectSources::open(LibraryDirectory::of_file(path))?;
+    let linker = Linker::new(&sources, &settings.limits);
 
     let mut report = FileReport {
         path: path.to_owned(),

@@ -1,6 +1,7 @@
 //! The child process in which a node runs the tests of libraries.
 //! `test_worker.proto` has the messages.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::process::parent_id;
@@ -11,13 +12,16 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use cirrus_catalog::libraries::REMOVED_SOURCE;
 use cirrus_evaluator::test_roles;
+use cirrus_lua::modules::{ProjectFile, file_not_found};
 use cirrus_lua_tools::testing::{
     MakeDatabases, TestFailure, TestFile, TestReport, TestSettings, run_tests,
 };
 use cirrus_lua_tools::{LibrarySources, Linker};
 use cirrus_proto::internal::v1::test_worker_message::Kind;
 use cirrus_proto::internal::v1::{TestJob, TestWorkerMessage};
-use cirrus_proto::v1::{GetLibraryRequest, GetLibraryResponse, SourceFile, SqlSchema, TestResult};
+use cirrus_proto::v1::{
+    GetLibraryRequest, GetLibraryResponse, LuaModule, SourceFile, SqlSchema, TestResult,
+};
 use cirrus_proto::{Failure, Reason};
 use cirrus_sql_evaluator::databases_in_memory;
 use prost::Message;
@@ -82,6 +86,8 @@ fn run_job() -> anyhow::Result<()> {
 
     let sources = NodeSources {
         in_job: &job.libraries,
+        modules: &job.modules,
+        carried: RefCell::default(),
     };
     let linker = Linker::new(&sources, &settings.limits);
     for SourceFile { name, source } in &job.tests {
@@ -148,9 +154,16 @@ fn failed(failure: TestFailure) -> TestResult {
     }
 }
 
+/// A library's name, and its version if one was requested.
+type LibraryId = (String, Option<u64>);
+
 /// The libraries in the job, and the others from the node.
 struct NodeSources<'a> {
     in_job: &'a [SourceFile],
+    /// Those of the job.
+    modules: &'a [LuaModule],
+    /// The modules of each library that has come from the node.
+    carried: RefCell<BTreeMap<LibraryId, Vec<LuaModule>>>,
 }
 
 impl NodeSources<'_> {
@@ -167,6 +180,8 @@ impl NodeSources<'_> {
             version: version.unwrap_or(0),
         }));
         let response = receive::<GetLibraryResponse>().map_err(Failure::internal)?;
+        let mut carried = self.carried.borrow_mut();
+        carried.insert((name.to_owned(), version), response.modules);
         Ok(response.library.is_some().then_some(response.source))
     }
 }
@@ -184,6 +199,21 @@ impl LibrarySources for NodeSources<'_> {
             None => format!("there is no library {name}"),
         };
         Err(Failure::new(Reason::LibraryNotFound, problem))
+    }
+
+    fn project_file(&self, path: &str) -> Result<ProjectFile, Failure> {
+        if let Some(module) = self.modules.iter().find(|module| module.path == path) {
+            return Ok(ProjectFile::Module(module.source.clone()));
+        }
+        if self.in_job.iter().any(|file| file.name == path) {
+            return Ok(ProjectFile::Library);
+        }
+        Err(file_not_found(path))
+    }
+
+    fn carried_modules(&self, name: &str, version: Option<u64>) -> Option<Vec<LuaModule>> {
+        let carried = self.carried.borrow();
+        carried.get(&(name.to_owned(), version)).cloned()
     }
 }
 

@@ -20,7 +20,7 @@ use crate::transition::Transition;
 /// A constant statement, and where a library uses it.
 struct Use {
     sql: Rc<str>,
-    /// "library:line".
+    /// "file:line".
     place: String,
     /// Whether the release activates the code.
     is_activated: bool,
@@ -102,7 +102,7 @@ fn uses_by_dbname(transition: &Transition<'_>) -> Result<BTreeMap<Rc<str>, Vec<U
             if (is_affected || is_creation(&statement.sql)) && !is_ambiguous {
                 uses.entry(statement.dbname).or_default().push(Use {
                     sql: statement.sql,
-                    place: format!("{}:{}", code.header.name, statement.line),
+                    place: format!("{}:{}", code.path, statement.line),
                     is_activated: code.is_activated,
                 });
             }

@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use cirrus_auth::Policy;
-use cirrus_catalog::libraries::REMOVED_SOURCE;
+use cirrus_catalog::libraries::{self, REMOVED_SOURCE};
 use cirrus_catalog::releases::Budget;
 use cirrus_catalog::{
     Committed, Reads, SchemaEngine, access, libraries, releases, schedules, schemas,
@@ -19,7 +19,7 @@ use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_proto::releases::DEFAULT_PROJECT;
 use cirrus_proto::v1::change_access_request::Change;
 use cirrus_proto::v1::{
-    DefinitionKind, LibraryRoles, Project, ReleaseAction, ReleaseCheck, ReleasePlan,
+    DefinitionKind, LibraryRoles, LuaModule, Project, ReleaseAction, ReleaseCheck, ReleasePlan,
     ReleaseProblem, Schedule, SourceFile, SqlRolloutState,
 };
 
@@ -48,6 +48,8 @@ pub struct Preview {
     pub tests: Option<TestJob>,
     /// The versions that it stores.
     pub(crate) schemas: Vec<StoredSchema>,
+    /// The names of the libraries that get a new version, and the paths of their modules.
+    pub(crate) stored_files: BTreeSet<String>,
     /// As "library.function".
     pub(crate) removed_functions: BTreeSet<String>,
 }
@@ -335,6 +337,13 @@ fn check_deploy(
             .schemas
             .extend(schemas::current(transition.after, &change.name)?);
     }
+    for change in transition.plan.altered(DefinitionKind::Library) {
+        if change.action() != ReleaseAction::Removed {
+            let stored = libraries::version(transition.after, &change.name, change.version_after)?;
+            preview.stored_files.insert(stored.header.name);
+            preview.stored_files.extend(stored.header.modules);
+        }
+    }
     if preview.findings.wants(ReleaseCheck::Rollouts) {
         check_rollouts(transition, &mut preview.findings)?;
     }
@@ -374,10 +383,24 @@ fn check_rollouts(transition: &Transition<'_>, findings: &mut Findings) -> Resul
 /// Returns the project's tests, with the libraries, schemas and roles from after the release.
 fn test_job(project: &Project, transition: &Transition<'_>) -> Result<TestJob, Failure> {
     let mut job = TestJob {
-        libraries: project.libraries.clone(),
+        modules: project.modules.clone(),
         tests: project.tests.clone(),
         ..TestJob::default()
     };
+    for file in &project.libraries {
+        let is_library = transition
+            .plan
+            .of_kind(DefinitionKind::Library)
+            .any(|change| change.name == file.name && change.action() != ReleaseAction::Removed);
+        if is_library {
+            job.libraries.push(file.clone());
+        } else {
+            job.modules.push(LuaModule {
+                path: file.name.clone(),
+                source: file.source.clone(),
+            });
+        }
+    }
     for change in transition.plan.of_kind(DefinitionKind::Library) {
         if change.action() == ReleaseAction::Removed {
             job.libraries.push(SourceFile {

@@ -6,9 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cirrus_auth::Rule;
 use cirrus_catalog::{Reads, access, libraries};
+use cirrus_lua::modules::required_path;
 use cirrus_lua_extensions::EXTENSIONS;
 use cirrus_proto::Failure;
-use cirrus_proto::v1::{DefinitionKind, ReleaseChange, ReleaseCheck};
+use cirrus_proto::v1::{DefinitionKind, Library, ReleaseChange, ReleaseCheck};
 
 use crate::findings::Findings;
 use crate::transition::{RunningCode, Transition};
@@ -67,6 +68,7 @@ pub(crate) fn check(
     let mut lost_exports = LostExports {
         transition,
         by_library: BTreeMap::new(),
+        in_modules: BTreeMap::new(),
     };
     transition.visit_running_code(&libraries_of(removed), &mut |code| {
         check_code(&code, removed, &mut lost_exports, findings)
@@ -106,7 +108,7 @@ fn check_code(
     }
 
     for mention in dangling {
-        let place = format!("{}:{}", code.header.name, mention.line);
+        let place = format!("{}:{}", code.path, mention.line);
         let message = format!("it uses {}, which goes", mention.name);
         findings.refuse(ReleaseCheck::References, place, message);
     }
@@ -118,14 +120,60 @@ struct LostExports<'a> {
     transition: &'a Transition<'a>,
     /// Only for the libraries that were asked for, since finding out runs their code.
     by_library: BTreeMap<String, Vec<String>>,
+    /// The same for the modules that each library carries, as "path.function".
+    in_modules: BTreeMap<String, Vec<String>>,
 }
 
 impl LostExports<'_> {
-    /// Whether the code is pinned to a version that has lost this "library.function".
+    /// Whether the code imports a function that the release removes.
     fn has(&mut self, code: &RunningCode, import: &str) -> Result<bool, Failure> {
-        let Some((library, function)) = import.split_once('.') else {
+        let Some((written, function)) = import.rsplit_once('.') else {
             return Ok(false);
         };
+        let Some(path) = required_path(&code.path, written) else {
+            return Ok(false);
+        };
+
+        if code.header.modules.contains(&path) {
+            self.module_has_lost(&code.header, &format!("{path}.{function}"))
+        } else {
+            self.library_has_lost(code, &path, function)
+        }
+    }
+
+    /// Whether a library's modules have this "path.function" before the release, but not in the
+    /// version with this header.
+    fn module_has_lost(&mut self, header: &Library, function: &str) -> Result<bool, Failure> {
+        let transition = self.transition;
+        let library = &header.name;
+        let change = transition
+            .plan
+            .altered(DefinitionKind::Library)
+            .find(|change| change.name == *library && change.version_after == header.version);
+        let Some(change) = change.filter(|change| change.version_before != 0) else {
+            return Ok(false);
+        };
+
+        if !self.in_modules.contains_key(library) {
+            let functions_in = |catalog: &dyn Reads, version: u64| {
+                libraries::inspect_version(catalog, library, version, transition.limits, EXTENSIONS)
+                    .map(|inspected| inspected.module_functions)
+            };
+            let remaining = functions_in(transition.after, change.version_after)?;
+            let mut lost = functions_in(transition.before, change.version_before)?;
+            lost.retain(|name| !remaining.contains(name));
+            self.in_modules.insert(library.clone(), lost);
+        }
+        Ok(self.in_modules[library].iter().any(|name| name == function))
+    }
+
+    /// Whether the code is pinned to a version of `library` that has lost this function.
+    fn library_has_lost(
+        &mut self,
+        code: &RunningCode,
+        library: &str,
+        function: &str,
+    ) -> Result<bool, Failure> {
         let Transition {
             before,
             after,
@@ -137,7 +185,7 @@ impl LostExports<'_> {
             .header
             .requires
             .iter()
-            .find(|pin| pin.written == library);
+            .find(|pin| pin.name == library && !pin.names_version());
         let change = plan
             .altered(DefinitionKind::Library)
             .find(|change| change.name == library);

@@ -14,9 +14,8 @@ use cirrus_proto::internal::v1::{
     ChangeRelease, Command, PromoteRelease, ReleaseVerdict, RollBackRelease,
 };
 use cirrus_proto::v1::{
-    DefinitionKind, DeployRequest, LintLibraryRequest, ListReleasesResponse, Project,
-    PromoteRequest, ReleaseCheck, ReleaseOutcome, ReleaseReport, RollbackRequest, Shadow,
-    StopShadowRequest,
+    DeployRequest, LintLibraryRequest, ListReleasesResponse, Project, PromoteRequest, ReleaseCheck,
+    ReleaseOutcome, ReleaseReport, RollbackRequest, Shadow, StopShadowRequest,
 };
 use cirrus_proto::{Failure, Reason};
 use cirrus_quarantine::Suspect;
@@ -300,7 +299,7 @@ impl Releases {
         Ok(())
     }
 
-    /// Adds lint's warnings about the libraries that get a new version.
+    /// Adds lint's warnings about the libraries that get a new version, and about their modules.
     ///
     /// # Errors
     /// DEADLINE_EXCEEDED.
@@ -310,19 +309,21 @@ impl Releases {
         preview: &mut Preview,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        let Some(plan) = &preview.plan else {
-            return Ok(());
-        };
+        let mut files = Vec::new();
         for file in &project.libraries {
-            if !plan
-                .altered(DefinitionKind::Library)
-                .any(|change| change.name == file.name)
-            {
+            files.push((&file.name, &file.source));
+        }
+        for module in &project.modules {
+            files.push((&module.path, &module.source));
+        }
+
+        for (path, source) in files {
+            if !preview.stored_files.contains(path) {
                 continue;
             }
 
             let request = LintLibraryRequest {
-                source: file.source.clone(),
+                source: source.clone(),
                 is_test: false,
             };
             for warning in self
@@ -332,8 +333,8 @@ impl Releases {
                 .warnings
             {
                 let text = format!(
-                    "{}:{}: {} [{}]",
-                    file.name, warning.line, warning.message, warning.code
+                    "{path}:{}: {} [{}]",
+                    warning.line, warning.message, warning.code
                 );
                 preview.findings.warn(text);
             }

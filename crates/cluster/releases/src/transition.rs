@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use cirrus_catalog::releases::Budget;
-use cirrus_catalog::{Reads, libraries};
+use cirrus_catalog::{Reads, libraries, library_modules};
 use cirrus_lua_lint::{Constants, constants};
 use cirrus_proto::limits::{Limits, SqlLimits};
-use cirrus_proto::v1::{DefinitionKind, Library, ReleasePlan};
+use cirrus_proto::v1::{DefinitionKind, Library, LuaModule, ReleasePlan};
 use cirrus_proto::{Failure, Reason};
 
 pub(crate) struct Transition<'a> {
@@ -21,8 +21,11 @@ pub(crate) struct Transition<'a> {
     pub(crate) cancelled: &'a AtomicBool,
 }
 
-/// A version of a library that calls run after the release.
+/// A file that calls run after the release: a version of a library, or one of its modules.
 pub(crate) struct RunningCode {
+    /// The library's name, or the module's path.
+    pub(crate) path: String,
+    /// That of the library.
     pub(crate) header: Library,
     pub(crate) constants: Constants,
     /// Whether the release activates it, or a version that requires it.
@@ -41,6 +44,8 @@ impl Transition<'_> {
         visit: &mut dyn FnMut(RunningCode) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let mut seen = BTreeSet::new();
+        // Several libraries may carry the same module.
+        let mut seen_modules = BTreeSet::new();
         let mut unvisited = self.running_versions(!words.is_empty())?;
         while let Some(version) = unvisited.pop() {
             self.check_may_continue()?;
@@ -57,15 +62,26 @@ impl Transition<'_> {
                 is_activated,
             }));
 
-            let text = String::from_utf8_lossy(&stored.source);
-            let has_word = words.iter().any(|word| text.contains(word));
-            if is_activated || has_word {
+            let mut visit_file = |path: &str, source: &[u8]| -> Result<(), Failure> {
+                let text = String::from_utf8_lossy(source);
+                let has_word = words.iter().any(|word| text.contains(word));
+                if !is_activated && !has_word {
+                    return Ok(());
+                }
                 visit(RunningCode {
-                    constants: constants(&stored.source)?,
-                    header: stored.header,
+                    path: path.to_owned(),
+                    header: stored.header.clone(),
+                    constants: constants(source)?,
                     has_word,
                     is_activated,
-                })?;
+                })
+            };
+            visit_file(&stored.header.name, &stored.source)?;
+            for LuaModule { path, source } in library_modules::read(self.after, &stored.header)? {
+                self.check_may_continue()?;
+                if seen_modules.insert((path.clone(), source.clone())) {
+                    visit_file(&path, &source)?;
+                }
             }
         }
         Ok(())

@@ -10,6 +10,7 @@ use std::rc::Rc;
 use cirrus_lua::bytecode::{
     CAPTURE_UPVALUE, CAPTURE_VALUE, Chunk, Function, Instruction, Kind, Unreadable, imported_names,
 };
+use cirrus_lua::modules::is_path;
 use cirrus_lua::sandbox::compile;
 use cirrus_proto::Failure;
 use cirrus_proto::name::{ProcedureName, is_name};
@@ -28,7 +29,7 @@ pub struct Constants {
     pub statements: Vec<ConstantSql>,
     /// Its strings of the form "library.function", as `timer.set` and `send` take them.
     pub procedures: Vec<Mention>,
-    /// The fields that it reads from the libraries that it requires without a version.
+    /// The fields that it reads from the libraries and modules that it requires without a version.
     pub imports: Vec<Mention>,
 }
 
@@ -48,7 +49,7 @@ pub struct ConstantSql {
 pub struct Mention {
     /// Counted from 1.
     pub line: u32,
-    /// "library.function".
+    /// "library.function". An import begins with the argument of `require`, which may be a path.
     pub name: String,
 }
 
@@ -76,6 +77,11 @@ fn search(chunk: &Chunk<'_>) -> Result<Constants, Unreadable> {
     Ok(search.found)
 }
 
+/// Whether an argument of `require` is a name without a version, or a path.
+fn is_requirable(written: &str) -> bool {
+    written.len() <= NAME_BYTES_MAX && (is_name(written) || is_path(written))
+}
+
 /// What is known about the value in a register.
 #[derive(Clone)]
 enum Value<'a> {
@@ -89,7 +95,7 @@ enum Value<'a> {
     /// `sql.exec` or `sql.query`.
     SqlFunction,
     Require,
-    /// What `require` has returned for this library.
+    /// What `require` has returned for this argument.
     Library(&'a str),
 }
 
@@ -259,7 +265,7 @@ impl<'a> Search<'a> {
         let first_argument = operands.next()??;
 
         let dbname = match (callee, first_argument) {
-            (Value::Require, &Value::Text(name)) if is_name(name) => {
+            (Value::Require, &Value::Text(name)) if is_requirable(name) => {
                 return Some(Value::Library(name));
             }
             (Value::SqlFunction, &(Value::Text(dbname) | Value::Database(dbname))) => dbname,

@@ -107,6 +107,22 @@ pub(crate) fn declarations(
     Ok(declared)
 }
 
+/// Returns the number of a source's first line with the tag `@procedure`.
+pub(crate) fn first_declaration_line(source: &[u8]) -> Option<u32> {
+    let source = String::from_utf8_lossy(source);
+    for (number, line) in (1..).zip(source.lines()) {
+        let Some(comment) = line.trim_start().strip_prefix("---") else {
+            continue;
+        };
+        let text = comment.trim();
+        let line = CommentLine { number, text };
+        if line.tag().is_some_and(|tag| tag.name == "procedure") {
+            return Some(number);
+        }
+    }
+    None
+}
+
 /// Fails with [`Reason::FunctionNotFound`] unless `function` is among a library's `procedures`,
 /// which are sorted. `declarations` are those of that library.
 pub fn check_callable(

@@ -4,22 +4,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_proto::limits::Limits;
-use cirrus_proto::v1::ProcedureDeclaration;
+use cirrus_proto::v1::{LuaModule, ProcedureDeclaration};
 use cirrus_proto::{Failure, Reason};
-use mlua::{Table, Value};
+use mlua::{Function, Table, Value};
 
 use crate::api::extension::Extension;
-use crate::declarations::declarations;
+use crate::declarations::{declarations, first_declaration_line};
 use crate::errors::{LuaErrorKind, ScriptError, classify, library_invalid};
-use crate::library::{
-    LibrarySource, Requirement, check_library_name, compile, is_export_name, parse_requirement,
-};
+use crate::library::{LibrarySource, Requirement, check_library_name, compile, is_export_name};
+use crate::modules::{FindFile, Required, file_not_found};
 use crate::platform::Platform;
 use crate::vm::machine::{Require, VirtualMachine};
-use crate::vm::modules::Modules;
+use crate::vm::requirable::{LoadedLibraries, Requirable};
 
 /// Maximum number of libraries that one library may require, directly or indirectly.
 const REQUIRED_MAX: usize = 16;
+
+/// Maximum number of modules that one library may reach, and the maximum size of their sources.
+const MODULES_MAX: usize = 64;
+const MODULE_BYTES_MAX: usize = 512 * 1024;
 
 /// Maximum number of functions that a library may export.
 pub(crate) const EXPORTS_MAX: usize = 1024;
@@ -31,6 +34,10 @@ pub struct Inspected {
     pub functions: Vec<String>,
     /// The required libraries, in the order in which the source requires them.
     pub requires: Vec<Requirement>,
+    /// The modules that it reaches, each after those that it requires.
+    pub modules: Vec<LuaModule>,
+    /// The functions that these modules export, each as "path.function".
+    pub module_functions: Vec<String>,
     /// The declarations in the source's comments, sorted by name.
     pub declarations: Vec<ProcedureDeclaration>,
 }
@@ -74,156 +81,241 @@ pub fn inspect(
     extensions: &[&Extension],
     resolve: &Resolve<'_>,
 ) -> Result<Inspected, Failure> {
-    check_library_name(name)?;
-    limits.check_source("source", source)?;
-    cirrus_guarded_stack::run(|| inspect_source(name, source, limits, extensions, resolve))
+    let no_files = |path: &str| Err(file_not_found(path));
+    inspect_in_project(name, source, limits, extensions, resolve, &no_files)
 }
 
-/// The part of [`inspect`] that runs users' code, and therefore needs the large stack.
-fn inspect_source(
+/// Like [`inspect`], for a source that may require the other files of its project.
+pub fn inspect_in_project(
     name: &str,
     source: &[u8],
     limits: &Limits,
     extensions: &[&Extension],
     resolve: &Resolve<'_>,
+    find_file: &FindFile<'_>,
 ) -> Result<Inspected, Failure> {
-    let bytecode = compile(name, source)?;
-    let machine = VirtualMachine::new(Arc::default(), Platform::default(), extensions)
-        .map_err(Failure::internal)?;
-    machine
-        .begin(limits, None)
-        .map_err(|error| lua_failure(name, &error))?;
+    check_library_name(name)?;
+    limits.check_source("source", source)?;
 
-    let Loaded { exports, requires } = load(&machine, name, &bytecode, limits, resolve)?;
-    if exports.is_empty() {
-        let message = format!(
-            "{name} exports nothing: return a table of functions, or define global functions \
-             whose names do not begin with _"
-        );
-        return Err(library_invalid(name, message, None));
-    }
-
-    let declarations = declarations(name, source, &exports)?;
-    Ok(Inspected {
-        functions: exports,
-        requires,
-        declarations,
+    // Users' code needs the large stack.
+    cirrus_guarded_stack::run(|| {
+        let bytecode = compile(name, source)?;
+        let machine = VirtualMachine::new(Arc::default(), Platform::default(), extensions)
+            .map_err(Failure::internal)?;
+        let requirable = Requirable::with_capacity(machine.lua(), 0).map_err(Failure::internal)?;
+        let loader = Loader {
+            name,
+            machine: &machine,
+            limits,
+            resolve,
+            find_file,
+            libraries: LoadedLibraries::default(),
+            requirable,
+            unfinished: Vec::new(),
+            module_bytes: 0,
+            found: Inspected::default(),
+        };
+        loader.inspect(source, &bytecode)
     })
 }
 
-/// What running a library's top level has revealed.
-struct Loaded {
-    exports: Vec<String>,
-    requires: Vec<Requirement>,
+/// Runs the top levels of one library, and of all that it requires.
+struct Loader<'a> {
+    name: &'a str,
+    machine: &'a VirtualMachine,
+    limits: &'a Limits,
+    resolve: &'a Resolve<'a>,
+    find_file: &'a FindFile<'a>,
+    libraries: LoadedLibraries,
+    requirable: Requirable,
+    /// The paths of the modules that are being loaded. Each is required by the one before it.
+    unfinished: Vec<String>,
+    /// The size of the modules so far, including the unfinished ones.
+    module_bytes: usize,
+    found: Inspected,
 }
 
-/// Runs a library's top level to find its exports and requirements. Whenever it requires a library
-/// that is not loaded yet, chooses that library's version (pins it), loads it, and runs the top
-/// level again.
-fn load(
-    machine: &VirtualMachine,
-    name: &str,
-    bytecode: &[u8],
-    limits: &Limits,
-    resolve: &Resolve<'_>,
-) -> Result<Loaded, Failure> {
-    let to_failure = |error: mlua::Error| lua_failure(name, &error);
-    let mut modules = Modules::default();
-    let mut requires: Vec<Requirement> = Vec::new();
+/// What a file's top level has returned.
+struct Exports {
+    table: Table,
+    /// Sorted.
+    functions: Vec<String>,
+}
 
-    loop {
-        let require = machine.require(&requires, &modules).map_err(to_failure)?;
-        let outcome = load_once(machine, name, bytecode, &require);
+impl Loader<'_> {
+    fn inspect(mut self, source: &[u8], bytecode: &[u8]) -> Result<Inspected, Failure> {
+        let name = self.name;
+        self.machine
+            .begin(self.limits, None)
+            .map_err(|error| lua_failure(name, &error))?;
 
-        // A timeout and a missing library take precedence over the outcome, since the source may
-        // have caught their errors.
-        if machine.budget().is_exhausted() {
-            let limit = Duration::from_millis(limits.call_cpu_ms);
-            let message = format!("{name} did not finish loading within {limit:?}");
+        let functions = self.run(name, bytecode)?.functions;
+        if functions.is_empty() {
+            let message = format!(
+                "{name} exports nothing: return a table of functions, or define global functions \
+                 whose names do not begin with _"
+            );
             return Err(library_invalid(name, message, None));
         }
-        if let Some(written) = require.missing().map_err(to_failure)? {
-            let requirement = pin(name, &written, machine, &mut modules, resolve)?;
-            requires.push(requirement);
-            continue;
-        }
 
-        let exports = outcome.map_err(|error| script_failure(name, error))?;
-        return Ok(Loaded { exports, requires });
+        Ok(Inspected {
+            declarations: declarations(name, source, &functions)?,
+            functions,
+            ..self.found
+        })
     }
-}
 
-/// Runs a library's top level, and returns the names of the functions that it exports.
-fn load_once(
-    machine: &VirtualMachine,
-    name: &str,
-    bytecode: &[u8],
-    require: &Require,
-) -> Result<Vec<String>, ScriptError> {
-    let main = machine.load(name, bytecode)?;
-    let defined = machine.define(name, &main, Some(require))?;
-    functions_of(&defined.exports, name, machine)
-}
+    /// Runs the top level of the library or of a module. Whenever it requires something that is not
+    /// loaded yet, loads that, and runs the top level again.
+    fn run(&mut self, file: &str, bytecode: &[u8]) -> Result<Exports, Failure> {
+        let machine = self.machine;
+        let to_failure = |error: mlua::Error| lua_failure(file, &error);
+        let main = machine.load(file, bytecode).map_err(to_failure)?;
 
-/// Finds the library that `name` requires as `written`, and loads it into `modules`, together with
-/// its own requirements. Returns the version that was found.
-fn pin(
-    name: &str,
-    written: &str,
-    machine: &VirtualMachine,
-    modules: &mut Modules,
-    resolve: &Resolve<'_>,
-) -> Result<Requirement, Failure> {
-    let blame_requirement = |failure: Failure| {
-        let message = format!("{name} requires {written:?}: {}", failure.message);
-        library_invalid(name, message, None).with("required", written)
-    };
+        loop {
+            let require = machine
+                .require(&self.requirable, file)
+                .map_err(to_failure)?;
+            let outcome = run_once(machine, file, &main, &require);
 
-    let (required, wanted_version) = parse_requirement(written).map_err(blame_requirement)?;
-    let libraries = match resolve(required, wanted_version) {
-        Ok(libraries) => libraries,
+            // A timeout and a missing file take precedence over the outcome, since the source may
+            // have caught their errors.
+            if machine.budget().is_exhausted() {
+                let limit = Duration::from_millis(self.limits.call_cpu_ms);
+                let message = format!("{file} did not finish loading within {limit:?}");
+                return Err(library_invalid(file, message, None));
+            }
+            let Some(written) = require.missing().map_err(to_failure)? else {
+                return outcome.map_err(|error| script_failure(file, error));
+            };
+            self.provide(file, &written)
+                .map_err(|failure| self.blame_requirement(file, &written, failure))?;
+        }
+    }
+
+    /// Loads what a file requires as `written`.
+    fn provide(&mut self, file: &str, written: &str) -> Result<(), Failure> {
+        match Required::find(file, written, self.find_file)? {
+            Required::Module(module) => self.add_module(module),
+            Required::Library {
+                written,
+                name,
+                version,
+            } => {
+                let version = self.add_library(&name, version)?;
+                self.found.requires.push(Requirement {
+                    written,
+                    name,
+                    version,
+                });
+                self.requirable
+                    .add_pins(&self.found.requires, &self.libraries)
+                    .map_err(|error| lua_failure(file, &error))
+            }
+        }
+    }
+
+    fn blame_requirement(&self, file: &str, written: &str, failure: Failure) -> Failure {
         // A fault of the node does not make the source invalid.
-        Err(failure) if failure.reason == Reason::Internal => return Err(failure),
-        Err(failure) => return Err(blame_requirement(failure)),
-    };
-
-    for library in &libraries {
-        if modules.get(&library.name, library.version).is_some() {
-            continue;
+        if failure.reason == Reason::Internal {
+            return failure;
         }
-        if modules.len() >= REQUIRED_MAX {
-            let message = format!(
-                "{name} requires more than {REQUIRED_MAX} libraries, those that they require \
-                 included"
-            );
-            return Err(library_invalid(name, message, None).with("limit", REQUIRED_MAX));
+        let message = format!("{file} requires {written:?}: {}", failure.message);
+        let mut blamed = library_invalid(self.name, message, None).with("required", written);
+        if let Some(limit) = failure.metadata.get("limit") {
+            blamed = blamed.with("limit", limit);
         }
-
-        let bytecode = compile(&library.name, &library.source)?;
-        let exports = load_required(machine, library, &bytecode, modules)
-            .map_err(|error| blame_requirement(script_failure(&library.name, error)))?;
-        modules.insert(library, exports);
+        blamed
     }
 
-    // The required library itself comes last.
-    let version = libraries.last().map_or(0, |library| library.version);
-    Ok(Requirement {
-        written: written.to_owned(),
-        name: required.to_owned(),
-        version,
-    })
+    /// Loads a library, together with its own requirements. Returns the version that was chosen.
+    fn add_library(&mut self, name: &str, wanted_version: Option<u64>) -> Result<u64, Failure> {
+        let libraries = (self.resolve)(name, wanted_version)?;
+        for library in &libraries {
+            if self.libraries.get(&library.name, library.version).is_some() {
+                continue;
+            }
+            if self.libraries.len() >= REQUIRED_MAX {
+                return Err(self.requires_too_much(REQUIRED_MAX, "libraries"));
+            }
+            self.machine
+                .add_library(library, &mut self.libraries)
+                .map_err(|error| script_failure(&library.name, error))?;
+        }
+
+        // The required library itself comes last.
+        Ok(libraries.last().map_or(0, |library| library.version))
+    }
+
+    /// Loads a module, after all that it requires.
+    fn add_module(&mut self, module: LuaModule) -> Result<(), Failure> {
+        let path = module.path.as_str();
+        let to_failure = |error: mlua::Error| lua_failure(path, &error);
+        self.check_module(&module)?;
+        self.module_bytes += module.source.len();
+
+        // Calls are not charged for compiling either.
+        let compiling = self
+            .machine
+            .without_charge(|| compile(path, &module.source));
+        let bytecode = compiling.map_err(to_failure)??;
+        self.unfinished.push(path.to_owned());
+        let exports = self.run(path, &bytecode)?;
+        self.unfinished.pop();
+
+        self.requirable
+            .add_module(path, &exports.table)
+            .map_err(to_failure)?;
+        for function in exports.functions {
+            let name = format!("{path}.{function}");
+            self.found.module_functions.push(name);
+        }
+        self.found.modules.push(module);
+        Ok(())
+    }
+
+    /// Checks that the library may have this further module.
+    fn check_module(&self, module: &LuaModule) -> Result<(), Failure> {
+        let LuaModule { path, source } = module;
+        if let Some(start) = self.unfinished.iter().position(|other| other == path) {
+            let chain = self.unfinished[start..].join(" → ");
+            let message = format!("{path} requires itself: {chain} → {path}");
+            return Err(library_invalid(self.name, message, None));
+        }
+        if let Some(line) = first_declaration_line(source) {
+            let message = format!(
+                "{path}:{line}: a module cannot declare procedures; declare this one in a file at \
+                 the project's top"
+            );
+            return Err(library_invalid(self.name, message, None));
+        }
+
+        if self.found.modules.len() + self.unfinished.len() >= MODULES_MAX {
+            return Err(self.requires_too_much(MODULES_MAX, "modules"));
+        }
+        if self.module_bytes + source.len() > MODULE_BYTES_MAX {
+            return Err(self.requires_too_much(MODULE_BYTES_MAX, "bytes of modules"));
+        }
+        self.limits.check_source("source", source)
+    }
+
+    fn requires_too_much(&self, limit: usize, unit: &str) -> Failure {
+        let name = self.name;
+        let message = format!("{name} requires more than {limit} {unit}, directly or indirectly");
+        library_invalid(name, message, None).with("limit", limit)
+    }
 }
 
-/// Runs the top level of a library whose own requirements are in `modules`. Returns its exports.
-fn load_required(
+/// Runs a file's top level, and returns what it exports.
+fn run_once(
     machine: &VirtualMachine,
-    library: &LibrarySource,
-    bytecode: &[u8],
-    modules: &Modules,
-) -> Result<Table, ScriptError> {
-    let main = machine.load(&library.name, bytecode)?;
-    let defined = machine.define_pinned(library, &main, modules)?;
-    Ok(defined.exports)
+    file: &str,
+    main: &Function,
+    require: &Require,
+) -> Result<Exports, ScriptError> {
+    let table = machine.define(file, main, Some(require))?.exports;
+    let functions = functions_of(&table, file, machine)?;
+    Ok(Exports { table, functions })
 }
 
 /// Returns the failure for a library that raised an error while it loaded.

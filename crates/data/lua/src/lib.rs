@@ -8,7 +8,8 @@
 //! interface, [`SqlDatabases`], which `cirrus-evaluator` implements.
 //!
 //! [`inspect()`] checks an upload: the source must compile, load within a call's limits, and export
-//! something. It also finds the libraries that the source requires, and pins their versions.
+//! something. It also finds the libraries that the source requires, and pins their versions, and
+//! the [`modules`] that it reaches.
 //! [`Runtime::call`] runs a call in these steps:
 //!
 //! ```text
@@ -59,6 +60,7 @@ mod inspect;
 mod instance;
 mod invocation;
 mod library;
+pub mod modules;
 mod parameters;
 mod path;
 mod platform;
@@ -80,7 +82,7 @@ pub use databases::{SqlDatabases, SqlOutcome, SqlRequest, SqlStore};
 pub use declarations::check_callable;
 pub use eval::eval_library;
 pub use handlers::{Handlers, check_trigger, fit_arguments};
-pub use inspect::{Inspected, Resolve, inspect};
+pub use inspect::{Inspected, Resolve, inspect, inspect_in_project};
 pub use invocation::{Arguments, CallOutcome, CallResult, Invocation};
 pub use library::{LibrarySource, Requirement, check_library_name};
 pub use parameters::check_arguments;
@@ -129,10 +131,10 @@ pub mod sandbox {
     pub use crate::describe::{Layout, describe};
     pub use crate::errors::{LuaErrorKind, PRELUDE, ScriptError, classify, library_invalid};
     pub use crate::instance::{Source, may_reuse};
-    pub use crate::library::{compile, parse_requirement};
+    pub use crate::library::compile;
     pub use crate::platform::Platform;
     pub use crate::stack::current_stack;
     pub use crate::values::{from_lua, to_lua};
     pub use crate::vm::machine::{Defined, Require, VirtualMachine};
-    pub use crate::vm::modules::Modules;
+    pub use crate::vm::requirable::{LoadedLibraries, Requirable};
 }

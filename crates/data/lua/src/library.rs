@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::name::{NAME_CHARACTERS_MAX, is_name};
+use cirrus_proto::v1::LuaModule;
 
 use crate::compiling::{self, Levels, Safepoints};
 use crate::errors::{library_invalid, syntax_error};
@@ -17,14 +18,17 @@ pub struct LibrarySource {
     pub version: u64,
     /// The source text in Luau or Lua 5.1, encoded in UTF-8.
     pub source: Bytes,
-    /// The libraries that it requires, as pinned by the upload.
+    /// The libraries that it and its modules require, as pinned by the upload.
     pub requires: Vec<Requirement>,
+    /// The modules that it reaches, each after those that it requires.
+    pub modules: Vec<LuaModule>,
 }
 
 /// A library that a source requires, pinned to one version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Requirement {
-    /// The argument of `require` in the source: "library" or "library@version".
+    /// The argument of `require` in the source: "library" or "library@version". Any path that leads
+    /// to the library is given as "./library".
     pub written: String,
     /// The name of the required library.
     pub name: String,
@@ -33,7 +37,7 @@ pub struct Requirement {
 }
 
 /// Parses "library" or "library@version".
-pub fn parse_requirement(written: &str) -> Result<(&str, Option<u64>), Failure> {
+pub(crate) fn parse_requirement(written: &str) -> Result<(&str, Option<u64>), Failure> {
     let (name, version) = match written.split_once('@') {
         None => (written, None),
         Some((name, version)) => (name, Some(parse_version(version)?)),

@@ -78,6 +78,9 @@ struct Compiled {
     bytecode: Vec<u8>,
     /// The source's top level as a function, if it is loaded into the current virtual machine.
     main: Option<Function>,
+    /// The same for each of its modules. They are loaded together with it.
+    module_bytecodes: Vec<Vec<u8>>,
+    module_mains: Vec<Function>,
     /// What its calls share in that machine.
     sharing: Sharing,
 }
@@ -85,6 +88,21 @@ struct Compiled {
 impl Compiled {
     fn is(&self, library: &LibrarySource) -> bool {
         self.version == library.version && self.name == library.name
+    }
+
+    fn bytecode_bytes(&self) -> usize {
+        let module_bytes: usize = self.module_bytecodes.iter().map(Vec::len).sum();
+        self.bytecode.len() + module_bytes
+    }
+
+    /// Loads the bytecode into a virtual machine.
+    fn load(&mut self, library: &LibrarySource, machine: &VirtualMachine) -> mlua::Result<()> {
+        let modules = library.modules.iter().zip(&self.module_bytecodes);
+        self.module_mains = modules
+            .map(|(module, bytecode)| machine.load(&module.path, bytecode))
+            .collect::<mlua::Result<_>>()?;
+        self.main = Some(machine.load(&library.name, &self.bytecode)?);
+        Ok(())
     }
 }
 
@@ -216,8 +234,8 @@ impl Runtime {
         // Once a kill is accepted, the call fails, even if its script has ended by itself.
         let was_killed = self.control.end();
         if was_killed {
-            let library = &invocation.library.name;
-            let failure = call_killed(library, invocation.function);
+            let library = invocation.library;
+            let failure = call_killed(&library.name, invocation.function);
             outcome = Err(with_position(failure, library, &self.stack));
         }
 
@@ -357,7 +375,7 @@ impl Runtime {
         if is_exhausted && !is_deferred {
             let cpu_limit = Duration::from_millis(limits.call_cpu_ms);
             let failure = call_timeout(&library.name, function, cpu_limit);
-            return Err(with_position(failure, &library.name, &self.stack));
+            return Err(with_position(failure, library, &self.stack));
         }
         if let Some(fault) = access.fault {
             return Err(fault);
@@ -369,7 +387,13 @@ impl Runtime {
                 cpu: self.cpu,
                 memory_bytes: self.memory_bytes,
             }),
-            Err(error) => Err(script_failure(error, invocation, &limits, access.raised)),
+            Err(error) => Err(script_failure(
+                error,
+                invocation,
+                &limits,
+                access.raised,
+                &self.stack,
+            )),
         }
     }
 
@@ -406,11 +430,17 @@ impl Runtime {
         }
 
         let bytecode = compile(&library.name, &library.source)?;
+        let mut module_bytecodes = Vec::new();
+        for module in &library.modules {
+            module_bytecodes.push(compile(&module.path, &module.source)?);
+        }
         let compiled = Compiled {
             name: library.name.clone(),
             version: library.version,
             bytecode,
             main: None,
+            module_bytecodes,
+            module_mains: Vec::new(),
             sharing: Sharing::default(),
         };
         self.libraries.insert(0, compiled);
@@ -425,7 +455,7 @@ impl Runtime {
         let mut total_bytes = 0;
         let mut fitting = 0;
         for compiled in &self.libraries {
-            total_bytes += compiled.bytecode.len();
+            total_bytes += compiled.bytecode_bytes();
             if total_bytes > CACHED_BYTECODE_BYTES_MAX {
                 break;
             }
@@ -484,6 +514,7 @@ impl Runtime {
     fn discard_machine(&mut self) {
         for library in &mut self.libraries {
             library.main = None;
+            library.module_mains.clear();
             library.sharing = Sharing::default();
         }
         self.machine = None;
@@ -596,9 +627,7 @@ fn instantiate(
         let compiled = &mut libraries[index];
         if compiled.main.is_none() {
             // Otherwise, a function with low limits could never be the first in a large library.
-            let loading =
-                machine.without_charge(|| machine.load(&library.name, &compiled.bytecode))?;
-            compiled.main = Some(loading?);
+            machine.without_charge(|| compiled.load(library, machine))??;
         }
     }
 
@@ -635,6 +664,8 @@ fn loaded<'a>(
             library,
             bytecode: &compiled.bytecode,
             main: compiled.main.as_ref().expect("the library is loaded"),
+            module_bytecodes: &compiled.module_bytecodes,
+            module_mains: &compiled.module_mains,
         });
     }
     Ok(loaded)
@@ -677,27 +708,31 @@ fn script_failure(
     invocation: &Invocation<'_>,
     limits: &Limits,
     raised: Option<RaisedFailure>,
+    stack: &[Frame],
 ) -> Failure {
     let library = &invocation.library.name;
     let function = invocation.function;
+    let file = own_frame(invocation.library, stack).map_or(library, |frame| &frame.source);
 
     let failure = match error {
         ScriptError::Failure(failure) => failure,
-        ScriptError::Lua(error) => match classify(&error, library) {
-            LuaErrorKind::Raised { message, line } => call_failed(library, message, line, raised),
+        ScriptError::Lua(error) => match classify(&error, file) {
+            LuaErrorKind::Raised { message, line } => call_failed(file, message, line, raised),
             LuaErrorKind::OutOfMemory => {
                 return call_memory(library, function, limits.call_memory_bytes);
             }
         },
     };
-    failure.with("library", library).with("function", function)
+    with_module(failure, invocation.library, file)
+        .with("library", library)
+        .with("function", function)
 }
 
 /// Creates the failure of a call that ended with an uncaught error. If an operation on a key or a
 /// database raised the error, the call fails with that operation's reason, and the message names
 /// the script's line. Broken SQL is an exception.
 fn call_failed(
-    library: &str,
+    file: &str,
     message: String,
     line: Option<u32>,
     raised: Option<RaisedFailure>,
@@ -720,16 +755,32 @@ fn call_failed(
 
     // A script's own error has the line in its message already, or must reach the caller unchanged.
     if failure.reason != Reason::ProcedureFailed {
-        failure.message = format!("{library}:{line}: {}", failure.message);
+        failure.message = format!("{file}:{line}: {}", failure.message);
     }
     failure.with("line", line)
 }
 
-/// Adds the line of `library` at which a call was killed, if that is known.
-fn with_position(mut failure: Failure, library: &str, stack: &[Frame]) -> Failure {
-    let Some(frame) = stack.iter().find(|frame| frame.source == library) else {
+/// Adds the line of `library` or its modules at which a call was killed, if that is known.
+fn with_position(mut failure: Failure, library: &LibrarySource, stack: &[Frame]) -> Failure {
+    let Some(frame) = own_frame(library, stack) else {
         return failure;
     };
-    failure.message = format!("{} at {library}:{}", failure.message, frame.line);
-    failure.with("line", frame.line)
+    failure.message = format!("{} at {}:{}", failure.message, frame.source, frame.line);
+    with_module(failure, library, &frame.source).with("line", frame.line)
+}
+
+/// Returns the innermost frame that is in `library` or in one of its modules.
+fn own_frame<'a>(library: &LibrarySource, stack: &'a [Frame]) -> Option<&'a Frame> {
+    let is_module = |file: &str| library.modules.iter().any(|module| module.path == file);
+    stack
+        .iter()
+        .find(|frame| frame.source == library.name || is_module(&frame.source))
+}
+
+/// Names the file to which a failure's line refers, unless that is the library itself.
+fn with_module(failure: Failure, library: &LibrarySource, file: &str) -> Failure {
+    if file == library.name {
+        return failure;
+    }
+    failure.with("module", file)
 }

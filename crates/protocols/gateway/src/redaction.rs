@@ -55,7 +55,7 @@ impl Audience {
             failure.message = message.to_owned();
             failure.metadata.clear();
         }
-        for name in ["library", "function", "line"] {
+        for name in ["library", "module", "function", "line"] {
             failure.metadata.remove(name);
         }
         failure

@@ -21,8 +21,8 @@ use prost::Message as _;
 use crate::releases::single_files;
 use crate::{
     CATALOG_SHARD, CatalogHandle, Committed, Reads, SchemaEngine, backfills, backups, cluster,
-    layout, libraries, library_changes, releases, rollouts, schedules, schemas, security,
-    timer_controls, user_restores,
+    layout, libraries, library_changes, library_modules, releases, rollouts, schedules, schemas,
+    security, timer_controls, user_restores,
 };
 
 /// Evaluates the catalog's commands, and answers its queries.
@@ -172,6 +172,7 @@ fn get_library(
         version => libraries::version(reads, &request.name, version)?,
     };
     Ok(GetLibraryResponse {
+        modules: library_modules::read(reads, &found.header)?,
         library: Some(found.header),
         source: found.source,
     })

@@ -7,7 +7,7 @@
 //! | where the replicas should be, the settings | `layout` |
 //! | where backups go | `backups` |
 //! | past events | `events` |
-//! | libraries and their versions | `libraries`, `library_changes` |
+//! | libraries and their versions | `libraries`, `library_changes`, `library_modules` |
 //! | projects, their releases and shadows | `releases` |
 //! | schedules | `schedules` |
 //! | pauses of timers, and the jobs that retry or drop them | `timer_controls` |
@@ -31,6 +31,7 @@ mod known_versions;
 mod layout;
 pub mod libraries;
 pub mod library_changes;
+pub mod library_modules;
 mod reads;
 pub mod releases;
 pub mod rollouts;

@@ -5,10 +5,11 @@
 //! | `library/` + name | `StoredLibrary`: the active version with its source, and the history |
 //! | `library-version/` + name + `/` + version, big-endian | `Library`: the version's header |
 //! | `library-source/` + name + `/` + version, big-endian | the version's source |
+//! | `library-modules/` + name + `/` + version, big-endian | `StoredModules`, if it has any |
 //! | `deleted-library/` + name | the last version number of a library that was removed, big-endian |
 //!
 //! Invariants:
-//! - A version's header and source never change, and its number is never reused, even if it or its
+//! - A version's header and sources never change, and its number is never reused, even if it or its
 //!   library is removed. Code compiled for a name and version therefore stays valid forever.
 //! - The active version, the canary (which runs for a share of the keys), the versions that either
 //!   requires, and those pinned by schedules are always stored.
@@ -17,7 +18,8 @@
 //! nothing else.
 
 use bytes::Bytes;
-use cirrus_lua::{Extensions, LibrarySource, Requirement, inspect};
+use cirrus_lua::modules::ProjectFile;
+use cirrus_lua::{Extensions, Inspected, LibrarySource, Requirement, inspect_in_project};
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::routing::routing_key;
@@ -25,12 +27,14 @@ use cirrus_proto::v1::{self, LibraryActivation};
 use cirrus_proto::{Failure, Reason};
 use sha2::{Digest as _, Sha256};
 
+use super::library_modules;
 use super::reads::{Reads, decode};
 use super::releases;
 
 const LIBRARY_PREFIX: &[u8] = b"library/";
 pub(super) const VERSION_PREFIX: &[u8] = b"library-version/";
 pub(super) const SOURCE_PREFIX: &[u8] = b"library-source/";
+pub(super) const MODULES_PREFIX: &[u8] = b"library-modules/";
 
 /// The source of the version with which a release removes a library. While it is active, the
 /// library can neither be called nor required, but its other versions stay for a rollback.
@@ -76,7 +80,7 @@ pub(crate) fn in_load_order(
     reads: &dyn Reads,
     versioned: Versioned,
 ) -> Result<Vec<LibrarySource>, Failure> {
-    let library = versioned.into_source();
+    let library = versioned.into_source(reads)?;
     let mut libraries = required(reads, &library)?;
     libraries.push(library);
     Ok(libraries)
@@ -111,7 +115,7 @@ pub fn version(reads: &dyn Reads, name: &str, version: u64) -> Result<Versioned,
 /// Returns the functions that `require` gives of a version, sorted. This may run its top level.
 ///
 /// # Errors
-/// Those of [`version`] and [`inspect`].
+/// Those of [`inspect_version`].
 pub fn exports(
     reads: &dyn Reads,
     name: &str,
@@ -120,19 +124,37 @@ pub fn exports(
     extensions: Extensions,
 ) -> Result<Vec<String>, Failure> {
     // With declarations, the header lists only those.
-    let Versioned { header, source } = version(reads, name, number)?;
+    let header = version(reads, name, number)?.header;
     if header.declarations.is_empty() {
         return Ok(header.functions);
     }
+    Ok(inspect_version(reads, name, number, limits, extensions)?.functions)
+}
+
+/// Runs the top level of a stored version again, as its upload has.
+///
+/// # Errors
+/// Those of [`version`] and [`inspect_in_project`].
+pub fn inspect_version(
+    reads: &dyn Reads,
+    name: &str,
+    number: u64,
+    limits: &Limits,
+    extensions: Extensions,
+) -> Result<Inspected, Failure> {
+    let Versioned { header, source } = version(reads, name, number)?;
+    let modules = library_modules::read(reads, &header)?;
 
     let resolve = |required: &str, named: Option<u64>| {
-        let pin = header.requires.iter().find(|pin| pin.written == required);
+        let mut pins = header.requires.iter();
+        let pin = pins.find(|pin| pin.name == required && !pin.names_version());
         let pinned = named
             .or(pin.map(|pin| pin.version))
             .ok_or_else(|| library_not_found(required))?;
         in_load_order(reads, version(reads, required, pinned)?)
     };
-    Ok(inspect(name, &source, limits, extensions, &resolve)?.functions)
+    let find_file = |path: &str| Ok(ProjectFile::in_version(&modules, path));
+    inspect_in_project(name, &source, limits, extensions, &resolve, &find_file)
 }
 
 /// Returns the version that a call with this routing key runs, unless the call names a version.
@@ -283,9 +305,10 @@ pub struct Versioned {
 
 impl Versioned {
     /// Converts the version to the type that a Luau runtime takes.
-    pub(crate) fn into_source(self) -> LibrarySource {
+    pub(crate) fn into_source(self, reads: &dyn Reads) -> Result<LibrarySource, Failure> {
+        let modules = library_modules::read(reads, &self.header)?;
         let requires = self.header.requires.into_iter();
-        LibrarySource {
+        Ok(LibrarySource {
             name: self.header.name,
             version: self.header.version,
             source: self.source,
@@ -296,7 +319,8 @@ impl Versioned {
                     version: pin.version,
                 })
                 .collect(),
-        }
+            modules,
+        })
     }
 }
 
@@ -391,7 +415,7 @@ fn collect_required(
             continue;
         }
 
-        let required = version(reads, &pin.name, pin.version)?.into_source();
+        let required = version(reads, &pin.name, pin.version)?.into_source(reads)?;
         collect_required(reads, &required, found)?;
         found.push(required);
     }

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use cirrus_kv::Transaction;
-use cirrus_lua::{Extensions, Inspected, LibrarySource, inspect};
+use cirrus_lua::{Extensions, Inspected, LibrarySource, inspect_in_project};
 use cirrus_proto::internal::v1::{self as pb, Table, reply};
 use cirrus_proto::v1::{self, LibraryActivation};
 use cirrus_proto::{Failure, Reason};
@@ -13,9 +13,10 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
 use super::libraries::{
-    Active, REMOVED_SOURCE, SOURCE_PREFIX, VERSION_PREFIX, Versioned, find, headers, in_load_order,
-    library_key, library_not_found, usable, version, version_key,
+    Active, MODULES_PREFIX, REMOVED_SOURCE, SOURCE_PREFIX, VERSION_PREFIX, Versioned, find,
+    headers, in_load_order, library_key, library_not_found, usable, version, version_key,
 };
+use super::library_modules;
 use super::reads::{Reads, decode, read_number};
 use super::releases::single_files;
 use super::schedules;
@@ -53,6 +54,7 @@ pub(super) fn store_version(
 ) -> Result<v1::UploadLibraryResponse, Failure> {
     let existing = load_for_change(&request.name, transaction)?;
     let version = next_version(request, transaction)?;
+    library_modules::write(&request.name, version, &inspected, transaction)?;
     let exported = inspected.functions.clone();
     let header = header_of(request, inspected, version, transaction.now_ms());
     let warning = existing
@@ -112,12 +114,13 @@ fn inspect_source(
         return Ok(Inspected::default());
     }
 
-    inspect(
+    inspect_in_project(
         &request.name,
         &request.source,
         transaction.limits(),
         extensions,
         &|name, named_version| resolve_requirement(request, name, named_version, transaction),
+        &|path| library_modules::find_in_upload(request, path),
     )
 }
 
@@ -147,7 +150,7 @@ fn check_pins_are_required(
         let is_required = inspected
             .requires
             .iter()
-            .any(|requirement| requirement.written == pin.name);
+            .any(|requirement| requirement.name == pin.name && !requirement.written.contains('@'));
         if !is_required {
             let problem = format!(
                 "{} does not require {} without a version",
@@ -215,6 +218,11 @@ fn header_of(
         source_bytes: request.source.len() as u64,
         uploaded_by: request.uploaded_by.clone(),
         requires,
+        modules: inspected
+            .modules
+            .into_iter()
+            .map(|module| module.path)
+            .collect(),
         declarations: inspected.declarations,
         strict_quotes: !request.double_quoted_strings,
         strict_returns: !request.allow_extra_returns,
@@ -524,7 +532,7 @@ fn remove_version(
     version: u64,
     transaction: &mut Transaction<'_>,
 ) -> Result<(), Failure> {
-    for prefix in [VERSION_PREFIX, SOURCE_PREFIX] {
+    for prefix in [VERSION_PREFIX, SOURCE_PREFIX, MODULES_PREFIX] {
         transaction.remove(Table::Catalog, version_key(prefix, name, version))?;
     }
     Ok(())

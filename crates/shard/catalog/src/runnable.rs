@@ -35,7 +35,7 @@ impl Runnable {
         let functions = versioned.header.functions.clone();
         let strict_quotes = versioned.header.strict_quotes;
         let strict_returns = versioned.header.strict_returns;
-        let source = versioned.into_source();
+        let source = versioned.into_source(reads)?;
         let required = libraries::required(reads, &source)?;
         Ok(Arc::new(Runnable {
             source,
@@ -80,9 +80,12 @@ impl Runnable {
 
     /// Returns the size of this version's source, and of all that it requires.
     pub(crate) fn source_bytes(&self) -> usize {
-        let mut bytes = self.source.source.len();
-        for library in &self.required {
+        let mut bytes = 0;
+        for library in self.required.iter().chain([&self.source]) {
             bytes += library.source.len();
+            for module in &library.modules {
+                bytes += module.source.len();
+            }
         }
         bytes
     }

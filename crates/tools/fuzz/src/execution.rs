@@ -85,6 +85,7 @@ fn call_each_function(arguments: Arguments<'_>) {
         version: 1,
         source: Bytes::from_static(LIBRARY),
         requires: Vec::new(),
+        modules: Vec::new(),
     };
     let key = Bytes::from_static(b"{ada}");
     let mut shard = MemoryShard::starting_at(NOW_MS, LIMITS);

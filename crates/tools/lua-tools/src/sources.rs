@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use cirrus_lua::modules::{FindFile, ProjectFile, Required, file_not_found};
 use cirrus_lua::sandbox::library_invalid;
-use cirrus_lua::{Inspected, LibrarySource, inspect};
+use cirrus_lua::{Inspected, LibrarySource, inspect_in_project};
 use cirrus_lua_extensions::EXTENSIONS;
 use cirrus_proto::limits::Limits;
-use cirrus_proto::v1::ProcedureDeclaration;
+use cirrus_proto::v1::{LuaModule, ProcedureDeclaration};
 use cirrus_proto::{Failure, Reason};
 
 /// A place where libraries can be found, for example a directory.
@@ -18,6 +19,19 @@ pub trait LibrarySources {
     ///
     /// Fails with [`Reason::LibraryNotFound`] if it does not exist.
     fn source(&self, name: &str, version: Option<u64>) -> Result<Bytes, Failure>;
+
+    /// Returns what the project has at a path.
+    ///
+    /// Fails with [`Reason::LibraryNotFound`] if it has nothing there.
+    fn project_file(&self, path: &str) -> Result<ProjectFile, Failure> {
+        Err(file_not_found(path))
+    }
+
+    /// If [`source`](Self::source) has taken a library from a cluster, returns the modules that the
+    /// library carries. It cannot require those of the project.
+    fn carried_modules(&self, _name: &str, _version: Option<u64>) -> Option<Vec<LuaModule>> {
+        None
+    }
 }
 
 /// Finds libraries and everything that they require. Inspects each library only once.
@@ -68,6 +82,9 @@ impl Linked {
     }
 }
 
+/// Stands for a test file, where the name of a library is needed.
+const TEST: &str = "test";
+
 /// A library's name, and its version if one was requested.
 type Name = (String, Option<u64>);
 
@@ -84,8 +101,8 @@ impl<'a> Linker<'a> {
 
     /// Returns the library with everything that it requires.
     ///
-    /// Fails for the same reasons as [`inspect`] and the sources. If libraries require each other
-    /// in a cycle, fails with [`Reason::LibraryInvalid`].
+    /// Fails for the same reasons as an upload and the sources. If libraries require each other in
+    /// a cycle, fails with [`Reason::LibraryInvalid`].
     pub fn find(&self, name: &str, version: Option<u64>) -> Result<Rc<Linked>, Failure> {
         let wanted = (name.to_owned(), version);
         if let Some(known) = self.known.borrow().get(&wanted) {
@@ -101,6 +118,20 @@ impl<'a> Linker<'a> {
         linked
     }
 
+    /// Finds out what a test file means by an argument of `require`.
+    pub(crate) fn required_by_test(&self, written: &str) -> Result<Required, Failure> {
+        Required::find(TEST, written, &|path| self.sources.project_file(path))
+    }
+
+    /// Returns a library that only requires the module at this path, and so has all that the module
+    /// needs.
+    pub(crate) fn link_module(&self, path: &str) -> Result<Rc<Linked>, Failure> {
+        // A library must export a function.
+        let text = format!("require('./{path}') function f() end");
+        let find_file = |path: &str| self.sources.project_file(path);
+        self.link_source(TEST, None, text.into(), &find_file)
+    }
+
     /// Fails if the library is being resolved already, which means that it requires itself.
     fn check_no_cycle(&self, wanted: &Name) -> Result<(), Failure> {
         let resolving = self.resolving.borrow();
@@ -114,10 +145,24 @@ impl<'a> Linker<'a> {
         Err(library_invalid(name, problem, None))
     }
 
-    /// Inspects a library, and collects everything that it requires meanwhile.
     fn link(&self, name: &str, version: Option<u64>) -> Result<Rc<Linked>, Failure> {
         let text = self.sources.source(name, version)?;
+        let carried = self.sources.carried_modules(name, version);
+        let find_file = |path: &str| match &carried {
+            Some(modules) => Ok(ProjectFile::in_version(modules, path)),
+            None => self.sources.project_file(path),
+        };
+        self.link_source(name, version, text, &find_file)
+    }
 
+    /// Inspects a library, and collects everything that it requires meanwhile.
+    fn link_source(
+        &self,
+        name: &str,
+        version: Option<u64>,
+        text: Bytes,
+        find_file: &FindFile<'_>,
+    ) -> Result<Rc<Linked>, Failure> {
         let required = RefCell::new(Vec::new());
         let resolve = |name: &str, version: Option<u64>| -> Result<Vec<LibrarySource>, Failure> {
             let dependency = self.find(name, version)?;
@@ -125,13 +170,15 @@ impl<'a> Linker<'a> {
             add_missing(&mut required.borrow_mut(), &libraries);
             Ok(libraries)
         };
-        let inspected = inspect(name, &text, &self.limits, EXTENSIONS, &resolve)?;
+        let inspected =
+            inspect_in_project(name, &text, &self.limits, EXTENSIONS, &resolve, find_file)?;
 
         let source = LibrarySource {
             name: name.to_owned(),
             version: version.unwrap_or(0),
             source: text,
             requires: inspected.requires.clone(),
+            modules: inspected.modules.clone(),
         };
         Ok(Rc::new(Linked {
             source,

@@ -3,7 +3,7 @@
 //! It polls the files' times. A project has few files, and unlike inotify, that also works on the
 //! shared folders of containers and virtual machines.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -18,9 +18,10 @@ use crate::arguments::Format;
 use crate::commands::projects::RELEASE_TIMEOUT_MIN;
 use crate::commands::projects::report::{self, Direction, problem_text, summary};
 use crate::failure::CommandError;
-use crate::library_directory::{is_hidden, is_type_definitions};
+use crate::library_directory::{LibraryDirectory, is_hidden, is_type_definitions};
 use crate::output;
 use crate::project::{self, PROJECT_FILE};
+use crate::project_sources::module_folders;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The files of migrations lie up to this many folders below `schemas`.
@@ -33,6 +34,8 @@ pub(super) struct Reloader {
     format: Format,
     /// The files as they were just before the last deploy has read them.
     deployed: FileStamps,
+    /// The folders in which these files look for modules. Others may be too large to be polled.
+    module_folders: BTreeSet<PathBuf>,
 }
 
 type FileStamps = BTreeMap<PathBuf, FileStamp>;
@@ -56,6 +59,7 @@ impl Reloader {
             terminal: terminal.clone(),
             format,
             deployed: FileStamps::new(),
+            module_folders: BTreeSet::new(),
         }
     }
 
@@ -65,7 +69,7 @@ impl Reloader {
         loop {
             sleep(POLL_INTERVAL).await;
             // An editor may write a file in several steps, or several files at once.
-            let current = stamps();
+            let current = stamps(&self.module_folders);
             if current == previous && current != self.deployed {
                 self.deploy().await;
             }
@@ -75,7 +79,8 @@ impl Reloader {
 
     /// Deploys the project, if there is one, and says how that went.
     pub(super) async fn deploy(&mut self) {
-        self.deployed = stamps();
+        self.module_folders = module_folders(&LibraryDirectory::new("."));
+        self.deployed = stamps(&self.module_folders);
         if self.deployed.is_empty() {
             return;
         }
@@ -139,11 +144,14 @@ fn print(terminal: &Terminal, outcome: &ReleaseReport, took: Duration) {
 }
 
 /// Returns the files of the project in the working directory; none if there is no project.
-fn stamps() -> FileStamps {
+fn stamps(module_folders: &BTreeSet<PathBuf>) -> FileStamps {
     let mut stamps = FileStamps::new();
     if Path::new(PROJECT_FILE).is_file() {
         collect(Path::new("."), 0, &mut stamps);
         collect(Path::new("schemas"), SCHEMA_DEPTH_MAX, &mut stamps);
+        for folder in module_folders {
+            collect(folder, 0, &mut stamps);
+        }
     }
     stamps
 }

@@ -18,7 +18,7 @@ use super::databases::{DatabaseFile, Databases};
 use super::keys::{Keys, Pair, is_refused};
 use super::source::{Content, Effect, Sink, Stored};
 use super::timers::Timers;
-use crate::export_format::{Line, Migration, Pin, Text};
+use crate::export_format::{Line, Migration, Module, Pin, Text};
 use crate::output::{explain, on_one_line};
 
 /// The name under which an import activates libraries and sets their limits.
@@ -334,6 +334,7 @@ async fn has_version(client: &Client, line: &Line) -> Result<bool, ClientError> 
         name,
         version,
         source: Text(source),
+        modules,
         ..
     } = line
     else {
@@ -341,7 +342,10 @@ async fn has_version(client: &Client, line: &Line) -> Result<bool, ClientError> 
     };
 
     match client.admin().get_library(name, u64::from(*version)).await {
-        Ok(found) => Ok(found.source == *source),
+        Ok(found) => {
+            let stored: Vec<Module> = found.modules.into_iter().map(Module::from).collect();
+            Ok(found.source == *source && stored == *modules)
+        }
         // The cluster has no such version.
         Err(error) if is_refused(&error) => Ok(false),
         Err(error) => Err(error),
@@ -419,6 +423,7 @@ async fn define(client: &Client, line: Line) -> Result<Effect, ClientError> {
             source: Text(source),
             uploaded_by,
             pins,
+            modules,
             strict_quotes,
             declared_only,
             strict_returns,
@@ -430,6 +435,7 @@ async fn define(client: &Client, line: Line) -> Result<Effect, ClientError> {
                 stage_only: true,
                 uploaded_by,
                 pins: pins.into_iter().map(library_pin).collect(),
+                modules: modules.into_iter().map(Into::into).collect(),
                 version,
                 double_quoted_strings: !strict_quotes,
                 allow_undeclared: !declared_only,
@@ -517,7 +523,9 @@ async fn upload_version(
     let name = request.name.clone();
     let version = u64::from(request.version);
     match client.admin().get_library(name, version).await {
-        Ok(found) if found.source == request.source => return Ok(Effect::Existing),
+        Ok(found) if found.source == request.source && found.modules == request.modules => {
+            return Ok(Effect::Existing);
+        }
         // The cluster has a different source under this version number. Go on, so that the upload
         // fails and reports the conflict.
         Ok(_) => {}

@@ -13,11 +13,28 @@ use crate::arguments::Format;
 use crate::failure::{CommandError, Outcome, success_if};
 use crate::library_directory::{LibraryDirectory, is_test};
 use crate::output;
+use crate::project::PROJECT_FILE;
+use crate::project_sources::{ProjectSources, read_modules};
 
 /// A library's name and source.
 pub(super) struct NamedSource {
     pub(super) name: String,
     pub(super) source: Vec<u8>,
+}
+
+/// A file that is to be linted.
+struct LuaFile {
+    path: PathBuf,
+    is_module: bool,
+}
+
+impl LuaFile {
+    /// Describes a file at the top of these sources.
+    fn at_top(path: PathBuf, sources: &ProjectSources) -> LuaFile {
+        let name = path.file_stem().unwrap_or_default();
+        let is_module = sources.is_module(&name.to_string_lossy());
+        LuaFile { path, is_module }
+    }
 }
 
 struct LintedFile {
@@ -44,18 +61,24 @@ pub(super) fn run(format: Format, paths: &[PathBuf]) -> Outcome {
     let mut files = Vec::new();
     for path in paths {
         if path.is_dir() {
-            files.extend(LibraryDirectory::new(path).files()?);
+            files.extend(files_in(&LibraryDirectory::new(path))?);
         } else {
-            files.push(path.clone());
+            files.push(single_file(path)?);
         }
     }
 
     let mut linted = Vec::new();
     for file in &files {
-        let NamedSource { name, source } = read(file)?;
+        let NamedSource { name, source } = read(&file.path)?;
+        // A module is never uploaded by itself, so it need not export a function.
+        let warnings = if file.is_module && !is_test(&name) {
+            cirrus_lua_lint::lint(&source)
+        } else {
+            warnings(&name, &source)
+        };
         linted.push(LintedFile {
-            path: file.display().to_string(),
-            warnings: warnings(&name, &source),
+            path: file.path.display().to_string(),
+            warnings,
         });
     }
 
@@ -74,6 +97,40 @@ pub(super) fn run(format: Format, paths: &[PathBuf]) -> Outcome {
 
     let is_clean = linted.iter().all(|file| file.warnings.is_empty());
     Ok(success_if(is_clean))
+}
+
+/// Returns a directory's libraries and tests, and the modules that they reach.
+fn files_in(directory: &LibraryDirectory) -> Result<Vec<LuaFile>, CommandError> {
+    let sources = ProjectSources::open(directory.clone())?;
+    let mut files = Vec::new();
+    for path in directory.files()? {
+        files.push(LuaFile::at_top(path, &sources));
+    }
+
+    for module in read_modules(directory)? {
+        files.extend(directory.file_at(&module.path).map(|path| LuaFile {
+            path,
+            is_module: true,
+        }));
+    }
+    Ok(files)
+}
+
+/// Describes a file that the command line names.
+fn single_file(path: &Path) -> Result<LuaFile, CommandError> {
+    let directory = LibraryDirectory::of_file(path);
+    // If this fails, reading the file does, too, and says why.
+    let folder = directory.path().canonicalize().unwrap_or_default();
+    let is_project = |folder: &Path| folder.join(PROJECT_FILE).is_file();
+    if !is_project(&folder) && folder.ancestors().any(is_project) {
+        return Ok(LuaFile {
+            path: path.to_owned(),
+            is_module: true,
+        });
+    }
+
+    let sources = ProjectSources::open(directory)?;
+    Ok(LuaFile::at_top(path.to_owned(), &sources))
 }
 
 fn file_object(file: &LintedFile) -> Value {

@@ -20,7 +20,7 @@ use std::io;
 use std::process::ExitCode;
 
 use cirrus_client::v1::{
-    Library, LibraryActivation, LibraryLimits, LintWarning, ListLibrariesResponse,
+    Library, LibraryActivation, LibraryLimits, LintWarning, ListLibrariesResponse, LuaModule,
     UploadLibraryRequest,
 };
 use cirrus_client::{ClientError, Failure, Reason};
@@ -245,11 +245,18 @@ async fn show(global: &Global, library: LibraryName) -> Outcome {
             output::bytes(&answer.source, needs_newline)?;
         }
         Format::Json => {
+            let modules = array(&answer.modules, module_object);
             let library = object(&answer.library.unwrap_or_default());
-            output::json(&joined(library, json_object!(answer { source })))?;
+            let mut shown = joined(library, json_object!(answer { source }));
+            shown["modules"] = modules;
+            output::json(&shown)?;
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn module_object(module: &LuaModule) -> Value {
+    json_object!(module { path, source })
 }
 
 /// Deletes a version, or the whole library if none is named. The exit status is 1 if it did not

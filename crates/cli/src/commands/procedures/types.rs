@@ -11,6 +11,7 @@ use super::lint;
 use crate::failure::{CommandError, Outcome};
 use crate::library_directory::LibraryDirectory;
 use crate::output;
+use crate::project_sources::ProjectSources;
 
 /// Prints the types of the functions that Cirrus adds to Luau.
 pub(super) fn luau() -> Outcome {
@@ -32,13 +33,14 @@ pub(super) fn typescript(paths: &[PathBuf]) -> Outcome {
         } else {
             LibraryDirectory::of_file(path)
         };
+        let sources = ProjectSources::open(directory)?;
         let names = if path.is_dir() {
-            directory.libraries()?
+            sources.libraries()?
         } else {
             vec![lint::read(path)?.name]
         };
 
-        let linker = Linker::new(&directory, &Limits::DEFAULT);
+        let linker = Linker::new(&sources, &Limits::DEFAULT);
         for name in names {
             let refused = |failure| CommandError::local(format!("{}: {failure}", path.display()));
             libraries.push(linker.find(&name, None).map_err(refused)?);

@@ -1,9 +1,10 @@
 //! `cirrus proc versions|activate|rollback|diff`: commands for the versions of a library.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
 use cirrus_client::v1::{
-    ActivateLibraryRequest, Library, LibraryActivation, RollbackLibraryRequest,
+    ActivateLibraryRequest, GetLibraryResponse, Library, LibraryActivation, RollbackLibraryRequest,
 };
 use cirrus_proto::json::{ToJson, array};
 use cirrus_proto::json_object;
@@ -158,19 +159,31 @@ pub(super) async fn diff(
         }
     };
 
-    let old_source = client.admin().get_library(&name, from).await?.source;
-    let new_source = client.admin().get_library(&name, to).await?.source;
-    let old = String::from_utf8_lossy(&old_source);
-    let new = String::from_utf8_lossy(&new_source);
-    let diff = TextDiff::from_lines(&*old, &*new);
-    let text = diff
-        .unified_diff()
-        .header(&format!("{name}@{from}"), &format!("{name}@{to}"))
-        .to_string();
+    let old = sources_by_path(&name, client.admin().get_library(&name, from).await?);
+    let new = sources_by_path(&name, client.admin().get_library(&name, to).await?);
+    let mut text = String::new();
+    for path in BTreeSet::from_iter(old.keys().chain(new.keys())) {
+        let old_source = old.get(path).map_or("", String::as_str);
+        let new_source = new.get(path).map_or("", String::as_str);
+        text += &TextDiff::from_lines(old_source, new_source)
+            .unified_diff()
+            .header(&format!("{path}@{from}"), &format!("{path}@{to}"))
+            .to_string();
+    }
 
     match global.output {
         Format::Json => output::json(&json!({ "from": from, "to": to, "diff": text }))?,
         Format::Table => output::bytes(text.as_bytes(), false)?,
     }
     Ok(success_if(old == new))
+}
+
+/// Returns the sources of a version and of its modules.
+fn sources_by_path(name: &str, version: GetLibraryResponse) -> BTreeMap<String, String> {
+    let text = |source: &[u8]| String::from_utf8_lossy(source).into_owned();
+    let mut sources = BTreeMap::from([(name.to_owned(), text(&version.source))]);
+    for module in version.modules {
+        sources.insert(module.path, text(&module.source));
+    }
+    sources
 }

@@ -13,12 +13,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_lua_lint::Warning;
 use cirrus_platform::threads;
-use cirrus_proto::feature_level::ONE_HISTORY;
 use cirrus_proto::v1::{
     GetLibraryRequest, GetLibraryResponse, LintLibraryRequest, LintLibraryResponse, LintWarning,
     UploadLibraryRequest, UploadLibraryResponse,
 };
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_quarantine::{Quarantine, Suspect};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -39,9 +38,13 @@ impl Definitions {
         request: UploadLibraryRequest,
         deadline: Instant,
     ) -> Result<UploadLibraryResponse, Failure> {
-        // A leader of Cirrus 0.3 would activate the version for all users.
+        // A leader of Cirrus 0.3 would ignore these fields.
+        let level = self.cluster.feature_level();
         if request.canary_percent != 0 {
-            self.cluster.feature_level().require(ONE_HISTORY)?;
+            level.require(feature_level::ONE_HISTORY)?;
+        }
+        if !request.modules.is_empty() {
+            level.require(feature_level::MODULES)?;
         }
 
         let source = request.source.clone();

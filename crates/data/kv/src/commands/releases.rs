@@ -147,6 +147,7 @@ fn check_shadow(settings: &ShadowSettings) -> Result<(), Failure> {
 fn check_project(project: &Project, limits: &Limits) -> Result<(), Failure> {
     check_name("name", &project.name)?;
     check_names("libraries", project.libraries.iter().map(|file| &file.name))?;
+    check_names("modules", project.modules.iter().map(|module| &module.path))?;
     check_names("tests", project.tests.iter().map(|file| &file.name))?;
     check_names(
         "schemas",
@@ -162,7 +163,7 @@ fn check_project(project: &Project, limits: &Limits) -> Result<(), Failure> {
         project.schedules.iter().map(|schedule| &schedule.name),
     )?;
 
-    // Libraries and roles are checked when they are stored.
+    // Libraries, modules and roles are checked when they are stored.
     for file in &project.tests {
         let checked = limits.check_source("source", &file.source);
         checked.map_err(|failure| in_entry("test", &file.name, failure))?;

@@ -21,6 +21,7 @@
 
 pub(crate) mod chunk;
 pub(crate) mod instruction;
+pub(crate) mod requires;
 mod safepoints;
 mod shape;
 

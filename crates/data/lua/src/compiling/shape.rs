@@ -135,7 +135,7 @@ impl Group {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Token {
+pub(super) enum Token {
     /// Space or a comment.
     Blank,
     /// A name, digits, `...`, or a keyword that is no operator.
@@ -174,7 +174,7 @@ impl Token {
 
 /// Returns the text's first token, and its length. `is_embedded` says whether the text is directly
 /// inside the braces of a string in backticks, where `}` continues that string.
-fn next_token(text: &[u8], is_embedded: bool) -> (Token, usize) {
+pub(super) fn next_token(text: &[u8], is_embedded: bool) -> (Token, usize) {
     match text {
         [b'-', b'-', comment @ ..] => (Token::Blank, 2 + comment_length(comment)),
         [b'[', ..] if let Some(length) = long_string_length(text) => (Token::String, length),

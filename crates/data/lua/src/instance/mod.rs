@@ -26,7 +26,7 @@ use crate::inspect::EXPORTS_MAX;
 use crate::library::{LibrarySource, is_export_name};
 use crate::vm::heap::uncollected_bytes_max;
 use crate::vm::machine::{Defined, VirtualMachine};
-use crate::vm::modules::Modules;
+use crate::vm::requirable::LoadedLibraries;
 
 /// An instance is only kept if its top levels have allocated at most this many bytes.
 const SHARED_BYTES_MAX: usize = 512 * 1024;
@@ -37,6 +37,20 @@ pub(crate) struct Loaded<'a> {
     pub(crate) bytecode: &'a [u8],
     /// The source's top level, as a function.
     pub(crate) main: &'a Function,
+    /// The same for each of its modules.
+    pub(crate) module_bytecodes: &'a [Vec<u8>],
+    pub(crate) module_mains: &'a [Function],
+}
+
+impl Loaded<'_> {
+    /// Runs the top levels of the library and its modules.
+    fn define(
+        &self,
+        machine: &VirtualMachine,
+        required: &LoadedLibraries,
+    ) -> Result<Defined, ScriptError> {
+        machine.define_pinned(self.library, self.main, self.module_mains, required)
+    }
 }
 
 /// The functions and variables that one run of the top levels has created.
@@ -74,13 +88,13 @@ impl Instance {
         let bytes_before = machine.taken_bytes();
 
         let mut libraries = Vec::with_capacity(loaded.len());
-        let mut modules = Modules::default();
-        for Loaded { library, main, .. } in required {
-            let defined = machine.define_pinned(library, main, &modules)?;
-            modules.insert(library, defined.exports.clone());
+        let mut earlier = LoadedLibraries::default();
+        for dependency in required {
+            let defined = dependency.define(machine, &earlier)?;
+            earlier.insert(dependency.library, defined.exports.clone());
             libraries.push(defined);
         }
-        libraries.push(machine.define_pinned(called.library, called.main, &modules)?);
+        libraries.push(called.define(machine, &earlier)?);
 
         Ok(Instance {
             libraries,
@@ -137,6 +151,13 @@ impl Instance {
                 main: loaded.main,
                 environment: &defined.environment,
             });
+            for (index, environment) in defined.module_environments.iter().enumerate() {
+                sources.push(Source {
+                    bytecode: &loaded.module_bytecodes[index],
+                    main: &loaded.module_mains[index],
+                    environment,
+                });
+            }
         }
         let mut entries = Vec::from(machine.hooks(&export.environment)?);
         entries.push(Value::Function(export.function.clone()));

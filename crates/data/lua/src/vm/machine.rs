@@ -7,7 +7,7 @@
 //!
 //! The sandbox lacks `getfenv` and `setfenv`, with which a script could escape from its
 //! environment, and `loadstring`, whose compiler has no limits. Luau itself has no `io`, `load`,
-//! `dofile` or `string.dump`. `require` only finds libraries that the upload pinned.
+//! `dofile` or `string.dump`. `require` only finds the libraries and modules that the upload found.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
@@ -17,6 +17,7 @@ use bytes::Bytes;
 use cirrus_kv::Transaction;
 use cirrus_platform::cpu_clock;
 use cirrus_proto::limits::Limits;
+use cirrus_proto::v1::LuaModule;
 use cirrus_proto::{Failure, Reason};
 use mlua::chunk::{ChunkMode, Compiler};
 use mlua::state::{GcIncParams, GcMode};
@@ -28,7 +29,8 @@ use crate::api::registry::{operations, pure_functions};
 use crate::api::{Access, INTERNAL, define, pure};
 use crate::errors::{OUT_OF_MEMORY, PRELUDE, ScriptError, library_invalid, returned_nothing};
 use crate::invocation::Arguments;
-use crate::library::{LibrarySource, Requirement};
+use crate::library::{LibrarySource, compile};
+use crate::modules::{from_top, locate};
 use crate::platform::Platform;
 use crate::text::{text, type_name};
 use crate::values;
@@ -37,8 +39,8 @@ use crate::vm::gate::{Gate, UNAVAILABLE};
 use crate::vm::heap::Heap;
 use crate::vm::inputs::Inputs;
 use crate::vm::interrupt;
-use crate::vm::modules::Modules;
 use crate::vm::raised;
+use crate::vm::requirable::{LoadedLibraries, Requirable};
 use crate::vm::value_stack::{self, Builder};
 
 /// Once the garbage collector is on, it starts a cycle whenever the heap has grown to this
@@ -69,6 +71,8 @@ pub struct Defined {
     pub exports: Table,
     /// Its global variables. This is often the same table as `exports`.
     pub(crate) environment: Table,
+    /// The global variables of each of its modules.
+    pub(crate) module_environments: Vec<Table>,
 }
 
 /// A Luau virtual machine with the sandbox and all functions of the API.
@@ -85,7 +89,7 @@ pub struct VirtualMachine {
     /// The environment of a library's main function between its runs. It has no variables of its
     /// own, and takes none.
     frozen_environment: Table,
-    /// Creates a library's `require` from its pinned libraries.
+    /// Creates a file's `require` from a [`Requirable`].
     require_from: Function,
     /// The `require` for libraries that require no others. It always fails.
     requires_nothing: Function,
@@ -128,7 +132,13 @@ struct Prelude {
 impl Prelude {
     /// Runs `prelude.luau`.
     fn run(lua: &Lua, globals: &Table, gate_table: &Table) -> mlua::Result<Self> {
-        let arguments = (gate_table, UNAVAILABLE, globals);
+        let locate = lua.create_function(|_, (file, written): (String, LuaString)| {
+            let Ok(written) = written.to_str() else {
+                return Ok(None);
+            };
+            Ok(locate(&file, &written).ok().map(|path| from_top(&path)))
+        })?;
+        let arguments = (gate_table, UNAVAILABLE, globals, locate);
         let functions: Table = run_prelude(lua, include_str!("prelude.luau"), arguments)?;
 
         Ok(Prelude {
@@ -164,7 +174,7 @@ impl Prelude {
         // All calls share this function. Since `missing` is already set, none can leave a name
         // there.
         let note = lua.create_table_from([("missing", true)])?;
-        self.require_from.call((pinned, note))
+        self.require_from.call((pinned, note, ""))
     }
 }
 
@@ -400,43 +410,77 @@ impl VirtualMachine {
             .into_function()
     }
 
-    /// Creates a function `require` that finds these libraries. It records the first library that
-    /// it does not find.
-    pub(crate) fn require(
-        &self,
-        requires: &[Requirement],
-        modules: &Modules,
-    ) -> mlua::Result<Require> {
-        let pinned = self.lua.create_table_with_capacity(0, requires.len())?;
-        for pin in requires {
-            if let Some(exports) = modules.get(&pin.name, pin.version) {
-                pinned.raw_set(pin.written.as_str(), exports)?;
-            }
-        }
+    /// Creates the function `require` for the file at this path. It records the first argument for
+    /// which it finds nothing.
+    pub(crate) fn require(&self, requirable: &Requirable, file: &str) -> mlua::Result<Require> {
         let note = self.lua.create_table()?;
         Ok(Require {
-            function: self.require_from.call((pinned, &note))?,
+            function: self.require_from.call((&requirable.0, &note, file))?,
             note,
         })
     }
 
-    /// Runs the main function of a library whose required libraries are already in `modules`, in a
-    /// new environment.
-    pub fn define_pinned(
+    /// Runs the main functions of a library's modules and then its own, each in a new environment.
+    /// The libraries that it requires must be in `loaded`.
+    pub(crate) fn define_pinned(
         &self,
         library: &LibrarySource,
         main: &Function,
-        modules: &Modules,
+        module_mains: &[Function],
+        loaded: &LoadedLibraries,
     ) -> Result<Defined, ScriptError> {
-        if library.requires.is_empty() {
+        let required_count = library.requires.len() + library.modules.len();
+        if required_count == 0 {
             return self.define(&library.name, main, None);
         }
 
-        let require = self.require(&library.requires, modules)?;
-        self.define(&library.name, main, Some(&require))
+        let requirable = Requirable::with_capacity(&self.lua, required_count)?;
+        requirable.add_pins(&library.requires, loaded)?;
+        let mut module_environments = Vec::with_capacity(module_mains.len());
+        for (module, module_main) in library.modules.iter().zip(module_mains) {
+            let defined = self.define_module(module, module_main, &requirable)?;
+            module_environments.push(defined.environment);
+        }
+
+        let require = self.require(&requirable, &library.name)?;
+        Ok(Defined {
+            module_environments,
+            ..self.define(&library.name, main, Some(&require))?
+        })
     }
 
-    /// Runs a library's main function in a new environment.
+    /// Runs a module's main function in a new environment, and adds the module to `requirable`.
+    pub fn define_module(
+        &self,
+        module: &LuaModule,
+        main: &Function,
+        requirable: &Requirable,
+    ) -> Result<Defined, ScriptError> {
+        let require = self.require(requirable, &module.path)?;
+        let defined = self.define(&module.path, main, Some(&require))?;
+        requirable.add_module(&module.path, &defined.exports)?;
+        Ok(defined)
+    }
+
+    /// Compiles and runs a library with its modules, and adds it to `loaded`, which must have the
+    /// libraries that it requires.
+    pub fn add_library(
+        &self,
+        library: &LibrarySource,
+        loaded: &mut LoadedLibraries,
+    ) -> Result<(), ScriptError> {
+        let mut module_mains = Vec::new();
+        for LuaModule { path, source } in &library.modules {
+            module_mains.push(self.load(path, &compile(path, source)?)?);
+        }
+        let main = self.load(&library.name, &compile(&library.name, &library.source)?)?;
+
+        let defined = self.define_pinned(library, &main, &module_mains, loaded)?;
+        loaded.insert(library, defined.exports);
+        Ok(())
+    }
+
+    /// Runs the main function of a library or a module in a new environment.
     pub fn define(
         &self,
         library: &str,
@@ -461,7 +505,7 @@ impl VirtualMachine {
             Value::Nil => environment.clone(),
             other => {
                 let message = format!(
-                    "{library} returns a {}; a library returns a table of functions, or nothing",
+                    "{library} returns a {}; a library or a module returns a table, or nothing",
                     type_name(&other)
                 );
                 return Err(library_invalid(library, message, None).into());
@@ -470,6 +514,7 @@ impl VirtualMachine {
         Ok(Defined {
             exports,
             environment,
+            module_environments: Vec::new(),
         })
     }
 
@@ -606,15 +651,15 @@ impl VirtualMachine {
     }
 }
 
-/// The `require` of one library.
+/// The `require` of one file.
 pub struct Require {
     function: Function,
-    /// The table whose field `missing` names a required library that is not pinned.
+    /// The table whose field `missing` has the argument for which it has found nothing.
     note: Table,
 }
 
 impl Require {
-    /// Returns the first library that the source has required in vain, as the source wrote it.
+    /// Returns the first argument with which the source has called it in vain.
     pub(crate) fn missing(&self) -> mlua::Result<Option<String>> {
         self.note.raw_get("missing")
     }

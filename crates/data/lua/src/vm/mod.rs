@@ -6,6 +6,6 @@ pub(crate) mod heap;
 pub(crate) mod inputs;
 mod interrupt;
 pub(crate) mod machine;
-pub(crate) mod modules;
 mod raised;
+pub(crate) mod requirable;
 pub(crate) mod value_stack;

@@ -5,7 +5,8 @@
 -- Its own functions pass a level to `error`, so that their errors point to the line of the script that called them.
 
 -- The API's functions run their operations with `gate.enter`. Its error is UNAVAILABLE while no procedure is running.
-local gate, UNAVAILABLE, globals = ...
+-- `locate(file, path)` returns a path as the project's top would write it, or nil if it is invalid.
+local gate, UNAVAILABLE, globals, locate = ...
 
 local error, type, tonumber, tostring, gcinfo = error, type, tonumber, tostring, gcinfo
 
@@ -58,22 +59,23 @@ local function bind(index, returns)
     end
 end
 
--- Returns the function `require` for one library. `modules` contains the libraries that it can return, by the argument with which
--- the source requires them. If a library is missing from `modules`, its name is recorded in `note`, so that an upload can look
--- for it. A call can only require libraries that the upload has found.
-local function require_from(modules, note)
+-- Returns the function `require` for one file. `requirable` contains the libraries and modules that it can return. If one is
+-- missing there, the argument is recorded in `note`, so that an upload can look for it. A call can only require what the upload
+-- has found.
+local byte, DOT = string.byte, string.byte(".")
+local function require_from(requirable, note, file)
     return function(name)
         if type(name) ~= "string" then
             error("require takes the name of a library", 2)
         end
-        local module = modules[name]
-        if module == nil then
+        local exports = requirable[if byte(name) == DOT then locate(file, name) else name]
+        if exports == nil then
             if note.missing == nil then
                 note.missing = name
             end
             error("library " .. name .. " was not required when this library was uploaded; require it at the top", 2)
         end
-        return module
+        return exports
     end
 end
 

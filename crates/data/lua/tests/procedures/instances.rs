@@ -302,6 +302,7 @@ fn required_libraries_are_shared_unless_a_call_can_change_them() {
               function write() count += 1 return count end",
         ),
         requires: Vec::new(),
+        modules: Vec::new(),
     }];
     let library = LibrarySource {
         name: "lib".to_owned(),
@@ -317,6 +318,7 @@ fn required_libraries_are_shared_unless_a_call_can_change_them() {
             name: "tools".to_owned(),
             version: 1,
         }],
+        modules: Vec::new(),
     };
 
     let mut shard = Shard::new();

@@ -283,6 +283,7 @@ fn catalog(
         version,
         source,
         requires: Vec::new(),
+        modules: Vec::new(),
     }])
 }
 
@@ -400,6 +401,7 @@ fn a_library_that_cannot_be_required_refuses_the_upload() {
             version: version.unwrap_or(1),
             source,
             requires: Vec::new(),
+            modules: Vec::new(),
         }])
     };
     let failure = inspect(
@@ -434,6 +436,7 @@ fn a_call_runs_what_its_library_pinned() {
             function twice(s) state += 1 return text.shout(s) .. text.shout(s) .. state end",
         ),
         requires: vec![pin("text", 1)],
+        modules: Vec::new(),
     };
     let library = LibrarySource {
         name: "top".to_owned(),
@@ -452,6 +455,7 @@ fn a_call_runs_what_its_library_pinned() {
             },
             pin("text", 2),
         ],
+        modules: Vec::new(),
     };
     let mut shard = Shard::new();
     let required = [text, middle, newer];

@@ -15,6 +15,7 @@ mod json;
 mod key_value;
 mod libraries;
 mod log;
+mod modules;
 mod results;
 mod shard;
 mod sql;

@@ -163,6 +163,7 @@ impl Shard {
             version: version as u64 + 1,
             source,
             requires: Vec::new(),
+            modules: Vec::new(),
         }
     }
 

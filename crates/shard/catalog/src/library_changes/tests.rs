@@ -317,7 +317,8 @@ fn what_a_library_requires_comes_before_it_and_once() {
         .unwrap();
     let top = version(&Committed(&catalog.memory.view), "top", 1)
         .unwrap()
-        .into_source();
+        .into_source(&Committed(&catalog.memory.view))
+        .unwrap();
     let found = required(&Committed(&catalog.memory.view), &top).unwrap();
     let names: Vec<_> = found
         .iter()

@@ -13,6 +13,7 @@ use cirrus_proto::v1::{
 use cirrus_proto::{Failure, Reason};
 
 use super::definitions::{self, blame};
+use super::project_code::ProjectCode;
 use super::{Budget, owners, records, uploads};
 use crate::reads::Reads;
 use crate::security::{access, write_access};
@@ -78,14 +79,15 @@ impl<'a, 'v> Draft<'a, 'v> {
         engine: &dyn SchemaEngine,
         extensions: Extensions,
     ) -> Result<(), Failure> {
+        let code = ProjectCode::of(project, self.transaction)?;
         let mut targets = definitions::listed_in(project)?;
         let mut removals = owners::of_project(self.transaction, self.project)?;
-        removals.retain(|owned| !is_listed(owned, &targets, &project.libraries));
+        removals.retain(|owned| !is_listed(owned, &targets, &code.libraries));
         targets.extend(removals);
 
         // The removals come before the uploads, so that nothing can require a library that goes.
         self.set_all(targets)?;
-        self.upload_all(&project.libraries, version, extensions)?;
+        self.upload_all(&code, version, extensions)?;
         for schema in &project.schemas {
             self.budget.check()?;
             self.put_schema(schema, engine)
@@ -164,17 +166,17 @@ impl<'a, 'v> Draft<'a, 'v> {
 
     fn upload_all(
         &mut self,
-        files: &[SourceFile],
+        code: &ProjectCode,
         version: Option<u32>,
         extensions: Extensions,
     ) -> Result<(), Failure> {
         let mut earlier = Vec::new();
-        for file in files {
+        for file in &code.libraries {
             earlier.push(self.read(Kind::Library, &file.name)?);
         }
 
         let mut details = uploads::upload_changed(
-            files,
+            code,
             version,
             self.author,
             extensions,

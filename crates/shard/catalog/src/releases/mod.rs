@@ -20,6 +20,7 @@ mod carry_over;
 mod definitions;
 mod draft;
 pub(crate) mod owners;
+mod project_code;
 mod pruning;
 mod records;
 pub mod shadows;
@@ -368,5 +369,7 @@ fn make_current(plan: &ReleasePlan, transaction: &mut Transaction<'_>) -> Result
     records::write_project(&plan.project, &record, transaction)
 }
 
+#[cfg(test)]
+mod module_tests;
 #[cfg(test)]
 mod tests;

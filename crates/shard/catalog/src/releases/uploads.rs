@@ -1,26 +1,27 @@
 //! Stores and activates the libraries of a release, each after those that it requires.
 //!
-//! A version is pinned to the versions that it requires. So a library also gets a new version if
-//! only one of those has changed.
+//! A version is pinned to the versions that it requires, and carries its modules. So a library also
+//! gets a new version if only one of those has changed.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use cirrus_kv::Transaction;
 use cirrus_lua::sandbox::library_invalid;
-use cirrus_lua::{Extensions, inspect};
+use cirrus_lua::{Extensions, inspect_in_project};
 use cirrus_proto::Failure;
 use cirrus_proto::v1::{DefinitionKind, Library, SourceFile, UploadLibraryRequest};
 
 use super::Budget;
 use super::definitions::blame;
+use super::project_code::ProjectCode;
 use crate::libraries::{self, library_not_found};
 use crate::library_changes::{resolve_requirement, store_version};
 
 /// Uploads the libraries that differ from their active versions. Returns a remark for people about
 /// each, by its name. Most are empty.
 pub(super) fn upload_changed(
-    files: &[SourceFile],
+    code: &ProjectCode,
     version: Option<u32>,
     author: &str,
     extensions: Extensions,
@@ -28,7 +29,9 @@ pub(super) fn upload_changed(
     transaction: &mut Transaction<'_>,
 ) -> Result<BTreeMap<String, String>, Failure> {
     let mut uploads = Uploads {
-        pending: files
+        code,
+        pending: code
+            .libraries
             .iter()
             .map(|file| (file.name.as_str(), file))
             .collect(),
@@ -60,6 +63,7 @@ pub(super) fn upload_changed(
 }
 
 struct Uploads<'a, 'v> {
+    code: &'a ProjectCode,
     /// The release's libraries that have not been dealt with, by name.
     pending: BTreeMap<&'a str, &'a SourceFile>,
     /// The number of the new versions. `None`: each gets its library's next one.
@@ -87,11 +91,17 @@ impl<'a> Uploads<'a, '_> {
             return self.upload(file, String::new());
         };
 
+        let header = &active.versioned.header;
+        let changed_files = self.code.changed_files(header, self.transaction)?;
         let mut remarks = Vec::new();
-        if active.versioned.source == file.source {
-            let header = &active.versioned.header;
-            let mut required = header.requires.iter();
-            if let Some(first) = required.find_map(|pin| self.pending.get(pin.written.as_str())) {
+        if !changed_files.is_empty() {
+            remarks.push(format!(
+                "requires {}, which changed",
+                changed_files.join(", ")
+            ));
+        } else if active.versioned.source == file.source {
+            let mut required = header.requires.iter().filter(|pin| !pin.names_version());
+            if let Some(first) = required.find_map(|pin| self.pending.get(pin.name.as_str())) {
                 return Ok(Attempt::WaitsFor(first));
             }
 
@@ -111,7 +121,7 @@ impl<'a> Uploads<'a, '_> {
     /// Returns a library that a version requires without a number, and that has another active
     /// version by now.
     fn outdated_requirement(&self, header: &Library) -> Result<Option<String>, Failure> {
-        for pin in header.requires.iter().filter(|pin| pin.written == pin.name) {
+        for pin in header.requires.iter().filter(|pin| !pin.names_version()) {
             let required = libraries::active(self.transaction, &pin.name)?;
             if required.activation.active_version != pin.version {
                 return Ok(Some(pin.name.clone()));
@@ -142,7 +152,14 @@ impl<'a> Uploads<'a, '_> {
             resolve_requirement(&request, name, version, self.transaction)
         };
         let limits = self.transaction.limits();
-        let inspected = inspect(&file.name, &file.source, limits, self.extensions, &resolve);
+        let inspected = inspect_in_project(
+            &file.name,
+            &file.source,
+            limits,
+            self.extensions,
+            &resolve,
+            &|path| self.code.find_file(path),
+        );
         if let Some(required) = awaited.get() {
             return Ok(Attempt::WaitsFor(required));
         }

@@ -9,6 +9,7 @@ use std::collections::btree_map::Entry;
 
 use bytes::Bytes;
 use cirrus_lua::Frame;
+use cirrus_lua::modules::PATH_BYTES_MAX;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{CallErrorGroup, CallRequest, ListCallErrorsResponse, LuaFrame};
 use cirrus_proto::{Failure, Principal, Reason};
@@ -35,7 +36,7 @@ impl FailedCall<'_> {
     /// Returns a group with only this call.
     pub(super) fn to_group(&self, node_id: u64, now_ms: u64) -> CallErrorGroup {
         let frames = self.stack.iter().map(|frame| LuaFrame {
-            library: truncated(&frame.source, NAME_BYTES_MAX),
+            library: truncated(&frame.source, PATH_BYTES_MAX),
             line: frame.line,
             function: truncated(frame.function.as_deref().unwrap_or(""), NAME_BYTES_MAX),
         });

@@ -18,7 +18,8 @@ use crate::sources::Linker;
 use cirrus_lua::Frame;
 use cirrus_lua::extension::{run_prelude, type_name};
 use cirrus_lua::sandbox::{
-    Layout, LuaErrorKind, Modules, Platform, VirtualMachine, classify, current_stack, describe,
+    Layout, LoadedLibraries, LuaErrorKind, Platform, Requirable, VirtualMachine, classify,
+    current_stack, describe,
 };
 use cirrus_lua_extensions::EXTENSIONS;
 use natives::{Typing, difference_for_lua};
@@ -37,7 +38,9 @@ pub(super) struct Harness<'a> {
     expectation: Table,
     shards: RefCell<Shards<'a>>,
     last_call: RefCell<Option<TestCall>>,
-    modules: RefCell<Modules>,
+    /// What the file has required, directly or indirectly.
+    libraries: RefCell<LoadedLibraries>,
+    modules: Requirable,
     /// The last error that ended a function, recorded before its stack unwound.
     last_error: RefCell<Option<RecordedError>>,
 }
@@ -62,6 +65,7 @@ impl<'a> Harness<'a> {
             let lua = machine.lua();
             let failure = lua.create_table()?;
             let expectation = lua.create_table()?;
+            let modules = Requirable::with_capacity(lua, 0)?;
             Ok(Harness {
                 file,
                 bytecode,
@@ -72,7 +76,8 @@ impl<'a> Harness<'a> {
                 expectation,
                 shards: RefCell::new(Shards::new(linker, settings, platform.clone())),
                 last_call: RefCell::default(),
-                modules: RefCell::default(),
+                libraries: RefCell::default(),
+                modules,
                 last_error: RefCell::default(),
                 machine,
             })

@@ -21,7 +21,8 @@
 //!
 //! A test can also use `kv.*`, Tokyo Tyrant's functions, and `sql.*` with an explicit `user`
 //! outside calls. There, these functions work on all shards, and each use is committed immediately.
-//! `require` finds the same libraries as `call`. A test's output appears in its report.
+//! `require` finds the same libraries as `call`, and the project's modules. A test's output appears
+//! in its report.
 //!
 //! A test that uses up its CPU time, 10 s by default, is killed and reported as failed.
 

@@ -92,6 +92,7 @@ impl Shard {
             version: self.version,
             source,
             requires: Vec::new(),
+            modules: Vec::new(),
         };
         let declaration = ProcedureDeclaration {
             name: "f".to_owned(),

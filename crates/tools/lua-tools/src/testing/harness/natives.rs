@@ -2,11 +2,10 @@
 //! the clock.
 
 use bytes::Bytes;
-use cirrus_lua::CallResult;
 use cirrus_lua::extension::{integer, text, type_name};
-use cirrus_lua::sandbox::{
-    Layout, Returned, ScriptError, compile, describe, from_lua, parse_requirement, to_lua,
-};
+use cirrus_lua::modules::Required;
+use cirrus_lua::sandbox::{Layout, Returned, ScriptError, compile, describe, from_lua, to_lua};
+use cirrus_lua::{CallResult, LibrarySource};
 use cirrus_proto::internal::v1::{Caller, CallerKind};
 use cirrus_proto::v1::{CallRequest, LuaValue};
 use cirrus_proto::{Failure, code_name};
@@ -155,32 +154,57 @@ impl Harness<'_> {
         let Value::String(name) = name else {
             return misuse(lua, "require takes the name of a library, got", &name);
         };
-        match self.load_library(&name.to_string_lossy()) {
-            Ok(exports) => return_value(exports),
+        match self.load_required(&name.to_string_lossy()) {
+            Ok(exports) => return_value(exports.map_or(Value::Nil, Value::Table)),
             Err(ScriptError::Failure(failure)) => self.raise_failure(lua, &failure),
             Err(ScriptError::Lua(error)) => Err(error),
         }
     }
 
-    /// Returns the exports of the library `name` or `name@version`. Runs it, after those that it
-    /// requires, unless they have run before.
-    fn load_library(&self, requirement: &str) -> Result<Value, ScriptError> {
-        let (name, version) = parse_requirement(requirement)?;
-        let linked = self.linker.find(name, version)?;
-
-        let mut modules = self.modules.borrow_mut();
-        for library in linked.in_load_order() {
-            if modules.get(&library.name, library.version).is_some() {
-                continue;
+    /// Returns the exports of a library or a module. Runs it, after all that it requires, unless
+    /// they have run before.
+    fn load_required(&self, written: &str) -> Result<Option<Table>, ScriptError> {
+        match self.linker.required_by_test(written)? {
+            Required::Module(module) => self.load_module(&module.path),
+            Required::Library { name, version, .. } => {
+                let linked = self.linker.find(&name, version)?;
+                self.load_libraries(linked.in_load_order())?;
+                let loaded = self.libraries.borrow();
+                Ok(loaded.get(&name, linked.source.version).cloned())
             }
-            let bytecode = compile(&library.name, &library.source)?;
-            let main = self.machine.load(&library.name, &bytecode)?;
-            let defined = self.machine.define_pinned(library, &main, &modules)?;
-            modules.insert(library, defined.exports);
+        }
+    }
+
+    fn load_module(&self, path: &str) -> Result<Option<Table>, ScriptError> {
+        if let Some(exports) = self.modules.module(path)? {
+            return Ok(Some(exports));
         }
 
-        let exports = modules.get(&linked.source.name, linked.source.version);
-        Ok(exports.cloned().map_or(Value::Nil, Value::Table))
+        let linked = self.linker.link_module(path)?;
+        self.load_libraries(linked.required.iter())?;
+        self.modules
+            .add_pins(&linked.source.requires, &self.libraries.borrow())?;
+        for module in &linked.source.modules {
+            if self.modules.module(&module.path)?.is_none() {
+                let bytecode = compile(&module.path, &module.source)?;
+                let main = self.machine.load(&module.path, &bytecode)?;
+                self.machine.define_module(module, &main, &self.modules)?;
+            }
+        }
+        Ok(self.modules.module(path)?)
+    }
+
+    fn load_libraries<'l>(
+        &self,
+        libraries: impl Iterator<Item = &'l LibrarySource>,
+    ) -> Result<(), ScriptError> {
+        let mut loaded = self.libraries.borrow_mut();
+        for library in libraries {
+            if loaded.get(&library.name, library.version).is_none() {
+                self.machine.add_library(library, &mut loaded)?;
+            }
+        }
+        Ok(())
     }
 
     /// Implements `set_caller`. expect.luau has checked the fields, and encoded the claims.

@@ -1,0 +1,82 @@
+//! Stores the modules that a version of a library carries
+//! ([decision 172](../../../../docs/decisions/0172-a-version-carries-its-modules.md)).
+//!
+//! They have a key of their own, since lists of libraries and pruning read all headers.
+
+use cirrus_kv::Transaction;
+use cirrus_lua::Inspected;
+use cirrus_lua::modules::{ProjectFile, is_path};
+use cirrus_proto::feature_level::{self, ClusterLevel};
+use cirrus_proto::internal::v1::{StoredModules, Table};
+use cirrus_proto::v1::{Library, LuaModule, UploadLibraryRequest};
+use cirrus_proto::{Failure, Reason};
+use prost::Message as _;
+
+use super::cluster::read_cluster;
+use super::libraries::{MODULES_PREFIX, version_key};
+use super::reads::{Reads, decode};
+
+/// Returns a version's modules, each after those that it requires.
+///
+/// # Errors
+/// INTERNAL if the stored data is unreadable.
+pub fn read(reads: &dyn Reads, header: &Library) -> Result<Vec<LuaModule>, Failure> {
+    if header.modules.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let Library { name, version, .. } = header;
+    let Some(stored) = reads.get(&version_key(MODULES_PREFIX, name, *version))? else {
+        let text = format!("the catalog has {name} version {version} without its modules");
+        return Err(Failure::internal(text));
+    };
+    let stored: StoredModules = decode("list of modules", stored)?;
+    Ok(stored.modules)
+}
+
+/// Stores the modules of a new version. Fails with CHANGE_REFUSED if the cluster may have nodes
+/// that could not run the version.
+pub(crate) fn write(
+    name: &str,
+    version: u64,
+    inspected: &Inspected,
+    transaction: &mut Transaction<'_>,
+) -> Result<(), Failure> {
+    let has_modules = !inspected.modules.is_empty();
+    if has_modules || inspected.requires.iter().any(|pin| is_path(&pin.written)) {
+        cluster_level(transaction)?.require(feature_level::MODULES)?;
+    }
+    if !has_modules {
+        return Ok(());
+    }
+
+    let stored = StoredModules {
+        modules: inspected.modules.clone(),
+    };
+    transaction.write(
+        Table::Catalog,
+        version_key(MODULES_PREFIX, name, version),
+        stored.encode_to_vec().into(),
+    )
+}
+
+/// Returns the level that the catalog has stored, so that a preview and its commit agree on it.
+pub(crate) fn cluster_level(reads: &dyn Reads) -> Result<ClusterLevel, Failure> {
+    let cluster = read_cluster(reads)?.unwrap_or_default();
+    Ok(ClusterLevel::from_number(cluster.feature_level))
+}
+
+/// Finds a file that the source of an upload requires. Only imports bring such files.
+pub(crate) fn find_in_upload(
+    request: &UploadLibraryRequest,
+    path: &str,
+) -> Result<ProjectFile, Failure> {
+    if let Some(module) = request.modules.iter().find(|module| module.path == path) {
+        return Ok(ProjectFile::Module(module.source.clone()));
+    }
+    if request.pins.iter().any(|pin| pin.name == path) {
+        return Ok(ProjectFile::Library);
+    }
+    let problem = "an upload has only one file; ship the whole directory with `cirrus deploy`";
+    Err(Failure::new(Reason::LibraryNotFound, problem))
+}
