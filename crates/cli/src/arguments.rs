@@ -45,7 +45,9 @@ pub(crate) use procedures::{
     Author, CallArguments, EvalArguments, LibraryName, LogsArgs, Missed, PinnedLibrary,
     ProcedureCommand, ScheduleArguments, TestArguments, TimerArguments, TimerVerb, interval,
 };
-pub(crate) use projects::{Check, DeployArguments, ProjectCommand, RollbackArguments};
+pub(crate) use projects::{
+    Check, DeployArguments, ProjectCommand, PromoteArguments, RollbackArguments,
+};
 pub(crate) use security::{
     AccountCommand, AuditCommand, AuthCommand, CertCommand, KeyCommand, NodeCommand, QuotaCommand,
     RoleCommand, SecurityCommand, TokenArgs, TokenCommand,

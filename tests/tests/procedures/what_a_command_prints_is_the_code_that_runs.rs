@@ -269,7 +269,7 @@ impl Run {
             let procedure = format!("{library}.answer");
             let answer = self
                 .client
-                .call(procedure, format!("user{user}"), ())
+                .call(&procedure, format!("user{user}"), ())
                 .await?;
             answers.insert(library, text_of(answer)?);
         }

@@ -7,9 +7,7 @@ use std::time::Duration;
 use cirrus_auth::Policy;
 use cirrus_catalog::libraries::{self, REMOVED_SOURCE};
 use cirrus_catalog::releases::Budget;
-use cirrus_catalog::{
-    Committed, Reads, SchemaEngine, access, libraries, releases, schedules, schemas,
-};
+use cirrus_catalog::{Committed, Reads, SchemaEngine, access, releases, schedules, schemas};
 use cirrus_kv::{Savepoint, ShardHead, Transaction, View};
 use cirrus_lua_extensions::EXTENSIONS;
 use cirrus_proto::Failure;

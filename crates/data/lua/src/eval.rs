@@ -26,6 +26,7 @@ pub fn eval_library(code: &str) -> Result<LibrarySource, Failure> {
         version: 1,
         source: source.into(),
         requires: Vec::new(),
+        modules: Vec::new(),
     })
 }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_kv::{Transaction, View};
+use cirrus_proto::feature_level::ClusterLevel;
 use cirrus_proto::internal::v1::{self as pb, Table, reply};
 use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_replication::{Incarnation, Malformed, Node};
@@ -42,10 +43,11 @@ pub(super) fn read_cluster(reads: &dyn Reads) -> Result<Option<pb::StoredCluster
     Ok(Some(decode("cluster entry", stored)?))
 }
 
-/// Whether the cluster has reached a feature level. A catalog without a cluster, as in a test of a
-/// library, has all features.
-pub(super) fn has_feature_level(reads: &dyn Reads, needed: u32) -> Result<bool, Failure> {
-    Ok(read_cluster(reads)?.is_none_or(|cluster| cluster.feature_level >= needed))
+/// Returns the feature level that the catalog has stored, on which a release's preview and its
+/// commit agree.
+pub(super) fn level(reads: &dyn Reads) -> Result<ClusterLevel, Failure> {
+    let cluster = read_cluster(reads)?.unwrap_or_default();
+    Ok(ClusterLevel::from_number(cluster.feature_level))
 }
 
 pub(super) fn write_cluster(

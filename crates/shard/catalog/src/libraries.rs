@@ -230,8 +230,8 @@ pub fn pinned_dependants(
             canary => self::version(reads, &dependant.versioned.header.name, canary)?.header,
         };
 
-        let pin = header.requires.iter().find(|pin| pin.written == name);
-        if let Some(pin) = pin.filter(|pin| pin.version != version) {
+        let mut pins = header.requires.iter().filter(|pin| !pin.names_version());
+        if let Some(pin) = pins.find(|pin| pin.name == name && pin.version != version) {
             warnings.push(format!(
                 "{} goes on using {name}@{} until it is deployed or uploaded again",
                 header.name, pin.version

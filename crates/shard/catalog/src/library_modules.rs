@@ -6,13 +6,13 @@
 use cirrus_kv::Transaction;
 use cirrus_lua::Inspected;
 use cirrus_lua::modules::{ProjectFile, is_path};
-use cirrus_proto::feature_level::{self, ClusterLevel};
+use cirrus_proto::feature_level;
 use cirrus_proto::internal::v1::{StoredModules, Table};
 use cirrus_proto::v1::{Library, LuaModule, UploadLibraryRequest};
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
-use super::cluster::read_cluster;
+use super::cluster;
 use super::libraries::{MODULES_PREFIX, version_key};
 use super::reads::{Reads, decode};
 
@@ -44,7 +44,7 @@ pub(crate) fn write(
 ) -> Result<(), Failure> {
     let has_modules = !inspected.modules.is_empty();
     if has_modules || inspected.requires.iter().any(|pin| is_path(&pin.written)) {
-        cluster_level(transaction)?.require(feature_level::MODULES)?;
+        cluster::level(transaction)?.require(feature_level::MODULES)?;
     }
     if !has_modules {
         return Ok(());
@@ -58,12 +58,6 @@ pub(crate) fn write(
         version_key(MODULES_PREFIX, name, version),
         stored.encode_to_vec().into(),
     )
-}
-
-/// Returns the level that the catalog has stored, so that a preview and its commit agree on it.
-pub(crate) fn cluster_level(reads: &dyn Reads) -> Result<ClusterLevel, Failure> {
-    let cluster = read_cluster(reads)?.unwrap_or_default();
-    Ok(ClusterLevel::from_number(cluster.feature_level))
 }
 
 /// Finds a file that the source of an upload requires. Only imports bring such files.

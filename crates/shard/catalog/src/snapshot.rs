@@ -277,7 +277,7 @@ pub(crate) mod tests {
     use cirrus_proto::v1::{ActivateLibraryRequest, UploadLibraryRequest};
 
     use super::*;
-    use crate::{WithoutSql, library_changes};
+    use crate::{WithoutSql, releases::single_files};
 
     /// A catalog in memory, which lends snapshots like a replica. Each has the next index.
     #[derive(Default)]
@@ -306,7 +306,7 @@ pub(crate) mod tests {
                 ..Default::default()
             };
             self.shard
-                .try_run(|transaction| library_changes::upload(&request, transaction, &[]))
+                .try_run(|transaction| single_files::upload(&request, transaction, &[]))
                 .unwrap();
             self.snapshot()
         }
@@ -357,7 +357,7 @@ pub(crate) mod tests {
         };
         replica
             .shard
-            .try_run(|transaction| library_changes::activate(&request, transaction))
+            .try_run(|transaction| single_files::activate(&request, transaction))
             .unwrap();
 
         let snapshot = replica.snapshot();

@@ -433,6 +433,7 @@ async fn define(client: &Client, line: Line) -> Result<Effect, ClientError> {
                 source,
                 // The library's own line says which version is active.
                 stage_only: true,
+                canary_percent: 0,
                 uploaded_by,
                 pins: pins.into_iter().map(library_pin).collect(),
                 modules: modules.into_iter().map(Into::into).collect(),

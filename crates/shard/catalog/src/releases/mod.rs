@@ -132,7 +132,7 @@ fn deploy(
 
     // A leader of Cirrus 0.3 must arrive at the same plan, and numbers each library by itself.
     let mut version = None;
-    if cluster::has_feature_level(transaction, feature_level::ONE_HISTORY)? {
+    if cluster::level(transaction)?.has_reached(feature_level::ONE_HISTORY) {
         carry_over::record(&project.name, transaction)?;
         let names = project.libraries.iter().map(|file| &file.name);
         version = Some(next_number(transaction, &project.name, names)?);

@@ -93,12 +93,9 @@ impl<'a> Uploads<'a, '_> {
 
         let header = &active.versioned.header;
         let changed_files = self.code.changed_files(header, self.transaction)?;
-        let mut remarks = Vec::new();
+        let mut detail = String::new();
         if !changed_files.is_empty() {
-            remarks.push(format!(
-                "requires {}, which changed",
-                changed_files.join(", ")
-            ));
+            detail = format!("requires {}, which changed", changed_files.join(", "));
         } else if active.versioned.source == file.source {
             let mut required = header.requires.iter().filter(|pin| !pin.names_version());
             if let Some(first) = required.find_map(|pin| self.pending.get(pin.name.as_str())) {
@@ -110,12 +107,9 @@ impl<'a> Uploads<'a, '_> {
                     detail: String::new(),
                 });
             };
-            remarks.push(format!("requires {outdated}, which changed"));
+            detail = format!("requires {outdated}, which changed");
         }
-        if active.activation.canary_version != 0 {
-            remarks.push("its canary ends".to_owned());
-        }
-        self.upload(file, remarks.join("; "))
+        self.upload(file, detail)
     }
 
     /// Returns a library that a version requires without a number, and that has another active
