@@ -211,8 +211,20 @@ impl UnaryRequest for v1::TransactRequest {
     }
 }
 
+impl UnaryRequest for v1::UploadLibraryRequest {
+    has_request_id!();
+
+    fn route(&self) -> Route<'_> {
+        Route::Catalog
+    }
+
+    fn has_new_fields(&self) -> bool {
+        self.canary_percent != 0 || !self.modules.is_empty()
+    }
+}
+
 unary_requests!([
-    UploadLibraryRequest, DeleteLibraryRequest, ActivateLibraryRequest, RollbackLibraryRequest,
+    DeleteLibraryRequest, ActivateLibraryRequest, RollbackLibraryRequest,
     SetLibraryLimitsRequest, ScheduleProcedureRequest, DeleteScheduleRequest,
     SqlChangeRolloutRequest, SqlWithdrawSchemaRequest, SqlPutSchemaRequest,
     SqlPutSphivedbSettingsRequest, StartBackfillRequest, ChangeBackfillRequest,
@@ -224,7 +236,19 @@ unary_requests!([
     }
 });
 
-unary_requests!([DeployRequest, PromoteRequest, RollbackRequest] {
+impl UnaryRequest for v1::DeployRequest {
+    const IS_SLOW: bool = true;
+
+    fn request_id(&mut self) -> Option<&mut Option<RequestId>> {
+        (!self.dry_run).then_some(&mut self.request_id)
+    }
+
+    fn has_new_fields(&self) -> bool {
+        self.canary_percent != 0
+    }
+}
+
+unary_requests!([PromoteRequest, RollbackRequest] {
     const IS_SLOW: bool = true;
 
     fn request_id(&mut self) -> Option<&mut Option<RequestId>> {
