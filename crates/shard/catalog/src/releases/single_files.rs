@@ -125,7 +125,8 @@ pub fn activate(
 /// Rolls back the current release, unless that would remove the library.
 ///
 /// # Errors
-/// CHANGE_REFUSED as in [`upload`]; LIBRARY_NOT_FOUND; NOTHING_TO_ROLL_BACK.
+/// CHANGE_REFUSED as in [`upload`], or if the release has changed anything else; LIBRARY_NOT_FOUND;
+/// NOTHING_TO_ROLL_BACK.
 pub fn roll_back(
     request: &RollbackLibraryRequest,
     transaction: &mut Transaction<'_>,
@@ -139,6 +140,15 @@ pub fn roll_back(
     if !changes.any(|change| change.name == *name && change.version_before != 0) {
         let problem = format!("library {name} had no other version active before");
         return Err(Failure::new(Reason::NothingToRollBack, problem).with("library", name));
+    }
+    // A deployed project of this name may have left that release. Restoring its roles and schedules
+    // needs rights and checks that this request does not have.
+    if current.changes.len() > 1 {
+        let problem = format!(
+            "release {} of {name} has changed more than this library: use `cirrus rollback {name}`",
+            current.release_after
+        );
+        return Err(Failure::new(Reason::ChangeRefused, problem).with("library", name));
     }
     roll_back_current(name, &request.activated_by, transaction)?;
 

@@ -7,8 +7,8 @@ use cirrus_kv::MemoryShard;
 use cirrus_proto::internal::v1::{ReleaseVerdict, StoredCluster};
 use cirrus_proto::releases::DEFAULT_PROJECT;
 use cirrus_proto::v1::{
-    DeleteLibraryRequest, LibraryActivation, LibraryRoles, Role, ScheduleProcedureRequest,
-    SourceFile, UploadLibraryRequest,
+    DeleteLibraryRequest, LibraryActivation, LibraryRoles, Role, RollbackLibraryRequest,
+    ScheduleProcedureRequest, SourceFile, UploadLibraryRequest,
 };
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -386,6 +386,26 @@ fn a_rollback_does_not_undo_what_another_project_has_changed_since() {
         refusal.message.ends_with("see `cirrus releases a`"),
         "{refusal}"
     );
+}
+
+#[test]
+fn the_rollback_of_a_library_restores_no_role() {
+    let mut catalog = Catalog::default();
+    let mut shop = project("shop", &[("shop", FUNCTION)]);
+    shop.roles.push(Role {
+        name: "reader".to_owned(),
+        rules: vec!["allow read prefix=a".to_owned()],
+    });
+    catalog.deploy(&shop).unwrap();
+    catalog.deploy(&project("shop", &[])).unwrap();
+
+    let request = RollbackLibraryRequest {
+        name: "shop".to_owned(),
+        ..Default::default()
+    };
+    let refusal = single_files::roll_back(&request, &mut catalog.memory.begin()).unwrap_err();
+    assert_eq!(refusal.reason, Reason::ChangeRefused);
+    assert!(catalog.roll_back("shop").is_ok());
 }
 
 #[test]
