@@ -35,12 +35,8 @@ pub fn upload(
 ) -> Result<reply::Kind, Failure> {
     let name = &request.name;
     open_project(name, transaction)?;
-    let existing = libraries::find(transaction, name)?;
-    let is_first = existing.is_none();
-    if request.canary_percent != 0 && existing.is_none_or(|library| library.is_removed()) {
-        let problem = format!("{name} has no version yet that could run for the other users");
-        return Err(Failure::invalid_field("canary_percent", problem));
-    }
+    check_may_have_canary(name, request.canary_percent, transaction)?;
+    let is_first = libraries::find(transaction, name)?.is_none();
 
     let mut staged = UploadLibraryRequest {
         stage_only: true,
@@ -70,6 +66,14 @@ pub fn upload(
     Ok(reply::Kind::UploadLibrary(Box::new(response)))
 }
 
+fn check_may_have_canary(name: &str, percent: u32, reads: &dyn Reads) -> Result<(), Failure> {
+    if percent != 0 && libraries::find(reads, name)?.is_none_or(|library| library.is_removed()) {
+        let problem = format!("{name} has no version yet that could run for the other users");
+        return Err(Failure::invalid_field("canary_percent", problem));
+    }
+    Ok(())
+}
+
 fn pinned_dependant(message: String) -> LintWarning {
     LintWarning {
         code: "pinned-dependant".to_owned(),
@@ -92,6 +96,7 @@ pub fn activate(
     let before = libraries::active(transaction, name)?.activation;
 
     let percent = request.canary_percent;
+    check_may_have_canary(name, percent, transaction)?;
     if percent != 0 && request.version == before.active_version {
         let problem = format!(
             "version {} is the active one, which cannot be its own canary",

@@ -7,8 +7,8 @@ use cirrus_kv::MemoryShard;
 use cirrus_proto::internal::v1::{ReleaseVerdict, StoredCluster};
 use cirrus_proto::releases::DEFAULT_PROJECT;
 use cirrus_proto::v1::{
-    DeleteLibraryRequest, LibraryActivation, LibraryRoles, Role, RollbackLibraryRequest,
-    ScheduleProcedureRequest, SourceFile, UploadLibraryRequest,
+    ActivateLibraryRequest, DeleteLibraryRequest, LibraryActivation, LibraryRoles, Role,
+    RollbackLibraryRequest, ScheduleProcedureRequest, SourceFile, UploadLibraryRequest,
 };
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -406,6 +406,22 @@ fn the_rollback_of_a_library_restores_no_role() {
     let refusal = single_files::roll_back(&request, &mut catalog.memory.begin()).unwrap_err();
     assert_eq!(refusal.reason, Reason::ChangeRefused);
     assert!(catalog.roll_back("shop").is_ok());
+}
+
+#[test]
+fn a_removed_library_gets_no_canary() {
+    let mut catalog = Catalog::default();
+    catalog.upload("a", FUNCTION).unwrap();
+    catalog.roll_back("a").unwrap();
+
+    let request = ActivateLibraryRequest {
+        name: "a".to_owned(),
+        version: 1,
+        canary_percent: 10,
+        ..Default::default()
+    };
+    let refusal = single_files::activate(&request, &mut catalog.memory.begin()).unwrap_err();
+    assert_eq!(refusal.reason, Reason::InvalidField);
 }
 
 #[test]
