@@ -94,7 +94,8 @@ fn last_change_ms(reads: &dyn Reads, project: &str) -> Result<u64, Failure> {
     Ok(latest_ms)
 }
 
-/// Returns the activations after a time that have changed a library's active version.
+/// Returns the activations after a time that have changed a library's active version; none if they
+/// have led back to the version of that time.
 fn version_changes_after(
     reads: &dyn Reads,
     library: &Active,
@@ -116,6 +117,16 @@ fn version_changes_after(
             changes.push(describe(reads, name, version_before, activation)?);
         }
         version_before = version;
+    }
+
+    // Another project may have changed the library, and have rolled that back. No rollback of this
+    // project may return to that code.
+    let active_version = library.activation.active_version;
+    if changes
+        .first()
+        .is_some_and(|first| first.version_before == active_version)
+    {
+        changes.clear();
     }
     Ok(changes)
 }

@@ -425,6 +425,23 @@ fn a_removed_library_gets_no_canary() {
 }
 
 #[test]
+fn what_another_project_has_rolled_back_does_not_become_a_release() {
+    let mut catalog = Catalog::default();
+    catalog.upload("a", FUNCTION).unwrap();
+    let first = catalog.observe();
+    catalog.upload("a", "function g() end").unwrap();
+
+    catalog.memory.head.clock_ms += 1;
+    catalog
+        .deploy(&project("shop", &[("a", "function bad() end")]))
+        .unwrap();
+    catalog.roll_back("shop").unwrap();
+
+    assert_eq!(catalog.roll_back("a").unwrap().release_before, 2);
+    assert_eq!(catalog.observe(), first);
+}
+
+#[test]
 fn a_canary_cannot_change_what_applies_to_all_users() {
     let mut catalog = Catalog::default();
     catalog
