@@ -229,6 +229,20 @@ pub(crate) fn origin_of(reads: &dyn Reads, library: &str) -> Result<Origin, Fail
     })
 }
 
+/// Returns the deployed project that has taken over the only library of an uploaded file's project.
+/// The file's own releases then no longer say which code runs.
+fn taken_over_by(reads: &dyn Reads, project: &str) -> Result<Option<String>, Failure> {
+    let owner = owners::owner_of(reads, DefinitionKind::Library, project)?;
+    if owner.is_empty() || owner == project {
+        return Ok(None);
+    }
+
+    let changes = records::current_plan(reads, project)?.changes;
+    let is_single_file = changes.iter().all(|change| change.name == project)
+        && owners::of_project(reads, project)?.is_empty();
+    Ok(is_single_file.then_some(owner))
+}
+
 /// A change of the version that a library's calls run.
 struct Activated {
     library: String,
@@ -344,9 +358,8 @@ pub fn roll_back(
 /// Returns the number of a project's current release, which must be `expected` unless that is 0.
 fn check_is_current(project: &str, expected: u64, reads: &dyn Reads) -> Result<u64, Failure> {
     let current = records::project(reads, project)?.current_release;
-    let owner = owners::owner_of(reads, DefinitionKind::Library, project)?;
 
-    let problem = if !owner.is_empty() && owner != project && current == 0 {
+    let problem = if let Some(owner) = taken_over_by(reads, project)? {
         format!("{project} is a library of the project {owner}, so name that project")
     } else if current == 0 {
         format!("project {project} has no current release")

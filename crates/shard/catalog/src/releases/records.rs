@@ -100,15 +100,16 @@ pub(super) fn releases(reads: &dyn Reads, project: &str) -> Result<Vec<StoredRel
         .collect()
 }
 
-/// Returns the names of all projects, and the releases of the one with this name, if it exists.
-///
-/// # Errors
-/// INTERNAL if the stored data is unreadable.
-pub fn list(reads: &dyn Reads, name: &str) -> Result<ListReleasesResponse, Failure> {
+/// Returns the names of all projects, sorted.
+fn project_names(reads: &dyn Reads) -> Result<Vec<String>, Failure> {
     let mut projects: BTreeSet<String> = shadows::all(reads)?.into_keys().collect();
     for (project, _) in reads.entries(PROJECT_PREFIX)? {
-        projects.insert(String::from_utf8_lossy(&project).into_owned());
+        let project = String::from_utf8_lossy(&project).into_owned();
+        if super::taken_over_by(reads, &project)?.is_none() {
+            projects.insert(project);
+        }
     }
+
     // An upload to Cirrus 0.3 has left no record of its project.
     for library in libraries::libraries(reads)?.libraries {
         let origin = super::origin_of(reads, &library.name)?;
@@ -116,6 +117,22 @@ pub fn list(reads: &dyn Reads, name: &str) -> Result<ListReleasesResponse, Failu
         if !is_removed {
             projects.insert(origin.project);
         }
+    }
+    Ok(Vec::from_iter(projects))
+}
+
+/// Returns the names of all projects, and the releases of the one with this name, if it exists. An
+/// uploaded file is no project while a deployed one has its library.
+///
+/// # Errors
+/// INTERNAL if the stored data is unreadable.
+pub fn list(reads: &dyn Reads, name: &str) -> Result<ListReleasesResponse, Failure> {
+    let projects = project_names(reads)?;
+    if super::taken_over_by(reads, name)?.is_some() {
+        return Ok(ListReleasesResponse {
+            projects,
+            ..ListReleasesResponse::default()
+        });
     }
 
     let carried_over = carry_over::unrecorded(reads, name)?;
@@ -135,7 +152,7 @@ pub fn list(reads: &dyn Reads, name: &str) -> Result<ListReleasesResponse, Failu
         listed.push(release);
     }
     Ok(ListReleasesResponse {
-        projects: Vec::from_iter(projects),
+        projects,
         releases: listed,
         current_release,
     })

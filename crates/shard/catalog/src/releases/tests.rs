@@ -442,6 +442,25 @@ fn what_another_project_has_rolled_back_does_not_become_a_release() {
 }
 
 #[test]
+fn a_file_has_no_current_release_while_a_project_has_its_library() {
+    let mut catalog = Catalog::default();
+    catalog.upload("a", FUNCTION).unwrap();
+    catalog
+        .deploy(&project("shop", &[("a", FUNCTION)]))
+        .unwrap();
+
+    let listing = list(&Committed(&catalog.memory.view), "a").unwrap();
+    assert_eq!(listing.projects, ["shop"]);
+    assert_eq!(listing.current_release, 0);
+    let refusal = catalog.roll_back("a").unwrap_err();
+    assert!(refusal.message.contains("the project shop"), "{refusal}");
+
+    catalog.roll_back("shop").unwrap();
+    let listing = list(&Committed(&catalog.memory.view), "a").unwrap();
+    assert_eq!(listing.current_release, 1);
+}
+
+#[test]
 fn a_canary_cannot_change_what_applies_to_all_users() {
     let mut catalog = Catalog::default();
     catalog
