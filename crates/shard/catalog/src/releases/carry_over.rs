@@ -44,10 +44,7 @@ pub(super) fn unrecorded(reads: &dyn Reads, project: &str) -> Result<Vec<StoredR
 
 /// Returns the libraries that each unrecorded release has changed. All canaries are in the last.
 fn unrecorded_changes(reads: &dyn Reads, project: &str) -> Result<Vec<Vec<Activated>>, Failure> {
-    let mut names = owners::libraries_of(reads, project)?;
-    if owners::owner_of(reads, DefinitionKind::Library, project)?.is_empty() {
-        names.push(project.to_owned());
-    }
+    let names = owners::libraries_of(reads, project)?;
     let last_change_ms = last_change_ms(reads, project)?;
 
     let mut activations = Vec::new();

@@ -47,11 +47,16 @@ pub(super) fn of_project(reads: &dyn Reads, project: &str) -> Result<Vec<Definit
     Ok(owned)
 }
 
-/// Returns the names of the libraries that a project owns.
+/// Returns the libraries that are in a project's history: those that it owns, and an uploaded one
+/// with its name, which need not exist.
 pub(super) fn libraries_of(reads: &dyn Reads, project: &str) -> Result<Vec<String>, Failure> {
     let owned = of_project(reads, project)?.into_iter();
     let libraries = owned.filter(|definition| definition.kind() == Kind::Library);
-    Ok(libraries.map(|library| library.name).collect())
+    let mut names: Vec<String> = libraries.map(|library| library.name).collect();
+    if owner_of(reads, Kind::Library, project)?.is_empty() {
+        names.push(project.to_owned());
+    }
+    Ok(names)
 }
 
 /// Stores a definition's project, unless that is stored already.

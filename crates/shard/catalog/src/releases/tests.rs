@@ -461,6 +461,18 @@ fn a_file_has_no_current_release_while_a_project_has_its_library() {
 }
 
 #[test]
+fn no_deploy_follows_the_canary_of_a_file_with_the_name_of_its_project() {
+    let mut catalog = Catalog::default();
+    for canary_percent in [0, 10] {
+        catalog.upload_to_version_0_3("shop", canary_percent);
+    }
+    let refusal = catalog
+        .deploy(&project("shop", &[("a", FUNCTION)]))
+        .unwrap_err();
+    assert!(refusal.message.contains("has a canary"), "{refusal}");
+}
+
+#[test]
 fn a_canary_cannot_change_what_applies_to_all_users() {
     let mut catalog = Catalog::default();
     catalog
