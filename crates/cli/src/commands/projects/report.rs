@@ -18,7 +18,7 @@ use crate::output;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Direction {
     Deploy {
-        /// Whether its rollback must skip the check of SQL, as it has itself.
+        /// Whether its promotion and its rollback must skip the check of SQL, as it has itself.
         skips_sql: bool,
     },
     Promotion {
@@ -26,6 +26,18 @@ pub(crate) enum Direction {
         skips_sql: bool,
     },
     Rollback,
+}
+
+impl Direction {
+    /// Returns what the commands that finish or undo the release must add.
+    fn skip_flag(self) -> &'static str {
+        match self {
+            Direction::Deploy { skips_sql: true } | Direction::Promotion { skips_sql: true } => {
+                " --skip sql"
+            }
+            _ => "",
+        }
+    }
 }
 
 /// Returns the exit status, which is 1 if the request was refused.
@@ -68,8 +80,10 @@ pub(super) fn print_for_people(report: &ReleaseReport, direction: Direction) -> 
     output::line(conclusion(plan, report.outcome(), direction))?;
     if plan.canary_percent != 0 && report.outcome() == ReleaseOutcome::Applied {
         output::line(format!(
-            "to finish: cirrus promote {} --from {}",
-            plan.project, plan.release_after
+            "to finish: cirrus promote {} --from {}{}",
+            plan.project,
+            plan.release_after,
+            direction.skip_flag()
         ))?;
     }
     if let Some(command) = undo(report, direction) {
@@ -181,14 +195,14 @@ fn conclusion(plan: &ReleasePlan, outcome: ReleaseOutcome, direction: Direction)
 /// Returns the command that undoes a release, if it is not known to be refused.
 fn undo(report: &ReleaseReport, direction: Direction) -> Option<String> {
     let plan = report.plan.as_ref()?;
-    let (Direction::Deploy { skips_sql } | Direction::Promotion { skips_sql }) = direction else {
+    if direction == Direction::Rollback {
         return None;
-    };
+    }
     if report.outcome() != ReleaseOutcome::Applied || !report.rollback_problems.is_empty() {
         return None;
     }
 
-    let flag = if skips_sql { " --skip sql" } else { "" };
+    let flag = direction.skip_flag();
     Some(format!(
         "cirrus rollback {} --from {}{flag}",
         plan.project, plan.release_after
