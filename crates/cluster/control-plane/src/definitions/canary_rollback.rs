@@ -34,6 +34,7 @@ impl Task for CanaryRollback {
 
     async fn run(&mut self) -> Result<Next, Failure> {
         // If this run fails, the function's next call finds the canary failing again.
+        let mut outcome = Ok(Next::Period);
         for canary in self.evaluators.take_failing_canaries() {
             tracing::warn!(
                 library = canary.library,
@@ -42,10 +43,16 @@ impl Task for CanaryRollback {
                 canary.evidence
             );
             let deadline = Instant::now() + ROLLBACK_TIMEOUT;
-            self.router
+            let ended = self
+                .router
                 .change_and_propagate(Kind::EndCanary(canary), deadline)
-                .await?;
+                .await;
+
+            // The catalog may refuse one rollback again and again, which must not keep the others.
+            if let Err(failure) = ended {
+                outcome = Err(failure);
+            }
         }
-        Ok(Next::Period)
+        outcome
     }
 }
