@@ -527,6 +527,11 @@ async fn an_export_keeps_what_a_release_has_pinned_and_removed() -> TestResult {
         removed.err().and_then(|error| error.reason()),
         Some(Reason::LibraryNotFound)
     );
+
+    // The libraries of a deployed project do not stop an import that would not change them.
+    let cirrus = desk.cluster.command_line();
+    let repeated = cirrus.run(&["import", "json", &file]).await?;
+    assert_eq!(repeated.code, 0, "{repeated:?}");
     Ok(())
 }
 

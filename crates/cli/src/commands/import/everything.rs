@@ -6,9 +6,9 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use cirrus_client::json::from_json;
 use cirrus_client::v1::{
-    ActivateLibraryRequest, LibraryPin, ListLibraryVersionsResponse, MissedTicks,
-    ScheduleProcedureRequest, SetLibraryLimitsRequest, SqlMigration, SqlPutSchemaRequest, Timer,
-    UploadLibraryRequest,
+    ActivateLibraryRequest, LibraryActivation, LibraryPin, ListLibraryVersionsResponse,
+    MissedTicks, ScheduleProcedureRequest, SetLibraryLimitsRequest, SqlMigration,
+    SqlPutSchemaRequest, Timer, UploadLibraryRequest,
 };
 use cirrus_client::{Client, ClientError, Failure};
 
@@ -454,10 +454,13 @@ async fn define(client: &Client, line: Line) -> Result<Effect, ClientError> {
             cpu_percent,
         } => {
             // In this line, 0 means that there is no canary, or no limit.
-            activate(client, &name, active_version, NO_CANARY).await?;
-            if canary_version != 0 {
-                activate(client, &name, canary_version, canary_percent).await?;
-            }
+            let wanted = LibraryActivation {
+                active_version,
+                canary_version,
+                canary_percent,
+                ..LibraryActivation::default()
+            };
+            restore_activation(client, &name, &wanted).await?;
             if concurrency != 0 || cpu_percent != 0 {
                 set_limits(client, name, concurrency, cpu_percent).await?;
             }
@@ -537,6 +540,32 @@ async fn upload_version(
 
     client.admin().upload_library_with(request).await?;
     Ok(Effect::Written)
+}
+
+/// Makes a library's calls run the versions that they have run in the export.
+async fn restore_activation(
+    client: &Client,
+    name: &str,
+    wanted: &LibraryActivation,
+) -> Result<(), ClientError> {
+    let listing = client.admin().list_library_versions(name).await?;
+    let present = listing.activation.unwrap_or_default();
+    let is_as_wanted = present.active_version == wanted.active_version
+        && present.canary_version == wanted.canary_version
+        && present.canary_percent == wanted.canary_percent;
+
+    // A deployed project refuses even an activation that changes nothing. Such an activation is
+    // only needed for a new library, where it shows that the import is complete.
+    let is_new = !listing.is_deployed && listing.previous.is_empty();
+    if is_as_wanted && !is_new {
+        return Ok(());
+    }
+
+    activate(client, name, wanted.active_version, NO_CANARY).await?;
+    if wanted.canary_version != 0 {
+        activate(client, name, wanted.canary_version, wanted.canary_percent).await?;
+    }
+    Ok(())
 }
 
 /// Makes a version the canary for a percentage of the calls or, with [`NO_CANARY`], the active one.
