@@ -1,5 +1,9 @@
--- What Lua 5.1's standard library accepts, and Luau's does not.
+-- Makes the standard library behave like that of Lua 5.1.
+local globals, internal = ...
 local gsub = string.gsub
+
+-- Only procedures can raise a table with `assert`.
+globals.assert = internal.native_assert
 
 math.mod, string.gfind = math.fmod, string.gmatch
 

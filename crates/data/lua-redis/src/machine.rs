@@ -232,7 +232,9 @@ impl Machine {
         let bare = Extension {
             operations: &[],
             scripted: &[],
-            install: |lua, _, _| run_prelude(lua, include_str!("lua51.luau"), ()),
+            install: |lua, globals, internal| {
+                run_prelude(lua, include_str!("lua51.luau"), (globals, internal))
+            },
             new_state: None,
         };
         let vm =

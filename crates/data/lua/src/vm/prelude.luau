@@ -125,6 +125,7 @@ local function finish(internal)
     end
 
     -- Luau's own function refuses a table as its message. An assertion that holds rarely gets here, since the compiler inlines it.
+    internal.native_assert = globals.assert
     function globals.assert(...)
         local value, message = ...
         if value then
