@@ -17,12 +17,14 @@ use cirrus_kv::tables::{DatabaseId, owner_of, tag_keys, timer_keys};
 use cirrus_kv::timers::{self, HandlerCall};
 use cirrus_kv::users::{self, UserView, tag_index};
 use cirrus_kv::{
-    KeyRange, MemoryShard, Transaction, View, ViewError, Visit, effect, evaluate, restoring, split,
+    KeyRange, MemoryShard, Transaction, View, ViewError, Visit, backfill_marks, effect, evaluate,
+    restoring, split,
 };
 use cirrus_proto::feature_level::{ClusterLevel, KEYS_AND_CALLS};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
-    BackfillTagIndex, Command, ShardUsers, SplitShard, StoredValue, SweepExpired, Table,
+    BackfillOutcome, BackfillTagIndex, Command, ShardUsers, SplitShard, StoredValue, SweepExpired,
+    Table,
 };
 use cirrus_proto::merge::Direction;
 use cirrus_proto::routing::routing_key;
@@ -412,6 +414,23 @@ fn a_large_user_is_deleted_in_bounded_steps_and_timers_first() {
         assert_eq!(step.more, more);
     }
     assert_eq!(listed_users(&mut shard, 10), ["a", "b"]);
+}
+
+#[test]
+fn a_user_keeps_the_mark_of_a_backfill_until_its_data_is_deleted() {
+    let mut shard = crowded_shard(300);
+    let started_at_ms = 7;
+    let outcome = BackfillOutcome::default();
+    shard
+        .try_run(|transaction| backfill_marks::store(started_at_ms, b"ab", &outcome, transaction))
+        .unwrap();
+
+    for has_more in [true, true, false] {
+        let step = delete_step(&mut shard, &bytes("ab")).unwrap();
+        assert_eq!(step.more, has_more);
+        let mark = backfill_marks::find(started_at_ms, b"ab", &shard.begin()).unwrap();
+        assert_eq!(mark.is_some(), has_more);
+    }
 }
 
 #[test]

@@ -188,20 +188,20 @@ struct Step {
 }
 
 impl Step {
-    /// Adds the user's entries with a prefix, as far as there is room.
+    /// Adds the user's entries in a range of keys, as far as there is room.
     fn collect(
         &mut self,
         view: &UserView<'_>,
         user: &[u8],
         table: Table,
-        prefix: &[u8],
+        start: &[u8],
+        end: Option<&[u8]>,
     ) -> Result<(), ViewError> {
         if self.has_more {
             return Ok(());
         }
 
-        let end = (!prefix.is_empty()).then(|| past(prefix));
-        view.scan(table, prefix, end.as_deref(), &mut |key, stored| {
+        view.scan(table, start, end, &mut |key, stored| {
             let Some(kind) = EntryKind::of(user, table, key) else {
                 return ControlFlow::Continue(());
             };
@@ -233,11 +233,37 @@ pub fn delete_step(
     tag_index::require(transaction.base_view(), transaction.head())?;
     let view = UserView::new(transaction.base_view(), transaction.head(), user);
 
-    // Timers go first, since their handlers could write new data.
+    let timers_start = timer_keys::user_prefix(user);
+    let marks_start = timer_keys::import_mark_key(user, &[]);
+    let marks_end = past(&marks_start);
+    let databases_start = entries_prefix(None, &[]);
+    let databases_end = past(&databases_start);
+
+    // Timers go first, since their handlers could write new data. Marks go last, since a backfill
+    // would call a user again who still has data, but no mark.
     let mut step = Step::default();
-    step.collect(&view, user, Table::Objects, &timer_keys::user_prefix(user))?;
-    step.collect(&view, user, Table::Data, &[])?;
-    step.collect(&view, user, Table::Objects, &entries_prefix(None, &[]))?;
+    step.collect(
+        &view,
+        user,
+        Table::Objects,
+        &timers_start,
+        Some(&marks_start[..]),
+    )?;
+    step.collect(&view, user, Table::Data, &[], None)?;
+    step.collect(
+        &view,
+        user,
+        Table::Objects,
+        &databases_start,
+        Some(&databases_end[..]),
+    )?;
+    step.collect(
+        &view,
+        user,
+        Table::Objects,
+        &marks_start,
+        Some(&marks_end[..]),
+    )?;
 
     // The step has a bound of its own, and no setting must make a user undeletable.
     transaction.raise_limits(usize::MAX);
