@@ -5,8 +5,8 @@ use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
 use cirrus_client::Client;
-use cirrus_proto::CATALOG_SHARD;
 use cirrus_proto::v1::{Backfill, BackfillOptions, CallRequest};
+use cirrus_proto::{CATALOG_SHARD, Reason};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster, cirrus_binary};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::wait::eventually;
@@ -160,5 +160,36 @@ async fn after_a_dry_run_and_a_failure_only_the_failed_users_are_repeated() -> T
 
     let refusal = command_line.fails(&["backfill", "users.missing"]).await?;
     assert!(refusal.contains("missing"), "{refusal}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_user_fails_only_if_the_call_itself_stores_more() -> TestResult {
+    let cluster = TestCluster::secure(1, 1, "").await?;
+    let client = cluster.client(true).await?;
+    let command_line = cluster.command_line();
+    client.admin().upload_library("users", LIBRARY).await?;
+    client.put("{ada}name", "done").await?;
+    client.put("{ada}photo", vec![0_u8; 200_000]).await?;
+    let quota = ["quota", "set", "ada", "--bytes", "100KB"];
+    command_line.succeeds(&quota).await?;
+
+    let mut put_count = 0;
+    let refusal = eventually("the quota refuses a put", async || {
+        put_count += 1;
+        let put = client.put(format!("{{ada}}{put_count}"), "x").await;
+        put.err().context("it was accepted")
+    })
+    .await?;
+    assert_eq!(refusal.reason(), Some(Reason::StorageQuotaExceeded));
+
+    let report = command_line.json(&["backfill", "users.picky"]).await?;
+    assert_eq!(report["unchanged"], 1);
+
+    let growing = command_line.run(&["backfill", "users.count"]).await?;
+    assert!(
+        growing.output.contains("STORAGE_QUOTA_EXCEEDED"),
+        "{growing:?}"
+    );
     Ok(())
 }

@@ -14,7 +14,9 @@ use prost::Message as _;
 
 use crate::Transaction;
 use crate::sweep::first_keys;
-use crate::tables::timer_keys::{import_mark_key, mark_expiries_from, mark_expiry_key};
+use crate::tables::timer_keys::{
+    import_mark_key, mark_expiries_from, mark_expiry_key, mark_of_expiry,
+};
 use crate::timers::import_marks;
 
 /// No clock reaches this time, so the sweep of expired data leaves these marks alone.
@@ -68,6 +70,17 @@ pub fn store(
     transaction.write(Table::Objects, key, stored.into())?;
     transaction.write_unlimited(Table::Objects, index_key, Some(Bytes::new()));
     Ok(())
+}
+
+/// Whether an entry of `TABLE_OBJECTS` is a backfill's mark, or stands for one in the index.
+///
+/// # Errors
+/// INTERNAL if the mark is unreadable.
+pub fn is_part_of_mark(key: &[u8], stored: &[u8]) -> Result<bool, Failure> {
+    let of_mark = import_marks::index_key_of(key, stored)?;
+    let index_key = of_mark.as_deref().unwrap_or(key);
+    let first_index_key = mark_expiries_from(FIRST_EXPIRY_MS);
+    Ok(mark_of_expiry(index_key).is_some() && index_key >= first_index_key.as_slice())
 }
 
 /// Deletes the next marks of some backfills that have ended.

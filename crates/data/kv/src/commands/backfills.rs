@@ -21,14 +21,9 @@ const FAILURES_MAX: usize = 1000;
 
 impl Internal for RunBackfill {
     fn properties(&self) -> Properties {
-        // A user's quota may be the very reason for the failure that is to be recorded.
-        let quota_rule = match self.failure {
-            Some(_) => QuotaRule::CountedOnly,
-            None => QuotaRule::Enforced,
-        };
         Properties::new(Cause::Call, Shards::Data, Cost::Long, Space::Needed)
             .seeded()
-            .with_quota(quota_rule)
+            .with_quota(QuotaRule::Enforced)
     }
 
     fn scope(&self) -> Scope<'_> {

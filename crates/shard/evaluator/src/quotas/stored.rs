@@ -11,7 +11,7 @@ use bytes::Bytes;
 use cirrus_auth::Policy;
 use cirrus_encryption::plain_bytes;
 use cirrus_kv::users::{UserView, has_data, is_part_of_request};
-use cirrus_kv::{Savepoint, ShardHead, Transaction, View, timers};
+use cirrus_kv::{Savepoint, ShardHead, Transaction, View, backfill_marks, timers};
 use cirrus_proto::cipher::is_sealed;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::CallRequest;
@@ -480,7 +480,8 @@ pub fn growth_since(
 }
 
 /// Whether no quota may refuse a write, since it is a way to get rid of data: it requests its
-/// user's deletion, or only sets a key's TTL. Repeating either takes no more room.
+/// user's deletion, or only sets a key's TTL. Repeating either takes no more room. A backfill's
+/// mark is exempt, too, or else no backfill could get past a user who is at the quota.
 fn is_exempt(
     user: &[u8],
     table: Table,
@@ -490,6 +491,11 @@ fn is_exempt(
     transaction: &Transaction<'_>,
 ) -> Result<bool, Failure> {
     if timer_keys::is_timer_entry(table, key) {
+        if let Some(after) = after
+            && backfill_marks::is_part_of_mark(key, after)?
+        {
+            return Ok(true);
+        }
         return Ok(is_part_of_request(user, key, transaction));
     }
     let (Table::Data, Some(before), Some(after)) = (table, before, after) else {
