@@ -11,11 +11,11 @@
 //!    └────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! An operator can cancel a backfill that is running or stopped.
+//! An operator can cancel a backfill that is running or stopped. A recovery stops a running one.
 //!
-//! Invariant: the counts and the failures describe exactly the users before the cursor. Which users
-//! were called is only known to their shards (`cirrus_kv::backfill_marks`), so it is always safe to
-//! begin with the first user again.
+//! Invariant: while a backfill runs, its counts describe the users before the cursor. Which users
+//! were called is only known to their shards (`cirrus_kv::backfill_marks`), so it is safe to begin
+//! with the first user again.
 
 use std::collections::BTreeSet;
 
@@ -323,6 +323,19 @@ pub(crate) fn advance(
     }
     record.store(transaction)?;
     Ok(reply::Kind::Done(Done {}))
+}
+
+/// Stops the running backfills after a recovery. A shard may have lost the calls of users before
+/// the cursor. Or the catalog may have lost the end of a backfill whose marks are already deleted,
+/// so only an operator can decide to begin again.
+pub(super) fn stop_after_recovery(transaction: &mut Transaction<'_>) -> Result<(), Failure> {
+    for mut record in all(transaction)? {
+        if record.backfill.state() == State::Running {
+            record.halt(State::Stopped);
+            record.store(transaction)?;
+        }
+    }
+    Ok(())
 }
 
 /// Removes the names of erased users from all cursors and failures.

@@ -11,7 +11,7 @@ use prost::Message as _;
 
 use super::cluster::{new_history_id, node_key, read_cluster, write_cluster};
 use super::reads::{Committed, Reads, decode};
-use super::{backups, events};
+use super::{backfills, backups, events};
 
 const LAYOUT_KEY: &[u8] = b"layout";
 /// Maximum size of a change, in bytes. A layout takes about 15 bytes for each shard.
@@ -83,6 +83,7 @@ pub(crate) fn change_layout(
     events::record(&command.events, transaction)?;
     if is_recovery {
         backups::stop_after_recovery(layout.recoveries(), transaction)?;
+        backfills::stop_after_recovery(transaction)?;
     }
 
     layout.version += 1;

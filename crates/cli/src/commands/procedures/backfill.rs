@@ -82,7 +82,11 @@ pub(crate) fn progress_text(backfill: &Backfill) -> String {
 pub(crate) fn problem_text(backfill: &Backfill) -> String {
     if backfill.state() == BackfillState::Stopped {
         let name = Backfill::name_of(backfill.id);
-        return format!("users have failed: see `cirrus jobs follow {name}`");
+        let cause = match backfill.failed {
+            0 => "a recovery has stopped it",
+            _ => "users have failed",
+        };
+        return format!("{cause}: see `cirrus jobs follow {name}`");
     }
     if backfill.waiting_reason.is_empty() {
         return String::new();

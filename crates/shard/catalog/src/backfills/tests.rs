@@ -131,6 +131,19 @@ fn a_cancelled_backfill_counts_its_last_page_and_never_runs_again() {
 }
 
 #[test]
+fn after_a_recovery_a_backfill_does_not_rely_on_its_cursor() {
+    let mut catalog = catalog();
+    run_page(&mut catalog, &[], "eve");
+    let under_way = page(&catalog, &[], "");
+    catalog.try_run(stop_after_recovery).unwrap();
+    apply(&mut catalog, &under_way);
+    assert_eq!(record(&catalog).backfill.state(), State::Stopped);
+
+    ask_for(&mut catalog, State::Running).unwrap();
+    assert!(record(&catalog).stored.cursor.is_empty());
+}
+
+#[test]
 fn no_backfill_keeps_the_name_of_an_erased_user() {
     let mut catalog = catalog();
     run_page(&mut catalog, &["ada"], "bob");
