@@ -33,6 +33,20 @@ struct BusyBackfill {
     has_unfinished_elder: bool,
 }
 
+impl BusyBackfill {
+    /// Returns the report of a page that has changed nothing.
+    fn no_progress(&self) -> AdvanceBackfill {
+        let BackfillRecord { backfill, stored } = &self.record;
+        AdvanceBackfill {
+            backfill_id: backfill.id,
+            revision: stored.revision,
+            cursor: stored.cursor.clone(),
+            waiting_reason: backfill.waiting_reason.clone(),
+            ..AdvanceBackfill::default()
+        }
+    }
+}
+
 /// What a shard checks before it makes a call.
 #[derive(PartialEq)]
 struct BackfillVersion {
@@ -90,18 +104,9 @@ impl BackfillRunner {
     /// Does about a second of a backfill's work, and stores the progress in the catalog, even if
     /// the work was interrupted.
     async fn run_page(&self, job: &BusyBackfill) -> Result<(), Failure> {
-        let BackfillRecord { backfill, stored } = &job.record;
-        let no_progress = AdvanceBackfill {
-            backfill_id: backfill.id,
-            revision: stored.revision,
-            cursor: stored.cursor.clone(),
-            waiting_reason: backfill.waiting_reason.clone(),
-            ..AdvanceBackfill::default()
-        };
-
-        let mut progress = no_progress.clone();
+        let mut progress = job.no_progress();
         let mut outcome = Ok(());
-        if backfill.has_ended() {
+        if job.record.backfill.has_ended() {
             progress.has_deleted_marks = self.sweep_marks(job).await?;
         } else {
             outcome = self.call_page(job, &mut progress).await;
@@ -112,13 +117,36 @@ impl BackfillRunner {
             };
         }
 
-        if progress != no_progress {
+        self.store_progress(job, progress).await?;
+        outcome
+    }
+
+    /// Shows in each running backfill why no round can begin.
+    async fn store_waiting_reason(&self, reason: Reason) -> Result<(), Failure> {
+        for job in self.rounds.read_jobs().await? {
+            if !job.record.backfill.has_ended() {
+                let progress = AdvanceBackfill {
+                    waiting_reason: reason.as_str().to_owned(),
+                    ..job.no_progress()
+                };
+                self.store_progress(&job, progress).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn store_progress(
+        &self,
+        job: &BusyBackfill,
+        progress: AdvanceBackfill,
+    ) -> Result<(), Failure> {
+        if progress != job.no_progress() {
             let deadline = Instant::now() + REQUEST_TIMEOUT;
             self.router
                 .change_catalog(progress.into(), deadline)
                 .await?;
         }
-        outcome
+        Ok(())
     }
 
     /// Makes the calls for the next page of users, and counts them in `progress`. Its cursor stays
@@ -311,7 +339,13 @@ impl Task for BackfillRunner {
     const CADENCE: Cadence = Cadence::every_ms(500);
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        let jobs = self.rounds.begin().await?;
+        let jobs = match self.rounds.begin().await {
+            Ok(jobs) => jobs,
+            Err(failure) => {
+                self.store_waiting_reason(failure.reason).await?;
+                return Err(failure);
+            }
+        };
         next_round(join_all(jobs.iter().map(|job| self.run_page(job))).await)
     }
 }

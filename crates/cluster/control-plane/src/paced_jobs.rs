@@ -78,7 +78,8 @@ impl<J: Job> Rounds<J> {
             .map(|catalog| catalog.applied_next())
     }
 
-    async fn read_jobs(&self) -> Result<Vec<J>, Failure> {
+    /// Like [`Self::begin`], but the shards may not know these jobs' versions yet.
+    pub(crate) async fn read_jobs(&self) -> Result<Vec<J>, Failure> {
         let replica = self.replication.shard(CATALOG_SHARD);
         let Some(catalog) = replica.filter(|catalog| catalog.leads()) else {
             return Ok(Vec::new());
