@@ -27,6 +27,7 @@ async fn evaluated_code_writes_nothing_until_it_is_committed() -> TestResult {
     for expected in ["renamed", "Eve", "change database", "--commit"] {
         assert!(dry.errors.contains(expected), "{expected}: {dry:?}");
     }
+    assert!(!dry.errors.contains("version 1"), "{dry:?}");
     assert_eq!(node.value("{ada}/name").await?, Some(b"Ada".to_vec()));
 
     let commit = ["eval", "--key", "ada", statements, "--commit"];

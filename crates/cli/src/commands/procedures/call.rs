@@ -61,7 +61,7 @@ async fn send(global: &Global, request: CallRequest) -> Outcome {
         if global.output == Format::Json {
             return Err(error.beside(details(&answer, is_traced)));
         }
-        explain(&answer);
+        explain(&answer, is_eval);
         return Err(error);
     }
 
@@ -79,7 +79,7 @@ async fn send(global: &Global, request: CallRequest) -> Outcome {
         print(&answer)?;
     }
     if wants_steps {
-        explain(&answer);
+        explain(&answer, is_eval);
     }
     let has_report = |dry_run: &DryRun| *dry_run != DryRun::default();
     if is_eval && dry_run_failure.is_none() && answer.dry_run.as_ref().is_some_and(has_report) {
@@ -167,7 +167,7 @@ pub(super) fn typed(arguments: impl Iterator<Item = Bytes>) -> Result<Vec<LuaVal
 }
 
 /// Prints a call's steps, a dry run's effects, and the resources used, to standard error.
-fn explain(answer: &CallResponse) {
+fn explain(answer: &CallResponse, is_eval: bool) {
     if !answer.steps.is_empty() {
         output::explain(output::table_text(&steps_table(&answer.steps)));
     }
@@ -181,12 +181,14 @@ fn explain(answer: &CallResponse) {
         }
     }
 
-    let version = answer.library_version;
     let cpu_us = answer.cpu_us;
     let memory = counted(answer.memory_bytes, "byte");
-    output::explain(format!(
-        "version {version}, {cpu_us} us of CPU time, {memory} of memory"
-    ));
+    let costs = format!("{cpu_us} us of CPU time, {memory} of memory");
+    if is_eval {
+        output::explain(costs);
+    } else {
+        output::explain(format!("version {}, {costs}", answer.library_version));
+    }
 }
 
 fn steps_table(steps: &[CallStep]) -> Table {
