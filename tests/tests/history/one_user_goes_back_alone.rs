@@ -2,7 +2,9 @@
 
 use anyhow::{Context as _, Result, ensure};
 use cirrus_client::Client;
-use cirrus_proto::v1::{DeployRequest, Project, SourceFile, SqlExportRequest, SqlQueryRequest};
+use cirrus_proto::v1::{
+    ActivateLibraryRequest, DeployRequest, Project, SourceFile, SqlExportRequest, SqlQueryRequest,
+};
 use cirrus_tests::backups::moment;
 use cirrus_tests::cluster::TestCluster;
 use cirrus_tests::node_client::call_request;
@@ -467,5 +469,34 @@ async fn a_release_is_undone_with_all_its_libraries_and_no_others() -> TestResul
     let too_old = cirrus.fails(&undo("shop@1")).await?;
     assert!(too_old.contains("too old"), "{too_old}");
     assert!(too_old.contains("LIBRARY@VERSION"), "{too_old}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_release_does_not_stand_for_the_earlier_calls_of_its_version() -> TestResult {
+    let (cluster, client) = TestCluster::with_shape(1, 1).await?;
+    let cirrus = cluster.command_line();
+    cluster.begin_archive().await?;
+    for mark in [1, 2] {
+        let source = format!("function add(user) kv.put(user, '{mark}') return 1 end");
+        client.admin().upload_library("cart", source).await?;
+        book(&client, "cart.add", 0).await?;
+    }
+    moment().await?;
+    let activation = ActivateLibraryRequest {
+        name: "cart".to_owned(),
+        version: 1,
+        ..ActivateLibraryRequest::default()
+    };
+    client.admin().activate_library(activation).await?;
+
+    let undo = |release: &'static str| ["restore-user", "--changed-by", release];
+    let refusal = cirrus.fails(&undo("cart@3")).await?;
+    assert!(refusal.contains("Name cart@1 instead"), "{refusal}");
+
+    // The project's first release has the number 3, which is above the versions of cart.
+    deploy_shop(&client, 3, 3).await?;
+    let skipped = cirrus.run(&undo("shop@2")).await?;
+    assert!(skipped.errors.contains("has not changed"), "{skipped:?}");
     Ok(())
 }

@@ -1,9 +1,10 @@
 //! Finds out which procedures a search means: those of a library, or those of a release.
 
-use cirrus_catalog::{Reads, libraries, releases};
+use cirrus_catalog::releases::{self, RELEASES_KEPT};
+use cirrus_catalog::{Reads, libraries};
 use cirrus_proto::internal::v1::CommandRecord;
-use cirrus_proto::v1::{DefinitionKind, Library, ReleaseAction, ReleaseChange, ReleasePlan};
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::v1::{DefinitionKind, Library, Release, ReleaseAction, ReleaseChange};
+use cirrus_proto::{Failure, Reason, time_with_ms};
 
 use crate::changes::filter::ProcedurePattern;
 
@@ -19,7 +20,8 @@ impl Procedures {
     /// the library NAME has a version N that this release has not stored, it means that version.
     ///
     /// # Errors
-    /// INVALID_FIELD if the release is no longer stored, or has stored no library.
+    /// INVALID_FIELD if the release is no longer stored, has stored no library, or has only
+    /// activated an earlier version.
     pub(super) fn resolve(
         pattern: ProcedurePattern,
         reads: &dyn Reads,
@@ -31,24 +33,26 @@ impl Procedures {
         let versions = versions_of(reads, name)?;
         let is_version = versions.iter().any(|library| library.version == number);
 
-        let kept_releases = releases::list(reads, name)?.releases.into_iter();
-        let plans: Vec<ReleasePlan> = kept_releases.filter_map(|release| release.plan).collect();
-        let Some(plan) = plans.iter().find(|plan| plan.release_after == number) else {
-            let is_too_old = plans.iter().any(|plan| plan.release_after > number);
+        let kept = releases::list(reads, name)?.releases;
+        let Some(release) = kept.iter().find(|release| number_of(release) == number) else {
+            // Releases skip numbers, so a later release does not show that this one has existed.
+            let is_too_old = kept.len() >= RELEASES_KEPT
+                && kept.iter().all(|release| number_of(release) > number);
             // The history may have calls of a version that was deleted since.
             let may_be_deleted_version = versions.first().is_some_and(|old| old.version > number);
             if is_too_old && !is_version && !may_be_deleted_version {
                 let problem = format!(
                     "release {number} of {name} is too old, since only the last {} are stored. \
                      Name each of its libraries instead, as LIBRARY@VERSION",
-                    plans.len()
+                    kept.len()
                 );
                 return Err(Failure::invalid_field("procedure", problem));
             }
             return Procedures::of(vec![pattern], reads);
         };
 
-        let stored: Vec<ProcedurePattern> = plan.changes.iter().filter_map(stored_by).collect();
+        let changes = release.plan.iter().flat_map(|plan| &plan.changes);
+        let stored: Vec<ProcedurePattern> = changes.filter_map(stored_by).collect();
         if is_version && !stored.contains(&pattern) {
             return Procedures::of(vec![pattern], reads);
         }
@@ -59,7 +63,38 @@ impl Procedures {
             );
             return Err(Failure::invalid_field("procedure", problem));
         }
-        Procedures::of(stored, reads)
+
+        let procedures = Procedures::of(stored, reads)?;
+        if !is_version {
+            procedures.check_are_new_in(release, name)?;
+        }
+        Ok(procedures)
+    }
+
+    /// Fails if a release has brought back an earlier version. The search would also find that
+    /// version's calls under earlier releases, and take the users back much too far.
+    fn check_are_new_in(&self, release: &Release, project: &str) -> Result<(), Failure> {
+        let released_at_ms = release.created_at_ms;
+        if self
+            .uploaded_at_ms
+            .is_none_or(|at_ms| at_ms >= released_at_ms)
+        {
+            return Ok(());
+        }
+
+        let mut versions = Vec::new();
+        for pattern in &self.patterns {
+            let version = pattern.version.unwrap_or_default();
+            versions.push(format!("{}@{version}", pattern.library));
+        }
+        let versions = versions.join(", ");
+        let problem = format!(
+            "release {} of {project} has activated an earlier version, which may have run before. \
+             Name {versions} instead, and add --since {}",
+            number_of(release),
+            time_with_ms(released_at_ms)
+        );
+        Err(Failure::invalid_field("procedure", problem))
     }
 
     fn of(patterns: Vec<ProcedurePattern>, reads: &dyn Reads) -> Result<Procedures, Failure> {
@@ -81,6 +116,10 @@ impl Procedures {
     pub(super) fn matches(&self, record: &CommandRecord) -> bool {
         self.patterns.iter().any(|pattern| pattern.matches(record))
     }
+}
+
+fn number_of(release: &Release) -> u64 {
+    release.plan.as_ref().map_or(0, |plan| plan.release_after)
 }
 
 /// Returns the library version that a release's change has stored, if any.
