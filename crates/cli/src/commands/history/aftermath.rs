@@ -1,6 +1,7 @@
 //! Words how a restore of users has ended, and what the operator can do next.
 
 use cirrus_client::v1::UserRestoreJob;
+use cirrus_proto::Reason;
 use cirrus_proto::change_json::transaction_text;
 
 /// How a restore has ended.
@@ -13,12 +14,14 @@ pub(super) enum Ending {
     Unfinished,
 }
 
-/// What decides on the ways on from a restore. The flags are those of [`UserRestoreJob`].
+/// What decides on the ways on from a restore. Most flags are those of [`UserRestoreJob`].
 pub(super) struct Aftermath {
     pub(super) is_copy: bool,
     pub(super) with_partners: bool,
     pub(super) is_too_large_to_undo: bool,
     pub(super) has_incomplete_history: bool,
+    /// Whether it has failed with HISTORY_PURGED, perhaps only because its moment was pruned.
+    pub(super) has_missed_history: bool,
     /// It is only offered if nothing is known to make it fail.
     pub(super) undo_command: String,
 }
@@ -35,18 +38,22 @@ pub(super) fn undo_command(restore_id: u64, with_partners: bool) -> String {
 
 impl Aftermath {
     pub(super) fn of_job(job: &UserRestoreJob) -> Aftermath {
+        let reason = job.failure().map(|failure| failure.reason);
         Aftermath {
             is_copy: job.is_copy,
             with_partners: job.with_partners,
             is_too_large_to_undo: job.is_too_large_to_undo,
             has_incomplete_history: job.has_incomplete_history,
+            has_missed_history: reason == Some(Reason::HistoryPurged),
             undo_command: undo_command(job.restore_id, job.with_partners),
         }
     }
 
     /// Returns the sentences for the operator. A command in them comes last, so it is easy to copy.
     pub(super) fn describe(&self, ending: Ending) -> String {
-        let undo = self.undo_text();
+        // A job may be cancelled during an outage of the store, before any gap is recorded.
+        let may_have_gap = self.has_missed_history || matches!(ending, Ending::Cancelled);
+        let undo = self.undo_text(may_have_gap);
         match ending {
             Ending::Complete { .. } if self.is_copy => "The copy is complete.".to_owned(),
             Ending::Complete { users } => format!("Restored {users}. {undo}"),
@@ -67,16 +74,21 @@ impl Aftermath {
             "To finish, name the users with --at and --without-partners, which also takes the \
              restored ones back again. If the cluster's archive lacks that moment, use \
              `cirrus restore` on a new cluster."
+        } else if self.has_missed_history {
+            "Repeating the restore would fail in the same way."
         } else {
             "To finish, repeat the restore with the same moment."
         }
     }
 
-    fn undo_text(&self) -> String {
+    fn undo_text(&self, may_have_gap: bool) -> String {
         if self.has_incomplete_history {
-            "This cannot be undone, since the archive has a gap or has ended.".to_owned()
+            "This cannot be undone, since a part of the history is missing.".to_owned()
         } else if self.is_too_large_to_undo {
             "What this has replaced is too large for an undo.".to_owned()
+        } else if may_have_gap {
+            let command = &self.undo_command;
+            format!("To undo this, unless the archive turns out to have a gap: {command}")
         } else {
             format!("To undo this: {}", self.undo_command)
         }
@@ -85,6 +97,8 @@ impl Aftermath {
 
 #[cfg(test)]
 mod tests {
+    use cirrus_client::v1::RestoreState;
+
     use super::*;
 
     #[test]
@@ -111,5 +125,23 @@ mod tests {
         assert_eq!(count_offers(UserRestoreJob::default()), 3);
         assert_eq!(count_offers(too_large), 0);
         assert_eq!(count_offers(after_gap), 0);
+    }
+
+    #[test]
+    fn a_job_whose_moment_was_pruned_can_be_undone_but_not_repeated() {
+        let job = UserRestoreJob {
+            state: RestoreState::Failed.into(),
+            failure_reason: Reason::HistoryPurged.as_str().to_owned(),
+            ..UserRestoreJob::default()
+        };
+        let text = Aftermath::of_job(&job).describe(Ending::Unfinished);
+        assert!(text.contains("--undo"), "{text}");
+        assert!(!text.contains("To finish"), "{text}");
+    }
+
+    #[test]
+    fn a_cancellation_does_not_promise_that_an_undo_works() {
+        let text = Aftermath::of_job(&UserRestoreJob::default()).describe(Ending::Cancelled);
+        assert!(text.contains("unless the archive"), "{text}");
     }
 }

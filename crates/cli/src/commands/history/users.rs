@@ -299,8 +299,7 @@ impl Report {
         };
         let reason = error.failure.as_ref().map(|failure| failure.reason);
         let mut aftermath = self.aftermath();
-        // An undo reads the same logs.
-        aftermath.has_incomplete_history |= reason == Some(Reason::HistoryPurged);
+        aftermath.has_missed_history = reason == Some(Reason::HistoryPurged);
 
         let note = format!("{progress}. {}", aftermath.describe(Ending::Unfinished));
         let error = CommandError::from(error).map_message(|message| format!("{message}. {note}"));
@@ -324,6 +323,7 @@ impl Report {
             with_partners: self.with_partners,
             is_too_large_to_undo: self.is_too_large_to_undo,
             has_incomplete_history: self.has_incomplete_history,
+            has_missed_history: false,
             undo_command: command,
         }
     }

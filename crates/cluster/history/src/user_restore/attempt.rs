@@ -79,7 +79,7 @@ impl Attempt<'_> {
             Some(failure) = async { Some(self.cordons.as_ref()?.keep_up().await) } => Err(failure),
             Some(failure) = async { Some(self.claim.as_ref()?.keep_up().await) } => Err(failure),
             Some(failure) = self.abandonment() => Err(failure),
-            outcome = work => outcome,
+            outcome = self.work_and_check_history(work) => outcome,
         };
 
         let outcome = match &self.claim {
@@ -100,6 +100,26 @@ impl Attempt<'_> {
             None => {}
         }
         outcome
+    }
+
+    /// Does an attempt's work. If that misses a part of the history, stores whether an undo would
+    /// miss one, too. The undo still works if only the users' moments were pruned.
+    async fn work_and_check_history(
+        &self,
+        work: BoxFuture<'_, Result<(), Failure>>,
+    ) -> Result<(), Failure> {
+        let Err(failure) = work.await else {
+            return Ok(());
+        };
+
+        if failure.reason == Reason::HistoryPurged
+            && self.belongs_to_cluster()
+            && let Some(claim) = &self.claim
+            && !self.service.can_read_logs_of(self.restore_id).await?
+        {
+            claim.store_incomplete_history().await?;
+        }
+        Err(failure)
     }
 
     /// Waits until the client has left. Returns `None` if the restore goes on without it.

@@ -284,8 +284,6 @@ impl<'a> Claim<'a> {
             Err(failure) if failure.is_permanent() => UserRestoreProgress {
                 problem: failure.message.clone(),
                 failure_reason: failure.reason.as_str().to_owned(),
-                // An undo reads the same logs.
-                has_incomplete_history: failure.reason == Reason::HistoryPurged,
                 ..self.progress(RestoreState::Failed)
             },
             Err(failure) => UserRestoreProgress {

@@ -356,6 +356,25 @@ impl UserRestore {
         Ok(!start.cursors.iter().any(meets_gap))
     }
 
+    /// Like [`Self::has_history_of`], but reads the logs as an undo would. So it also finds a gap
+    /// that the archive has not recorded yet.
+    pub(super) async fn can_read_logs_of(&self, restore_id: u64) -> Result<bool, Failure> {
+        match self.read_logs_of(restore_id).await {
+            Ok(()) => Ok(true),
+            Err(failure) if failure.is_permanent() => Ok(false),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    async fn read_logs_of(&self, restore_id: u64) -> Result<(), Failure> {
+        let start = self.start_before_restore(restore_id).await?;
+        let has_users = |cursor: &LogCursor| cursor.slots.is_some();
+        let ignore = |_: &LoggedCommand<'_>, _: &LogCursor| Ok(());
+        let mut log = self.past.log_reader();
+        log.visit(start.cursors, 0, has_users, ignore).await?;
+        Ok(())
+    }
+
     /// Sorts the users of a survey into those who are restored, and those who are left out.
     fn evaluate(&self, survey: Survey) -> Found {
         let mut found = Found {
