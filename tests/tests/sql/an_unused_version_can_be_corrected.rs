@@ -67,6 +67,23 @@ async fn as_few_versions_as_necessary_are_replaced_and_named() -> TestResult {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_names_the_versions_that_it_replaces() -> TestResult {
+    let (cluster, client) = TestCluster::with_shape(1, 1).await?;
+    let cirrus = cluster.command_line();
+    client.admin().put_schema(from_ddl(TABLE)).await?;
+    let export = tempfile::NamedTempFile::new()?;
+    std::fs::write(export.path(), cirrus.succeeds(&["export"]).await?)?;
+    client.admin().put_schema(from_ddl(CORRECTED)).await?;
+
+    let path = export.path().to_str().context("the path is not UTF-8")?;
+    let run = cirrus.run(&["import", "json", path]).await?;
+    assert_eq!(run.code, 0, "{run:?}");
+    let warning = "version 2 of schema notes is withdrawn";
+    assert!(run.errors.contains(warning), "{run:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_migration_that_has_failed_everywhere_is_repaired_once() -> TestResult {
     const ADD: &str = "ALTER TABLE t ADD b NOT NULL";
     let (_cluster, client) = TestCluster::with_shape(1, 1).await?;

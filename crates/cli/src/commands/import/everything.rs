@@ -510,8 +510,20 @@ async fn define(client: &Client, line: Line) -> Result<Effect, ClientError> {
 }
 
 async fn put_schema(client: &Client, request: SqlPutSchemaRequest) -> Result<Effect, ClientError> {
+    let dbname = on_one_line(&request.dbname);
     let answer = client.admin().put_schema(request).await?;
-    if answer.changed {
+
+    for version in &answer.replaced_versions {
+        explain(format!(
+            "warning: version {version} of schema {dbname} is withdrawn, since the export's schema \
+             does not fit it, and no database had run it"
+        ));
+    }
+    if !answer.warning.is_empty() {
+        explain(format!("warning: {}", answer.warning));
+    }
+
+    if answer.changed || !answer.replaced_versions.is_empty() {
         Ok(Effect::Written)
     } else {
         Ok(Effect::Existing)
