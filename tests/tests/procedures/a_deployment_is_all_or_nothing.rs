@@ -263,6 +263,9 @@ async fn a_mistyped_column_is_corrected_until_a_database_has_it() -> TestResult 
     assert_eq!(deployed["plan"], planned["plan"]);
     let plan = deployed["plan"].to_string();
     assert!(plan.contains("withdraws version 2"), "{plan}");
+    let rollback = desk.report(&["rollback", "desk"], &["--dry-run"]).await?;
+    let warnings = rollback["warnings"].to_string();
+    assert!(warnings.contains("stays withdrawn"), "{warnings}");
 
     desk.call("desk.open").await?;
     desk.write(SCHEMA, "CREATE TABLE tickets (title TEXT, body TEXT)")?;

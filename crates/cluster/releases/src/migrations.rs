@@ -2,7 +2,7 @@
 //!
 //! A rollback leaves the schemas as they are, since databases may have run them. A version without
 //! a migration keeps all tables, columns and rows. So only a migration can take away, or give
-//! another meaning to, what the earlier libraries expect.
+//! another meaning to, what the earlier libraries expect. A withdrawal can, too, and is warned of.
 
 use cirrus_catalog::{releases, schemas};
 use cirrus_proto::Failure;
@@ -23,6 +23,13 @@ pub(crate) fn check_rollback(
     for earlier in undone.schemas_before {
         let dbname = &earlier.dbname;
         let current = schemas::current(transition.after, dbname)?.unwrap_or_default();
+        if current.find_withdrawn(earlier.version).is_some() {
+            findings.warn(format!(
+                "version {} of schema {dbname} stays withdrawn, so the earlier libraries may miss \
+                 what that version has brought",
+                earlier.version
+            ));
+        }
         if current.version <= earlier.version {
             continue;
         }
