@@ -7,7 +7,7 @@ use cirrus_auth::{Policy, needs};
 use cirrus_catalog::releases::Candidate;
 use cirrus_evaluator::{Callee, TokenBucket, not_read_only};
 use cirrus_kv::Transaction;
-use cirrus_lua::{CallOutcome, LogLine, LogSink, Runtime, check_trigger};
+use cirrus_lua::{CallOutcome, LibrarySource, LogLine, LogSink, Runtime, check_trigger};
 use cirrus_platform::threads;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::{CallRequest, ShadowFunctionReport};
@@ -86,7 +86,8 @@ async fn process(
         // If the candidate crashes, its source is blocked, and none of the caller's calls.
         let active = &job.active.runnable;
         let candidate = job.candidate.release.runnable(&active.source.name);
-        let suspect = Suspect::definition(&candidate.as_ref().unwrap_or(active).source.source);
+        let code = code_of(&candidate.as_ref().unwrap_or(active).source);
+        let suspect = Suspect::definition(&code);
         let compare = |runners: &mut Runners| runners.compare(&context, &job);
         let report = match context
             .quarantine
@@ -105,6 +106,16 @@ async fn process(
     let processed = run_on_thread(&procedure, work).await;
     shadow.record(processed.report, key_ring_version, &rights);
     processed.runners
+}
+
+/// Returns what identifies a library for the quarantine. With its modules in it, a release that
+/// repairs only a module is no longer blocked.
+fn code_of(library: &LibrarySource) -> Vec<u8> {
+    let mut code = library.source.to_vec();
+    for module in &library.modules {
+        code.extend_from_slice(&module.source);
+    }
+    code
 }
 
 /// What a job leaves behind.
