@@ -493,7 +493,7 @@ fn activate_as(
 }
 
 /// Stores a library's entry, which consists of its active version and its history.
-fn write_entry(
+pub(super) fn write_entry(
     versioned: Versioned,
     history: pb::LibraryHistory,
     transaction: &mut Transaction<'_>,

@@ -54,7 +54,12 @@ fn unrecorded_changes(reads: &dyn Reads, project: &str) -> Result<Vec<Vec<Activa
         let Some(library) = found.filter(|library| !library.is_removed()) else {
             continue;
         };
-        activations.extend(version_changes_after(reads, &library, last_change_ms)?);
+        activations.extend(version_changes_after(
+            reads,
+            project,
+            &library,
+            last_change_ms,
+        )?);
 
         let activation = &library.activation;
         if activation.canary_version != 0 {
@@ -95,6 +100,7 @@ fn last_change_ms(reads: &dyn Reads, project: &str) -> Result<u64, Failure> {
 /// have led back to the version of that time.
 fn version_changes_after(
     reads: &dyn Reads,
+    project: &str,
     library: &Active,
     after_ms: u64,
 ) -> Result<Vec<Activated>, Failure> {
@@ -104,13 +110,17 @@ fn version_changes_after(
         return Ok(changes);
     }
 
-    let mut version_before = 0;
+    // A rollback of Cirrus 0.3 has deleted the activation that it has undone.
+    let recorded = recorded_version(reads, project, name)?;
+    let mut version_before = recorded.unwrap_or(0);
     for activation in library.history.previous.iter().chain([&library.activation]) {
         let version = activation.active_version;
-        if libraries::version(reads, name, version)?.source == REMOVED_SOURCE {
+        let is_later = activation.activated_at_ms > after_ms;
+        let is_removal = libraries::version(reads, name, version)?.source == REMOVED_SOURCE;
+        if is_removal || (!is_later && recorded.is_some()) {
             continue;
         }
-        if activation.activated_at_ms > after_ms && version != version_before {
+        if is_later && version != version_before {
             changes.push(describe(reads, name, version_before, activation)?);
         }
         version_before = version;
@@ -126,6 +136,21 @@ fn version_changes_after(
         changes.clear();
     }
     Ok(changes)
+}
+
+/// Returns the version that a library has according to its project's stored releases, if one of
+/// those that are kept and not rolled back has changed it.
+fn recorded_version(reads: &dyn Reads, project: &str, name: &str) -> Result<Option<u64>, Failure> {
+    let mut number = records::project(reads, project)?.current_release;
+    while let Some(stored) = records::find_release(reads, project, number)? {
+        let plan = records::plan_of(&stored);
+        let mut changes = plan.of_kind(DefinitionKind::Library);
+        if let Some(change) = changes.find(|change| change.name == name) {
+            return Ok(Some(change.version_after));
+        }
+        number = plan.release_before;
+    }
+    Ok(None)
 }
 
 fn describe(

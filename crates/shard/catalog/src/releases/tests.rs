@@ -546,6 +546,30 @@ fn the_activations_of_version_0_3_become_releases() {
 }
 
 #[test]
+fn a_rollback_of_version_0_3_is_a_release_that_follows_the_one_it_has_undone() {
+    let mut catalog = Catalog::default();
+    for source in [FUNCTION, "function g() end", "function h() end"] {
+        catalog.deploy(&project("shop", &[("a", source)])).unwrap();
+    }
+
+    catalog.memory.head.clock_ms += 1;
+    let roll_back_library = |transaction: &mut Transaction<'_>| {
+        let mut history = libraries::active(transaction, "a")?.history;
+        let mut activation = history.previous.pop().unwrap();
+        activation.activated_at_ms = transaction.now_ms();
+        let version = libraries::version(transaction, "a", activation.active_version)?;
+        history.activation = Some(activation);
+        library_changes::write_entry(version, history, transaction)
+    };
+    catalog.memory.try_run(roll_back_library).unwrap();
+
+    let listing = list(&Committed(&catalog.memory.view), "shop").unwrap();
+    let change = &listing.releases[0].plan.as_ref().unwrap().changes[0];
+    assert_eq!(listing.current_release, 4);
+    assert_eq!([change.version_before, change.version_after], [3, 2]);
+}
+
+#[test]
 fn a_changed_schedule_keeps_its_progress_unless_its_ticks_move() {
     let mut catalog = Catalog::default();
     let mut shop = project("shop", &[("a", FUNCTION), ("b", FUNCTION)]);
