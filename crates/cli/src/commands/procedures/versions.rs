@@ -99,7 +99,10 @@ pub(super) async fn activate(
         Format::Json => output::json(&activation.to_json())?,
         Format::Table => {
             output::line(now_runs(&library.name, &activation))?;
-            output::line(format!("to undo: cirrus rollback {}", library.name))?;
+            output::line(format!(
+                "to list its releases: cirrus releases {}",
+                library.name
+            ))?;
         }
     }
     Ok(ExitCode::SUCCESS)
