@@ -202,6 +202,29 @@ fn rollbacks_undo_activations_one_by_one() {
 }
 
 #[test]
+fn no_rollback_returns_to_the_oldest_version_of_an_import() {
+    let mut catalog = Catalog::new();
+    for version in [2, 3, 5] {
+        let request = v1::UploadLibraryRequest {
+            name: "a".to_owned(),
+            source: SOURCE.into(),
+            stage_only: true,
+            version,
+            ..Default::default()
+        };
+        catalog
+            .memory
+            .try_run(|transaction| upload(&request, transaction, &[]))
+            .unwrap();
+    }
+    catalog.activate("a", 5, 0).unwrap();
+    catalog.upload("a", SOURCE, false).unwrap();
+
+    assert_eq!(catalog.rollback("a"), Ok(5));
+    assert_eq!(reason(catalog.rollback("a")), Reason::NothingToRollBack);
+}
+
+#[test]
 fn a_canary_gets_its_share_of_the_keys_and_each_key_one_version() {
     let mut catalog = Catalog::new();
     catalog.upload("a", SOURCE, false).unwrap();

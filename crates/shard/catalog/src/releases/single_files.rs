@@ -53,9 +53,13 @@ pub fn upload(
         canary_percent: request.canary_percent,
         author: &request.uploaded_by,
     };
-    if is_first {
-        // A library's first version is active as soon as it is stored.
-        record(&activation, 0, transaction)?;
+    // A library's first version is active as soon as it is stored. But an import only names the
+    // active version afterwards, and no rollback may return to the oldest one that it brings.
+    let is_import = request.stage_only && request.version != 0;
+    if is_first && is_import {
+        records::note_change(name, transaction)?;
+    } else if is_first {
+        record(&activation, Predecessor::None, transaction)?;
     } else if !request.stage_only {
         response.activation = Some(release(&activation, transaction)?);
         let warnings = libraries::pinned_dependants(transaction, name, activation.version)?;
@@ -242,24 +246,41 @@ fn release(
     }
     library_changes::activate(name, activation.clone(), transaction)?;
 
-    if wanted.version == active_version {
+    let has_release = records::project(transaction, name)?.current_release != 0;
+    if library.is_removed() {
+        record(wanted, Predecessor::None, transaction)?;
+    } else if !has_release && wanted.canary_percent == 0 {
+        record(wanted, Predecessor::Unknown, transaction)?;
+    } else if wanted.version == active_version {
         // This changes no code. It only ends the library's suspensions.
         records::note_change(name, transaction)?;
-    } else if library.is_removed() {
-        record(wanted, 0, transaction)?;
     } else {
-        record(wanted, active_version, transaction)?;
+        record(wanted, Predecessor::Version(active_version), transaction)?;
     }
     Ok(activation)
 }
 
-/// Adds the release of an activation that has replaced `version_before`, or else with 0, nothing.
+/// What a rollback of a release returns to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Predecessor {
+    /// The rollback removes the library.
+    None,
+    /// The library was imported, so the rollback is refused.
+    Unknown,
+    Version(u64),
+}
+
+/// Adds the release of an activation.
 fn record(
     activation: &Activation<'_>,
-    version_before: u64,
+    predecessor: Predecessor,
     transaction: &mut Transaction<'_>,
 ) -> Result<(), Failure> {
     let name = activation.library;
+    let version_before = match predecessor {
+        Predecessor::Version(version) => version,
+        Predecessor::None | Predecessor::Unknown => 0,
+    };
     let activated = Activated {
         library: name.to_owned(),
         owner: String::new(),
@@ -272,7 +293,8 @@ fn record(
     // An older version comes back under a new number.
     let project = records::project(transaction, name)?;
     let number = activation.version.max(project.last_release + 1);
-    let release = release_of(name, project.current_release, number, &[activated]);
+    let mut release = release_of(name, project.current_release, number, &[activated]);
+    release.has_unknown_predecessor = predecessor == Predecessor::Unknown;
     records::add_release(&release, transaction)?;
     shadows::end(name, transaction)
 }
