@@ -235,8 +235,8 @@ impl Releases {
         let limits = self.cluster.limits();
         let command = Command::own(Kind::ChangeRelease(Box::new(request.command.clone())));
         cirrus_kv::validate(&command, &limits)?;
-        let is_promotion = matches!(request.command.change, Some(Change::Promote(_)));
-        if is_promotion || request.command.canary_percent != 0 {
+        // A leader of version 0.3 would deploy for all users. A promotion it merely refuses.
+        if request.project().is_some() && request.command.canary_percent != 0 {
             self.cluster.feature_level().require(ONE_HISTORY)?;
         }
 
