@@ -110,5 +110,10 @@ async fn with_all_libraries_of_its_release() -> TestResult {
         client.admin().list_releases("blog").await?.current_release,
         1
     );
+
+    // An operator who has seen the errors must not undo the good release.
+    let late_rollback = cluster.command_line().run(&["rollback", "blog"]).await?;
+    assert_eq!(late_rollback.code, 1, "{late_rollback:?}");
+    assert!(late_rollback.output.contains("is rolled back already"));
     Ok(())
 }

@@ -200,7 +200,7 @@ messages! {
 
 // Projects and their shadows.
 messages! {
-    Release { plan, created_at_ms, created_by, rolled_back_at_ms, rolled_back_by }
+    Release { plan, created_at_ms, created_by, rolled_back_at_ms, rolled_back_by, has_failed }
     ReleaseProblem as problem { check: problem.check().name(), subject, message, reason }
     ShadowFunctionReport {
         procedure,

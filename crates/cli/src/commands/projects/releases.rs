@@ -72,6 +72,8 @@ fn print_table(listing: &ListReleasesResponse) -> std::io::Result<()> {
             format!("canary, {} %", plan.canary_percent)
         } else if plan.release_after == listing.current_release {
             "current".to_owned()
+        } else if release.has_failed {
+            "failed, rolled back".to_owned()
         } else if release.rolled_back_at_ms != 0 {
             "rolled back".to_owned()
         } else if plan.release_after == beside_canary {

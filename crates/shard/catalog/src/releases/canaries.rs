@@ -177,6 +177,29 @@ pub(super) fn promote(
     Ok(plan)
 }
 
+/// Fails if the cluster has rolled back a project's latest release by itself. An operator who has
+/// seen that release's errors would otherwise roll back the good release before it.
+pub(super) fn check_latest_has_not_failed(project: &str, reads: &dyn Reads) -> Result<(), Failure> {
+    let record = records::project(reads, project)?;
+    let latest = records::find_release(reads, project, record.last_release)?;
+    let latest = latest.and_then(|stored| stored.release).unwrap_or_default();
+    let current = record.current_release;
+    if !latest.has_failed
+        || latest
+            .plan
+            .is_none_or(|plan| plan.release_before != current)
+    {
+        return Ok(());
+    }
+
+    let problem = format!(
+        "the failing canary, release {}, is rolled back already; to undo release {current} as \
+         well, run `cirrus rollback {project} --from {current}`",
+        record.last_release
+    );
+    Err(Failure::new(Reason::NothingToRollBack, problem))
+}
+
 /// Rolls back the release of a canary whose calls fail. Several nodes may ask for that, and late,
 /// so this does nothing after any other activation of the library.
 ///
@@ -208,6 +231,10 @@ pub fn end_failing(
     let author = format!("automatic rollback of version {canary_version}");
     let budget = Budget::begin(Budget::CHANGES);
     let plan = super::roll_back(&rollback, &author, transaction, budget)?;
+
+    let mut undone = records::release(transaction, &plan.project, plan.release_before)?;
+    undone.release.get_or_insert_default().has_failed = true;
+    records::write_release(&plan.project, plan.release_before, &undone, transaction)?;
 
     let event = format!(
         "the canary {library}@{canary_version} is rolled back with release {} of {}: {evidence}",

@@ -329,6 +329,9 @@ pub fn roll_back(
     let project = &request.project;
     carry_over::record(project, transaction)?;
     let number = check_is_current(project, request.from_release, transaction)?;
+    if request.from_release == 0 {
+        canaries::check_latest_has_not_failed(project, transaction)?;
+    }
     let mut stored = release(transaction, project, number)?;
     if stored.has_unknown_predecessor {
         let problem = format!("release {number} is the oldest that {project} is known to have had");
