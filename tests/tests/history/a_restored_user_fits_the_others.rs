@@ -265,6 +265,21 @@ async fn a_version_that_only_sends_is_undone_also_after_its_sender_went_back_alo
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_partner_who_was_deleted_is_not_revived_silently() -> TestResult {
+    let bank = Bank::open().await?;
+    let before = moment().await?.to_string();
+    bank.call("bank.pay", "ada", &["bob", "30"]).await?;
+    let dry_run = ["ada", "--at", &before, "--with-partners", "--dry-run"];
+    let planned = bank.restore(&dry_run).await?;
+    assert!(!planned.contains("was deleted"), "{planned}");
+
+    bank.client.delete_user("bob").await?;
+    let planned = bank.restore(&dry_run).await?;
+    assert!(planned.contains("bob was deleted since then"), "{planned}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_with_partners_keeps_the_total_while_clients_and_messages_go_on() -> TestResult {
     let bank = Bank::open().await?;
     let client = bank.client.clone();

@@ -500,3 +500,51 @@ async fn a_release_does_not_stand_for_the_earlier_calls_of_its_version() -> Test
     assert!(skipped.errors.contains("has not changed"), "{skipped:?}");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_search_revives_only_the_users_whom_the_bad_version_has_deleted() -> TestResult {
+    let (cluster, client) = TestCluster::with_shape(1, 1).await?;
+    let cirrus = cluster.command_line();
+    cluster.begin_archive().await?;
+    for mark in ["good", "bad"] {
+        let source = format!(
+            "function add(user) kv.put(user, '{mark}') return 1 end
+             function close(user) kv.delete_user(user) return 1 end"
+        );
+        client.admin().upload_library("bank", source).await?;
+        for user in 0..5 {
+            book(&client, "bank.add", user).await?;
+        }
+    }
+    cirrus.succeeds(&["proc", "rollback", "bank"]).await?;
+
+    client.delete_user("user0").await?;
+    client.put("user0", "new").await?;
+    book(&client, "bank.close", 1).await?;
+    book(&client, "bank@2.close", 2).await?;
+    client.delete("user3").await?;
+    client.delete_user("user4").await?;
+    client.put("user4", "new").await?;
+    book(&client, "bank@2.add", 4).await?;
+    eventually("the requested deletions are done", async || {
+        ensure!(client.get("user1").await?.is_none());
+        ensure!(client.get("user2").await?.is_none());
+        Ok(())
+    })
+    .await?;
+
+    let repair = ["restore-user", "--changed-by", "bank@2"];
+    let errors = cirrus.run(&repair).await?.errors;
+    assert!(errors.contains("deleted afterwards: 2 users"), "{errors}");
+    assert!(errors.contains("name them: user0 user1"), "{errors}");
+    assert_eq!(client.get("user0").await?, Some("new".into()));
+    assert_eq!(client.get("user1").await?, None);
+    assert_eq!(client.get("user2").await?, Some("good".into()));
+    assert_eq!(client.get("user3").await?, Some("good".into()));
+    assert_eq!(client.get("user4").await?, Some("new".into()));
+
+    let named = ["restore-user", "user1", "--changed-by", "bank@2"];
+    cirrus.succeeds(&named).await?;
+    assert_eq!(client.get("user1").await?, Some("good".into()));
+    Ok(())
+}

@@ -80,6 +80,11 @@ fn partners_text(partners: &Partners, treatment: Treatment) -> String {
         let transactions = counted(partner.transaction_count, "transaction");
         let since = time_with_ms(first_ms(partner));
         lines.push(format!("  {user}: {transactions} since {since}"));
+        if partner.was_deleted {
+            lines.push(format!(
+                "    {user} was deleted since then: --with-partners brings the deleted data back"
+            ));
+        }
         if treatment != Treatment::Restored {
             lines.extend(misfits(partner).iter().map(|text| format!("    {text}")));
         }
@@ -145,6 +150,7 @@ fn partner_object(partner: &Partner) -> Value {
         lacking_count,
         handler_count,
         lost_handler_count,
+        was_deleted,
         first_at_ms: first_ms(partner)
     })
 }

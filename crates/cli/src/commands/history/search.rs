@@ -37,12 +37,19 @@ pub(super) fn explain_left_out(found: &SearchResult) {
 
     if found.restored_count > 0 {
         let count = counted(found.restored_count, "user");
-        let names = shell_words(&found.restored_users);
-        let is_complete = found.restored_count == found.restored_users.len() as u64;
-        let ending = if is_complete { "" } else { " …" };
+        let names = first_names(&found.restored_users, found.restored_count);
         output::explain(format!(
             "Left out, since they were restored already: {count}. To restore them again, name \
-             them: {names}{ending}"
+             them: {names}"
+        ));
+    }
+
+    if found.deleted_count > 0 {
+        let count = counted(found.deleted_count, "user");
+        let names = first_names(&found.deleted_users, found.deleted_count);
+        output::explain(format!(
+            "Left out, since they were deleted afterwards: {count}. To bring their deleted data \
+             back, name them: {names}"
         ));
     }
 
@@ -62,12 +69,20 @@ pub(super) fn explain_left_out(found: &SearchResult) {
     }
 }
 
+/// Lists names for a shell, and shows if they are only the first of `count`.
+fn first_names(names: &[Bytes], count: u64) -> String {
+    let is_complete = count == names.len() as u64;
+    let ending = if is_complete { "" } else { " …" };
+    format!("{}{ending}", shell_words(names))
+}
+
 /// Fails if a search has found no change at all, or none to one of the named users.
 pub(super) fn check_has_found(
     search: &ChangeSearch,
     found: &SearchResult,
 ) -> Result<(), CommandError> {
-    let found_count = found.user_count + found.restored_count + found.invalid_name_count;
+    let found_count =
+        found.user_count + found.restored_count + found.deleted_count + found.invalid_name_count;
     let whom = match found.unchanged_users.first() {
         Some(user) => cell(user),
         None if found_count == 0 => "any user".to_owned(),

@@ -11,10 +11,12 @@ use bytes::Bytes;
 use cirrus_archive::usable_from_ms;
 use cirrus_encryption::{KeyRing, Keys};
 use cirrus_kv::tables::timer_keys::{id_of_record, is_timer_entry, source_name};
+use cirrus_kv::users::DELETION_TIMER;
 use cirrus_proto::change_json::transaction_text;
 use cirrus_proto::cipher::Sealer as _;
 use cirrus_proto::history::LoggedCommand;
-use cirrus_proto::internal::v1::{CommandRecord, LogCursor, LoggedProposal, StoredCommit};
+use cirrus_proto::internal::v1::effect::Change;
+use cirrus_proto::internal::v1::{CommandRecord, Effect, LogCursor, LoggedProposal, StoredCommit};
 use cirrus_proto::v1::{Cause, ChangeAddress, Moment, SlotRange, TimerId};
 use cirrus_proto::{Failure, Reason};
 
@@ -23,7 +25,7 @@ use super::timelines::{HandlerRun, Position, RestoredTo, Timelines, Transaction}
 use crate::log_reader::cursors_after;
 use crate::past::Past;
 use crate::transactions::ledger::commit_stored_by;
-use crate::transactions::{is_visible, users_of};
+use crate::transactions::{is_visible, user_of, users_of};
 
 /// A search that must go further back goes this much further than it must, and twice as much each
 /// further time. So a chain of overlapping transactions does not make it read again for each.
@@ -55,6 +57,21 @@ pub(super) fn changed_users(
 /// Whether a command is the last step of one user's restore. Only that has the token in its record.
 pub(super) fn is_published_restore(record: &CommandRecord) -> bool {
     record.cause() == Cause::Restore && record.sequence != 0 && record.client_id.is_empty()
+}
+
+/// Whether a command is a step of the deletion of the user who is its routing key. The log does not
+/// say which step is the last one.
+pub(super) fn is_deletion_step(command: &LoggedCommand<'_>) -> bool {
+    let record = command.record;
+    if record.cause() != Cause::Timer || record.timer_source != DELETION_TIMER.as_bytes() {
+        return record.is_delete_user;
+    }
+
+    // A run that has failed only stores its timer again.
+    let removes_data = |effect: &Effect| {
+        matches!(effect.change, Some(Change::Delete(_))) && user_of(effect).is_some()
+    };
+    command.effects.iter().any(removes_data)
 }
 
 /// Returns the slots of these users, each with the user's moment.
@@ -106,6 +123,17 @@ impl<'a> PartnerSearch<'a> {
 
     /// Returns the partners of a goal's users, as of the last reading.
     pub(super) async fn find(&mut self, goal: &Goal) -> Result<Findings, Failure> {
+        let mut findings = self.read_until_known(goal).await?;
+        for partner in &mut findings.partners {
+            if let Some(moment) = partner.moment {
+                partner.was_deleted = self.window.was_deleted_after(&partner.user, moment);
+            }
+        }
+        Ok(findings)
+    }
+
+    /// Widens the window until it has all that the partners depend on.
+    async fn read_until_known(&mut self, goal: &Goal) -> Result<Findings, Failure> {
         loop {
             let findings = find_partners(&self.window.timelines, goal, self.treatment);
             let transactions = &self.window.timelines.transactions;
@@ -248,6 +276,8 @@ struct Window {
     /// Whether the first reading is over. The later ones are short, and keep all commands.
     has_been_read: bool,
     early_transactions: BTreeMap<u64, EarlyTransaction>,
+    /// The latest step of a deletion, for those users who have a timeline.
+    deletions: BTreeMap<Bytes, Position>,
     timelines: Timelines,
 }
 
@@ -276,6 +306,7 @@ impl Window {
             exact_moments: BTreeMap::new(),
             has_been_read: false,
             early_transactions: BTreeMap::new(),
+            deletions: BTreeMap::new(),
             timelines: Timelines::default(),
         };
         window.skip_to_beginning(past, &slot_moments).await?;
@@ -355,6 +386,10 @@ impl Window {
         for user in &users {
             self.note_first_change(user, command);
         }
+        if is_deletion_step(command) && self.timelines.timeline_of(&record.routing_key).is_some() {
+            let user = Bytes::copy_from_slice(&record.routing_key);
+            self.deletions.insert(user, Position::of(command));
+        }
 
         // A copy, or the return of one database, is an ordinary write to one user.
         if let Some(moment) = record.restored_to
@@ -380,6 +415,12 @@ impl Window {
         let position = Position::of(command);
         self.timelines
             .add_write(record.transaction_id, users, position, handler_of(command))
+    }
+
+    fn was_deleted_after(&self, user: &Bytes, moment: Moment) -> bool {
+        self.deletions.get(user).is_some_and(|step| {
+            !moment.includes_commit(step.address, step.at_ms, step.committed_at_ms)
+        })
     }
 
     fn needs(&self, transaction_id: u64, users: &BTreeSet<Bytes>) -> bool {

@@ -19,7 +19,7 @@ use cirrus_routing::REQUEST_TIMEOUT;
 use tokio::time::Instant;
 
 use super::UserRestore;
-use super::partner_search::{changed_users, is_published_restore};
+use super::partner_search::{changed_users, is_deletion_step, is_published_restore};
 use super::procedures::Procedures;
 use super::restore_id::backup_number_of;
 use crate::changes::filter::ProcedurePattern;
@@ -32,7 +32,7 @@ const SEARCHED_MS: u64 = 24 * 3600 * 1000;
 const BEFORE_UPLOAD_MS: u64 = 10_000;
 /// Maximum number of users whom one search may find, including those who are left out.
 const FOUND_USERS_MAX: usize = 500_000;
-const RESTORED_USERS_SHOWN: usize = 1000;
+const LEFT_OUT_USERS_SHOWN: usize = 1000;
 const INVALID_NAMES_SHOWN: usize = 100;
 
 /// What has made the changes that are to be undone.
@@ -55,7 +55,8 @@ impl Author {
 }
 
 /// Tracks whether a user's data is damaged, which means that it contains one of the changes that
-/// are to be undone. A restore may remove these changes, or bring them back.
+/// are to be undone. A restore may remove these changes, or bring them back. The user's deletion
+/// removes them.
 #[derive(Debug, Default)]
 pub(super) struct Damage {
     /// The changes that have altered what [`Damage::begins_after`] returns, in their order.
@@ -73,6 +74,8 @@ struct Turn {
     committed_at_ms: u64,
     /// What [`Damage::begins_after`] returns from then on.
     begins_after: Option<Moment>,
+    /// Whether the change is a step of the user's deletion.
+    is_deletion: bool,
 }
 
 impl Turn {
@@ -98,7 +101,13 @@ impl Damage {
         last_turn.begins_after
     }
 
-    /// Returns the moment before the user's first damage, if a restore has ever changed that.
+    /// Whether the damage is gone because the user was deleted.
+    fn has_ended_by_deletion(&self) -> bool {
+        self.turns.last().is_some_and(|turn| turn.is_deletion)
+    }
+
+    /// Returns the moment before the user's first damage, if a restore or a deletion has ever
+    /// changed that.
     pub(super) fn restored_since(&self) -> Option<Moment> {
         match &self.turns[..] {
             [first, _, ..] => first.begins_after,
@@ -153,6 +162,7 @@ impl Damage {
             at_ms: command.at_ms,
             committed_at_ms: command.committed_at_ms(),
             begins_after,
+            is_deletion: begins_after.is_none() && is_deletion_step(command),
         });
     }
 }
@@ -188,7 +198,13 @@ impl Survey {
                     self.damages.entry(user).or_default().add_change(command);
                 }
             }
-        } else if self.heeds_restores()
+        } else if self.heeds_later_changes()
+            && is_deletion_step(command)
+            && let Some(damage) = self.damages.get_mut(&record.routing_key)
+        {
+            // Whoever has the name afterwards begins without damage.
+            damage.add_turn(command, None);
+        } else if self.heeds_later_changes()
             && is_published_restore(record)
             && let Some(damage) = self.damages.get_mut(&record.routing_key)
             && damage.is_covered_by(record)
@@ -210,8 +226,9 @@ impl Survey {
     }
 
     /// Whether users are left out if a restore has undone their damage, so that repeating a request
-    /// does not undo the writes since then. Named users are restored in any case.
-    fn heeds_restores(&self) -> bool {
+    /// does not undo the writes since then, or if they were deleted. Named users are restored in
+    /// any case.
+    fn heeds_later_changes(&self) -> bool {
         self.named_users.is_empty()
     }
 }
@@ -414,9 +431,14 @@ impl UserRestore {
             if user.moment.is_some() {
                 result.user_count += 1;
                 found.users.push(user);
+            } else if damage.has_ended_by_deletion() {
+                result.deleted_count += 1;
+                if result.deleted_users.len() < LEFT_OUT_USERS_SHOWN {
+                    result.deleted_users.push(name.clone());
+                }
             } else {
                 result.restored_count += 1;
-                if result.restored_users.len() < RESTORED_USERS_SHOWN {
+                if result.restored_users.len() < LEFT_OUT_USERS_SHOWN {
                     result.restored_users.push(name.clone());
                 }
             }

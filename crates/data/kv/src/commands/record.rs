@@ -24,6 +24,7 @@ pub fn record_of(command: &Command) -> CommandRecord {
     let description = describe(command);
     let mut record = CommandRecord {
         cause: description.properties().cause.into(),
+        is_delete_user: matches!(command.kind, Some(Kind::DeleteUser(_))),
         ..CommandRecord::default()
     };
     // Readers of the log skip maintenance, but the restore of a user must see each erasure.
