@@ -455,7 +455,9 @@ async fn a_release_is_undone_with_all_its_libraries_and_no_others() -> TestResul
     }
 
     let undo = |release: &'static str| ["restore-user", "--changed-by", release];
-    cirrus.succeeds(&undo("shop@3")).await?;
+    let warning = cirrus.run(&undo("shop@3")).await?.errors;
+    assert!(warning.contains("still run cart@3, stock@3"), "{warning}");
+    assert!(warning.contains("`cirrus rollback shop`"), "{warning}");
     assert_eq!(values().await?, ["cart 2", "stock 1"]);
     let restored = cirrus.succeeds(&undo("shop@2")).await?;
     assert!(restored.contains("Restored 1 user"), "{restored}");

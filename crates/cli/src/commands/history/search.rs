@@ -69,6 +69,21 @@ pub(super) fn explain_left_out(found: &SearchResult) {
     }
 }
 
+/// Warns if the code whose changes are undone still runs.
+pub(super) fn warn_if_running(found: &SearchResult) {
+    if found.running_versions.is_empty() {
+        return;
+    }
+
+    // A later release may have fixed one library and kept another. A rollback would undo that fix.
+    output::explain(format!(
+        "Warning: calls still run {}, and may do the damage again. Unless a later release has \
+         fixed it, run `cirrus rollback {}`, and then repeat this command.",
+        found.running_versions.join(", "),
+        found.running_project
+    ));
+}
+
 /// Lists names for a shell, and shows if they are only the first of `count`.
 fn first_names(names: &[Bytes], count: u64) -> String {
     let is_complete = count == names.len() as u64;

@@ -191,6 +191,7 @@ impl Report {
     /// Prints and counts a message from the node.
     fn add(&mut self, message: RestoreUsersResponse) {
         if let Some(found) = message.found {
+            search::warn_if_running(&found);
             search::explain_left_out(&found);
             self.requested_count = found.user_count as usize;
             self.found = Some(found);

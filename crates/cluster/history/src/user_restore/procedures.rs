@@ -3,7 +3,9 @@
 use cirrus_catalog::releases::{self, RELEASES_KEPT};
 use cirrus_catalog::{Reads, libraries};
 use cirrus_proto::internal::v1::CommandRecord;
-use cirrus_proto::v1::{DefinitionKind, Library, Release, ReleaseAction, ReleaseChange};
+use cirrus_proto::v1::{
+    DefinitionKind, ListLibraryVersionsResponse, Release, ReleaseAction, ReleaseChange,
+};
 use cirrus_proto::{Failure, Reason, time_with_ms};
 
 use crate::changes::filter::ProcedurePattern;
@@ -13,6 +15,10 @@ pub(super) struct Procedures {
     patterns: Vec<ProcedurePattern>,
     /// When the first of their versions was stored; `None` if that is not known.
     pub(super) uploaded_at_ms: Option<u64>,
+    /// Those of their versions that are active or a canary, as `LIBRARY@VERSION`.
+    pub(super) running_versions: Vec<String>,
+    /// The project of these versions; empty if there are none.
+    pub(super) running_project: String,
 }
 
 impl Procedures {
@@ -30,7 +36,7 @@ impl Procedures {
             return Procedures::of(vec![pattern], reads);
         };
         let name = &pattern.library;
-        let versions = versions_of(reads, name)?;
+        let versions = listing_of(reads, name)?.versions;
         let is_version = versions.iter().any(|library| library.version == number);
 
         let kept = releases::list(reads, name)?.releases;
@@ -99,16 +105,27 @@ impl Procedures {
 
     fn of(patterns: Vec<ProcedurePattern>, reads: &dyn Reads) -> Result<Procedures, Failure> {
         let mut upload_times_ms = Vec::new();
+        let mut running_versions = Vec::new();
+        let mut running_project = String::new();
         for pattern in &patterns {
-            for library in versions_of(reads, &pattern.library)? {
-                if pattern.version == Some(library.version) {
-                    upload_times_ms.push(library.uploaded_at_ms);
-                }
+            let listing = listing_of(reads, &pattern.library)?;
+            let mut versions = listing.versions.iter();
+            let Some(library) = versions.find(|one| pattern.version == Some(one.version)) else {
+                continue;
+            };
+            upload_times_ms.push(library.uploaded_at_ms);
+
+            let activation = listing.activation.unwrap_or_default();
+            if [activation.active_version, activation.canary_version].contains(&library.version) {
+                running_versions.push(format!("{}@{}", pattern.library, library.version));
+                running_project = listing.project;
             }
         }
         Ok(Procedures {
             patterns,
             uploaded_at_ms: upload_times_ms.into_iter().min(),
+            running_versions,
+            running_project,
         })
     }
 
@@ -136,11 +153,12 @@ fn stored_by(change: &ReleaseChange) -> Option<ProcedurePattern> {
     })
 }
 
-/// Returns a library's stored versions, the oldest first; none if there is no such library.
-fn versions_of(reads: &dyn Reads, name: &str) -> Result<Vec<Library>, Failure> {
+/// Returns a library's stored versions and its activation; none if there is no such library.
+fn listing_of(reads: &dyn Reads, name: &str) -> Result<ListLibraryVersionsResponse, Failure> {
     match libraries::versions(reads, name) {
-        Ok(listing) => Ok(listing.versions),
-        Err(failure) if failure.reason == Reason::LibraryNotFound => Ok(Vec::new()),
-        Err(failure) => Err(failure),
+        Err(failure) if failure.reason == Reason::LibraryNotFound => {
+            Ok(ListLibraryVersionsResponse::default())
+        }
+        outcome => outcome,
     }
 }

@@ -404,6 +404,11 @@ impl UserRestore {
         };
         let named_users = survey.named_users.into_iter();
         let result = &mut found.result;
+        if let Author::Procedures(procedures) = survey.author {
+            result.running_versions = procedures.running_versions;
+            result.running_project = procedures.running_project;
+        }
+
         result.unchanged_users = named_users
             .filter(|user| !survey.damages.contains_key(user))
             .collect();
