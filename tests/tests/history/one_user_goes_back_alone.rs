@@ -504,7 +504,7 @@ async fn a_release_does_not_stand_for_the_earlier_calls_of_its_version() -> Test
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_search_revives_only_the_users_whom_the_bad_version_has_deleted() -> TestResult {
+async fn a_search_revives_no_deleted_user_unless_it_names_the_user_or_the_function() -> TestResult {
     let (cluster, client) = TestCluster::with_shape(1, 1).await?;
     let cirrus = cluster.command_line();
     cluster.begin_archive().await?;
@@ -537,16 +537,20 @@ async fn a_search_revives_only_the_users_whom_the_bad_version_has_deleted() -> T
 
     let repair = ["restore-user", "--changed-by", "bank@2"];
     let errors = cirrus.run(&repair).await?.errors;
-    assert!(errors.contains("deleted afterwards: 2 users"), "{errors}");
-    assert!(errors.contains("name them: user0 user1"), "{errors}");
+    assert!(errors.contains("deleted afterwards: 3 users"), "{errors}");
+    assert!(errors.contains("name them: user0 user1 user2"), "{errors}");
     assert_eq!(client.get("user0").await?, Some("new".into()));
     assert_eq!(client.get("user1").await?, None);
-    assert_eq!(client.get("user2").await?, Some("good".into()));
+    assert_eq!(client.get("user2").await?, None);
     assert_eq!(client.get("user3").await?, Some("good".into()));
     assert_eq!(client.get("user4").await?, Some("new".into()));
 
     let named = ["restore-user", "user1", "--changed-by", "bank@2"];
     cirrus.succeeds(&named).await?;
     assert_eq!(client.get("user1").await?, Some("good".into()));
+
+    let function = ["restore-user", "--changed-by", "bank@2.close"];
+    cirrus.succeeds(&function).await?;
+    assert_eq!(client.get("user2").await?, Some("bad".into()));
     Ok(())
 }

@@ -133,6 +133,12 @@ impl Procedures {
     pub(super) fn matches(&self, record: &CommandRecord) -> bool {
         self.patterns.iter().any(|pattern| pattern.matches(record))
     }
+
+    /// Like [`Self::matches`], but only if the command's function was named.
+    pub(super) fn names_function_of(&self, record: &CommandRecord) -> bool {
+        let mut patterns = self.patterns.iter();
+        patterns.any(|pattern| pattern.function.is_some() && pattern.matches(record))
+    }
 }
 
 fn number_of(release: &Release) -> u64 {

@@ -52,6 +52,15 @@ impl Author {
             Author::Restore(id) => is_published_restore(record) && record.transaction_id == *id,
         }
     }
+
+    /// Whether the search singles out the command that has deleted a user. A whole release or
+    /// library does not, since users also close their accounts on purpose while it runs.
+    fn names_deletion(&self, record: &CommandRecord) -> bool {
+        match self {
+            Author::Procedures(procedures) => procedures.names_function_of(record),
+            Author::Request(_) | Author::Restore(_) => self.has_made(record),
+        }
+    }
 }
 
 /// Tracks whether a user's data is damaged, which means that it contains one of the changes that
@@ -192,18 +201,21 @@ struct Survey {
 impl Survey {
     fn add(&mut self, command: &LoggedCommand<'_>, ring: Option<&KeyRing>) -> Result<(), Failure> {
         let record = command.record;
-        if self.author.has_made(record) && command.at_ms >= self.since_ms {
+        let is_lasting_deletion = self.heeds_later_changes()
+            && is_deletion_step(command)
+            && !self.author.names_deletion(record);
+
+        if is_lasting_deletion {
+            // Whoever has the name afterwards begins without damage.
+            if let Some(damage) = self.damages.get_mut(&record.routing_key) {
+                damage.add_turn(command, None);
+            }
+        } else if self.author.has_made(record) && command.at_ms >= self.since_ms {
             for user in changed_users(command, ring) {
                 if self.named_users.is_empty() || self.named_users.contains(&user) {
                     self.damages.entry(user).or_default().add_change(command);
                 }
             }
-        } else if self.heeds_later_changes()
-            && is_deletion_step(command)
-            && let Some(damage) = self.damages.get_mut(&record.routing_key)
-        {
-            // Whoever has the name afterwards begins without damage.
-            damage.add_turn(command, None);
         } else if self.heeds_later_changes()
             && is_published_restore(record)
             && let Some(damage) = self.damages.get_mut(&record.routing_key)
