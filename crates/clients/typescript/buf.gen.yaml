@@ -7,8 +7,10 @@ plugins:
   - local: protoc-gen-es
     out: src/generated
     opt: [target=ts, import_extension=js]
-  # The client itself only asks for the status. With the whole service, each browser would load all messages for operators.
+  # The client itself only asks for the status, and calls procedures. With these whole services, each browser would load all messages for
+  # operators.
   - local: protoc-gen-es
-    out: src/generated/status
+    out: src/generated/application
     opt: [target=ts, import_extension=js]
-    types: [cirrus.v1.Cluster.Status]
+    types: [cirrus.v1.Cluster.Status, cirrus.v1.Procedures.Call, cirrus.v1.Live]
+    include_imports: true

@@ -1,7 +1,7 @@
 // The types that check a call against a library's declarations, and the request for a call.
 import { create } from "@bufbuild/protobuf";
 import { type Key, toBytes } from "./bytes.js";
-import { type CallRequest, CallRequestSchema } from "./generated/cirrus/v1/procedures_pb.js";
+import { type CallRequest, CallRequestSchema } from "./generated/application/cirrus/v1/procedures_pb.js";
 import type { Consistency, RequestOptions } from "./options.js";
 import { encodeValue, type Value } from "./value.js";
 

@@ -1,7 +1,7 @@
 import { create } from "@bufbuild/protobuf";
 import { toBytes, toTextIfValid } from "./bytes.js";
 import { malformedAnswer } from "./error.js";
-import { type LuaValue, LuaValueSchema } from "./generated/cirrus/v1/procedures_pb.js";
+import { type LuaValue, LuaValueSchema } from "./generated/application/cirrus/v1/procedures_pb.js";
 import { encodeNumber, toNumberIfExact } from "./integers.js";
 
 /**

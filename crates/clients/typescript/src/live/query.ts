@@ -1,7 +1,7 @@
 import { create, fromBinary, type MessageInitShape, toBinary } from "@bufbuild/protobuf";
 import { base64Encode } from "@bufbuild/protobuf/wire";
 import { CirrusError } from "../error.js";
-import { LiveQuerySchema } from "../generated/cirrus/v1/live_pb.js";
+import { LiveQuerySchema } from "../generated/application/cirrus/v1/live_pb.js";
 import { onAbort, untilAborted } from "../transport/waiting.js";
 import type { Listener, Result } from "./shared-query.js";
 import type { LiveStream } from "./stream.js";

@@ -1,6 +1,6 @@
 import { base64Encode } from "@bufbuild/protobuf/wire";
 import type { CirrusError } from "../error.js";
-import type { LiveQuery as QueryMessage, SubscribeResponse } from "../generated/cirrus/v1/live_pb.js";
+import type { LiveQuery as QueryMessage, SubscribeResponse } from "../generated/application/cirrus/v1/live_pb.js";
 import { startTimer, type Timer } from "../transport/waiting.js";
 
 export type Result = Extract<SubscribeResponse["outcome"], { case: "sql" | "call" }>;

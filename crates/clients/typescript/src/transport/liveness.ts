@@ -1,5 +1,5 @@
 // Tells a slow request from a silent node. HTTP/1.1 has no pings, so a request that takes long asks its node for its status.
-import { Cluster, NodeState, type StatusResponse } from "../generated/status/cirrus/v1/cluster_pb.js";
+import { Cluster, NodeState, type StatusResponse } from "../generated/application/cirrus/v1/cluster_pb.js";
 import { Attempt } from "./attempt.js";
 import type { Nodes } from "./nodes.js";
 import { FailedAttempt } from "./policy.js";
