@@ -247,6 +247,29 @@ async fn a_schema_must_fit_the_real_databases_and_all_constant_sql() -> TestResu
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refusal_never_advises_withdrawing_the_schema_in_use() -> TestResult {
+    let desk = Desk::start().await?;
+    desk.call("desk.open").await?;
+
+    for (columns, ending) in [
+        (
+            "title TEXT, zone TEXT NOT NULL",
+            "add a DEFAULT for the existing rows",
+        ),
+        ("subject TEXT", "`cirrus sql delete`"),
+    ] {
+        desk.write(SCHEMA, &format!("CREATE TABLE tickets ({columns})"))?;
+        let report = desk.report(&["deploy", desk.path()?], &[]).await?;
+        let message = report["problems"][0]["message"]
+            .as_str()
+            .context("no problem")?;
+        assert!(message.ends_with(ending), "{message}");
+        assert!(!message.contains("withdraw"), "{message}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_mistyped_column_is_corrected_until_a_database_has_it() -> TestResult {
     let desk = Desk::start().await?;
     desk.call("desk.open").await?;

@@ -97,7 +97,9 @@ impl Definitions {
             .await?;
         if let Some(objection) = objection {
             let mut refusal = correction.refusal;
-            refusal.message = format!("{}; {objection}", refusal.message);
+            if !is_about_new_column(&refusal) {
+                refusal.message = format!("{}; {objection}", refusal.message);
+            }
             return Err(refusal);
         }
 
@@ -126,7 +128,8 @@ impl Definitions {
     }
 
     /// Says why the versions from `first` on must not be replaced, and what to do instead. Returns
-    /// `None` if no database needs them.
+    /// `None` if no database needs them. Never advises withdrawing a version that databases may
+    /// use, since the live code may depend on it.
     ///
     /// # Errors
     /// SCHEMA_NOT_FOUND, and those of [`Router::query`](cirrus_routing::Router::query).
@@ -136,32 +139,30 @@ impl Definitions {
         first: u64,
         deadline: Instant,
     ) -> Result<Option<String>, Failure> {
-        let withdrawal = format!("`cirrus sql schema withdraw {dbname} {first}`");
-        if !self.cluster.feature_level().has_reached(SCHEMA_CORRECTIONS) {
-            return Ok(Some(format!(
-                "to replace version {first} before the cluster's upgrade is finalized, first run \
-                 {withdrawal}"
-            )));
-        }
-
+        let can_replace = self.cluster.feature_level().has_reached(SCHEMA_CORRECTIONS);
         let schema = self.schema_record(dbname.to_owned(), deadline).await?;
         let is_counted = |info: &SqlDatabaseInfo| needs_versions_from(first, info, &schema);
         let subject = match self.count_databases(dbname, &is_counted, deadline).await {
-            Count::Zero => return Ok(None),
+            Count::Zero if can_replace => return Ok(None),
+            Count::Zero => {
+                return Ok(Some(format!(
+                    "to replace version {first} before the cluster's upgrade is finalized, first \
+                     run `cirrus sql schema withdraw {dbname} {first}`"
+                )));
+            }
             Count::Exactly(count) => databases_have(count),
             Count::AtLeast(count) => format!("at least {}", databases_have(count)),
             Count::Unknown(failure) => {
                 return Ok(Some(format!(
                     "the databases that have run version {first} could not be counted ({failure}). \
-                     Try again, or to replace that version anyway, first run {withdrawal}"
+                     Try again"
                 )));
             }
         };
         Ok(Some(format!(
             "{subject} run version {first}, so that version cannot be replaced. Undo the \
              edit, and make the change in a new migration. If the databases only hold test data, \
-             delete them instead: see `cirrus sql list --dbname {dbname}` and `cirrus sql delete`. \
-             If the version does harm, stop it with {withdrawal}"
+             delete them instead: see `cirrus sql list --dbname {dbname}` and `cirrus sql delete`"
         )))
     }
 
@@ -236,6 +237,13 @@ impl Definitions {
 /// Whether a schema may have been refused for not fitting the current version.
 fn is_about_contents(failure: &Failure) -> bool {
     matches!(failure.reason, Reason::SchemaInvalid | Reason::InvalidField)
+}
+
+/// Whether a schema was refused for a column that SQLite cannot add. That is no edit of a stored
+/// version, so the remedy is to change the column.
+fn is_about_new_column(refusal: &Failure) -> bool {
+    let step = refusal.metadata.get("step");
+    step.is_some_and(|step| step.starts_with("column "))
 }
 
 /// Whether a database depends on the version `first`, which is not withdrawn, or on a later one.

@@ -373,7 +373,14 @@ impl Planner<'_> {
 
             // Other failures are ignored: what a migration does to made-up rows proves nothing.
             match Upgrade::new(session, self.next).take(step, last_migration(self.before)) {
-                Err(failure) if is_about_column(&failure) => Err(failure),
+                Err(mut failure) if is_about_column(&failure) => {
+                    if failure.message.contains("Cannot add a NOT NULL column") {
+                        failure
+                            .message
+                            .push_str("; add a DEFAULT for the existing rows");
+                    }
+                    Err(failure)
+                }
                 _ => Ok(()),
             }
         })
