@@ -270,6 +270,37 @@ async fn a_refusal_never_advises_withdrawing_the_schema_in_use() -> TestResult {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shared_code_does_not_escape_the_checks() -> TestResult {
+    const MODULE: &str = "return { NAME = 'desk', LIST = 'SELECT title FROM tickets' }";
+    const STATS: &str = "local db = require('./lib/db')
+        function list(key) return sql.query(db.NAME, db.LIST) end
+        function any(key, text) return sql.query(db.NAME, text) end
+        function other(key) return sql.query('dsek', db.LIST) end
+        function count(key) return db.cuont() end";
+    let desk = Desk::start().await?;
+    std::fs::create_dir_all(desk.directory.join("lib"))?;
+    desk.write("stats.lua", STATS)?;
+    desk.write("lib/db.lua", &MODULE.replace("title", "titel"))?;
+    desk.deploy_is_refused(&["sql: stats:2: "]).await?;
+
+    desk.write("lib/db.lua", MODULE)?;
+    let report = desk.deploys(&[]).await?.to_string();
+    for expected in [
+        "1 SQL statement checked, 2 not checked (stats:3, stats:4)",
+        "stats:4: the dbname",
+        "stats:5: it calls ./lib/db.cuont",
+    ] {
+        assert!(report.contains(expected), "{report}");
+    }
+
+    // The library is unchanged, and only its module has the dbname.
+    desk.write(SCHEMA, &TICKETS.replace("title", "subject"))?;
+    desk.write("desk.lua", &OPEN.replace("title", "subject"))?;
+    desk.deploy_is_refused(&["sql: stats:2: "]).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_mistyped_column_is_corrected_until_a_database_has_it() -> TestResult {
     let desk = Desk::start().await?;
     desk.call("desk.open").await?;

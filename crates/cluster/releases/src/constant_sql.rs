@@ -17,6 +17,9 @@ use cirrus_sql::{DatabaseId, PrivateCopy, Schema, Statement};
 use crate::findings::Findings;
 use crate::transition::Transition;
 
+/// The summary names no more places of unchecked statements than these.
+const NAMED_PLACES_MAX: usize = 10;
+
 /// A constant statement, and where a library uses it.
 struct Use {
     sql: Rc<str>,
@@ -27,12 +30,31 @@ struct Use {
 }
 
 pub(crate) fn check(transition: &Transition<'_>, findings: &mut Findings) -> Result<(), Failure> {
+    let has_schemas = transition
+        .plan
+        .changes
+        .iter()
+        .any(|change| change.kind() == DefinitionKind::Schema && change.version_after != 0);
+
     let mut checked_count: usize = 0;
-    for (dbname, uses) in uses_by_dbname(transition)? {
+    let mut unchecked_places = Vec::new();
+    for (dbname, uses) in uses_by_dbname(transition, &mut unchecked_places)? {
+        let mut activated = uses
+            .iter()
+            .filter(|statement| statement.is_activated)
+            .peekable();
+
         // Without a schema, nothing is known about a dbname's tables.
         let Some(mut after) = Scratch::create(transition, transition.after, &dbname, &uses)? else {
+            if has_schemas && let Some(first) = activated.peek() {
+                let place = &first.place;
+                findings.warn(format!("{place}: the dbname {dbname:?} has no schema"));
+            }
+            unchecked_places.extend(activated.map(|statement| statement.place.clone()));
             continue;
         };
+        let skipped = activated.filter(|statement| !only_uses_rows(&statement.sql));
+        unchecked_places.extend(skipped.map(|statement| statement.place.clone()));
 
         let mut failures = Vec::new();
         for statement in uses
@@ -58,18 +80,37 @@ pub(crate) fn check(transition: &Transition<'_>, findings: &mut Findings) -> Res
         }
     }
 
-    if checked_count > 0 {
-        findings.summarize(format!(
-            "{} checked",
-            counted(checked_count, "SQL statement")
-        ));
+    // A project without schemas does not expect its statements to be checked.
+    if checked_count > 0 || (has_schemas && !unchecked_places.is_empty()) {
+        findings.summarize(summary(checked_count, unchecked_places));
     }
     Ok(())
 }
 
+/// `places` has the place of each statement that was not checked.
+fn summary(checked_count: usize, mut places: Vec<String>) -> String {
+    let checked = counted(checked_count, "SQL statement");
+    let unchecked_count = places.len();
+    if unchecked_count == 0 {
+        return format!("{checked} checked");
+    }
+
+    places.dedup();
+    if places.len() > NAMED_PLACES_MAX {
+        places.truncate(NAMED_PLACES_MAX);
+        places.push("…".to_owned());
+    }
+    let places = places.join(", ");
+    format!("{checked} checked, {unchecked_count} not checked ({places})")
+}
+
 /// Returns the statements of the code that the release activates, and those that other code runs on
-/// a schema that it changes. Also returns all that create something in these databases.
-fn uses_by_dbname(transition: &Transition<'_>) -> Result<BTreeMap<Rc<str>, Vec<Use>>, Failure> {
+/// a schema that it changes. Also returns all that create something in these databases. Adds the
+/// activated code's other statements to `unchecked_places`.
+fn uses_by_dbname(
+    transition: &Transition<'_>,
+    unchecked_places: &mut Vec<String>,
+) -> Result<BTreeMap<Rc<str>, Vec<Use>>, Failure> {
     let altered = transition.plan.altered(DefinitionKind::Schema);
     let altered_dbnames: Vec<&str> = altered.map(|change| change.name.as_str()).collect();
 
@@ -95,6 +136,12 @@ fn uses_by_dbname(transition: &Transition<'_>) -> Result<BTreeMap<Rc<str>, Vec<U
 
     let mut uses: BTreeMap<Rc<str>, Vec<Use>> = BTreeMap::new();
     transition.visit_running_code(&words, &mut |code| {
+        let place_of = |line: u32| format!("{}:{line}", code.path);
+        if code.is_activated {
+            let lines = code.constants.dynamic_statement_lines.iter().copied();
+            unchecked_places.extend(lines.map(place_of));
+        }
+
         for statement in code.constants.statements {
             let is_affected = code.is_activated || altered_dbnames.contains(&&*statement.dbname);
             // A version that was uploaded to Cirrus 0.2 may mean strings by these.
@@ -102,9 +149,11 @@ fn uses_by_dbname(transition: &Transition<'_>) -> Result<BTreeMap<Rc<str>, Vec<U
             if (is_affected || is_creation(&statement.sql)) && !is_ambiguous {
                 uses.entry(statement.dbname).or_default().push(Use {
                     sql: statement.sql,
-                    place: format!("{}:{}", code.path, statement.line),
+                    place: place_of(statement.line),
                     is_activated: code.is_activated,
                 });
+            } else if code.is_activated {
+                unchecked_places.push(place_of(statement.line));
             }
         }
         Ok(())

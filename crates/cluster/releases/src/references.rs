@@ -1,4 +1,5 @@
-//! Finds the libraries and roles that still name a function which a release removes.
+//! Finds the libraries and roles that still name a function which a release removes. Also
+//! warns of calls of functions that a module does not have.
 //!
 //! The catalog itself checks the schedules, and `live_data` looks for timers and messages.
 
@@ -104,6 +105,17 @@ fn check_code(
     for import in &code.constants.imports {
         if lost_exports.has(code, &import.name)? {
             dangling.push(import);
+        }
+    }
+
+    // This is only a warning, since a metatable or a call may still supply the field.
+    for call in &code.constants.missing_functions {
+        let is_refused = dangling.iter().any(|mention| mention.name == call.name);
+        if code.is_activated && !is_refused {
+            findings.warn(format!(
+                "{}:{}: it calls {}, which that module does not have",
+                code.path, call.line, call.name
+            ));
         }
     }
 

@@ -1,10 +1,12 @@
 //! The catalog before and after a release, as the checks see it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use cirrus_catalog::releases::Budget;
 use cirrus_catalog::{Reads, libraries, library_modules};
+use cirrus_lua::ModuleFields;
+use cirrus_lua_extensions::EXTENSIONS;
 use cirrus_lua_lint::{Constants, constants};
 use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_proto::v1::{DefinitionKind, Library, LuaModule, ReleasePlan};
@@ -30,7 +32,7 @@ pub(crate) struct RunningCode {
     pub(crate) constants: Constants,
     /// Whether the release activates it, or a version that requires it.
     pub(crate) is_activated: bool,
-    /// Whether its source has one of the words that were searched for.
+    /// Whether a file of its version has one of the words that were searched for.
     pub(crate) has_word: bool,
 }
 
@@ -62,22 +64,26 @@ impl Transition<'_> {
                 is_activated,
             }));
 
+            // One file may use a word that another one has as a constant.
+            let modules = library_modules::read(self.after, &stored.header)?;
+            let has_word = has_any(&stored.source, words)
+                || modules.iter().any(|module| has_any(&module.source, words));
+            if !is_activated && !has_word {
+                continue;
+            }
+
+            let module_fields = self.module_fields(&stored.header)?;
             let mut visit_file = |path: &str, source: &[u8]| -> Result<(), Failure> {
-                let text = String::from_utf8_lossy(source);
-                let has_word = words.iter().any(|word| text.contains(word));
-                if !is_activated && !has_word {
-                    return Ok(());
-                }
                 visit(RunningCode {
                     path: path.to_owned(),
                     header: stored.header.clone(),
-                    constants: constants(source)?,
+                    constants: constants(path, source, &module_fields)?,
                     has_word,
                     is_activated,
                 })
             };
             visit_file(&stored.header.name, &stored.source)?;
-            for LuaModule { path, source } in library_modules::read(self.after, &stored.header)? {
+            for LuaModule { path, source } in modules {
                 self.check_may_continue()?;
                 if seen_modules.insert((path.clone(), source.clone())) {
                     visit_file(&path, &source)?;
@@ -85,6 +91,25 @@ impl Transition<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Loads a version, and returns what its modules hold.
+    fn module_fields(&self, header: &Library) -> Result<BTreeMap<String, ModuleFields>, Failure> {
+        if header.modules.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        match libraries::inspect_version(
+            self.after,
+            &header.name,
+            header.version,
+            self.limits,
+            EXTENSIONS,
+        ) {
+            Ok(inspected) => Ok(inspected.module_fields),
+            // A stored version that no longer loads must not stop the releases of other projects.
+            Err(failure) if failure.reason == Reason::LibraryInvalid => Ok(BTreeMap::new()),
+            Err(failure) => Err(failure),
+        }
     }
 
     /// Returns the versions that calls can get. Those that the release activates come last.
@@ -123,6 +148,11 @@ impl Transition<'_> {
         }
         self.budget.check()
     }
+}
+
+fn has_any(source: &[u8], words: &[&str]) -> bool {
+    let text = String::from_utf8_lossy(source);
+    words.iter().any(|word| text.contains(word))
 }
 
 struct RunningVersion {

@@ -7,10 +7,11 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use cirrus_lua::ModuleFields;
 use cirrus_lua::bytecode::{
     CAPTURE_UPVALUE, CAPTURE_VALUE, Chunk, Function, Instruction, Kind, Unreadable, imported_names,
 };
-use cirrus_lua::modules::is_path;
+use cirrus_lua::modules::{is_path, required_path};
 use cirrus_lua::sandbox::compile;
 use cirrus_proto::Failure;
 use cirrus_proto::name::{ProcedureName, is_name};
@@ -27,10 +28,14 @@ pub struct Constants {
     /// The statements that it passes to `sql.exec` and `sql.query`, if their dbname is constant,
     /// too.
     pub statements: Vec<ConstantSql>,
+    /// The line of each other statement.
+    pub dynamic_statement_lines: Vec<u32>,
     /// Its strings of the form "library.function", as `timer.set` and `send` take them.
     pub procedures: Vec<Mention>,
     /// The fields that it reads from the libraries and modules that it requires without a version.
     pub imports: Vec<Mention>,
+    /// Its calls of fields that a module does not have.
+    pub missing_functions: Vec<Mention>,
 }
 
 /// A statement that is known before its library runs.
@@ -53,22 +58,37 @@ pub struct Mention {
     pub name: String,
 }
 
-/// Returns the constants of a source. Fails with LIBRARY_INVALID if it does not compile.
-pub fn constants(source: &[u8]) -> Result<Constants, Failure> {
+/// Returns the constants of the file at `path`, including the strings that it reads from `modules`,
+/// whose keys are paths. Fails with LIBRARY_INVALID if it does not compile.
+pub fn constants(
+    path: &str,
+    source: &[u8],
+    modules: &BTreeMap<String, ModuleFields>,
+) -> Result<Constants, Failure> {
     let bytecode = compile("", source)?;
     let mut found = Chunk::read(&bytecode)
-        .and_then(|chunk| search(&chunk))
+        .and_then(|chunk| search(&chunk, path, modules))
         .map_err(|Unreadable| Failure::internal("this version of Luau is not known to lint"))?;
     found.statements.sort_by_key(|statement| statement.line);
     found.procedures.sort_by_key(|mention| mention.line);
     found.imports.sort_by_key(|mention| mention.line);
+    found.dynamic_statement_lines.sort_unstable();
+    found.missing_functions.sort_by_key(|mention| mention.line);
     Ok(found)
 }
 
-fn search(chunk: &Chunk<'_>) -> Result<Constants, Unreadable> {
+fn search<'a>(
+    chunk: &Chunk<'a>,
+    path: &'a str,
+    modules: &'a BTreeMap<String, ModuleFields>,
+) -> Result<Constants, Unreadable> {
     let mut search = Search {
         captured: vec![Vec::new(); chunk.functions.len()],
-        ..Search::default()
+        path,
+        modules,
+        registers: BTreeMap::new(),
+        shared_texts: BTreeMap::new(),
+        found: Constants::default(),
     };
     // A function comes after those that it contains, which need to know what they capture.
     for (number, function) in chunk.functions.iter().enumerate().rev() {
@@ -97,6 +117,11 @@ enum Value<'a> {
     Require,
     /// What `require` has returned for this argument.
     Library(&'a str),
+    /// A field that a module does not have.
+    Missing {
+        module: &'a str,
+        field: &'a str,
+    },
 }
 
 struct Register<'a> {
@@ -105,12 +130,13 @@ struct Register<'a> {
     written_at: usize,
 }
 
-#[derive(Default)]
 struct Search<'a> {
+    path: &'a str,
+    modules: &'a BTreeMap<String, ModuleFields>,
     /// The known registers of the function that is being read.
     registers: BTreeMap<u16, Register<'a>>,
-    /// For each variable that each function captures, the library in it, if any.
-    captured: Vec<Vec<Option<&'a str>>>,
+    /// For each variable that each function captures, its value, if that is known.
+    captured: Vec<Vec<Option<Value<'a>>>>,
     /// A small source can use one long constant thousands of times.
     shared_texts: BTreeMap<&'a str, Rc<str>>,
     found: Constants,
@@ -151,16 +177,16 @@ impl<'a> Search<'a> {
         &mut self,
         capture: &Instruction,
         child: Option<usize>,
-        upvalues: &[Option<&'a str>],
+        upvalues: &[Option<Value<'a>>],
     ) {
-        let library = match capture.a {
-            CAPTURE_VALUE => self.library_in(capture.b),
-            CAPTURE_UPVALUE => upvalues.get(usize::from(capture.b)).copied().flatten(),
+        let value = match capture.a {
+            CAPTURE_VALUE => self.lasting_value(capture.b),
+            CAPTURE_UPVALUE => upvalues.get(usize::from(capture.b)).cloned().flatten(),
             // A variable that is captured by reference may change at any time.
             _ => None,
         };
         if let Some(captured) = child.and_then(|child| self.captured.get_mut(child)) {
-            captured.push(library);
+            captured.push(value);
         }
     }
 
@@ -170,7 +196,7 @@ impl<'a> Search<'a> {
         function: &Function<'a>,
         instruction: &Instruction,
         place: usize,
-        upvalues: &[Option<&'a str>],
+        upvalues: &[Option<Value<'a>>],
     ) -> Result<Option<Value<'a>>, Unreadable> {
         let line = function.line(place);
         let text = || str::from_utf8(function.text(instruction.index).ok()?).ok();
@@ -182,14 +208,13 @@ impl<'a> Search<'a> {
                 [b"require"] => Some(Value::Require),
                 _ => None,
             },
-            Kind::GetUpvalue => {
-                let library = upvalues.get(usize::from(instruction.b)).copied();
-                library.flatten().map(Value::Library)
-            }
+            Kind::GetUpvalue => upvalues.get(usize::from(instruction.b)).cloned().flatten(),
             // Sources that are slow to optimize are compiled without imports.
             Kind::GetGlobal if text() == Some("sql") => Some(Value::SqlTable),
             Kind::GetGlobal if text() == Some("require") => Some(Value::Require),
-            Kind::GetField => text().and_then(|field| self.get_field(instruction.b, field, line)),
+            Kind::GetField | Kind::Method => {
+                text().and_then(|field| self.get_field(instruction.b, field, line))
+            }
             Kind::CopyTemplate => function
                 .text_in_template(instruction.index, b"dbname")
                 .and_then(|dbname| str::from_utf8(dbname).ok())
@@ -204,18 +229,24 @@ impl<'a> Search<'a> {
         })
     }
 
-    fn get_field(&mut self, table: u8, field: &str, line: u32) -> Option<Value<'a>> {
-        match self.get(table.into())? {
-            Value::SqlTable if matches!(field, "exec" | "query") => {
-                return Some(Value::SqlFunction);
-            }
+    fn get_field(&mut self, table: u8, field: &'a str, line: u32) -> Option<Value<'a>> {
+        match *self.get(table.into())? {
+            Value::SqlTable if matches!(field, "exec" | "query") => Some(Value::SqlFunction),
             Value::Library(library) if field.len() <= NAME_BYTES_MAX => {
                 let name = format!("{library}.{field}");
                 self.found.imports.push(Mention { line, name });
+                self.module_field(library, field)
             }
-            _ => {}
+            _ => None,
         }
-        None
+    }
+
+    fn module_field(&self, module: &'a str, field: &'a str) -> Option<Value<'a>> {
+        let fields = self.modules.get(&required_path(self.path, module)?)?;
+        match fields.get(field) {
+            Some(text) => text.as_deref().map(Value::Text),
+            None => Some(Value::Missing { module, field }),
+        }
     }
 
     fn load_text(&mut self, text: &'a str, line: u32) -> Value<'a> {
@@ -262,22 +293,35 @@ impl<'a> Search<'a> {
         let [operands, ..] = &call.reads;
         let mut operands = operands.clone().map(|register| self.get(register));
         let callee = operands.next()??;
-        let first_argument = operands.next()??;
+        let first_argument = operands.next().flatten();
+        let second_argument = operands.next().flatten();
 
         let dbname = match (callee, first_argument) {
-            (Value::Require, &Value::Text(name)) if is_requirable(name) => {
+            (Value::Require, Some(&Value::Text(name))) if is_requirable(name) => {
                 return Some(Value::Library(name));
             }
-            (Value::SqlFunction, &(Value::Text(dbname) | Value::Database(dbname))) => dbname,
+            (Value::Missing { module, field }, _) => {
+                let name = format!("{module}.{field}");
+                self.found.missing_functions.push(Mention { line, name });
+                return None;
+            }
+            (Value::SqlFunction, Some(&(Value::Text(dbname) | Value::Database(dbname)))) => {
+                Some(dbname)
+            }
+            (Value::SqlFunction, _) => None,
             _ => return None,
         };
-        let statements = match operands.next()?? {
-            Value::Text(sql) => vec![Some(*sql)],
-            Value::List(list) => list.clone(),
-            _ => return None,
+        let statements = match second_argument {
+            Some(Value::Text(sql)) => vec![Some(*sql)],
+            Some(Value::List(list)) => list.clone(),
+            _ => vec![None],
         };
 
-        for sql in statements.into_iter().flatten() {
+        for sql in statements {
+            let (Some(dbname), Some(sql)) = (dbname, sql) else {
+                self.found.dynamic_statement_lines.push(line);
+                continue;
+            };
             let statement = ConstantSql {
                 line,
                 dbname: self.share(dbname),
@@ -306,10 +350,11 @@ impl<'a> Search<'a> {
         Some(&self.registers.get(&register)?.value)
     }
 
-    fn library_in(&self, register: u8) -> Option<&'a str> {
+    /// Returns a register's value, unless that is a table which may be changed later.
+    fn lasting_value(&self, register: u8) -> Option<Value<'a>> {
         match self.get(register.into())? {
-            Value::Library(name) => Some(name),
-            _ => None,
+            Value::List(_) | Value::Database(_) => None,
+            value => Some(value.clone()),
         }
     }
 }
@@ -319,10 +364,21 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
+    /// Returns the constants of a library whose project has the module "lib/db".
+    fn constants_of(source: &str) -> Constants {
+        let fields = ModuleFields::from([
+            ("NAME".to_owned(), Some("desk".to_owned())),
+            ("LIST".to_owned(), Some("AB".to_owned())),
+            ("open".to_owned(), None),
+        ]);
+        let modules = BTreeMap::from([("lib/db".to_owned(), fields)]);
+        constants("desk", source.as_bytes(), &modules).unwrap()
+    }
+
     /// Returns the statements in the body of a function, as "dbname: statement".
     fn statements(body: &str) -> Vec<String> {
         let source = format!("local DB, HEAD = 'desk', 'A'\nfunction f(key, x) {body} end");
-        let found = constants(source.as_bytes()).unwrap().statements;
+        let found = constants_of(&source).statements;
         let describe = |one: &ConstantSql| format!("{}: {}", one.dbname, one.sql);
         found.iter().map(describe).collect()
     }
@@ -337,6 +393,8 @@ mod tests {
                 ".. ".repeat(2000)
             ),
             "sql.query(DB, HEAD .. 'B')",
+            "local db = require('./lib/db') sql.query(db.NAME, db.LIST)",
+            "local name = require('./lib/db').NAME return function() sql.query(name, 'AB') end",
             "sql.query({ user = x, dbname = DB }, 'AB')",
             "if x then sql.exec(DB, { { 'AB', 'parameter' }, x, { x, 'parameter' } }) end",
         ] {
@@ -363,13 +421,29 @@ mod tests {
     }
 
     #[test]
+    fn dynamic_statements_and_calls_of_missing_fields_are_found_with_their_lines() {
+        let source = "local db = require('./lib/db')
+            function f(key, x)
+                sql.exec(x, 'A')
+                sql.exec(db.NAME, { db.LIST, x })
+                if db.OPTIONAL then db.open() end
+                db.opne()
+            end";
+        let found = constants_of(source);
+        assert_eq!(found.dynamic_statement_lines, [3, 4]);
+
+        let name = "./lib/db.opne".to_owned();
+        assert_eq!(found.missing_functions, [Mention { line: 6, name }]);
+    }
+
+    #[test]
     fn handlers_and_required_functions_are_found_with_their_lines() {
         let source = "local rules = require('rules')
             function f(key)
                 timer.set('t', 1, 'desk.remind')
                 return function() return rules.allowed(key) end
             end";
-        let found = constants(source.as_bytes()).unwrap();
+        let found = constants_of(source);
         let mention = |line, name: &str| Mention {
             line,
             name: name.to_owned(),

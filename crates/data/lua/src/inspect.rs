@@ -1,5 +1,6 @@
 //! Checks an upload, and finds what it exports and requires.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +28,13 @@ const MODULE_BYTES_MAX: usize = 512 * 1024;
 /// Maximum number of functions that a library may export.
 pub(crate) const EXPORTS_MAX: usize = 1024;
 
+/// The fields of a module are only listed if their number and their size are within these limits.
+const LISTED_FIELDS_MAX: usize = 1024;
+const LISTED_FIELD_BYTES_MAX: usize = 256 * 1024;
+
+/// The names of the fields in a module's table, each with its value if that is a string.
+pub type ModuleFields = BTreeMap<String, Option<String>>;
+
 /// The results of inspecting a source.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Inspected {
@@ -38,6 +46,8 @@ pub struct Inspected {
     pub modules: Vec<LuaModule>,
     /// The functions that these modules export, each as "path.function".
     pub module_functions: Vec<String>,
+    /// By path, what these modules hold once the library has loaded. Very large ones are left out.
+    pub module_fields: BTreeMap<String, ModuleFields>,
     /// The declarations in the source's comments, sorted by name.
     pub declarations: Vec<ProcedureDeclaration>,
 }
@@ -156,6 +166,17 @@ impl Loader<'_> {
                  whose names do not begin with _"
             );
             return Err(library_invalid(name, message, None));
+        }
+
+        // Only now, since one file's top level may change the table of another.
+        for LuaModule { path, .. } in &self.found.modules {
+            let exports = self
+                .requirable
+                .module(path)
+                .map_err(|error| lua_failure(path, &error))?;
+            if let Some(fields) = exports.as_ref().and_then(fields_of) {
+                self.found.module_fields.insert(path.clone(), fields);
+            }
         }
 
         Ok(Inspected {
@@ -334,6 +355,35 @@ fn script_failure(name: &str, error: ScriptError) -> Failure {
         ScriptError::Lua(error) => lua_failure(name, &error),
         ScriptError::Failure(failure) => failure,
     }
+}
+
+/// Lists the fields of a module's table. Returns `None` if it is too large, or cannot be read.
+fn fields_of(exports: &Table) -> Option<ModuleFields> {
+    let mut fields = ModuleFields::new();
+    let mut listed_bytes = 0;
+    for (index, pair) in exports.pairs::<Value, Value>().enumerate() {
+        if index >= LISTED_FIELDS_MAX {
+            return None;
+        }
+        let (name, value) = pair.ok()?;
+        let Some(name) = text_of(&name) else { continue };
+        let text = text_of(&value);
+
+        listed_bytes += name.len() + text.as_ref().map_or(0, String::len);
+        if listed_bytes > LISTED_FIELD_BYTES_MAX {
+            return None;
+        }
+        fields.insert(name, text);
+    }
+    Some(fields)
+}
+
+fn text_of(value: &Value) -> Option<String> {
+    let Value::String(text) = value else {
+        return None;
+    };
+    let text = text.to_str().ok()?;
+    Some(String::from(&*text))
 }
 
 /// Returns the sorted names of the functions that a library exports in this table.
