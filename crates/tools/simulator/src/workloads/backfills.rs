@@ -8,6 +8,7 @@ use cirrus_tests::wait::within;
 use super::Site;
 use crate::progress::PATIENCE;
 
+pub(super) const LIBRARY_NAME: &str = "backfilled";
 const USERS: u64 = 40;
 const PAUSE_MS_MAX: u64 = 1500;
 /// The backfill is slow, so that it meets many faults. Afterwards it hurries.
@@ -21,6 +22,8 @@ const FAST: BackfillOptions = BackfillOptions {
 };
 /// Leaves the users of other workloads alone. The total is often in another shard.
 const LIBRARY: &str = "
+---@procedure count
+---@reach cluster
 function count(user, label)
     if string.find(user, '^backfilled%d+$') then
         kv.incr('{' .. user .. '}' .. label)
@@ -61,7 +64,7 @@ pub(super) async fn run(client: Client, site: Site) -> Result<()> {
 }
 
 async fn start(client: &Client) -> Result<Started> {
-    client.admin().upload_library("backfilled", LIBRARY).await?;
+    client.admin().upload_library(LIBRARY_NAME, LIBRARY).await?;
     for number in 0..USERS {
         client
             .put(format!("{{backfilled{number}}}name"), "")
@@ -70,7 +73,7 @@ async fn start(client: &Client) -> Result<Started> {
 
     let label = rand::random::<u64>().to_string();
     let request = StartBackfillRequest {
-        procedure: "backfilled.count".to_owned(),
+        procedure: format!("{LIBRARY_NAME}.count"),
         args: vec![label.clone().into()],
         options: Some(SLOW),
         ..StartBackfillRequest::default()
