@@ -53,7 +53,7 @@ async fn but_not_one_that_refuses_calls_on_purpose() -> TestResult {
     let events = eventually("the node that is asked knows of it", async || {
         let events = command_line.run(&["cluster", "events"]).await?.output;
         ensure!(
-            events.contains("wrong@1 is rolled back: f has failed in "),
+            events.contains("wrong@1 is rolled back with release 3 of wrong: f has failed in "),
             "{events}"
         );
         Ok(events)

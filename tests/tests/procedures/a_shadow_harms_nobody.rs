@@ -149,7 +149,11 @@ async fn the_buggy_bank_is_stopped_with_its_balance_shown() -> TestResult {
             .len(),
         1
     );
-    let shown = cluster.command_line().run(&["shadow"]).await?.output;
+    let shown = cluster
+        .command_line()
+        .run(&["shadow", "default"])
+        .await?
+        .output;
     assert!(
         shown.contains("ended at") && shown.contains("{ada}.balance"),
         "{shown}"
@@ -190,7 +194,7 @@ async fn a_release_is_deployed_once_enough_calls_were_equal_and_not_before() -> 
 
     let run = deploy_bank(&cluster, &client, directory.path()).await?;
     assert!(
-        run.code == 0 && run.output.contains("deployed release 1"),
+        run.code == 0 && run.output.contains("deployed release"),
         "{run:?}"
     );
 

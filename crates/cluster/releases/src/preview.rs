@@ -189,6 +189,8 @@ impl Previewer<'_> {
         for problem in self.rollback_problems(plan, deployed, start)? {
             // A role may name a function that only the canary has, which harms nobody.
             if problem.check() != ReleaseCheck::References && findings.wants(problem.check()) {
+                // The check of SQL may have found it already, without saying in which release.
+                findings.report.problems.retain(|found| *found != problem);
                 let message = format!(
                     "the users outside the canary keep the earlier release, but {}",
                     problem.message
