@@ -42,6 +42,11 @@ fn schedule(procedure: &str, every_ms: u64) -> ScheduleProcedureRequest {
     }
 }
 
+/// Returns a source that stays a library if another one requires it.
+fn declared(result: u32) -> String {
+    format!("---@procedure f\nfunction f() return {result} end")
+}
+
 fn unlimited() -> Budget {
     Budget::begin(Duration::MAX)
 }
@@ -159,9 +164,9 @@ impl Catalog {
 fn random_project(random: &mut StdRng) -> Project {
     let mut drawn = project("shop", &[]);
     for name in ["c", "b", "a"] {
-        let mut source = format!("function f() return {} end", random.random_range(0..3));
+        let mut source = declared(random.random_range(0..3));
         for other in drawn.libraries.iter().filter(|_| random.random_bool(0.5)) {
-            source = format!("require('{}') {source}", other.name);
+            source = format!("require('{}')\n{source}", other.name);
         }
         if random.random_bool(0.8) {
             drawn
@@ -239,7 +244,7 @@ fn a_project_can_be_deployed_more_often_than_a_library_may_have_versions() {
         .unwrap();
 
     for number in 0..260 {
-        let base = format!("function f() return {number} end");
+        let base = declared(number);
         let libraries = [
             ("base", &base[..]),
             ("user", "require('base') function f() end"),
