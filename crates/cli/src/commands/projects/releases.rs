@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use cirrus_client::Client;
-use cirrus_client::v1::ListReleasesResponse;
+use cirrus_client::v1::{ListReleasesResponse, ReleaseChange, ReleasePlan};
 use cirrus_proto::json_object;
 
 use super::named_or_local;
@@ -57,6 +57,19 @@ fn with_projects(problem: &str, projects: &[String]) -> CommandError {
     ))
 }
 
+/// Lists a release's changes. Those of a canary come with their details, such as their own shares.
+fn changes_text(plan: &ReleasePlan) -> String {
+    if plan.canary_percent == 0 {
+        return summary(plan);
+    }
+    let describe = |change: &ReleaseChange| match change.detail.as_str() {
+        "" => change.to_string(),
+        detail => format!("{change} ({detail})"),
+    };
+    let changes: Vec<String> = plan.changes.iter().map(describe).collect();
+    output::on_one_line(&changes.join(", "))
+}
+
 fn print_table(listing: &ListReleasesResponse) -> std::io::Result<()> {
     let mut plans = listing
         .releases
@@ -86,7 +99,7 @@ fn print_table(listing: &ListReleasesResponse) -> std::io::Result<()> {
             state,
             output::time(release.created_at_ms),
             output::on_one_line(&release.created_by),
-            summary(&plan),
+            changes_text(&plan),
         ]);
     }
     output::print_table(&table)

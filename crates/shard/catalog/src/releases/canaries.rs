@@ -37,14 +37,29 @@ fn canaries_of(reads: &dyn Reads, plan: &ReleasePlan) -> Result<Vec<Canary>, Fai
     Ok(canaries)
 }
 
-/// Returns the percentage of the users for whom a release runs as a canary; 0 if it is none. Only
-/// the canaries that were carried over can differ in their shares.
-pub(super) fn percent_of(reads: &dyn Reads, plan: &ReleasePlan) -> Result<u32, Failure> {
+/// Whether each user gets all of these canaries or none. That is not so if they were carried over.
+fn choose_same_users(canaries: &[Canary]) -> bool {
+    let mut activations = canaries.iter().map(|canary| &canary.activation);
+    canaries.len() < 2 || activations.all(|activation| !activation.canary_project.is_empty())
+}
+
+/// Adds to a release's plan for which share of the users it runs, if it is a canary.
+pub(super) fn describe_share(reads: &dyn Reads, plan: &mut ReleasePlan) -> Result<(), Failure> {
     let canaries = canaries_of(reads, plan)?;
     let shares = canaries
         .iter()
         .map(|canary| canary.activation.canary_percent);
-    Ok(shares.max().unwrap_or(0))
+    plan.canary_percent = shares.max().unwrap_or(0);
+    if choose_same_users(&canaries) {
+        return Ok(());
+    }
+
+    for change in &mut plan.changes {
+        if let Some(canary) = canaries.iter().find(|canary| canary.library == change.name) {
+            change.detail = format!("for its own {} %", canary.activation.canary_percent);
+        }
+    }
+    Ok(())
 }
 
 /// Fails if a deploy would end a canary, or give its code to all users without a word.
@@ -143,6 +158,14 @@ pub(super) fn promote(
         let problem = format!(
             "release {} of {project} is no canary: it runs for all users already",
             plan.release_after
+        );
+        return Err(Failure::new(Reason::ChangeRefused, problem));
+    }
+
+    if percent != 0 && !choose_same_users(&canaries) {
+        let problem = format!(
+            "the canaries of {project} are from Cirrus 0.3, and each has its own users: promote \
+             them to all users, or roll them back"
         );
         return Err(Failure::new(Reason::ChangeRefused, problem));
     }

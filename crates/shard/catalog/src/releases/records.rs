@@ -147,7 +147,7 @@ pub fn list(reads: &dyn Reads, name: &str) -> Result<ListReleasesResponse, Failu
         let mut release = stored.release.unwrap_or_default();
         let plan = release.plan.get_or_insert_default();
         if plan.release_after == current_release {
-            plan.canary_percent = canaries::percent_of(reads, plan)?;
+            canaries::describe_share(reads, plan)?;
         }
         listed.push(release);
     }

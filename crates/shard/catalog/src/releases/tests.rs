@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cirrus_kv::MemoryShard;
-use cirrus_proto::internal::v1::{ReleaseVerdict, StoredCluster};
+use cirrus_proto::internal::v1::{PromoteRelease, ReleaseVerdict, StoredCluster};
 use cirrus_proto::releases::DEFAULT_PROJECT;
 use cirrus_proto::v1::{
     ActivateLibraryRequest, DeleteLibraryRequest, LibraryActivation, LibraryRoles, Role,
@@ -548,6 +548,28 @@ fn the_activations_of_version_0_3_become_releases() {
             .current_release,
         1
     );
+}
+
+#[test]
+fn several_canaries_of_version_0_3_do_not_pass_for_one_share() {
+    let mut catalog = Catalog::default();
+    catalog
+        .deploy(&project("shop", &[("a", FUNCTION), ("b", FUNCTION)]))
+        .unwrap();
+    catalog.upload_to_version_0_3("a", 10);
+    catalog.upload_to_version_0_3("b", 70);
+
+    let listing = list(&Committed(&catalog.memory.view), "shop").unwrap();
+    let changes = &listing.releases[0].plan.as_ref().unwrap().changes;
+    assert_eq!(changes[0].detail, "for its own 10 %");
+
+    let request = PromoteRelease {
+        project: "shop".to_owned(),
+        from_release: 0,
+    };
+    let promote = |percent| canaries::promote(&request, percent, "", &mut catalog.memory.begin());
+    assert_eq!(promote(80).unwrap_err().reason, Reason::ChangeRefused);
+    assert_eq!(promote(0).unwrap().changes.len(), 2);
 }
 
 #[test]
