@@ -37,6 +37,10 @@ pub fn upload(
     open_project(name, transaction)?;
     check_may_have_canary(name, request.canary_percent, transaction)?;
     let is_first = libraries::find(transaction, name)?.is_none();
+    let is_import = request.stage_only && request.version != 0;
+    if !is_import {
+        check_is_no_module(name, transaction)?;
+    }
 
     let mut staged = UploadLibraryRequest {
         stage_only: true,
@@ -55,7 +59,6 @@ pub fn upload(
     };
     // A library's first version is active as soon as it is stored. But an import only names the
     // active version afterwards, and no rollback may return to the oldest one that it brings.
-    let is_import = request.stage_only && request.version != 0;
     if is_first && is_import {
         records::note_change(name, transaction)?;
     } else if is_first {
@@ -68,6 +71,29 @@ pub fn upload(
             .extend(warnings.into_iter().map(pinned_dependant));
     }
     Ok(reply::Kind::UploadLibrary(Box::new(response)))
+}
+
+/// Fails if a new library would have the name of a deployed project's module. Whoever uploads that
+/// file would not change the project, but make the module's functions callable.
+fn check_is_no_module(name: &str, reads: &dyn Reads) -> Result<(), Failure> {
+    if libraries::find(reads, name)?.is_some_and(|library| !library.is_removed()) {
+        return Ok(());
+    }
+
+    for library in libraries::libraries(reads)?.libraries {
+        if !library.modules.iter().any(|path| path == name) {
+            continue;
+        }
+        let owner = owners::owner_of(reads, DefinitionKind::Library, &library.name)?;
+        if !owner.is_empty() {
+            let problem = format!(
+                "{name} is a private module of the project {owner}: change it with `cirrus \
+                 deploy`, or upload the file under another name"
+            );
+            return Err(Failure::new(Reason::ChangeRefused, problem).with("library", name));
+        }
+    }
+    Ok(())
 }
 
 fn check_may_have_canary(name: &str, percent: u32, reads: &dyn Reads) -> Result<(), Failure> {

@@ -377,6 +377,21 @@ fn only_a_release_changes_a_deployed_library() {
 }
 
 #[test]
+fn an_upload_does_not_publish_a_module() {
+    let mut catalog = Catalog::default();
+    let feed = ("feed", "require('common') function f() end");
+    catalog
+        .deploy(&project("blog", &[("common", FUNCTION), feed]))
+        .unwrap();
+
+    let refusal = catalog.upload("common", FUNCTION).unwrap_err();
+    assert!(
+        refusal.message.contains("module of the project blog"),
+        "{refusal}"
+    );
+}
+
+#[test]
 fn a_rollback_does_not_undo_what_another_project_has_changed_since() {
     let mut catalog = Catalog::default();
     for source in [FUNCTION, "function g() end"] {
