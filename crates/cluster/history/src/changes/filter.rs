@@ -7,7 +7,7 @@ use cirrus_kv::{effect, restoring};
 use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::{CommandRecord, Effect, LogCursor, UserGeneration};
 use cirrus_proto::limits::SqlLimits;
-use cirrus_proto::name::{ProcedureName, is_name};
+use cirrus_proto::name::{EVAL_LIBRARY, ProcedureName, is_name};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{
     Cause, Change, ChangedDatabase, ChangedKey, FollowRequest, KeyValuePair, RequestId, SlotRange,
@@ -55,11 +55,13 @@ impl ProcedurePattern {
         };
 
         match ProcedureName::parse(&full_name) {
-            Ok(name) if is_name(name.library) => Ok(ProcedurePattern {
-                library: name.library.to_owned(),
-                version: name.version,
-                function: has_function.then(|| name.function.to_owned()),
-            }),
+            Ok(name) if is_name(name.library) || name.library == EVAL_LIBRARY => {
+                Ok(ProcedurePattern {
+                    library: name.library.to_owned(),
+                    version: name.version,
+                    function: has_function.then(|| name.function.to_owned()),
+                })
+            }
             _ => {
                 let shown = format!("{text:.160}");
                 let problem = format!("must be LIBRARY[@VERSION][.FUNCTION], not {shown:?}");
