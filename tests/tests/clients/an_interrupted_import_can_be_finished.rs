@@ -33,7 +33,8 @@ async fn if_absent_finishes_half_a_library_but_undoes_no_rollback() -> TestResul
         assert_eq!(run.code, 0, "{run:?}");
         assert_eq!(cirrus.succeeds(&call).await?, "3\n", "{name}");
 
-        cirrus.succeeds(&["proc", "rollback", &name]).await?;
+        let first = format!("{name}@1");
+        cirrus.succeeds(&["proc", "activate", &first]).await?;
         let run = cirrus.run_with_input(&import, &whole).await?;
         assert!(run.errors.contains("stays at version 1"), "{run:?}");
         assert_eq!(cirrus.succeeds(&call).await?, "1\n", "{name}");

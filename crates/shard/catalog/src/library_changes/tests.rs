@@ -382,6 +382,7 @@ fn a_library_that_feature_level_1_stored_is_its_only_version() {
         library: Some(v1::Library {
             name: "a".to_owned(),
             version: 7,
+            uploaded_at_ms: 1000,
             ..Default::default()
         }),
         source: Bytes::from_static(b"function old() end"),
