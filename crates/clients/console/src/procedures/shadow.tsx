@@ -1,4 +1,11 @@
-import { type GetShadowResponse, Projects, type Shadow, type ShadowFunctionReport, ShadowOutcome, type ShadowVerdict } from "cirrus-db/v1/projects";
+import {
+  type GetShadowResponse,
+  Projects,
+  type Shadow,
+  type ShadowFunctionReport,
+  ShadowOutcome,
+  type ShadowVerdict,
+} from "cirrus-db/v1/projects";
 import { escapeBytes, escapeText, utf8 } from "../bytes";
 import { Badge, Empty, Loaded, Notice, type Tone } from "../components/feedback";
 import { Card } from "../components/layout";

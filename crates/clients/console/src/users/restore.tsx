@@ -32,7 +32,9 @@ export function Restore({ user, past, onRestored }: { user: string; past: PastMo
   const restore = async (dryRun: boolean, signal?: AbortSignal) => {
     const request = { users: [{ user: unescapeBytes(user), moment: past.moment }], dryRun, withPartners };
     const report: Report = { users: [] };
-    for await (const { finished, partners, restoreId, hasIncompleteHistory } of db.raw.stream(History.method.restoreUsers, request, { signal })) {
+    for await (const { finished, partners, restoreId, hasIncompleteHistory } of db.raw.stream(History.method.restoreUsers, request, {
+      signal,
+    })) {
       if (finished && (finished.keyCount > 0 || finished.timerCount > 0 || finished.databases.length > 0)) report.users.push(finished);
       if (restoreId) report.restoreId = restoreId.toString(16).padStart(16, "0");
       if (hasIncompleteHistory) report.hasIncompleteHistory = true;
