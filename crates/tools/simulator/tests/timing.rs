@@ -233,6 +233,11 @@ fn no_waiter_is_overtaken_without_bound_or_holds_up_another_user() {
 }
 
 #[test]
+fn messages_to_other_shards_share_log_entries_and_arrive_once_and_in_order() {
+    holds("fan-out");
+}
+
+#[test]
 fn puts_keep_their_rate_of_useful_answers_under_overload() {
     holds_under_load("overload-of-puts");
 }

@@ -41,9 +41,12 @@ const PATIENCE: Duration = Duration::from_millis(25);
 const RUNNING_MAX: usize = 1024;
 /// Maximum number of one queue's messages in a round.
 const QUEUE_COMMANDS_MAX: u64 = 32;
-/// Maximum number of one user's running messages to other shards. They commit one after another,
-/// and the user's clients queue with them.
-const CROSSING_MAX: usize = 8;
+/// The same for a queue whose receiver is in another shard. Each of its messages waits for the lock
+/// that the previous one holds.
+const CROSSING_QUEUE_COMMANDS_MAX: usize = 4;
+/// Maximum number of one user's running messages to other shards. They share their log entries. If
+/// one of those shards is down, the user still has permits for its timers.
+const CROSSING_MAX: usize = 128;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// A user who is over a quota is tried again after this time at the latest, since the quota may
 /// have been raised.
@@ -243,7 +246,8 @@ impl Worker {
         let user = id.user.clone();
         if crosses {
             let crossing = self.crossing.get(&user).copied().unwrap_or(0);
-            wanted = wanted.min(CROSSING_MAX - crossing);
+            let room = CROSSING_MAX - crossing;
+            wanted = wanted.min(room).min(CROSSING_QUEUE_COMMANDS_MAX);
         }
 
         let allowed = if self.started.contains(&key) {

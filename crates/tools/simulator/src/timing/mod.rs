@@ -15,6 +15,7 @@ mod damage;
 mod deploys;
 mod disconnects;
 mod drain;
+mod fan_out;
 mod growth;
 mod health;
 mod lagging_catalog;
@@ -171,6 +172,8 @@ pub(crate) enum Scenario {
     AllDamaged,
     /// SQL transactions, calls, timers, messages and schedules compete for the same databases.
     Contention,
+    /// One user sends messages to hundreds of users in all shards.
+    FanOut,
     /// Users' code crashes in a call, a query, a script, a timer and a schedule.
     Backstop,
     /// An operator looks for a hot key and a forgotten transaction, and kills what is in the way.
@@ -334,6 +337,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::Scrub => damage::found_by_scrub(cluster),
             Scenario::AllDamaged => damage::in_all_replicas(cluster),
             Scenario::Contention => contention::run(cluster),
+            Scenario::FanOut => fan_out::run(cluster),
             Scenario::Backstop => backstop::run(cluster),
             Scenario::Top => top::run(cluster),
             Scenario::OverloadOfPuts => overload::run(cluster, overload::Request::Put),
