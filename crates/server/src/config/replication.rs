@@ -31,7 +31,8 @@ pub struct ReplicationSection {
     /// more than its share.
     pub node_log_mib: u64,
     /// After a shard was hardly written for this many seconds, its deletions free their disk space,
-    /// and its log shrinks to a quarter of its data or 1 MiB. 0: never.
+    /// and its log shrinks to a quarter of its data or 1 MiB. A busy shard is checked at this
+    /// interval, and compacted if deletions have shrunk its data by a third. 0: never.
     pub quiet_after_seconds: u64,
     /// Whether leaders leave a node whose disk or processor is much slower than those of its peers.
     pub avoid_slow_nodes: bool,

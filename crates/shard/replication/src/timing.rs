@@ -43,7 +43,7 @@ pub struct Timing {
     /// shard is limited to an equal share.
     pub node_log_bytes: u64,
     /// After a shard was hardly written for this long, its log shrinks and its deletions free their
-    /// space. In milliseconds; 0: never.
+    /// space. Busy shards are checked for deleted data at this interval. In milliseconds; 0: never.
     pub quiet_after_ms: u64,
     /// Whether this node gives up its leaderships while it is much slower than its peers.
     pub avoids_slow_nodes: bool,

@@ -50,5 +50,5 @@ pub use sealed::{seal, unseal};
 pub use state::{
     Applied, ApplyBatch, Checkpoint, CheckpointFile, Coverage, DiskWaitTimer, InMemory, Miss,
     PREFETCH_BYTES_TARGET, PinnedState, PrefetchBudget, ScanBudget, Scrub, ShardState,
-    SimulatedDamage, StateHash, StateSnapshot, StateStatistics, Visit,
+    SimulatedDamage, StateHash, StateSnapshot, StateStatistics, Visit, WriteLoad,
 };

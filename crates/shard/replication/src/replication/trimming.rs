@@ -13,15 +13,15 @@ use std::time::Duration;
 use cirrus_kv::archiving;
 use cirrus_platform::threads;
 use cirrus_proto::SHARDS_MAX;
-use cirrus_storage::{NodeLog, ShardState};
+use cirrus_storage::{NodeLog, WriteLoad};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::sync::mpsc;
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::raft::types::LogId;
 use crate::replication::groups::Groups;
 use crate::shard::Shard;
-use crate::snapshot::quiet::{Activity, Quiet, reclaim_space};
+use crate::snapshot::quiet::{Activity, Quiet, ReclaimRequest, reclaim_space};
 use crate::snapshot::retention::{Bounds, FollowerPosition, LogStatus, Plan};
 use crate::state_view::{MemoryView, StateView};
 use crate::timing::Timing;
@@ -47,13 +47,14 @@ pub(crate) async fn keep_logs_short(
     describe_metrics();
     let mut rounds = tokio::time::interval(INTERVAL);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (to_reclaim, quiet_states) = mpsc::channel(SHARDS_MAX as usize);
-    tokio::spawn(reclaim_space(quiet_states));
+    let (to_reclaim, reclaim_requests) = mpsc::channel(SHARDS_MAX as usize);
+    tokio::spawn(reclaim_space(reclaim_requests));
     let mut trimmer = Trimmer {
         links,
         timing,
         activities: BTreeMap::new(),
         to_reclaim,
+        busy_reclaimed_at: Instant::now(),
         last_record: 0,
     };
 
@@ -66,6 +67,7 @@ pub(crate) async fn keep_logs_short(
         drop(groups);
 
         trimmer.run_round(round, &shards).await;
+        trimmer.reclaim_busy_if_due(&shards);
         if let Some(log) = log.upgrade() {
             trimmer.compact_if_idle(&log);
         }
@@ -99,8 +101,10 @@ struct Trimmer {
     timing: Timing,
     /// How much each shard is written, by its id.
     activities: BTreeMap<u32, Activity>,
-    /// Takes the states of quiet shards, to free the space of their deleted values.
-    to_reclaim: mpsc::Sender<Weak<ShardState>>,
+    /// Takes states, to free the space of their deleted values.
+    to_reclaim: mpsc::Sender<ReclaimRequest>,
+    /// When the states of all shards were last queued for that.
+    busy_reclaimed_at: Instant,
     /// The last record of the node's log at the end of the previous round.
     last_record: u64,
 }
@@ -174,9 +178,30 @@ impl Trimmer {
             return None;
         };
 
-        // If the channel is full, the next quiet period tries again.
-        let _ = self.to_reclaim.try_send(Arc::downgrade(shard.state()));
+        self.queue_for_reclaim(shard, WriteLoad::Quiet);
         Some(quiet)
+    }
+
+    /// Once in each period, queues the states of all shards, since some may never become quiet.
+    fn reclaim_busy_if_due(&mut self, shards: &[Arc<Shard>]) {
+        let period = Duration::from_millis(self.timing.quiet_after_ms);
+        if period.is_zero() || self.busy_reclaimed_at.elapsed() < period {
+            return;
+        }
+        self.busy_reclaimed_at = Instant::now();
+
+        for shard in shards {
+            self.queue_for_reclaim(shard, WriteLoad::Busy);
+        }
+    }
+
+    fn queue_for_reclaim(&self, shard: &Shard, load: WriteLoad) {
+        let request = ReclaimRequest {
+            state: Arc::downgrade(shard.state()),
+            load,
+        };
+        // If the channel is full, the next period tries again.
+        let _ = self.to_reclaim.try_send(request);
     }
 
     /// Starts snapshots of the shards with the longest logs. The others wait for a later round.

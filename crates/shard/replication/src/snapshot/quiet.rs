@@ -1,11 +1,12 @@
 //! Finds the shards that are hardly written. Flushes and purges follow the amount of writes, so
-//! these shards would keep their logs and their deleted data for good.
+//! these shards would keep their logs and their deleted data for good. Also frees the space of
+//! deleted values, which a busy shard may keep as well.
 
 use std::sync::Weak;
 use std::time::Duration;
 
 use cirrus_platform::threads;
-use cirrus_storage::ShardState;
+use cirrus_storage::{ShardState, WriteLoad};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -38,15 +39,21 @@ impl Quiet {
     }
 }
 
-/// Frees the space of deleted values in the states of quiet shards, one after the other, until the
-/// channel is closed.
-pub(crate) async fn reclaim_space(mut quiet_states: mpsc::Receiver<Weak<ShardState>>) {
-    while let Some(weak_state) = quiet_states.recv().await {
+/// A state that may have deleted values whose space is worth freeing.
+pub(crate) struct ReclaimRequest {
+    pub(crate) state: Weak<ShardState>,
+    pub(crate) load: WriteLoad,
+}
+
+/// Frees the space of deleted values in one state after the other, until the channel is closed.
+pub(crate) async fn reclaim_space(mut requests: mpsc::Receiver<ReclaimRequest>) {
+    while let Some(request) = requests.recv().await {
+        let load = request.load;
         // Each step frees only a part. In between, check that the replica and the node still run.
-        while let Some(state) = weak_state.upgrade()
-            && !quiet_states.is_closed()
+        while let Some(state) = request.state.upgrade()
+            && !requests.is_closed()
         {
-            match threads::spawn_blocking(move || state.reclaim_space()).await {
+            match threads::spawn_blocking(move || state.reclaim_space(load)).await {
                 // There is more to free.
                 Ok(Ok(true)) => {}
                 Ok(Ok(false)) | Err(_) => break,

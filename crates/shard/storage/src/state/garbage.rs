@@ -19,13 +19,47 @@ const SAMPLED_PUTS: usize = 16;
 const SAMPLED_BYTES: usize = 8 << 20;
 /// A compaction may rewrite the whole state, so it must free at least this part of it, and this
 /// many bytes.
-const STATE_PART_MIN: u64 = 10;
-const BYTES_MIN: u64 = 1 << 20;
+const QUIET_STATE_PART_MIN: u64 = 10;
+const QUIET_BYTES_MIN: u64 = 1 << 20;
+/// The same for a busy shard, whose requests compete with the compaction for the disk.
+const BUSY_STATE_PART_MIN: u64 = 3;
+const BUSY_BYTES_MIN: u64 = 8 << 20;
+
+/// How much a shard is written, which decides when its garbage is worth a compaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WriteLoad {
+    /// The shard is hardly written. A tenth of its state must be garbage.
+    Quiet,
+    /// The shard may be in use. Its deletions must exceed its writes by a third of its state.
+    Busy,
+}
+
+/// The estimated garbage since the last compaction began.
+#[derive(Default)]
+struct Estimate {
+    bytes: u64,
+    /// The part of `bytes` that no later writes have made up for. A queue or a cache writes as much
+    /// as it deletes, and so triggers enough of RocksDB's own compactions.
+    net_bytes: u64,
+}
+
+impl Estimate {
+    fn is_worth_compaction(&self, state_bytes: u64, load: WriteLoad) -> bool {
+        match load {
+            WriteLoad::Quiet => {
+                self.bytes >= (state_bytes / QUIET_STATE_PART_MIN).max(QUIET_BYTES_MIN)
+            }
+            WriteLoad::Busy => {
+                self.net_bytes >= (state_bytes / BUSY_STATE_PART_MIN).max(BUSY_BYTES_MIN)
+            }
+        }
+    }
+}
 
 /// The garbage of one state. It is forgotten at a restart.
 #[derive(Default)]
 pub(super) struct Garbage {
-    bytes: Mutex<u64>,
+    estimate: Mutex<Estimate>,
     /// Where the running compaction goes on; `None` if there is none.
     next: Mutex<Option<Cursor>>,
 }
@@ -77,27 +111,35 @@ impl Garbage {
             for kind in [ChangeKind::Deletion, ChangeKind::Put] {
                 let freed_bytes = estimate_freed_bytes(buffer, store, table, kind)?;
                 if freed_bytes > 0 {
-                    *self.bytes.lock() += freed_bytes;
+                    let mut estimate = self.estimate.lock();
+                    estimate.bytes += freed_bytes;
+                    estimate.net_bytes += freed_bytes;
                 }
             }
         }
         Ok(())
     }
 
+    /// Records that a buffer of this size was written to the store.
+    pub(super) fn note_written(&self, bytes: u64) {
+        let mut estimate = self.estimate.lock();
+        estimate.net_bytes = estimate.net_bytes.saturating_sub(bytes);
+    }
+
     /// Compacts the next part of the state, if that is worth it. Returns whether more parts follow.
-    pub(super) fn collect(&self, store: &dyn Store) -> Result<bool, StorageError> {
+    pub(super) fn collect(&self, store: &dyn Store, load: WriteLoad) -> Result<bool, StorageError> {
         let mut next = self.next.lock();
 
         // The cursor is taken out, so an error ends the compaction.
         let mut cursor = match next.take() {
             Some(cursor) => cursor,
             None => {
-                let worthwhile = (store.statistics().disk_bytes / STATE_PART_MIN).max(BYTES_MIN);
-                let mut garbage_bytes = self.bytes.lock();
-                if *garbage_bytes < worthwhile {
+                let state_bytes = store.statistics().disk_bytes;
+                let mut estimate = self.estimate.lock();
+                if !estimate.is_worth_compaction(state_bytes, load) {
                     return Ok(false);
                 }
-                *garbage_bytes = 0;
+                *estimate = Estimate::default();
                 Cursor::start_of(0)
             }
         };

@@ -64,6 +64,7 @@ use tokio::time::Instant;
 pub use brief_scan::ScanBudget;
 pub use checkpoint::{Checkpoint, CheckpointFile};
 pub use damage::SimulatedDamage;
+pub use garbage::WriteLoad;
 pub use hash::StateHash;
 pub use prefetch::{DiskWaitTimer, Miss, PREFETCH_BYTES_TARGET, PrefetchBudget};
 pub use read::{PinnedState, StateSnapshot, Visit};
@@ -187,6 +188,7 @@ impl Live {
                 self.damage.note(&error);
             }
             let bytes = self.watch(self.store.write(buffer))?;
+            self.garbage.note_written(bytes);
             metrics::histogram!("cirrus_state_write_back_seconds").record(started.elapsed());
             metrics::counter!("cirrus_state_write_back_bytes_total").increment(bytes);
             Ok(())
@@ -366,19 +368,19 @@ impl ShardState {
         self.live().deletions.load(Ordering::Relaxed)
     }
 
-    /// If a tenth of the state's space belongs to deleted values, frees a part of it, which takes
+    /// If enough of the state's space belongs to deleted values, frees a part of it, which takes
     /// about a second. Returns whether this should be called again.
     ///
     /// # Errors
     /// `Failed`.
-    pub fn reclaim_space(&self) -> Result<bool, StorageError> {
+    pub fn reclaim_space(&self, load: WriteLoad) -> Result<bool, StorageError> {
         let live = self.live();
         if live.damage.is_found() {
             // A compaction that meets the damage would make the store refuse all writes.
             return Ok(false);
         }
         live.write_back()?;
-        live.watch(live.garbage.collect(&*live.store))
+        live.watch(live.garbage.collect(&*live.store, load))
     }
 
     /// Creates a checkpoint in `directory`, which must not exist yet. It contains at least

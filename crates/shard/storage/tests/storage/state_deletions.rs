@@ -7,6 +7,7 @@ use cirrus_proto::internal::v1::Table;
 use cirrus_proto::merge::Direction;
 use cirrus_storage::{
     Coverage, ScanBudget, ShardState, SharedResources, StorageConfig, StorageError, Visit,
+    WriteLoad,
 };
 use proptest::prelude::*;
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
@@ -363,7 +364,10 @@ fn a_few_large_values_free_their_space_among_many_small_ones() {
             .unwrap();
         state.flush().unwrap();
         let before = state.statistics().disk_bytes;
-        assert!(!state.reclaim_space().unwrap(), "nothing was deleted");
+        assert!(
+            !state.reclaim_space(WriteLoad::Quiet).unwrap(),
+            "nothing was deleted"
+        );
         let change = |at| {
             replacement.map_or_else(
                 || delete(Table::Data, key(at)),
@@ -373,11 +377,76 @@ fn a_few_large_values_free_their_space_among_many_small_ones() {
         state
             .apply(&batch(2, (0..4000).step_by(400).map(change).collect()))
             .unwrap();
-        while state.reclaim_space().unwrap() {}
+        while state.reclaim_space(WriteLoad::Quiet).unwrap() {}
         assert!(
             state.statistics().disk_bytes < before / 10,
             "{replacement:?}"
         );
         assert_eq!(state.get(Table::Data, &key(1)).unwrap().unwrap(), "");
     }
+}
+
+/// A state with values of 200 KB that no compression shrinks.
+struct LargeValues {
+    state: ShardState,
+    applied_index: u64,
+}
+
+impl LargeValues {
+    /// Stores the values with these numbers, in a file of their own.
+    fn store(&mut self, numbers: Range<u32>) {
+        let value = |number: u32| {
+            (0..50_000)
+                .flat_map(|word| crc32c::crc32c(&key(number << 16 | word)).to_le_bytes())
+                .collect::<Vec<_>>()
+        };
+        let puts = numbers.map(|number| put(Table::Data, key(number), value(number)));
+        self.applied_index += 1;
+        let puts = batch(self.applied_index, puts.collect());
+        self.state.apply(&puts).unwrap();
+        self.state.flush().unwrap();
+    }
+
+    /// Deletes the values with these numbers. The tombstones stay in memory.
+    fn delete(&mut self, numbers: Range<u32>) {
+        let deletions = numbers.map(|number| delete(Table::Data, key(number)));
+        self.applied_index += 1;
+        let deletions = batch(self.applied_index, deletions.collect());
+        self.state.apply(&deletions).unwrap();
+        self.state.write_back().unwrap();
+    }
+}
+
+#[test]
+fn a_busy_state_is_compacted_once_it_has_shrunk_by_a_third() {
+    let directory = scratch();
+    let mut values = LargeValues {
+        state: ShardState::open(directory.path(), &resources()).unwrap(),
+        applied_index: 0,
+    };
+    values.store(0..200);
+    let before = values.state.statistics().disk_bytes;
+
+    values.delete(0..50);
+    assert!(!values.state.reclaim_space(WriteLoad::Busy).unwrap());
+
+    values.delete(50..120);
+    while values.state.reclaim_space(WriteLoad::Busy).unwrap() {}
+    assert!(values.state.statistics().disk_bytes < before / 2);
+    assert!(values.state.get(Table::Data, &key(120)).unwrap().is_some());
+}
+
+#[test]
+fn a_busy_state_that_writes_as_much_as_it_deletes_needs_no_compaction_of_ours() {
+    let directory = scratch();
+    let mut values = LargeValues {
+        state: ShardState::open(directory.path(), &resources()).unwrap(),
+        applied_index: 0,
+    };
+    values.store(0..80);
+    values.delete(0..80);
+    values.store(80..160);
+
+    assert!(!values.state.reclaim_space(WriteLoad::Busy).unwrap());
+    assert!(values.state.reclaim_space(WriteLoad::Quiet).unwrap());
 }
