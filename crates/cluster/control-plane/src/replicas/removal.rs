@@ -34,7 +34,7 @@ impl ReplicaRemoval {
     fn may_be_excluded(&self, shard_id: u32, layout: &StoredLayout) -> bool {
         // A shard may have left and returned while this node was down. The old replica is then in
         // the way of the new one.
-        let is_abandoned = match self.replication.shard(shard_id) {
+        let is_leaderless = match self.replication.shard(shard_id) {
             Some(shard) => shard.leader().borrow().is_overdue,
             None => true,
         };
@@ -43,7 +43,7 @@ impl ReplicaRemoval {
         let wanted = layout.shards.get(&shard_id);
         let has_moved = shard_id != CATALOG_SHARD
             && wanted.is_some_and(|wanted| !wanted.voters.contains(&self.cluster.node_id()));
-        is_abandoned || has_moved
+        is_leaderless || has_moved
     }
 
     /// Deletes this node's replica if the shard's leader proves that it is no longer a member.

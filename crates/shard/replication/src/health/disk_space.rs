@@ -84,8 +84,8 @@ impl DiskSpace {
     }
 
     /// Reads the free space, updates the limits that depend on it, and logs if the disk has become
-    /// nearly full or has space again.
-    fn look(&self) {
+    /// nearly full or has space again. This may wait for the disk.
+    pub(crate) fn look(&self) {
         let Some(DiskUsage { total, free }) = (self.read)() else {
             return;
         };
@@ -217,6 +217,16 @@ impl DiskSpace {
             free_min,
         })
     }
+
+    /// Whether a snapshot of `bytes`, which was refused, would fit if the state that it replaces
+    /// were deleted first. Returns false while other snapshots arrive, since their space may be
+    /// free again afterwards.
+    pub(crate) fn fits_only_in_place_of(&self, bytes: u64, replaced_bytes: u64) -> bool {
+        let needed = bytes.saturating_add(self.reserved());
+        let is_alone = self.promised.load(Ordering::Relaxed) == 0;
+        let free = self.free();
+        is_alone && free < needed && free.saturating_add(replaced_bytes) >= needed
+    }
 }
 
 /// Space for a snapshot that is being received. All of it counts as needed until this is dropped,
@@ -341,5 +351,22 @@ mod tests {
         );
         drop(first);
         assert!(space.promise(200, 0).is_some());
+    }
+
+    #[test]
+    fn a_state_makes_way_for_a_snapshot_only_if_that_helps_and_waiting_does_not() {
+        let usage = || {
+            Some(DiskUsage {
+                total: 10_000,
+                free: 300,
+            })
+        };
+        let space = DiskSpace::new(Arc::new(usage), 100);
+        assert!(space.fits_only_in_place_of(500, 300));
+        assert!(!space.fits_only_in_place_of(501, 300), "it never fits");
+        assert!(!space.fits_only_in_place_of(200, 300), "it fits anyway");
+
+        let _other = space.promise(10, 0);
+        assert!(!space.fits_only_in_place_of(500, 400), "another arrives");
     }
 }

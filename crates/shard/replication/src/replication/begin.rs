@@ -37,6 +37,11 @@ impl Replication {
         if self.outdated().is_some() {
             return Ok(None);
         }
+        // A parent that applies its split once more may ask for an abandoned replica, whose state
+        // is still open.
+        if self.lost_replicas().contains_key(&shard_id) {
+            return Ok(None);
+        }
 
         let replica_id = self.context.log.replica_id(shard_id);
         if replica_id == 0 {
@@ -109,24 +114,26 @@ impl Replication {
         }
     }
 
-    /// Stops a replica permanently. Its state stays open until `ReplicaFiles::close_retired`
-    /// succeeds.
+    /// Stops a replica that its shard no longer uses.
     pub(super) async fn retire(&self, shard: Arc<Shard>) {
-        let shard_id = shard.id();
-        let replica_id = shard.replica_id();
         tracing::info!(
-            shard = shard_id,
-            replica = replica_id,
+            shard = shard.id(),
+            replica = shard.replica_id(),
             "stops a replica that the shard no longer uses"
         );
-        self.groups.set_lost(
-            Target {
-                shard_id,
-                replica_id,
-            },
-            "the shard no longer uses this replica".to_owned(),
-        );
-        self.files.retire(shard_id, shard.state().clone());
+        let problem = "the shard no longer uses this replica".to_owned();
+        self.retire_because(shard, problem).await;
+    }
+
+    /// Stops a replica, which counts as lost until it is replaced or the node restarts. Its state
+    /// stays open until `ReplicaFiles::close_retired` succeeds.
+    pub(super) async fn retire_because(&self, shard: Arc<Shard>, problem: String) {
+        let target = Target {
+            shard_id: shard.id(),
+            replica_id: shard.replica_id(),
+        };
+        self.groups.set_lost(target, problem);
+        self.files.retire(shard.id(), shard.state().clone());
         shard.stop().await;
     }
 

@@ -12,12 +12,15 @@ use tonic::{Status, Streaming};
 
 use super::Replication;
 use super::replica_files::ReplicaFiles;
+use crate::health::disk_space::PromisedSpace;
 use crate::raft::convert::{log_id_to_pb, vote_to_pb};
 use crate::raft::types::{AppendRequest, LogId, Vote};
 use crate::replication::groups::Found;
 use crate::shard::Shard;
 use crate::snapshot::source::SnapshotSource;
-use crate::snapshot::transfer::{Purpose, Received, Recipient, receive};
+use crate::snapshot::transfer::{
+    Header, NO_ROOM, Purpose, Received, receive_files, receive_header,
+};
 use crate::transport::link::Target;
 
 /// Time limit for applying the entries up to a split. After that, the leader sends the snapshot
@@ -28,41 +31,27 @@ const SPLIT_BOUND: Duration = Duration::from_secs(60);
 /// certificate names.
 pub(super) async fn receive_snapshot(
     replication: &Arc<Replication>,
-    incoming: Streaming<pb::SnapshotChunk>,
+    mut incoming: Streaming<pb::SnapshotChunk>,
     certified_id: Option<u64>,
 ) -> Result<pb::InstallSnapshotResponse, Status> {
-    let groups = &replication.groups;
     let files = &replication.files;
-    let space = replication.context.links.peers().space();
+    let header = receive_header(&mut incoming)
+        .await
+        .map_err(Status::invalid_argument)?;
 
-    // A snapshot never starts a replica.
-    let may_begin = false;
-    let find = |target: Target| match groups.find(target, may_begin) {
-        Found::Here(shard) => Ok(Recipient {
-            folder: files.snapshots_of(target.shard_id),
-            state_bytes: shard.state().statistics().disk_bytes,
-            is_damaged: shard.state().is_damaged(),
-        }),
-        Found::Gone => Err("the replica lost its data".to_owned()),
-        Found::NotHere(problem) => Err(problem),
-    };
-    let received = receive(incoming, files.disk(), find, space)
+    // The promise lasts until the snapshot is installed, since the disk has both states until then.
+    let promised = admit(replication, &header, certified_id).await?;
+    let folder = files.snapshots_of(header.target.shard_id);
+    let received = receive_files(incoming, header, files.disk(), &folder, &promised)
         .await
         .map_err(Status::invalid_argument)?;
     check_files(files, &received).await?;
 
     // The transfer may have taken long, so look for the replica again.
-    let Found::Here(shard) = groups.find(received.target, may_begin) else {
+    let Ok(shard) = find_recipient(replication, received.target) else {
         return Err(Status::unavailable("the replica stopped"));
     };
-    let sender_replica_id = vote_to_pb(&received.vote).replica_id;
-    if let Some(node_id) = certified_id
-        && !shard.may_be_on(sender_replica_id, node_id)
-    {
-        return Err(Status::permission_denied(
-            "the snapshot is sent in the name of another node's replica",
-        ));
-    }
+    check_sender(&shard, received.vote, certified_id)?;
 
     let vote = match received.purpose {
         Purpose::CatchUp => Some(vote_to_pb(&install(&shard, received).await?)),
@@ -75,6 +64,68 @@ pub(super) async fn receive_snapshot(
         }
     };
     Ok(pb::InstallSnapshotResponse { vote })
+}
+
+/// Checks that a replica wants the announced snapshot, and reserves the disk space for it.
+async fn admit<'a>(
+    replication: &'a Arc<Replication>,
+    header: &Header,
+    certified_id: Option<u64>,
+) -> Result<PromisedSpace<'a>, Status> {
+    let shard = find_recipient(replication, header.target).map_err(Status::invalid_argument)?;
+    check_sender(&shard, header.vote, certified_id)?;
+    if header.purpose == Purpose::Rebuild && !shard.state().is_damaged() {
+        return Err(Status::invalid_argument("the replica needs no rebuild"));
+    }
+
+    let space = replication.context.links.peers().space();
+    let state_bytes = shard.state().statistics().disk_bytes;
+    if let Some(promised) = space.promise(header.total_bytes, state_bytes) {
+        return Ok(promised);
+    }
+
+    // The last look may be from before an earlier state was deleted.
+    let peers = replication.context.links.peers().clone();
+    threads::spawn_blocking(move || peers.space().look())
+        .await
+        .map_err(stopped)?;
+    if let Some(promised) = space.promise(header.total_bytes, state_bytes) {
+        return Ok(promised);
+    }
+
+    if space.fits_only_in_place_of(header.total_bytes, state_bytes) {
+        replication.abandon_if_dispensable(shard, header).await?;
+    }
+    Err(Status::invalid_argument(format!(
+        "{NO_ROOM} for {} bytes: {} bytes are free, and its reserve is {} bytes",
+        header.total_bytes,
+        space.free(),
+        space.reserved()
+    )))
+}
+
+/// Returns the running replica to which a snapshot is sent, or the reason why there is none.
+fn find_recipient(replication: &Replication, target: Target) -> Result<Arc<Shard>, String> {
+    // A snapshot never starts a replica.
+    let may_begin = false;
+    match replication.groups.find(target, may_begin) {
+        Found::Here(shard) => Ok(shard),
+        Found::Gone => Err("the replica lost its data".to_owned()),
+        Found::NotHere(problem) => Err(problem),
+    }
+}
+
+/// Checks that the leader with this vote may be on the node that the sender's certificate names.
+fn check_sender(shard: &Shard, vote: Vote, certified_id: Option<u64>) -> Result<(), Status> {
+    let sender_replica_id = vote_to_pb(&vote).replica_id;
+    if let Some(node_id) = certified_id
+        && !shard.may_be_on(sender_replica_id, node_id)
+    {
+        return Err(Status::permission_denied(
+            "the snapshot is sent in the name of another node's replica",
+        ));
+    }
+    Ok(())
 }
 
 /// Checks that the received files are a sound state, which ends where the sender says. The
@@ -166,9 +217,8 @@ async fn install(shard: &Shard, received: Received) -> Result<Vote, Status> {
 /// the new shard. If this replica is part of the majority that committed the split, the new shard's
 /// data would then exist only on a minority. Only the last split matters, since a split begins only
 /// after a majority has the data of the one before.
-async fn apply_split(shard: &Shard, vote: Vote, split: LogId) -> Result<(), Status> {
-    let is_in_log = log_id_at(shard, split.index).await? == Some(split);
-    if !is_in_log || shard.applied_next() > split.index {
+pub(super) async fn apply_split(shard: &Shard, vote: Vote, split: LogId) -> Result<(), Status> {
+    if !has_yet_to_apply(shard, split).await? {
         return Ok(());
     }
 
@@ -184,6 +234,12 @@ async fn apply_split(shard: &Shard, vote: Vote, split: LogId) -> Result<(), Stat
         .await
         .map_err(stopped)?;
     Ok(())
+}
+
+/// Whether the replica has this entry in its log, but not in its state.
+pub(super) async fn has_yet_to_apply(shard: &Shard, entry: LogId) -> Result<bool, Status> {
+    let is_in_log = log_id_at(shard, entry.index).await? == Some(entry);
+    Ok(is_in_log && shard.applied_next() <= entry.index)
 }
 
 /// Returns the id of the entry that the replica's log has at `index`.

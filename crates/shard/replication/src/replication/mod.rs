@@ -1,6 +1,7 @@
 //! Manages the node's Raft groups: starts them, serves requests from peers, restarts failed groups,
 //! and stops all groups at shutdown.
 
+mod abandon;
 mod begin;
 mod damage;
 mod failover;

@@ -39,12 +39,12 @@ impl Replication {
         }
 
         let log = self.context.log.shard(shard_id);
-        let is_abandoned = match self.shard(shard_id) {
+        let is_leaderless = match self.shard(shard_id) {
             Some(shard) => shard.leader().borrow().is_overdue,
             None => true,
         };
         // A later term elsewhere proves nothing while a leader still talks to this replica.
-        let last_term = if is_abandoned {
+        let last_term = if is_leaderless {
             Some(log.vote().map_or(0, |vote| vote.term))
         } else {
             None

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::node::Node;
 use crate::raft::types::{AppendRequest, TypeConfig, Vote};
 use crate::snapshot::source::SnapshotSource;
-use crate::snapshot::transfer::{self, Delivery, Purpose, text};
+use crate::snapshot::transfer::{self, Delivery, NO_ROOM, Purpose, text};
 use crate::transport::link::{Call, Target};
 use crate::transport::links::Links;
 
@@ -28,6 +28,8 @@ pub(crate) const TRANSFERS_MAX: usize = 2;
 const GRACE: Duration = Duration::from_secs(10);
 /// How long to wait before each attempt to send a snapshot to a node whose disk is nearly full.
 const LOW_DISK_DELAY: Duration = Duration::from_secs(5);
+/// How long to wait after a node has refused a snapshot for lack of room.
+pub(crate) const NO_ROOM_DELAY: Duration = Duration::from_secs(2);
 /// How long each attempt takes to fail while this replica's state is damaged.
 const DAMAGED_DELAY: Duration = Duration::from_secs(5);
 /// Why a snapshot is useless once entries that follow it are purged.
@@ -166,6 +168,10 @@ impl Followers {
         if !links.to(node).is_connected() {
             return Err(unreachable("there is no link to it".to_owned()));
         }
+        // Each attempt would flush the shard's state. Heartbeats notice if the replica returns.
+        if links.is_gone(target, node) {
+            return Err(unreachable("the replica lost its data".to_owned()));
+        }
 
         // Record the transfer before looking at the log, which from then on keeps its entries.
         let last_index = snapshot.meta.last_log_id.map_or(0, |last| last.index);
@@ -188,7 +194,7 @@ impl Followers {
             if links.peers().space().is_peer_low(node.node_id) {
                 tokio::time::sleep(LOW_DISK_DELAY).await;
             }
-            let _permit = self.transfers.acquire().await.map_err(text)?;
+            let permit = self.transfers.acquire().await.map_err(text)?;
 
             let delivery = Delivery {
                 links,
@@ -197,7 +203,17 @@ impl Followers {
                 vote,
                 purpose: Purpose::CatchUp,
             };
-            transfer::send_from(delivery, snapshot.snapshot, snapshot.meta).await
+            let sent = transfer::send_from(delivery, snapshot.snapshot, snapshot.meta).await;
+            drop(permit);
+
+            // A node may lack room for as long as another shard's transfer lasts, although its disk
+            // is far from full. openraft would try again, and flush, twenty times a second.
+            if let Err(problem) = &sent
+                && problem.starts_with(NO_ROOM)
+            {
+                tokio::time::sleep(NO_ROOM_DELAY).await;
+            }
+            sent
         };
         tokio::select! {
             sent = transfer => sent.map_err(|problem| {

@@ -5,7 +5,7 @@
 //! bytes. A transfer has no time limit as long as it makes progress.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use crate::health::disk_space::DiskSpace;
+use crate::health::disk_space::PromisedSpace;
 use crate::node::Node;
 use crate::raft::convert::{
     checked_log_id, log_id_to_pb, required_vote, stored_membership_from_pb,
@@ -48,6 +48,9 @@ const CHUNK_CHECK_MAX: Duration = Duration::from_millis(50);
 /// Call fsync after this many bytes, since a single large fsync at the end would delay the fsyncs
 /// of the log.
 const UNSYNCED_BYTES_MAX: u64 = 8 * 1024 * 1024;
+
+/// How a receiver's refusal begins if it lacks the disk space. Version 0.3 uses the same words.
+pub(crate) const NO_ROOM: &str = "the disk has no room";
 
 /// What a replica needs a snapshot for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -321,37 +324,25 @@ pub(crate) struct Received {
     pub(crate) directory: SnapshotDirectory,
 }
 
-/// A replica that may receive a snapshot.
-pub(crate) struct Recipient {
-    /// The shard's folder for snapshots.
-    pub(crate) folder: PathBuf,
-    /// Size of the state that the snapshot replaces.
-    pub(crate) state_bytes: u64,
-    /// Whether that state is damaged.
-    pub(crate) is_damaged: bool,
-}
-
-/// Receives a transfer, if the disk has room for it. `find` returns the replica that needs it, or
-/// the reason why there is none.
-pub(crate) async fn receive(
-    mut incoming: Streaming<pb::SnapshotChunk>,
-    disk: &Arc<dyn Disk>,
-    find: impl Fn(Target) -> Result<Recipient, String>,
-    space: &DiskSpace,
-) -> Result<Received, String> {
-    let Some(Part::Header(header)) = next_part(&mut incoming).await? else {
+/// Receives the first part of a transfer.
+pub(crate) async fn receive_header(
+    incoming: &mut Streaming<pb::SnapshotChunk>,
+) -> Result<Header, String> {
+    let Some(Part::Header(header)) = next_part(incoming).await? else {
         return Err("a snapshot must begin with its header".to_owned());
     };
-    let header = Header::parse(header)?;
-    let recipient = find(header.target)?;
-    if header.purpose == Purpose::Rebuild && !recipient.is_damaged {
-        return Err("the replica needs no rebuild".to_owned());
-    }
-    let promised = space
-        .promise(header.total_bytes, recipient.state_bytes)
-        .ok_or_else(|| format!("the disk has no room for {} bytes", header.total_bytes))?;
+    Header::parse(header)
+}
 
-    let path = fresh_path(&recipient.folder, "received");
+/// Receives the rest of a transfer into a new directory in `folder`.
+pub(crate) async fn receive_files(
+    mut incoming: Streaming<pb::SnapshotChunk>,
+    header: Header,
+    disk: &Arc<dyn Disk>,
+    folder: &Path,
+    promised: &PromisedSpace<'_>,
+) -> Result<Received, String> {
+    let path = fresh_path(folder, "received");
     let directory = SnapshotDirectory::new(disk.clone(), path);
     let created = directory.clone();
     blocking(move || create_directory(&**created.disk(), created.path()).map_err(io::Error::other))
@@ -384,13 +375,13 @@ pub(crate) async fn receive(
 }
 
 /// The checked first part of a transfer.
-struct Header {
-    target: Target,
-    vote: Vote,
-    meta: SnapshotMeta,
-    purpose: Purpose,
-    last_split: Option<LogId>,
-    total_bytes: u64,
+pub(crate) struct Header {
+    pub(crate) target: Target,
+    pub(crate) vote: Vote,
+    pub(crate) meta: SnapshotMeta,
+    pub(crate) purpose: Purpose,
+    pub(crate) last_split: Option<LogId>,
+    pub(crate) total_bytes: u64,
 }
 
 impl Header {

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod abandoned_replicas;
 mod clocks;
 mod damage;
 mod disk_space;
@@ -507,20 +508,24 @@ impl TestNode {
         drop(stop_server);
         tokio::time::timeout(BOUND, server).await.unwrap().unwrap();
         let owner = Some(replication.owner());
-        let shard = replication.shard(settings.shard_id).unwrap();
-        shard.stop().await;
+        let shard = replication.shard(settings.shard_id);
+        if let Some(shard) = &shard {
+            shard.stop().await;
+        }
+        let files = &replication.files;
+        files.close_retired(settings.shard_id).await.unwrap();
         replication.context.links.close();
         // Dropping the last reference closes the files. Do that here, since another thread might
         // otherwise still be closing them when they are opened again.
         let log = replication.context.log.clone();
-        let state = shard.state().clone();
+        let state = shard.as_ref().map(|shard| shard.state().clone());
         drop((replication, shard));
         until("everybody else let go of the log", || {
             Arc::strong_count(&log) == 1
         })
         .await;
         until("everybody else let go of the state", || {
-            Arc::strong_count(&state) == 1
+            state.as_ref().is_none_or(|it| Arc::strong_count(it) == 1)
         })
         .await;
         drop((log, state));

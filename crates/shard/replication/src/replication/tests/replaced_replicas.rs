@@ -13,7 +13,7 @@ const CHANGE_BOUND: Duration = Duration::from_secs(5);
 
 /// Adds a replica on the node `without` and makes it a voter, in the same steps as the placement
 /// task of `cirrus-control-plane`.
-async fn until_three_vote(cluster: &Cluster, without: &TestNode) {
+pub(super) async fn until_three_vote(cluster: &Cluster, without: &TestNode) {
     cluster
         .on_leader("three voters", async |shard| {
             let report = shard.report();
