@@ -39,7 +39,7 @@ const COVERING_SEEDS_MIN: u64 = 50;
 /// Counters of rare events. Each should be reached by some seed. `cirrus_proposals_skipped_total`
 /// is not among them: openraft already refuses the proposals of a deposed leader, so that its fence
 /// is only a second barrier.
-const RARE_PATHS: [(&str, &str); 55] = [
+const RARE_PATHS: [(&str, &str); 56] = [
     ("serving_majorities", "majorities that served during faults"),
     ("cirrus_command_prefetches_total", "prefetches for commands"),
     ("bank_transfers", "transfers in the bank"),
@@ -95,6 +95,10 @@ const RARE_PATHS: [(&str, &str); 55] = [
     (
         "cirrus_group_wakes_total",
         "sleeping groups that were woken",
+    ),
+    (
+        "cirrus_group_wakes_by_followers_total",
+        "sleeping groups that a returning follower woke",
     ),
     (
         "operator_restores",

@@ -133,6 +133,11 @@ fn idle_shards_sleep_without_elections_and_still_replace_a_silent_leader() {
 }
 
 #[test]
+fn idle_shards_sleep_while_a_node_is_away_and_it_catches_up_by_itself() {
+    holds("idle-without-node");
+}
+
+#[test]
 fn all_nodes_serve_once_stale_names_are_right_again() {
     holds("stale-names");
 }

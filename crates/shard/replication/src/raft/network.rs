@@ -37,11 +37,10 @@ use crate::snapshot::source::SnapshotSource;
 use crate::transport::link::{Call, LinkDown, PeerLink, Target};
 use crate::transport::links::Links;
 
-/// How long an append stream waits for a link that is down. If the link returns in this time, the
-/// follower need not wait out a backoff.
+/// How long an append stream or a snapshot waits for a link that is down. openraft tries again
+/// after each failure, even in a sleeping group, so this also sets what an absent follower costs.
+/// There is a limit because openraft does not cancel a stream that is being opened.
 const LINK_WAIT_MAX: Duration = Duration::from_secs(1);
-/// How often it checks the link in this time.
-const LINK_WAIT_PAUSE: Duration = Duration::from_millis(20);
 
 /// Time limit for the answer to a vote, a pre-vote or a transfer of leadership. It may have to wait
 /// for a slow disk, and counts as long as its election lasts. openraft ignores it afterwards, and a
@@ -171,14 +170,6 @@ fn append_result(
 }
 
 impl Network {
-    /// Waits until the link is connected, but for [`LINK_WAIT_MAX`] at most.
-    async fn wait_for_link(&self) {
-        let gives_up_at = Instant::now() + LINK_WAIT_MAX;
-        while !self.link.is_connected() && Instant::now() < gives_up_at {
-            tokio::time::sleep(LINK_WAIT_PAUSE).await;
-        }
-    }
-
     /// Sends a heartbeat, and waits for its answer. If the follower accepts it, that renews the
     /// lease.
     async fn append_once(
@@ -287,7 +278,7 @@ impl NetStreamAppend<TypeConfig> for Network {
                 }
             });
 
-            self.wait_for_link().await;
+            self.link.wait_until_connected(LINK_WAIT_MAX).await;
             // This comes before the first request, for which openraft reads up to a megabyte from
             // the log.
             let (call, answers) = self.link.open_appends().map_err(unreachable)?;
@@ -497,9 +488,12 @@ impl NetSnapshot<TypeConfig> for Network {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let transfer =
+        let transfer = async {
+            self.link.wait_until_connected(LINK_WAIT_MAX).await;
             self.followers
-                .send_snapshot(self.target, &self.node, &self.links, vote, snapshot);
+                .send_snapshot(self.target, &self.node, &self.links, vote, snapshot)
+                .await
+        };
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
             result = transfer => result.map(SnapshotResponse::new).map_err(StreamingError::from),

@@ -1,6 +1,7 @@
 //! Sends one heartbeat to each node for all idle groups that this node leads. `shard/sleep.rs`
 //! decides which groups those are.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -9,9 +10,10 @@ use cirrus_proto::internal::v1::link_frame::Body;
 use tokio::time::Instant;
 
 use crate::replication::groups::Groups;
-use crate::shard::sleep::Round;
+use crate::shard::sleep::{Round, SharedHeartbeat};
 use crate::timing::Timing;
-use crate::transport::link::{PeerLink, Target};
+use crate::transport::link::Target;
+use crate::transport::timeouts::SILENCE_MAX;
 
 /// Sends the shared heartbeats, and puts groups to sleep or wakes them, until the groups are gone.
 pub(crate) async fn share_heartbeats(groups: Weak<Groups>, timing: Timing) {
@@ -19,14 +21,21 @@ pub(crate) async fn share_heartbeats(groups: Weak<Groups>, timing: Timing) {
         "cirrus_group_wakes_total",
         "Writes that first had to wake their group"
     );
+    metrics::describe_counter!(
+        "cirrus_group_wakes_by_followers_total",
+        "Sleeping groups that woke because a follower needed its leader"
+    );
+    metrics::describe_counter!(
+        "cirrus_group_heartbeats_total",
+        "Heartbeats of single groups that this node received"
+    );
     metrics::describe_gauge!(
         "cirrus_replicas_asleep",
         "Replicas whose groups sleep because they are idle"
     );
     let asleep_gauge = metrics::gauge!("cirrus_replicas_asleep");
-    let bound = Duration::from_millis(timing.election_min_ms);
-    // A sleeping leader wakes after `bound` without a confirmation, so two heartbeats in that time
-    // are enough.
+    // A sleeping leader wakes after `election_min_ms` without a quorum's confirmation, so two
+    // heartbeats in that time are enough.
     let sleeping_steps = (timing.election_min_ms / 2 / timing.heartbeat_ms.max(1)).max(1);
 
     for step in 0..u64::MAX {
@@ -48,36 +57,47 @@ pub(crate) async fn share_heartbeats(groups: Weak<Groups>, timing: Timing) {
         let asleep_count = shards.values().filter(|shard| shard.is_asleep()).count();
         asleep_gauge.set(asleep_count as f64);
 
-        for (link, leaderships) in round.into_values() {
-            let groups = Arc::downgrade(&groups);
-            tokio::spawn(send_heartbeat(groups, link, leaderships, now, bound));
+        for heartbeat in round.into_values() {
+            tokio::spawn(send_heartbeat(Arc::downgrade(&groups), heartbeat, now));
         }
     }
 }
 
-/// Sends one node the shared heartbeat for `leaderships`, and waits at most `bound` for the answer.
-/// Records each confirmation in its shard, whose leader may sleep once all its followers have
-/// confirmed.
-async fn send_heartbeat(
-    groups: Weak<Groups>,
-    link: Arc<PeerLink>,
-    leaderships: Vec<pb::Leadership>,
-    sent_at: Instant,
-    bound: Duration,
-) {
-    let heartbeat = Body::SharedHeartbeat(pb::ConfirmLeader { leaderships });
-    let answer = link.ask(Target::default(), heartbeat, bound).await;
+/// Sends one node its shared heartbeat, and tells each leader whether its follower has confirmed.
+async fn send_heartbeat(groups: Weak<Groups>, heartbeat: SharedHeartbeat, sent_at: Instant) {
+    let SharedHeartbeat { link, claims } = heartbeat;
+    let leaderships = claims.iter().map(|claim| claim.leadership).collect();
+    let body = Body::SharedHeartbeat(pb::ConfirmLeader { leaderships });
+
+    // Even a late answer matters, since a follower on a slow node must be able to wake its leader.
+    let answer = link.ask(Target::default(), body, SILENCE_MAX).await;
     let Ok(Body::ConfirmLeaderResponse(response)) = answer else {
-        // Without an answer, the next steps wake the groups.
+        // The next steps wake the groups that have no quorum without this node.
         return;
     };
     let Some(groups) = groups.upgrade() else {
         return;
     };
 
-    for confirmed in response.confirmed {
-        if let Some(shard) = groups.get(confirmed.shard_id) {
-            shard.sleep().note_confirmed(confirmed.replica_id, sent_at);
+    let mut confirmed = BTreeSet::new();
+    for confirmation in response.confirmed {
+        confirmed.insert(Target {
+            shard_id: confirmation.shard_id,
+            replica_id: confirmation.replica_id,
+        });
+    }
+    for claim in claims {
+        let follower = Target {
+            shard_id: claim.leadership.shard_id,
+            replica_id: claim.follower_id,
+        };
+        let Some(shard) = groups.get(follower.shard_id) else {
+            continue;
+        };
+        if confirmed.contains(&follower) {
+            shard.sleep().note_confirmed(follower.replica_id, sent_at);
+        } else {
+            shard.sleep().note_declined(sent_at);
         }
     }
 }

@@ -503,6 +503,7 @@ async fn ask_group(shard: &Shard, body: Body) -> Result<Body, String> {
     let group = shard.group();
     match body {
         Body::Heartbeat(request) => {
+            metrics::counter!("cirrus_group_heartbeats_total").increment(1);
             let request = append_from_pb(request).map_err(text)?;
             shard.check_history(&request)?;
             shard.lease().renew();

@@ -412,7 +412,7 @@ impl Shard {
         &self.sleep
     }
 
-    /// Whether the group is idle, and all its replicas are in touch with the leader.
+    /// Whether the group is idle, and shared heartbeats keep this replica in touch with it.
     pub fn is_asleep(&self) -> bool {
         self.sleep.is_asleep()
     }

@@ -5,12 +5,16 @@
 //! | --- | --- | --- |
 //! | awake | after a write or a lease read | the group's heartbeats |
 //! | idle | after [`Timing::idle_heartbeats`] without one | both kinds |
-//! | asleep | while all replicas confirm the shared heartbeat | only the shared heartbeat |
+//! | asleep | while a quorum confirms the shared heartbeat | only the shared heartbeat |
 //!
 //! A follower that confirms a shared heartbeat stops its timer for one election timeout. If these
 //! heartbeats end, the timer runs again, and finds either the heartbeats of a leader that has
 //! woken, or that an election is due. A write to a sleeping group first waits for one round trip,
 //! since openraft only accepts writes from a leader that has recently heard from a quorum.
+//!
+//! A follower whose node does not answer keeps nobody awake, since the group's own heartbeats would
+//! not reach it either. A follower whose node answers without a confirmation lacks something, and
+//! wakes the leader. That is how a node catches up when it returns (docs/decisions/0181).
 //!
 //! This file owns openraft's switches for heartbeats and elections. So it also knows whether the
 //! replica has resigned, which keeps its elections off when it wakes. Waiting for an election that
@@ -28,7 +32,10 @@ use openraft::{Instant as _, LinearizerOption};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::node::Incarnation;
 use crate::raft::group::Group;
+use crate::raft::quorum::is_quorum;
+use crate::raft::types::StoredMembership;
 use crate::shard::Shard;
 use crate::timing::Timing;
 use crate::transport::link::PeerLink;
@@ -50,7 +57,7 @@ struct State {
     /// Whether the replica has slept since the last write.
     has_slept: bool,
     /// When a shared heartbeat last showed that the leader is in touch: with this follower or, on
-    /// the leader, with all followers.
+    /// the leader, with a quorum.
     contact: Option<Instant>,
     /// The last term in which this replica began to hand over its leadership.
     handed_over_in: Option<u64>,
@@ -73,19 +80,39 @@ enum Mode {
 struct Idle {
     claim: pb::Leadership,
     since: Instant,
-    followers: Vec<Follower>,
+    members: Arc<StoredMembership>,
+    /// By replica id.
+    followers: BTreeMap<u64, Follower>,
 }
 
 struct Follower {
-    replica_id: u64,
-    node_id: u64,
+    node: NodeKey,
     link: Arc<PeerLink>,
     /// When the last heartbeat that it confirmed was sent.
     confirmed: Option<Instant>,
 }
 
-/// The shared heartbeats of one round, by the receiver's node id.
-pub(crate) type Round = BTreeMap<u64, (Arc<PeerLink>, Vec<pb::Leadership>)>;
+/// A node that lost its data may be a member twice, and each incarnation has a link of its own.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct NodeKey {
+    node_id: u64,
+    incarnation: Incarnation,
+}
+
+/// One node's heartbeat for all idle groups in which it follows this node.
+pub(crate) struct SharedHeartbeat {
+    pub(crate) link: Arc<PeerLink>,
+    pub(crate) claims: Vec<Claim>,
+}
+
+/// What an idle leader asks one of its followers to confirm.
+pub(crate) struct Claim {
+    pub(crate) leadership: pb::Leadership,
+    pub(crate) follower_id: u64,
+}
+
+/// The shared heartbeats of one round, by their receivers.
+pub(crate) type Round = BTreeMap<NodeKey, SharedHeartbeat>;
 
 impl Sleep {
     pub(crate) fn new(group: Group, timing: Timing) -> Arc<Sleep> {
@@ -214,10 +241,26 @@ impl Sleep {
             return;
         }
 
-        let mut followers = idle.followers.iter_mut();
-        if let Some(follower) = followers.find(|follower| follower.replica_id == replica_id) {
+        if let Some(follower) = idle.followers.get_mut(&replica_id) {
             follower.confirmed = follower.confirmed.max(Some(sent));
         }
+    }
+
+    /// Wakes the leader, since a follower's node has answered the shared heartbeat that was `sent`
+    /// at that time without confirming it. The follower may lack entries, the commit index or its
+    /// whole replica, or may know of a later term. The group's own heartbeats find out which.
+    pub(crate) fn note_declined(&self, sent: Instant) {
+        let mut state = self.state.lock();
+        let is_current = matches!(&state.mode, Mode::Idle(idle) if sent >= idle.since);
+        if !is_current {
+            return;
+        }
+
+        if state.is_asleep {
+            metrics::counter!("cirrus_group_wakes_by_followers_total").increment(1);
+        }
+        state.mode = Mode::Awake;
+        self.set_asleep(&mut state, false);
     }
 
     /// Updates the replica's sleep mode; called at each heartbeat interval. If the replica is an
@@ -233,7 +276,7 @@ impl Sleep {
             Mode::Idle(idle) => {
                 idle.add_heartbeats(round);
 
-                // The leader sleeps only once all followers have confirmed a shared heartbeat.
+                // The leader sleeps only once a quorum has confirmed a shared heartbeat.
                 let confirmed = idle.confirmed(now);
                 state.contact = confirmed.or(state.contact);
                 confirmed.is_some()
@@ -279,8 +322,8 @@ impl Sleep {
 }
 
 impl Idle {
-    /// Begins a leader's idle period. Returns `None` unless it has applied its whole log, has heard
-    /// from a quorum within `patience`, and is connected to all followers.
+    /// Begins a leader's idle period. Returns `None` unless it has applied its whole log, and has
+    /// heard from a quorum within `patience`.
     fn begin(shard: &Shard, now: Instant, patience: Duration) -> Option<Idle> {
         let last_index = shard.applied_next().checked_sub(1)?;
         let claim = pb::Leadership {
@@ -291,42 +334,43 @@ impl Idle {
         };
 
         let members = shard.stored_membership();
-        let mut followers = Vec::new();
-        for (&replica_id, node) in members.membership().nodes() {
-            if replica_id == claim.replica_id {
-                continue;
-            }
-            followers.push(Follower {
-                replica_id,
-                node_id: node.node_id,
-                link: shard.links().to(node),
-                confirmed: None,
-            });
-        }
-
+        let voters = members.membership().get_joint_config();
+        let is_only_voter = is_quorum(voters, |id| *id == claim.replica_id);
         let acknowledged = shard
             .group()
             .data_metrics()
             .borrow_watched()
             .last_quorum_acked;
-        let is_in_touch =
-            followers.is_empty() || acknowledged.is_some_and(|at| at.elapsed() < patience);
+        let is_in_touch = is_only_voter || acknowledged.is_some_and(|at| at.elapsed() < patience);
         if !is_in_touch || !shard.rests_at(&claim) {
             return None;
         }
 
-        let all_are_connected = followers
-            .iter()
-            .all(|follower| follower.link.is_connected());
-        all_are_connected.then_some(Idle {
+        let mut followers = BTreeMap::new();
+        for (&replica_id, node) in members.membership().nodes() {
+            if replica_id == claim.replica_id {
+                continue;
+            }
+            let follower = Follower {
+                node: NodeKey {
+                    node_id: node.node_id,
+                    incarnation: node.incarnation,
+                },
+                link: shard.links().to(node),
+                confirmed: None,
+            };
+            followers.insert(replica_id, follower);
+        }
+        Some(Idle {
             claim,
             since: now,
+            members,
             followers,
         })
     }
 
-    /// Whether the leader stays idle: its log has not grown, and no follower has been silent for
-    /// `patience`.
+    /// Whether the leader stays idle: its log has not grown, and it has not been without a quorum
+    /// for `patience`.
     fn lasts(&self, shard: &Shard, now: Instant, patience: Duration) -> bool {
         if !shard.rests_at(&self.claim) {
             return false;
@@ -335,21 +379,36 @@ impl Idle {
         now < last_contact + patience
     }
 
-    /// Adds the leader's claim to the shared heartbeat for each follower's node.
+    /// Adds the leader's claim to the shared heartbeat for each follower's node that has a link.
     fn add_heartbeats(&self, round: &mut Round) {
-        for follower in &self.followers {
-            let (_link, claims) = round
-                .entry(follower.node_id)
-                .or_insert_with(|| (follower.link.clone(), Vec::new()));
-            claims.push(self.claim);
+        for (&follower_id, follower) in &self.followers {
+            if !follower.link.is_connected() {
+                continue;
+            }
+            let empty = || SharedHeartbeat {
+                link: follower.link.clone(),
+                claims: Vec::new(),
+            };
+            let heartbeat = round.entry(follower.node).or_insert_with(empty);
+            heartbeat.claims.push(Claim {
+                leadership: self.claim,
+                follower_id,
+            });
         }
     }
 
-    /// Returns when the last heartbeat that all followers have confirmed was sent: `now` if there
-    /// are no followers, and `None` if one of them has confirmed nothing yet.
+    /// Returns when the last heartbeat that a quorum has confirmed was sent: `now` if the leader is
+    /// the only voter, and `None` if no quorum has confirmed one yet.
     fn confirmed(&self, now: Instant) -> Option<Instant> {
+        let confirmed_by = |replica_id: &u64| match self.followers.get(replica_id) {
+            Some(follower) => follower.confirmed,
+            None => (*replica_id == self.claim.replica_id).then_some(now),
+        };
+        let voters = self.members.membership().get_joint_config();
         // `None` is less than any time.
-        let confirmations = self.followers.iter().map(|follower| follower.confirmed);
-        confirmations.min().unwrap_or(Some(now))
+        let has_quorum = |sent: &Instant| is_quorum(voters, |id| confirmed_by(id) >= Some(*sent));
+
+        let confirmations = voters.iter().flatten().filter_map(confirmed_by);
+        confirmations.filter(has_quorum).max()
     }
 }

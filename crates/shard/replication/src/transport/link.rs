@@ -9,7 +9,7 @@
 use std::collections::HashMap;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use cirrus_platform::retry::RetryPolicy;
@@ -18,7 +18,7 @@ use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::internal::v1::link_frame::Body;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use crate::health::contacts::Direction;
@@ -70,7 +70,7 @@ struct Shared {
     peers: Arc<Peers>,
     connector: Connector,
     next_call: AtomicU64,
-    connected: AtomicBool,
+    connected: watch::Sender<bool>,
     /// The queue of the open connection, and the calls that wait for an answer.
     connection: Mutex<Connection>,
 }
@@ -96,7 +96,7 @@ impl PeerLink {
             peers,
             connector,
             next_call: AtomicU64::new(1),
-            connected: AtomicBool::new(false),
+            connected: watch::Sender::new(false),
             connection: Mutex::new(Connection {
                 problem: "not connected yet".to_owned(),
                 ..Default::default()
@@ -116,7 +116,17 @@ impl PeerLink {
     }
 
     pub(crate) fn is_connected(&self) -> bool {
-        self.shared.connected.load(Ordering::Relaxed)
+        *self.shared.connected.borrow()
+    }
+
+    /// Waits until the link is connected, but for `bound` at most.
+    pub(crate) async fn wait_until_connected(&self, bound: Duration) {
+        if self.is_connected() {
+            return;
+        }
+        let mut connected = self.shared.connected.subscribe();
+        // If the time runs out, the caller's next call fails, and says why.
+        let _ = tokio::time::timeout(bound, connected.wait_for(|is_up| *is_up)).await;
     }
 
     /// Sends one request, and waits at most `bound` for its answer.
@@ -270,15 +280,23 @@ impl Shared {
         connection.outbox = Some(outbox);
         // Calls get this reason if the link breaks before the real one has been stored.
         connection.problem = "the link broke".to_owned();
-        self.connected.store(true, Ordering::Relaxed);
+        self.announce(true);
+    }
+
+    /// Notifies those who wait for the link, but only of a real change, since all shards may wait.
+    fn announce(&self, is_connected: bool) {
+        self.connected.send_if_modified(|announced| {
+            let has_changed = *announced != is_connected;
+            *announced = is_connected;
+            has_changed
+        });
     }
 
     /// Fails all waiting calls: dropping a waiter closes its channel.
     fn set_disconnected(&self, problem: String) {
         // A peer that must greet again has just answered. It counts as connected unless the next
         // attempt fails.
-        self.connected
-            .store(problem == MUST_GREET_AGAIN, Ordering::Relaxed);
+        self.announce(problem == MUST_GREET_AGAIN);
         let mut connection = self.connection.lock();
         connection.outbox = None;
         connection.waiting.clear();

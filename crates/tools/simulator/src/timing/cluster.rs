@@ -203,10 +203,18 @@ impl Cluster {
         self.nodes[id - 1].wipe();
     }
 
-    /// Halts a node's process for the rest of the run. Its connections stay open.
+    /// Halts a node's process until [`Cluster::resume`]. Its connections stay open.
     pub(super) fn pause(&mut self, id: usize) {
         self.observer.line(&format!("node {id} is paused"));
         self.paused.insert(id);
+    }
+
+    /// Lets a paused process go on. Its clock jumps to the present.
+    pub(super) fn resume(&mut self, id: usize) {
+        self.observer.line(&format!("node {id} is resumed"));
+        self.paused.remove(&id);
+        let jumps = true;
+        self.host(id).run(time::now(), jumps, &self.observer);
     }
 
     /// Cuts a node off from the other nodes. Clients still reach it.

@@ -4,6 +4,7 @@
 //! Real processes cannot show these, since their times depend on what else the machine is doing.
 //! Here, a disk operation and a message each take up to 20 ms, and computing takes no time.
 
+mod absences;
 mod across_shards;
 mod backstop;
 mod cluster;
@@ -116,6 +117,8 @@ pub(crate) enum Scenario {
     Minority,
     /// Nothing, for a minute.
     Idle,
+    /// A node is away from idle shards: it is killed, paused, and cut off, and returns each time.
+    IdleWithoutNode,
     /// The nodes' addresses lead to the wrong nodes for some seconds.
     StaleNames,
     /// No node can connect to a leader, which can still connect to them.
@@ -309,6 +312,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::StopLast => stop_last(cluster),
             Scenario::Minority => minority(cluster),
             Scenario::Idle => idle(cluster),
+            Scenario::IdleWithoutNode => absences::run(cluster),
             Scenario::StaleNames => networks::stale_names(cluster),
             Scenario::UnreachableLeader => networks::unreachable_leader(cluster),
             Scenario::LeaderWithoutCatalog => networks::leader_without_catalog(cluster),
@@ -559,7 +563,12 @@ fn minority(cluster: &mut Cluster) -> Result<()> {
 
 /// Whether all nodes run, and all their replicas sleep.
 fn all_sleep(cluster: &Cluster) -> bool {
-    for id in NODES {
+    all_sleep_on(cluster, &NODES)
+}
+
+/// Whether these nodes run, and all their replicas sleep.
+fn all_sleep_on(cluster: &Cluster, ids: &[usize]) -> bool {
+    for &id in ids {
         let Some(node) = cluster.node(id) else {
             return false;
         };

@@ -23,7 +23,7 @@ const RETURNING: usize = 3;
 const VALUES: usize = 10;
 const VALUE_BYTES: usize = 900_000;
 /// After this long without writes, a leader has purged its log.
-const QUIET_TIME: Duration = Duration::from_secs(45);
+pub(super) const QUIET_TIME: Duration = Duration::from_secs(45);
 /// A node that has started is receiving its snapshot after this long.
 const TRANSFER_RUNS_AFTER: Duration = Duration::from_secs(3);
 /// How long a node that has missed nothing may take to be ready.
@@ -86,7 +86,7 @@ fn write_large_values(cluster: &mut Cluster) -> Result<()> {
 }
 
 /// Returns the index that a node has applied in each shard.
-fn applied_indexes(cluster: &Cluster, id: usize) -> Result<BTreeMap<u32, u64>> {
+pub(super) fn applied_indexes(cluster: &Cluster, id: usize) -> Result<BTreeMap<u32, u64>> {
     let node = cluster.node(id).context("the node is off")?;
     let mut indexes = BTreeMap::new();
     for (shard_id, shard) in node.replication().shards() {
