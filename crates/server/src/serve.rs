@@ -69,7 +69,7 @@ pub async fn run(
         tracing::warn!("ignoring the setting scheduling, which has no effect since version 0.4");
     }
 
-    let mut descriptors = Descriptors::new(&config)?;
+    let descriptors = Descriptors::new(&config)?;
 
     let (grpc_listener, grpc_address) = listen(&config.listen).await?;
     let (http_listener, http_address) = listen(&config.http_listen).await?;

@@ -9,8 +9,8 @@ use axum::http::{HeaderMap, Uri};
 use bytes::Bytes;
 use cirrus_gateway::trace::TraceParent;
 use cirrus_gateway::{Gateway, RequestHead, RequestPermit, drain};
-use cirrus_limiter::Limiter;
-use cirrus_listener::HeaderCredentials;
+use cirrus_limiter::{Limiter, Permit, Tenant};
+use cirrus_listener::{HeaderCredentials, SlotShare};
 use cirrus_proto::{Failure, Reason};
 
 use super::hosts::HttpHosts;
@@ -21,7 +21,42 @@ pub struct Ingress {
     gateway: OnceLock<Arc<Gateway>>,
     hosts: HttpHosts,
     requests: Limiter,
-    subscriptions: Limiter,
+    subscriptions: SubscriptionSlots,
+}
+
+/// The slots of live queries and watches, each of which keeps a connection.
+#[derive(Clone)]
+pub struct SubscriptionSlots {
+    limiter: Limiter,
+    share: SlotShare,
+}
+
+impl SubscriptionSlots {
+    /// Creates slots that come from a pool.
+    pub fn new(share: SlotShare) -> SubscriptionSlots {
+        SubscriptionSlots {
+            limiter: Limiter::with_metric("subscriptions over HTTP", share.available()),
+            share,
+        }
+    }
+
+    /// Returns what counts the subscriptions.
+    pub fn limiter(&self) -> &Limiter {
+        &self.limiter
+    }
+
+    /// Gives the slots of ended subscriptions back to the pool, and follows the pool's size.
+    pub fn adjust(&self) {
+        self.share.claim(self.limiter.in_use());
+        self.limiter.set_capacity(self.share.available());
+    }
+
+    /// Admits a subscription if the pool has a slot, and the tenant's share of these allows it.
+    fn try_acquire(&self, tenant: Tenant) -> Result<Permit, Failure> {
+        self.share.claim(self.limiter.in_use() + 1);
+        self.limiter.set_capacity(self.share.available());
+        self.limiter.try_acquire(tenant)
+    }
 }
 
 /// A complete request of a known client, which no web page from another site has sent.
@@ -40,7 +75,7 @@ pub struct Received {
 impl Ingress {
     /// `requests` must allow fewer than the listener's maximum number of connections. Otherwise,
     /// clients that wait for their answers could occupy all connections, and probes would fail.
-    pub fn new(hosts: HttpHosts, requests: Limiter, subscriptions: Limiter) -> Ingress {
+    pub fn new(hosts: HttpHosts, requests: Limiter, subscriptions: SubscriptionSlots) -> Ingress {
         Ingress {
             gateway: OnceLock::new(),
             hosts,
@@ -85,13 +120,13 @@ impl Ingress {
             gateway.authenticate(&credentials, path).await?
         };
 
-        let limiter = if is_subscription(parts.uri.path()) {
-            &self.subscriptions
+        let permit = if is_subscription(parts.uri.path()) {
+            self.subscriptions.try_acquire(client.tenant())?
         } else {
-            &self.requests
+            self.requests.try_acquire(client.tenant())?
         };
         // The connection keeps the permit, since the answer is sent after the handler has returned.
-        *connection.permit.lock() = Some(limiter.try_acquire(client.tenant())?);
+        *connection.permit.lock() = Some(permit);
         connection.belongs_to(client.tenant());
 
         let body = whole_bodies::read(body, bytes_max(&gateway), gateway.bodies(), client.tenant())

@@ -71,7 +71,7 @@ use tower_service::Service as _;
 use cirrus_listener::{ConnectionState, Connections, CountedBody, Opened, PortLifetime};
 pub use events::UNBUFFERED;
 pub use hosts::{HttpHosts, host_of};
-pub use ingress::{Ingress, Received};
+pub use ingress::{Ingress, Received, SubscriptionSlots};
 pub use parameters::fuzz_address;
 pub use routes::Routes;
 

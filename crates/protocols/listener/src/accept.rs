@@ -565,6 +565,40 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_port_uses_the_slots_that_another_one_does_not_need() {
+        let pool = crate::SlotPool::new(crate::PoolSize {
+            total: 4,
+            share_min: 1,
+            share_max: 4,
+        });
+        let other_port = pool.add_share();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let answers = Answers::new(1_000_000, 1_000_000);
+        let table = ConnectionTable::new("test", Protocol::Pooled, 1, TIMEOUTS, answers);
+        let mut connections = Connections::new(listener, table.with_share(pool.add_share()));
+
+        let mut clients = Vec::new();
+        let mut served = Vec::new();
+        for _ in 0..3 {
+            clients.push(TcpStream::connect(address).await.unwrap());
+            let (connection, _) = connections.next().await;
+            connection.state().received_request();
+            served.push(connection);
+        }
+        assert_eq!(other_port.available(), 1);
+
+        let table = connections.table.clone();
+        let mut refused = TcpStream::connect(address).await.unwrap();
+        let _refusing = tokio::spawn(async move { connections.next().await.1 });
+        assert!(is_closed(&mut refused).await, "the last slot is reserved");
+
+        drop(served);
+        table.check();
+        assert_eq!(other_port.available(), 3);
+    }
+
+    #[tokio::test]
     async fn who_does_not_finish_what_it_began_is_closed() {
         let impatient = Timeouts {
             unfinished: SOON,

@@ -34,6 +34,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::failures::AcceptFailures;
+use super::slot_pool::SlotShare;
 use super::state::{ConnectionState, phase, role};
 
 /// Length of the first bytes that an HTTP/2 client sends, "PRI * HTTP/2.0…". Once they have
@@ -190,6 +191,8 @@ fn never_requested(state: &ConnectionState) -> bool {
 pub struct ConnectionTable {
     pub(crate) protocol: Protocol,
     connections_max: AtomicUsize,
+    /// If present, `connections_max` follows what this share gets of its pool.
+    share: Option<SlotShare>,
     /// Number of further slots, which clients cannot keep.
     reserved_slots: usize,
     /// Number of connections that have a descriptor, including those that have lost their slot.
@@ -243,6 +246,7 @@ impl ConnectionTable {
         ConnectionTable {
             protocol,
             connections_max: AtomicUsize::new(connections_max),
+            share: None,
             reserved_slots: 0,
             descriptors: AtomicUsize::new(0),
             has_left: Notify::new(),
@@ -277,6 +281,14 @@ impl ConnectionTable {
         }
     }
 
+    /// Takes the slots for clients from a pool as they are needed, instead of a fixed number.
+    pub fn with_share(self, share: SlotShare) -> ConnectionTable {
+        ConnectionTable {
+            share: Some(share),
+            ..self
+        }
+    }
+
     /// Adds slots for other nodes, and for connections that have not shown yet whose they are.
     pub fn with_reserved_slots(self, reserved_slots: usize) -> ConnectionTable {
         ConnectionTable {
@@ -297,6 +309,13 @@ impl ConnectionTable {
     pub fn set_connections_max(&self, connections_max: usize) {
         self.connections_max
             .store(connections_max, Ordering::Relaxed);
+    }
+
+    /// Asks the pool for slots for this many connections, and gives back any others.
+    fn claim_slots(&self, connections: usize) {
+        if let Some(share) = &self.share {
+            self.set_connections_max(share.claim(connections));
+        }
     }
 
     fn connections_max(&self) -> usize {
@@ -330,6 +349,7 @@ impl ConnectionTable {
         stream: &TcpStream,
     ) -> Option<Arc<ConnectionState>> {
         let mut open = self.open();
+        self.claim_slots(open.len() + 1);
         if open.len() >= self.slots() {
             let Some(displaced) = self.displaceable(&open) else {
                 self.refused.increment(1);
@@ -480,6 +500,7 @@ impl ConnectionTable {
             }
             None => true,
         });
+        self.claim_slots(open.len());
         self.shed_excess(&mut open);
 
         for entry in open.values() {

@@ -5,9 +5,10 @@
 //! | the process: snapshots, compactions, backups, the audit log, closing connections | an eighth, from 128 to 1,024 |
 //! | the log's segments | what `replication.node_log_mib` needs, up to a sixteenth |
 //! | connections from other nodes, and as many to them | a sixteenth each, up to 512 |
-//! | the shards' states | what they have reserved, which grows with their number |
+//! | the shards' states | the least that RocksDB accepts for each, and up to an eighth for all of them |
 //! | clients | the rest, but at least an eighth |
 
+use cirrus_listener::PoolSize;
 use cirrus_storage::{LogConfig, STATE_FILES_MIN};
 
 use crate::config::ServerConfig;
@@ -23,6 +24,10 @@ const PROCESS_FILES_MAX: usize = 1024;
 const PEER_CONNECTIONS_MAX: usize = 512;
 /// The log's files are up to this many times as large as its entries.
 const LOG_OVERHEAD: u64 = 4;
+
+/// Whatever the other ports use, each keeps at least one in this many of the slots that an equal
+/// division would give it.
+const GUARANTEE_DIVISOR: usize = 4;
 
 /// Maximum number of connections from probes, metrics scrapers and clients without gRPC, besides
 /// those of subscriptions.
@@ -45,8 +50,8 @@ pub(super) struct Budget {
 /// The numbers of connections that clients may have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ClientShares {
-    /// On each of the ports for gRPC, Redis and memcached. As many subscriptions may use HTTP.
-    pub(super) per_port: usize,
+    /// On the ports for gRPC, Redis and memcached, and for subscriptions over HTTP.
+    pub(super) pool: PoolSize,
     /// On the port for HTTP, besides subscriptions.
     pub(super) http: usize,
     /// The part of these that may wait for an answer, so that probes still get through.
@@ -76,9 +81,9 @@ impl Budget {
         self.wanted_log_bytes.min(bytes_max)
     }
 
-    /// Returns the number of descriptors of which the states take their parts.
-    pub(super) fn state_files(&self) -> usize {
-        self.files / 2
+    /// Returns the number of descriptors that the states share, beyond the minimum of each.
+    pub(super) fn spare_state_files(&self) -> usize {
+        self.files / 8
     }
 
     /// Returns the number of connections from other nodes, including those that may turn out to be.
@@ -119,9 +124,22 @@ impl Budget {
         let http = (client_files / (others + 1)).min(HTTP_CONNECTIONS_MAX);
         let probes = (http / PROBES_DIVISOR).max(PROBE_CONNECTIONS_MIN);
         ClientShares {
-            per_port: ((client_files - http) / others).min(self.connections_max),
+            pool: self.pool_size(client_files - http, others),
             http,
             http_requests: http - probes,
+        }
+    }
+
+    /// Divides `total` slots among `shares`. Each keeps as many for itself as still allow another
+    /// one to reach its limit.
+    fn pool_size(&self, total: usize, shares: usize) -> PoolSize {
+        let others = (shares - 1).max(1);
+        let left_for_each = total.saturating_sub(self.connections_max) / others;
+        let guaranteed = total / shares / GUARANTEE_DIVISOR;
+        PoolSize {
+            total,
+            share_min: left_for_each.max(guaranteed).min(self.connections_max),
+            share_max: self.connections_max,
         }
     }
 }
@@ -138,6 +156,8 @@ fn segment_bytes() -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use cirrus_listener::SlotPool;
+
     use super::*;
 
     fn with_all_ports(files: usize) -> Budget {
@@ -154,10 +174,11 @@ mod tests {
                 let budget = with_all_ports(files);
                 let reserved = states * STATE_FILES_MIN;
                 let shares = budget.client_shares(reserved);
-                assert!(shares.per_port > 0 && shares.http_requests > 0);
+                assert!(shares.pool.share_min > 0 && shares.http_requests > 0);
+                assert!(4 * shares.pool.share_min <= shares.pool.total);
                 assert!(shares.http_requests < shares.http);
 
-                let total = budget.own_files(reserved) + shares.http + 4 * shares.per_port;
+                let total = budget.own_files(reserved) + shares.http + shares.pool.total;
                 assert!(total <= files || budget.is_overdrawn(reserved));
             }
         }
@@ -166,12 +187,32 @@ mod tests {
     #[test]
     fn a_usual_limit_restricts_nothing() {
         let budget = with_all_ports(65_536);
-        let expected = ClientShares {
-            per_port: 8192,
-            http: 1024,
-            http_requests: 960,
-        };
-        assert_eq!(budget.client_shares(64 * 131), expected);
+        let shares = budget.client_shares(reserved_at_most(&budget, 850));
+        assert_eq!(shares.pool.share_min, 8192);
+        assert_eq!(shares.http, 1024);
+        assert_eq!(shares.http_requests, 960);
         assert!(!budget.is_tight());
+    }
+
+    #[test]
+    fn many_replicas_cost_a_busy_port_few_of_its_connections() {
+        let mut config = ServerConfig::default();
+        config.redis.listen = "127.0.0.1:6379".to_owned();
+        let budget = Budget::new(&config, 20_000);
+        let connections_with = |states| {
+            let shares = budget.client_shares(reserved_at_most(&budget, states));
+            let pool = SlotPool::new(shares.pool);
+            let _grpc = pool.add_share();
+            let _subscriptions = pool.add_share();
+            pool.add_share().claim(usize::MAX)
+        };
+
+        assert_eq!(connections_with(2), 8192);
+        assert_eq!(connections_with(129), 8192);
+        assert!(connections_with(257) > 6000);
+    }
+
+    fn reserved_at_most(budget: &Budget, states: usize) -> usize {
+        states * STATE_FILES_MIN + budget.spare_state_files()
     }
 }

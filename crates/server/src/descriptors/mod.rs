@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use cirrus_control_plane::HealthSource;
 use cirrus_gateway::Answers;
+use cirrus_http::SubscriptionSlots;
 use cirrus_limiter::Limiter;
-use cirrus_listener::{AcceptFailures, ConnectionTable, Protocol, Timeouts};
+use cirrus_listener::{AcceptFailures, ConnectionTable, Protocol, SlotPool, Timeouts};
 use cirrus_node::NodeConfig;
 use cirrus_proto::v1::NodeDetails;
 use cirrus_replication::Replication;
@@ -26,14 +27,13 @@ const ADJUST_INTERVAL: Duration = Duration::from_secs(1);
 /// The budget, and the limits that follow from it.
 pub(crate) struct Descriptors {
     budget: Budget,
-    shares: ClientShares,
+    slots: SlotPool,
     timeouts: Timeouts,
-    ports: Vec<Arc<ConnectionTable>>,
     answers: Arc<Answers>,
     accept_failures: Arc<AcceptFailures>,
     pub(crate) http: Arc<ConnectionTable>,
     pub(crate) http_requests: Limiter,
-    pub(crate) subscriptions: Limiter,
+    pub(crate) subscriptions: SubscriptionSlots,
 }
 
 impl Descriptors {
@@ -53,7 +53,7 @@ impl Descriptors {
         if budget.is_tight() {
             tracing::warn!(
                 files,
-                connections_per_port = shares.per_port,
+                connections = shares.pool.total,
                 http_connections = shares.http,
                 log_mib = budget.log_bytes() >> 20,
                 "the limit on open files is low; raise it (ulimit -n)"
@@ -63,7 +63,8 @@ impl Descriptors {
         let limits = &config.limits;
         let answers = Answers::new(limits.answer_bytes_per_connection, limits.answer_bytes);
         let timeouts = Timeouts::new(Duration::from_millis(limits.answer_idle_ms));
-        let subscriptions = Limiter::with_metric("subscriptions over HTTP", shares.per_port);
+        let slots = SlotPool::new(shares.pool);
+        let subscriptions = SubscriptionSlots::new(slots.add_share());
         let accept_failures = Arc::new(AcceptFailures::default());
         let http = ConnectionTable::new(
             "http",
@@ -75,12 +76,11 @@ impl Descriptors {
         .reporting_to(accept_failures.clone());
         Ok(Descriptors {
             budget,
-            shares,
+            slots,
             timeouts,
-            ports: Vec::new(),
             answers,
             accept_failures,
-            http: Arc::new(http.with_slots_for(subscriptions.clone())),
+            http: Arc::new(http.with_slots_for(subscriptions.limiter().clone())),
             http_requests: Limiter::with_metric("http", shares.http_requests),
             subscriptions,
         })
@@ -88,7 +88,7 @@ impl Descriptors {
 
     /// Fits a node's storage into the budget.
     pub(crate) fn limit_storage(&self, config: &mut NodeConfig) {
-        config.storage.open_files = self.budget.state_files();
+        config.storage.spare_files = self.budget.spare_state_files();
         config.timing.node_log_bytes = self.budget.log_bytes();
     }
 
@@ -98,23 +98,17 @@ impl Descriptors {
     }
 
     /// Creates the slots of the port for gRPC, Redis or memcached.
-    pub(crate) fn add_port(
-        &mut self,
-        name: &'static str,
-        protocol: Protocol,
-    ) -> Arc<ConnectionTable> {
+    pub(crate) fn add_port(&self, name: &'static str, protocol: Protocol) -> Arc<ConnectionTable> {
         let reserved_slots = match protocol {
             Protocol::Http2 => self.budget.peer_connections(),
             Protocol::Http1 | Protocol::Pooled => 0,
         };
-        let slots = self.shares.per_port;
-        let table =
-            ConnectionTable::new(name, protocol, slots, self.timeouts, self.answers.clone())
-                .reporting_to(self.accept_failures.clone());
-
-        let table = Arc::new(table.with_reserved_slots(reserved_slots));
-        self.ports.push(table.clone());
-        table
+        // The table claims its slots when connections arrive.
+        let table = ConnectionTable::new(name, protocol, 0, self.timeouts, self.answers.clone())
+            .reporting_to(self.accept_failures.clone())
+            .with_share(self.slots.add_share())
+            .with_reserved_slots(reserved_slots);
+        Arc::new(table)
     }
 
     /// Adjusts the clients' shares for as long as the node runs, since splits and moves change the
@@ -142,11 +136,9 @@ impl Descriptors {
 
     fn apply(&self, shares: ClientShares) {
         self.http_requests.set_capacity(shares.http_requests);
-        self.subscriptions.set_capacity(shares.per_port);
         self.http.set_connections_max(shares.http);
-        for port in &self.ports {
-            port.set_connections_max(shares.per_port);
-        }
+        self.slots.resize(shares.pool);
+        self.subscriptions.adjust();
     }
 }
 

@@ -1,7 +1,8 @@
 //! Divides file descriptors among the states, and waits for one if the process has none left.
 //!
 //! RocksDB takes its limit on open files when it opens a state, and nobody knows then how many
-//! states the node will have. So each state gets a part of what the earlier ones have left.
+//! states the node will have. So each state gets the least that RocksDB accepts, and a part of what
+//! the earlier ones have left of the node's spare descriptors.
 //!
 //! That limit does not hold for a scan, which opens all of a table's files that were not compacted
 //! yet. They pile up in a damaged state, so such a state must borrow descriptors for them.
@@ -9,7 +10,6 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use cirrus_platform::retry::RetryPolicy;
@@ -22,15 +22,15 @@ pub(crate) const ROCKSDB_LIMIT_MIN: u16 = 20;
 /// A state needs this many descriptors more than its limit. RocksDB allows ten for what is not a
 /// table file, but also keeps its directory open once for each column family.
 const BEYOND_LIMIT: usize = 3;
-/// A state gets one part in this many of the descriptors that are left.
-const PARTS: usize = 16;
+/// A state gets one part in this many of the spare descriptors that are left.
+const PARTS: usize = 8;
 /// Even the lowest limit has room for this many table files, so a scan need not borrow for them.
 const SCANNED_FILES_FREE: usize = 10;
-/// All loans together may have one part in this many of the total. A loan is taken at once, before
-/// clients have made room for it, so it must be small.
-const LENT_PARTS: usize = 8;
+/// All loans together may have half as many descriptors as are spare. A loan is taken at once,
+/// before clients have made room for it, so it must be small.
+const LENT_PARTS: usize = 2;
 
-/// The number of descriptors that a state reserves even if none are left.
+/// The number of descriptors that a state reserves even if no spare ones are left.
 pub const STATE_FILES_MIN: usize = ROCKSDB_LIMIT_MIN as usize + BEYOND_LIMIT;
 
 const OPEN_RETRY: RetryPolicy =
@@ -39,18 +39,27 @@ const OPEN_RETRY: RetryPolicy =
 /// The descriptors of all states of a node. Clones share them.
 #[derive(Clone)]
 pub(crate) struct StateFiles {
-    total: usize,
+    /// The number that all states together may have beyond [`STATE_FILES_MIN`] for each.
+    spare: usize,
     limit_max: u16,
-    reserved: Arc<AtomicUsize>,
+    taken: Arc<Mutex<Taken>>,
+}
+
+#[derive(Default)]
+struct Taken {
+    /// The number of open states.
+    states: usize,
+    /// The spare descriptors that these states have.
+    spare: usize,
     /// The sum of all loans.
-    lent: Arc<Mutex<usize>>,
+    lent: usize,
 }
 
 /// The descriptors of one state, until this is dropped.
 pub(crate) struct Allowance {
     /// The state's limit on open files, for RocksDB.
     pub(crate) limit: u16,
-    reserved: Arc<AtomicUsize>,
+    taken: Arc<Mutex<Taken>>,
 }
 
 /// The descriptors that one state has borrowed for its scans, until this is dropped.
@@ -61,20 +70,19 @@ pub(crate) struct Loan {
 }
 
 impl StateFiles {
-    /// Creates `total` descriptors. No state gets a limit above `limit_max`.
-    pub(crate) fn new(total: usize, limit_max: u16) -> StateFiles {
+    /// Creates `spare` descriptors. No state gets a limit above `limit_max`.
+    pub(crate) fn new(spare: usize, limit_max: u16) -> StateFiles {
         StateFiles {
-            total,
+            spare,
             limit_max,
-            reserved: Arc::default(),
-            lent: Arc::default(),
+            taken: Arc::default(),
         }
     }
 
-    /// Returns how many descriptors the open states may use. With many states, this exceeds the
-    /// total.
+    /// Returns how many descriptors the open states may use.
     pub(crate) fn reserved(&self) -> usize {
-        self.reserved.load(Ordering::Relaxed) + *self.lent.lock()
+        let taken = self.taken.lock();
+        taken.states * STATE_FILES_MIN + taken.spare + taken.lent
     }
 
     /// Returns a loan that has no descriptors yet.
@@ -86,32 +94,25 @@ impl StateFiles {
     }
 
     pub(crate) fn reserve(&self) -> Allowance {
-        let part = self.total.saturating_sub(self.reserved()) / PARTS;
-        let limit = u16::try_from(part)
-            .unwrap_or(u16::MAX)
-            .min(self.limit_max)
-            .max(ROCKSDB_LIMIT_MIN);
+        let mut taken = self.taken.lock();
+        let part = (self.spare - taken.spare) / PARTS;
+        let wanted = self.limit_max.saturating_sub(ROCKSDB_LIMIT_MIN);
+        let granted = u16::try_from(part).unwrap_or(u16::MAX).min(wanted);
 
-        let allowance = Allowance {
-            limit,
-            reserved: self.reserved.clone(),
-        };
-        self.reserved
-            .fetch_add(allowance.descriptors(), Ordering::Relaxed);
-        allowance
-    }
-}
-
-impl Allowance {
-    fn descriptors(&self) -> usize {
-        usize::from(self.limit) + BEYOND_LIMIT
+        taken.states += 1;
+        taken.spare += usize::from(granted);
+        Allowance {
+            limit: ROCKSDB_LIMIT_MIN + granted,
+            taken: self.taken.clone(),
+        }
     }
 }
 
 impl Drop for Allowance {
     fn drop(&mut self) {
-        self.reserved
-            .fetch_sub(self.descriptors(), Ordering::Relaxed);
+        let mut taken = self.taken.lock();
+        taken.states -= 1;
+        taken.spare -= usize::from(self.limit - ROCKSDB_LIMIT_MIN);
     }
 }
 
@@ -127,11 +128,11 @@ impl Loan {
             return true;
         }
 
-        let mut lent = self.files.lent.lock();
-        if *lent + missing > self.files.total / LENT_PARTS {
+        let mut taken = self.files.taken.lock();
+        if taken.lent + missing > self.files.spare / LENT_PARTS {
             return false;
         }
-        *lent += missing;
+        taken.lent += missing;
         borrowed.insert(table.to_owned(), needed);
         true
     }
@@ -139,7 +140,7 @@ impl Loan {
     /// Gives all borrowed descriptors back.
     pub(crate) fn repay(&self) {
         let mut borrowed = self.borrowed.lock();
-        *self.files.lent.lock() -= borrowed.values().sum::<usize>();
+        self.files.taken.lock().lent -= borrowed.values().sum::<usize>();
         borrowed.clear();
     }
 }
@@ -179,12 +180,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn later_states_get_less_but_always_enough() {
-        let files = StateFiles::new(4000, 128);
-        let allowances: Vec<_> = (0..100).map(|_| files.reserve()).collect();
+    fn later_states_get_less_and_all_together_stay_within_the_spare_descriptors() {
+        let files = StateFiles::new(2500, 128);
+        let allowances: Vec<_> = (0..257).map(|_| files.reserve()).collect();
         assert_eq!(allowances[0].limit, 128);
-        assert_eq!(allowances[99].limit, ROCKSDB_LIMIT_MIN);
-        assert!(files.reserved() < 4000 + 100 * STATE_FILES_MIN);
+        assert_eq!(allowances[256].limit, ROCKSDB_LIMIT_MIN);
+
+        let usable = allowances
+            .iter()
+            .map(|allowance| usize::from(allowance.limit) + BEYOND_LIMIT);
+        assert_eq!(files.reserved(), usable.sum::<usize>());
+        assert!(files.reserved() <= 2500 + 257 * STATE_FILES_MIN);
 
         drop(allowances);
         assert_eq!(files.reserved(), 0);

@@ -41,9 +41,9 @@ pub struct StorageConfig {
     pub background_threads: u16,
     /// Maximum number of table files that one shard's state keeps open.
     pub state_open_files_max: u16,
-    /// Number of file descriptors that the states share. Each state needs a few even if they are
-    /// used up (see [`SharedResources::reserved_files`]).
-    pub open_files: usize,
+    /// Number of file descriptors that the states share, beyond the few that each of them needs
+    /// (see [`SharedResources::reserved_files`]).
+    pub spare_files: usize,
     /// Whether files that consist largely of deletions are compacted at once. This frees the
     /// leftovers of a split without new writes.
     pub compacts_deletions: bool,
@@ -76,7 +76,7 @@ impl Default for StorageConfig {
             background_bytes_per_second: 256 << 20,
             background_threads: 2,
             state_open_files_max: 128,
-            open_files: usize::MAX,
+            spare_files: usize::MAX,
             compacts_deletions: true,
             disk_reserve_bytes: 512 << 20,
             log: LogConfig::default(),
@@ -233,7 +233,7 @@ impl RocksDbResources {
 
         Ok(Self {
             block_cache: new_block_cache(config.block_cache_bytes),
-            files: StateFiles::new(config.open_files, config.state_open_files_max),
+            files: StateFiles::new(config.spare_files, config.state_open_files_max),
             options,
         })
     }

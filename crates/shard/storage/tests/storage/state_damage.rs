@@ -152,9 +152,9 @@ fn scans_of_a_state_without_compactions_take_no_more_descriptors_than_it_can_bor
     assert!(unreadable_keys(&state) > 0);
     drop(state);
 
-    // A scan may open ten files, and borrow an eighth of these descriptors for ten more.
+    // A scan may open ten files, and borrow half of these descriptors for ten more.
     let few_files = SharedResources::new(StorageConfig {
-        open_files: 80,
+        spare_files: 20,
         ..resources().config().clone()
     })
     .unwrap();
