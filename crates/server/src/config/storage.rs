@@ -15,7 +15,7 @@ pub struct StorageSection {
     /// Total size of the write buffers of all RocksDB instances, in MiB.
     pub write_buffer_mib: usize,
     /// Size of each replica's write buffer, in MiB. On a node with few replicas, it may be four
-    /// times as large.
+    /// times as large. With many replicas, it shrinks to an equal part of `write_buffer_mib`.
     pub state_buffer_mib: usize,
     /// Total size of the newest log entries that stay in memory, in MiB.
     pub log_cache_mib: usize,

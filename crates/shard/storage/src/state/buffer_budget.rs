@@ -7,7 +7,8 @@
 //! | --- | --- |
 //! | 1 or 2 | 8 MiB |
 //! | 3 or 4 | 4 MiB |
-//! | more | 2 MiB |
+//! | 5 to 128 | 2 MiB |
+//! | more | an equal part of 256 MiB |
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,12 +18,16 @@ use crate::StorageConfig;
 
 /// Grown buffers together are no larger than this many plain ones.
 const SHARED_BUFFERS: usize = 8;
+/// No buffer shrinks below this size, at which most batches would be written back one by one.
+const SHRUNK_BYTES_MIN: usize = 128 << 10;
 
 /// The memory for the buffers of a node's states. Clones share it.
 #[derive(Clone)]
 pub(crate) struct BufferBudget {
     plain_bytes: usize,
     growth_max: usize,
+    /// The buffers shrink if their sizes together would exceed this.
+    total_bytes: usize,
     share_count: Arc<AtomicUsize>,
 }
 
@@ -31,6 +36,7 @@ impl BufferBudget {
         BufferBudget {
             plain_bytes: config.state_buffer_bytes,
             growth_max: config.state_buffer_growth_max,
+            total_bytes: config.write_buffer_bytes,
             share_count: Arc::default(),
         }
     }
@@ -51,7 +57,11 @@ impl BufferShare {
         let budget = &self.0;
         let share_count = budget.share_count.load(Ordering::Relaxed);
         let growth = (SHARED_BUFFERS / share_count).min(budget.growth_max).max(1);
-        let plain_bytes = budget.plain_bytes.saturating_mul(times);
+        let equal_part_bytes = (budget.total_bytes / share_count).max(SHRUNK_BYTES_MIN);
+        let plain_bytes = budget
+            .plain_bytes
+            .min(equal_part_bytes)
+            .saturating_mul(times);
 
         // The first scan of a buffer sorts its keys, while no entry can be applied. So a buffer
         // only grows in bytes, and never has more keys than a plain one can have.
@@ -99,6 +109,18 @@ mod tests {
 
         others.clear();
         assert_eq!(size_mib(&first), 8);
+    }
+
+    #[test]
+    fn the_buffers_of_many_states_stay_within_the_budget_of_the_node() {
+        let config = StorageConfig::default();
+        for states in [129, 257, 1025] {
+            let budget = BufferBudget::new(&config);
+            let shares: Vec<_> = (0..states).map(|_| budget.share()).collect();
+            let part_bytes = config.write_buffer_bytes / states;
+            assert!(shares[0].is_reached(&filling(part_bytes, 1), 1));
+            assert!(!shares[0].is_reached(&filling(part_bytes - 1, 1), 1));
+        }
     }
 
     #[test]
