@@ -36,12 +36,12 @@ pub const REPLACE_AFTER_SECONDS: Definition = Definition {
     default: Some(600),
     meaning: "silence after which other nodes get a node's replicas",
 };
-/// Maximum number of running moves.
+/// Maximum number of replicas that one node receives at a time, and of those that it sends.
 pub const MOVES_MAX: Definition = Definition {
     name: "moves_max",
     range: 1..=64,
     default: Some(2),
-    meaning: "replicas that move at the same time",
+    meaning: "replicas that each node sends, or receives, at the same time",
 };
 /// Each node's budget for sending snapshots.
 pub const TRANSFER_MIB_PER_SECOND: Definition = Definition {

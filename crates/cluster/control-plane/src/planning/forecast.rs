@@ -58,14 +58,15 @@ impl Draft {
 
     /// Estimates how long these moves and splits take.
     fn seconds_left(&self, moves: &[Move], splits: &[Split]) -> u64 {
-        let bytes = moves
-            .iter()
-            .map(|next| next.bytes)
-            .fold(0, u64::saturating_add);
+        // The nodes work side by side, so the busiest one decides.
+        let traffic = self.traffic(moves.iter());
+        let bytes = traffic.sent_bytes.values().copied().max().unwrap_or(0);
         let copying_seconds = (bytes >> 20) / self.layout.setting(&TRANSFER_MIB_PER_SECOND);
 
-        // Several moves run at once, and splits one at a time.
-        let rounds = (moves.len() as u64).div_ceil(self.layout.setting(&MOVES_MAX));
+        // Each node takes part in several moves at once, and splits run one at a time.
+        let counts = traffic.sent.values().chain(traffic.received.values());
+        let most_moves = counts.copied().max().unwrap_or(0);
+        let rounds = most_moves.div_ceil(self.layout.setting(&MOVES_MAX));
         let overhead_ms = rounds * MOVE_OVERHEAD_MS + splits.len() as u64 * SPLIT_MS;
         copying_seconds + overhead_ms.div_ceil(1000)
     }
@@ -89,9 +90,7 @@ impl Draft {
         for &node_id in self.observed.nodes.keys() {
             obstacles.extend(self.unusable(node_id));
         }
-        if !forecast.moves.is_empty() {
-            obstacles.extend(self.leftovers());
-        }
+        obstacles.extend(self.leftovers(&forecast.moves));
         obstacles.extend(self.unreached_destination(&forecast.moves));
         obstacles
     }
@@ -145,7 +144,10 @@ impl Draft {
             facts.voters = shard.voters.iter().copied().collect();
         }
         if let Some(facts) = self.observed.nodes.get_mut(&moving.to_node_id) {
-            facts.free_bytes = facts.free_bytes.saturating_sub(moving.bytes);
+            facts.resize_replica(moving.shard_id, moving.bytes);
+        }
+        if let Some(facts) = self.observed.nodes.get_mut(&moving.from_node_id) {
+            facts.resize_replica(moving.shard_id, 0);
         }
     }
 
@@ -189,14 +191,17 @@ impl Draft {
         None
     }
 
-    /// Describes the shards that still contain another shard's data, if there are any.
-    fn leftovers(&self) -> Option<String> {
-        let mut shard_ids: Vec<u32> = self.observed.shards.keys().copied().collect();
-        shard_ids.retain(|id| self.facts(*id).is_some_and(|facts| facts.has_leftovers));
+    /// Describes the shards that are yet to move, and still contain another shard's data.
+    fn leftovers(&self, moves: &[Move]) -> Option<String> {
+        let waiting = moves.iter().filter(|next| !next.running);
+        let mut shard_ids: Vec<u32> = waiting.map(|next| next.shard_id).collect();
+        shard_ids.retain(|id| self.has_leftovers(*id));
+        shard_ids.sort_unstable();
+        shard_ids.dedup();
 
         let shards = name_if_any(&shard_ids)?;
         Some(format!(
-            "balancing waits until a split's leftovers are deleted in {shards}"
+            "the balancing of {shards} waits until a split's leftovers are deleted"
         ))
     }
 

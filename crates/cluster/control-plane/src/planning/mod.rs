@@ -7,9 +7,12 @@
 
 mod departures;
 mod forecast;
+#[cfg(test)]
+mod laws;
 mod leaders;
 mod moves;
 mod presence;
+mod space;
 mod spare_nodes;
 mod splits;
 pub(crate) mod steps;
@@ -100,6 +103,10 @@ pub(crate) struct NodeFacts {
     pub(crate) is_ready: bool,
     /// The space for further replicas. 0 if the node did not answer.
     pub(crate) free_bytes: u64,
+    /// The size of the node's disk; `None` if the node did not answer, or does not know it.
+    pub(crate) disk_bytes: Option<u64>,
+    /// The sizes of the data shards' replicas that the node stores.
+    pub(crate) replica_bytes: BTreeMap<u32, u64>,
     /// In percent of one processor. 0 if the node did not say.
     pub(crate) idle_processor_percent: u32,
 }
@@ -107,6 +114,13 @@ pub(crate) struct NodeFacts {
 impl NodeFacts {
     fn has_answered(&self) -> bool {
         self.zone.is_some()
+    }
+
+    /// Pretends that the node's replica of a shard has this size now.
+    fn resize_replica(&mut self, shard_id: u32, bytes: u64) {
+        let bytes_before = self.replica_bytes.insert(shard_id, bytes).unwrap_or(0);
+        let free_without_replica = self.free_bytes.saturating_add(bytes_before);
+        self.free_bytes = free_without_replica.saturating_sub(bytes);
     }
 
     /// Returns the facts of a healthy, idle node with a large, empty disk.
@@ -117,6 +131,8 @@ impl NodeFacts {
             refuses_replicas: false,
             is_ready: true,
             free_bytes: u64::MAX,
+            disk_bytes: None,
+            replica_bytes: BTreeMap::new(),
             idle_processor_percent: 100,
         }
     }
@@ -124,6 +140,8 @@ impl NodeFacts {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ShardFacts {
+    /// The node that leads the shard, and so sends its data to new replicas.
+    pub(crate) leader_node_id: u64,
     pub(crate) voters: BTreeSet<u64>,
     pub(crate) lost_voters: BTreeSet<u64>,
     pub(crate) learners: BTreeSet<u64>,
@@ -146,6 +164,14 @@ impl ShardFacts {
     fn counts(&self, node_id: u64) -> bool {
         self.voters.contains(&node_id) || self.lost_voters.contains(&node_id)
     }
+}
+
+/// The numbers of replicas that some moves make each node receive and send.
+#[derive(Default)]
+struct Traffic {
+    received: BTreeMap<u64, u64>,
+    sent: BTreeMap<u64, u64>,
+    sent_bytes: BTreeMap<u64, u64>,
 }
 
 /// A layout that is being changed.
@@ -231,22 +257,38 @@ impl Draft {
         self.end_moves();
         self.release_nodes();
         self.advance_splits();
-        while self.may_start_move()
+        while !self.layout.paused
             && let Some(next) = self.next_move()
+            && self.may_receive(next.to_node_id)
         {
             self.start(next);
         }
         self.choose_leaders();
     }
 
-    fn may_start_move(&self) -> bool {
-        // A move in a shard without a leader uses no bandwidth, and must not keep the other shards
-        // from being repaired.
-        let progressing = self
-            .running()
-            .filter(|moving| self.facts(moving.shard_id).is_some())
-            .count() as u64;
-        !self.layout.paused && progressing < self.layout.setting(&MOVES_MAX)
+    /// Whether a further move to a node may begin. If not, the move waits, since the next best node
+    /// would often have to pass the replica on later.
+    fn may_receive(&self, node_id: u64) -> bool {
+        let traffic = self.traffic(self.running());
+        let arriving = traffic.received.get(&node_id).copied().unwrap_or(0);
+        arriving < self.layout.setting(&MOVES_MAX)
+    }
+
+    /// Adds up what each node sends and receives for these moves.
+    fn traffic<'a>(&self, moves: impl Iterator<Item = &'a Move>) -> Traffic {
+        let mut traffic = Traffic::default();
+        for moving in moves {
+            // A move in a shard without a leader uses no bandwidth, and must not keep the other
+            // shards from being repaired.
+            let Some(facts) = self.facts(moving.shard_id) else {
+                continue;
+            };
+            *traffic.received.entry(moving.to_node_id).or_default() += 1;
+            *traffic.sent.entry(facts.leader_node_id).or_default() += 1;
+            let sent_bytes = traffic.sent_bytes.entry(facts.leader_node_id).or_default();
+            *sent_bytes = sent_bytes.saturating_add(moving.bytes);
+        }
+        traffic
     }
 
     /// Returns the moves that have begun.

@@ -1,11 +1,14 @@
-//! Chooses the next move. Repairs come first, then the spread over zones, and then the balance
-//! between the nodes.
+//! Chooses the next move. Repairs come first, then the spread over zones, then the disks that are
+//! short of space, and then the balance between the nodes.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use cirrus_proto::CATALOG_SHARD;
+use cirrus_proto::settings::MOVES_MAX;
 use cirrus_proto::v1::Move;
 
+use super::space::Space;
 use super::{CATALOG_VOTERS_MAX, Draft, NO_NODE, NodeFacts, ShardFacts};
 
 /// The weight of an empty, idle replica. A replica of average size weighs as much again, and so
@@ -19,10 +22,13 @@ const AVERAGE_ENTRIES_PER_SECOND_MIN: f64 = 500.0;
 const CATALOG_VOTERS_SMALL: usize = 3;
 
 /// How much the data shards burden the nodes.
-#[derive(Default)]
 struct Weights {
     shards: BTreeMap<u32, u64>,
     nodes: BTreeMap<u64, u64>,
+    /// The part of each node's weight that may only be due to a split's leftovers. They add to a
+    /// shard's size, and their deletion adds to its load.
+    doubtful: BTreeMap<u64, u64>,
+    space: Space,
     /// The size of the data that is on its way to each node.
     arriving_bytes: BTreeMap<u64, u64>,
 }
@@ -33,7 +39,13 @@ impl Weights {
         let average_load =
             average(draft, |facts| facts.entries_per_second).max(AVERAGE_ENTRIES_PER_SECOND_MIN);
 
-        let mut weights = Weights::default();
+        let mut weights = Weights {
+            shards: BTreeMap::new(),
+            nodes: BTreeMap::new(),
+            doubtful: BTreeMap::new(),
+            space: Space::of(draft),
+            arriving_bytes: BTreeMap::new(),
+        };
         for (shard_id, shard) in draft.data_shards() {
             let burden = match draft.facts(*shard_id) {
                 Some(facts) => {
@@ -47,6 +59,9 @@ impl Weights {
             weights.shards.insert(*shard_id, weight);
             for node_id in &shard.voters {
                 *weights.nodes.entry(*node_id).or_default() += weight;
+                if draft.has_leftovers(*shard_id) {
+                    *weights.doubtful.entry(*node_id).or_default() += weight - UNIT as u64;
+                }
             }
         }
 
@@ -59,6 +74,11 @@ impl Weights {
 
     fn node(&self, node_id: u64) -> u64 {
         self.nodes.get(&node_id).copied().unwrap_or(0)
+    }
+
+    /// Returns the weight that a node keeps at least, once all leftovers are deleted.
+    fn lasting(&self, node_id: u64) -> u64 {
+        self.node(node_id) - self.doubtful.get(&node_id).copied().unwrap_or(0)
     }
 
     /// Whether a node can store a further replica of this size, besides those that are arriving.
@@ -77,7 +97,7 @@ fn average(draft: &Draft, measure: fn(&ShardFacts) -> f64) -> f64 {
     total / draft.data_shards().count() as f64
 }
 
-/// A shard that has a leader, and no running move.
+/// A shard that has no running move, and a leader that may send a further replica.
 #[derive(Clone, Copy)]
 struct Candidate<'a> {
     shard_id: u32,
@@ -137,7 +157,8 @@ impl Draft {
                 return Some(spreading);
             }
         }
-        self.balance(&shards, &weights)
+        self.relieve(&shards, &weights)
+            .or_else(|| self.balance(&shards, &weights))
     }
 
     /// Returns the shards that may begin a move.
@@ -145,11 +166,16 @@ impl Draft {
         // A shard that is being split stays on its nodes, since each of them has to begin the new
         // shard.
         let splitting = self.layout.running_split().map(|split| split.shard_id);
+        let traffic = self.traffic(self.running());
+        let may_send = |facts: &&ShardFacts| {
+            let sent = traffic.sent.get(&facts.leader_node_id);
+            sent.copied().unwrap_or(0) < self.layout.setting(&MOVES_MAX)
+        };
 
         let mut candidates = Vec::new();
         for (&shard_id, shard) in &self.layout.shards {
             let is_idle = shard.moving.is_none() && splitting != Some(shard_id);
-            if is_idle && let Some(facts) = self.facts(shard_id) {
+            if is_idle && let Some(facts) = self.facts(shard_id).filter(may_send) {
                 candidates.push(Candidate {
                     shard_id,
                     voters: &shard.voters,
@@ -168,13 +194,16 @@ impl Draft {
             .count()
     }
 
-    /// Whether all shards have reported, and no split or its leftovers distort their sizes.
+    /// Whether all shards have reported, and no split is about to add one.
     fn are_weights_reliable(&self) -> bool {
-        let is_reliable = |report: &Option<ShardFacts>| match report {
-            Some(facts) => !facts.has_leftovers,
-            None => false,
-        };
-        self.layout.running_split().is_none() && self.observed.shards.values().all(is_reliable)
+        let have_all_reported = self.observed.shards.values().all(Option::is_some);
+        have_all_reported && self.layout.running_split().is_none()
+    }
+
+    /// Whether a shard's leader says that it still stores data of another shard.
+    pub(super) fn has_leftovers(&self, shard_id: u32) -> bool {
+        self.facts(shard_id)
+            .is_some_and(|facts| facts.has_leftovers)
     }
 
     /// Returns the number of voters that a shard should have.
@@ -250,7 +279,9 @@ impl Draft {
             let is_inactive = !self.is_active(node_id);
             let is_down = !self.works(node_id);
             let crowding = self.crowding(shard, node_id, node_id);
-            (is_inactive, is_down, crowding, weights.node(node_id))
+            let is_short = weights.space.is_short(node_id);
+            let weight = weights.node(node_id);
+            (is_inactive, is_down, crowding, is_short, weight)
         })
     }
 
@@ -267,12 +298,12 @@ impl Draft {
 
     /// Moves a replica out of a zone that has more of the shard's replicas than necessary.
     fn spread(&self, shard: Candidate<'_>, weights: &Weights) -> Option<Move> {
-        // Choose the heaviest node in the most crowded zone.
-        let from = shard
-            .voters
-            .iter()
-            .copied()
-            .max_by_key(|id| (self.crowding(shard, *id, *id), weights.node(*id)))?;
+        // In the most crowded zone, choose a node that is short of space, or else the heaviest.
+        let from = shard.voters.iter().copied().max_by_key(|&node_id| {
+            let crowding = self.crowding(shard, node_id, node_id);
+            let is_short = weights.space.is_short(node_id);
+            (crowding, is_short, weights.node(node_id))
+        })?;
         let to = self.destination(shard, from, weights)?;
 
         let crowding_before = self.crowding(shard, from, from);
@@ -282,6 +313,33 @@ impl Draft {
         }
         let reason = format!("node {from} shares its zone with another replica");
         Some(shard.moved(from, to, reason))
+    }
+
+    /// Moves a replica off a node that is short of space, beginning with the fullest node.
+    fn relieve(&self, shards: &[Candidate<'_>], weights: &Weights) -> Option<Move> {
+        let space = &weights.space;
+        let mut short_ids: Vec<u64> = self.layout.nodes.keys().copied().collect();
+        short_ids.retain(|node_id| space.is_short(*node_id));
+        short_ids.sort_by(|a, b| space.free_share(*a).total_cmp(&space.free_share(*b)));
+
+        // Every node keeps its replica of the catalog. A large shard frees the most space, but
+        // leftovers would be copied for nothing.
+        let mut shards = shards.to_vec();
+        shards.retain(|shard| shard.shard_id != CATALOG_SHARD);
+        shards.sort_by_key(|shard| (shard.facts.has_leftovers, Reverse(shard.facts.bytes)));
+
+        for from in short_ids {
+            for shard in shards.iter().filter(|shard| shard.voters.contains(&from)) {
+                if let Some(to) = self.destination(*shard, from, weights)
+                    && space.is_relief(from, to, shard.facts.bytes)
+                    && self.keeps_spread(*shard, from, to)
+                {
+                    let reason = format!("node {from} is short of disk space");
+                    return Some(shard.moved(from, to, reason));
+                }
+            }
+        }
+        None
     }
 
     /// Moves a replica from a heavy node to a light one. Chooses the nodes that differ most.
@@ -303,8 +361,8 @@ impl Draft {
         Some(best.shard.moved(best.from, best.to, reason))
     }
 
-    /// Returns a move of the replica on `from`, if it clearly evens out two nodes, and crowds no
-    /// zone more than before.
+    /// Returns a move of the replica on `from`, if it clearly evens out two nodes, leaves enough
+    /// free space, and crowds no zone more than before.
     fn balancing<'a>(
         &self,
         shard: Candidate<'a>,
@@ -313,13 +371,21 @@ impl Draft {
     ) -> Option<Balancing<'a>> {
         // The catalog has no weight, and is not balanced.
         let weight = *weights.shards.get(&shard.shard_id)?;
+        // The leftovers would be copied for nothing.
+        if shard.facts.has_leftovers {
+            return None;
+        }
+
         let to = self.destination(shard, from, weights)?;
+        let keeps_space = weights.space.shortfall_permille(to, shard.facts.bytes) == 0;
+        if !keeps_space || !self.keeps_spread(shard, from, to) {
+            return None;
+        }
 
         // The margin keeps replicas from moving back and forth as sizes and loads vary.
-        let gap = weights.node(from).saturating_sub(weights.node(to));
+        let gap = weights.lasting(from).saturating_sub(weights.node(to));
         let margin = (weight / 2).max(weights.node(from) / 20);
-        let keeps_spread = self.crowding(shard, from, to) <= self.crowding(shard, from, from);
-        if gap <= weight + margin || !keeps_spread {
+        if gap <= weight + margin {
             return None;
         }
         Some(Balancing {
@@ -344,14 +410,22 @@ impl Draft {
             .filter(|(node_id, node)| is_possible(**node_id, node))
             .map(|(node_id, _)| *node_id);
 
-        // Prefer the replacement that an operator has named, then an empty zone, then a light node.
+        // Prefer the replacement that an operator has named, then an empty zone, then a disk that
+        // keeps enough free space, then a light node.
         let source = self.layout.nodes.get(&from);
         let replacement = source.map(|node| node.replacement_node_id);
         possible.min_by_key(|&node_id| {
             let is_not_replacement = Some(node_id) != replacement;
             let crowding = self.crowding(shard, from, node_id);
-            (is_not_replacement, crowding, weights.node(node_id))
+            let shortfall = weights.space.shortfall_permille(node_id, shard.facts.bytes);
+            let weight = weights.node(node_id);
+            (is_not_replacement, crowding, shortfall, weight)
         })
+    }
+
+    /// Whether a move crowds no zone more than before.
+    fn keeps_spread(&self, shard: Candidate<'_>, from: u64, to: u64) -> bool {
+        self.crowding(shard, from, to) <= self.crowding(shard, from, from)
     }
 
     /// Returns how many of the shard's voters, apart from `without`, are in the zone of `node_id`.

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Returns a cluster with a node in each of the zones, whose shards are all on node 1.
-fn cluster(zones: &[&str], shards: u32) -> Draft {
+pub(super) fn cluster(zones: &[&str], shards: u32) -> Draft {
     let facts = ShardFacts {
         voters: BTreeSet::from([1]),
         ..ShardFacts::default()
@@ -24,6 +24,7 @@ fn settled(mut draft: Draft) -> Draft {
     for _ in 0..1000 {
         let before = draft.layout.clone();
         draft.advance();
+        // The reports name no leaders, so all shards count as having the same sender.
         assert!(draft.running().count() <= 2);
         for (shard_id, shard) in &draft.layout.shards {
             draft

@@ -517,12 +517,21 @@ impl Survey {
         let answer = self.answer_of(node_id);
         let report = self.self_report(node_id);
         let details = report.and_then(|report| report.details.as_ref());
+        let disk_bytes = details.map(|details| details.disk_total_bytes);
+        let shards = answer.iter().flat_map(|answer| data_shards(&answer.shards));
+        let replica_bytes = shards
+            .filter(|shard| !lacks_replica(shard))
+            .map(|shard| (shard.shard_id, state_bytes(shard)))
+            .collect();
         NodeFacts {
             silent_for: (!is_working).then_some(Duration::ZERO),
             zone: report.map(|report| report.zone.clone()),
             is_ready: answer.is_some_and(|answer| answer.not_ready.is_empty()),
             refuses_replicas: report.is_some_and(refuses_replicas),
             free_bytes: report.map_or(0, free_bytes),
+            // A disk that has not been measured has the size 0.
+            disk_bytes: disk_bytes.filter(|bytes| *bytes != 0),
+            replica_bytes,
             idle_processor_percent: details.map_or(0, |details| details.idle_processor_percent),
         }
     }
@@ -532,6 +541,7 @@ impl Survey {
         // A voter whose lag the leader does not know counts as infinitely far behind.
         let lag_of = |id: &u64| report.lag_entries.get(id).copied().unwrap_or(u64::MAX);
         ShardFacts {
+            leader_node_id: report.leader_node_id,
             voters: report.voters.iter().copied().collect(),
             lost_voters: report.lost_voters.iter().copied().collect(),
             learners: report.learners.iter().copied().collect(),
