@@ -1,10 +1,12 @@
 //! The settings of a whole cluster, which the catalog stores: their names, ranges and defaults.
 
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
-use crate::Failure;
 use crate::internal::v1::StoredLayout;
 use crate::limits::Limits;
+use crate::v1::NodeState;
+use crate::{CATALOG_SHARD, Failure};
 
 /// The definition of a setting.
 #[derive(Debug)]
@@ -73,8 +75,14 @@ pub const SPLIT_MIB: Definition = Definition {
     name: "split_mib",
     range: 0..=1 << 20,
     default: Some(2048),
-    meaning: "size above which a shard splits; 0: never",
+    meaning: "size above which a shard splits; 0: never; unset: more until data is spread",
 };
+/// The size up to which a shard stays whole while a split would spread no data. At the default
+/// rate of transfers, such a replica is rebuilt in a little over four minutes.
+const UNSPREAD_SHARD_MIB_MAX: u64 = 16 << 10;
+/// So many such shards must fit on the smallest disk. Both a split and a move need free space for
+/// a whole shard, so a shard that took half of a disk could never be spread.
+const UNSPREAD_SHARDS_PER_DISK_MIN: u64 = 4;
 /// The share of its time above which a shard that evaluates commands is split.
 pub const SPLIT_BUSY_PERCENT: Definition = Definition {
     name: "split_busy_percent",
@@ -218,13 +226,45 @@ impl StoredLayout {
 
     /// Returns the size above which a shard splits, in MiB; 0 if none does. It grows by `split_mib`
     /// with every [`SHARDS_PER_NODE`] data shards for each node, so that more data makes larger
-    /// shards rather than many.
+    /// shards rather than many. Unless `split_mib` is set, shards may be larger until the data is
+    /// spread (docs/decisions/0179).
     pub fn split_mib(&self) -> u64 {
         // The catalog is no data shard.
         let data_shards = self.shards.len().saturating_sub(1);
         let shards_per_step = self.staying_nodes().max(1) * SHARDS_PER_NODE;
         let steps = data_shards.div_ceil(shards_per_step).max(1);
-        self.setting(&SPLIT_MIB) * steps as u64
+        let usual_mib = self.setting(&SPLIT_MIB) * steps as u64;
+
+        let is_set = self.set_value(SPLIT_MIB.name).is_some();
+        if is_set || self.is_data_spread() {
+            return usual_mib;
+        }
+        usual_mib.max(self.unspread_shard_mib())
+    }
+
+    /// Whether more active nodes hold data than one shard needs. A node that has only joined does
+    /// not count, since it may be about to replace another.
+    fn is_data_spread(&self) -> bool {
+        let data_shards = self.shards.range(CATALOG_SHARD + 1..);
+        let mut holders: BTreeSet<&u64> =
+            data_shards.flat_map(|(_, shard)| &shard.voters).collect();
+        holders.retain(|node_id| {
+            let node = self.nodes.get(*node_id);
+            node.is_some_and(|node| node.state() == NodeState::Active)
+        });
+        holders.len() as u64 > self.setting(&REPLICATION_FACTOR)
+    }
+
+    /// Returns how large the disks and the time for a rebuild allow a shard to be, in MiB; 0 if no
+    /// disk's size is known.
+    fn unspread_shard_mib(&self) -> u64 {
+        let staying = self
+            .nodes
+            .values()
+            .filter(|node| !node.state().is_leaving());
+        let known_mib = staying.map(|node| node.disk_mib).filter(|mib| *mib != 0);
+        let smallest_disk_mib = known_mib.min().unwrap_or(0);
+        (smallest_disk_mib / UNSPREAD_SHARDS_PER_DISK_MIN).min(UNSPREAD_SHARD_MIB_MAX)
     }
 
     /// Returns a node's limits: those that are set for the cluster, and otherwise those that the
@@ -246,6 +286,60 @@ impl StoredLayout {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::internal::v1::{NodeLayout, ShardLayout};
+    use crate::v1::ClusterSettings;
+
+    /// Returns the layout of active nodes with these disks, and of data shards with these voters.
+    fn layout(disks_gib: &[u64], shards: &[[u64; 3]]) -> StoredLayout {
+        let node = |disk_gib: &u64| NodeLayout {
+            state: NodeState::Active.into(),
+            disk_mib: *disk_gib << 10,
+            ..Default::default()
+        };
+        let shard = |voters: &[u64; 3]| ShardLayout {
+            voters: voters.to_vec(),
+            ..Default::default()
+        };
+        StoredLayout {
+            nodes: (1..).zip(disks_gib.iter().map(node)).collect(),
+            shards: (1..).zip(shards.iter().map(shard)).collect(),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn shards_stay_whole_for_longer_until_further_nodes_hold_data() {
+        assert_eq!(layout(&[500; 3], &[[1, 2, 3]]).split_mib(), 16 << 10);
+        assert_eq!(layout(&[500; 4], &[[1, 2, 3]]).split_mib(), 16 << 10);
+
+        let mut spread = layout(&[500; 4], &[[1, 2, 3], [2, 3, 4]]);
+        assert_eq!(spread.split_mib(), 2048);
+        // Node 4 only replaces node 1.
+        let replaced = spread.nodes.get_mut(&1).unwrap();
+        replaced.set_state(NodeState::Removing);
+        assert_eq!(spread.split_mib(), 16 << 10);
+    }
+
+    #[test]
+    fn a_shard_splits_while_the_smallest_disk_has_room_for_that() {
+        let split_mib = |disks_gib: [u64; 3]| layout(&disks_gib, &[[1, 2, 3]]).split_mib();
+        assert_eq!(split_mib([500, 20, 500]), 5 << 10);
+        assert_eq!(split_mib([4; 3]), 2048);
+        assert_eq!(split_mib([500, 0, 500]), 16 << 10);
+        assert_eq!(split_mib([0; 3]), 2048);
+    }
+
+    #[test]
+    fn a_size_that_an_operator_has_set_holds_on_three_nodes() {
+        for value in [0, 2, 2048] {
+            let mut layout = layout(&[500; 3], &[[1, 2, 3]]);
+            layout.settings.push(ClusterSettings {
+                values: [(SPLIT_MIB.name.to_owned(), value)].into(),
+                ..Default::default()
+            });
+            assert_eq!(layout.split_mib(), value);
+        }
+    }
 
     #[test]
     fn shards_grow_larger_once_each_node_has_eight() {

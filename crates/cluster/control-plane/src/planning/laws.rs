@@ -258,3 +258,41 @@ fn leftovers_make_no_node_look_overloaded() {
     report(&mut draft);
     assert_eq!(settle(&mut draft), []);
 }
+
+#[test]
+fn splits_that_follow_each_other_do_not_count_on_the_same_free_space() {
+    let mut draft = cluster_with_disks(&[""; 3], &[80; 3], 3);
+    for shard_id in 1..=3 {
+        facts_mut(&mut draft, shard_id).bytes = 16 * GIB;
+    }
+    report(&mut draft);
+    assert_eq!(draft.split_obstacle(3), None);
+
+    for shard_id in 1..=2 {
+        facts_mut(&mut draft, shard_id).has_leftovers = true;
+    }
+    let obstacle = draft.split_obstacle(3).unwrap();
+    assert!(obstacle.contains("earlier splits"), "{obstacle}");
+}
+
+#[test]
+fn a_large_shard_stays_whole_on_three_nodes_and_is_spread_when_a_fourth_stays() {
+    let mut draft = cluster_with_disks(&[""; 4], &[100; 4], 1);
+    facts_mut(&mut draft, 1).bytes = 10 * GIB;
+    report(&mut draft);
+    settle(&mut draft);
+    assert_eq!(draft.layout.split_mib(), 16 << 10);
+
+    draft.observed.spare_for = Duration::from_secs(600);
+    draft.advance();
+    assert!(draft.layout.running_split().is_some());
+
+    facts_mut(&mut draft, 1).bytes = 5 * GIB;
+    let half = draft.observed.shards[&1].clone();
+    draft.observed.shards.insert(2, half);
+    draft.enter_shards();
+    report(&mut draft);
+    settle(&mut draft);
+    assert_eq!(draft.shards_on(4).len(), 1);
+    assert_eq!(draft.layout.split_mib(), 2048);
+}

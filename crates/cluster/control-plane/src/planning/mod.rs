@@ -254,6 +254,7 @@ impl Draft {
     /// complete, starts the next ones, and chooses the shards' leaders.
     pub(crate) fn advance(&mut self) {
         self.note_silence();
+        self.note_disks();
         self.end_moves();
         self.release_nodes();
         self.advance_splits();

@@ -107,6 +107,34 @@ impl Space {
 }
 
 impl Draft {
+    /// Records the sizes of the disks in the layout, from which the shards' leaders learn how large
+    /// a shard may grow. Ignores small changes, since some file systems have no fixed size.
+    pub(super) fn note_disks(&mut self) {
+        for (node_id, node) in &mut self.layout.nodes {
+            let facts = self.observed.nodes.get(node_id);
+            let Some(disk_bytes) = facts.and_then(|facts| facts.disk_bytes) else {
+                continue;
+            };
+            let disk_mib = disk_bytes >> 20;
+            if disk_mib.abs_diff(node.disk_mib) > node.disk_mib / 10 {
+                node.disk_mib = disk_mib;
+            }
+        }
+    }
+
+    /// Returns the space that the earlier splits on a node may still take. The two shards of a
+    /// split share their files at first, and each of them then writes its own half anew.
+    pub(super) fn bytes_owed_to_splits(&self, node_id: u64) -> u64 {
+        let mut owed_bytes: u64 = 0;
+        for (shard_id, shard) in self.data_shards() {
+            if self.has_leftovers(*shard_id) && shard.voters.contains(&node_id) {
+                let half_bytes = self.replica_bytes(*shard_id, node_id) / 2;
+                owed_bytes = owed_bytes.saturating_add(half_bytes);
+            }
+        }
+        owed_bytes
+    }
+
     /// Returns the space that a replica takes on a node. One that is arriving or lags will grow to
     /// the size of the leader's.
     fn replica_bytes(&self, shard_id: u32, node_id: u64) -> u64 {

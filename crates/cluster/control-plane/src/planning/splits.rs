@@ -331,6 +331,9 @@ impl Draft {
         if node.free_bytes <= shard.bytes {
             return Some("has less free space than the shard's size");
         }
+        if node.free_bytes - shard.bytes <= self.bytes_owed_to_splits(node_id) {
+            return Some("needs its free space until the leftovers of earlier splits are deleted");
+        }
         if !node.is_ready {
             return Some("is not ready");
         }
