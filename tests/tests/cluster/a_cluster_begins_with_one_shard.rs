@@ -3,6 +3,7 @@
 
 use anyhow::{Result, ensure};
 use cirrus_client::Client;
+use cirrus_proto::v1::StatusScope;
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::placement::{check_even, check_split, set};
@@ -52,6 +53,41 @@ async fn it_splits_when_it_outgrows_the_limit_on_size() -> TestResult {
     load.check(&cluster).await?;
     check_reason(&cluster, "it is larger than 1 MiB").await?;
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_operators_learn_which_user_has_outgrown_the_shard() -> TestResult {
+    let cluster = TestCluster::secure(3, 1, "").await?;
+    let admin = cluster.client(true).await?;
+    let token = cluster.account("app", &["allow read,write"]).await?;
+    let app = cluster.client_with_token(&token).await?;
+    set(&admin, "split_mib", 1).await?;
+    for number in 0..24 {
+        let mut value = vec![0_u8; 64 << 10];
+        rand::fill(value.as_mut_slice());
+        admin.put(format!("{{giant}}{number}"), value).await?;
+    }
+
+    // Every node names the user, although only the shard's leader has measured it.
+    for node_id in 1..=3 {
+        let address = cluster.endpoint(node_id)?;
+        eventually_with_backoff("the status names the user", async || {
+            let status = admin
+                .admin()
+                .status_in(&address, StatusScope::Cluster)
+                .await?;
+            let warnings = status.warnings.concat();
+            ensure!(warnings.contains("user giant has at least"), "{warnings}");
+            Ok(())
+        })
+        .await?;
+
+        for scope in [StatusScope::Node, StatusScope::Cluster] {
+            let status = app.admin().status_in(&address, scope).await?;
+            assert!(!format!("{status:?}").contains("giant"), "{status:?}");
+        }
+    }
+    Ok(wait_for_shards(&admin, 1).await?)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -74,16 +74,18 @@ conditions! {
     TimersPaused: "timers_paused", WARNING;
     MovesPaused: "moves_paused", WARNING;
     SplitBlocked: "split_blocked", WARNING;
+    ShardTooLarge: "shard_too_large", WARNING;
     UpgradeUnfinished: "upgrade_unfinished", WARNING;
 }
 
 impl Condition {
     /// The conditions whose messages name accounts, roles or users.
-    const FOR_OPERATORS: [Condition; 4] = [
+    const FOR_OPERATORS: [Condition; 5] = [
         Condition::ClientCertificateExpired,
         Condition::ClientCertificateExpiring,
         Condition::RoleTooWide,
         Condition::CodeQuarantined,
+        Condition::ShardTooLarge,
     ];
 
     /// Reports that this condition holds. The message says where, and what to do.

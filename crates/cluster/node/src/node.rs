@@ -155,6 +155,7 @@ impl ClusterNode {
             archivers.clone(),
             creator.clone(),
             trends.clone(),
+            split_reasons.clone(),
             timer_monitor.clone(),
         ];
         health_sources.extend_from_slice(&config.health_sources);

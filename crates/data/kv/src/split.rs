@@ -5,6 +5,7 @@
 //! log, so that the replicas stay equal. Both shards keep the sessions, the revision and the clock,
 //! so request ids, versions and expiry go on as before.
 
+use std::borrow::Cow;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -73,6 +74,11 @@ impl Item {
             slot,
             bytes,
         })
+    }
+
+    /// Returns the user to whom it belongs; `None` for an entry of an index.
+    pub fn user(&self) -> Option<Cow<'_, [u8]>> {
+        tables::owner_of(self.table, &self.key, true)
     }
 }
 

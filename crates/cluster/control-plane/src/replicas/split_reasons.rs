@@ -3,7 +3,8 @@
 //!
 //! A shard is only worth splitting if both halves of its slots have a share of its data or its
 //! load. Otherwise, one large or busy hash tag would cause split after split, none of which helps.
-//! A split for load must also save more time than the transactions that it cuts will cost.
+//! A split for load must also save more time than the transactions that it cuts will cost. A
+//! shard that is too large, and not worth splitting, is a health condition.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -15,11 +16,14 @@ use cirrus_platform::tasks::{Cadence, Next, Task, Tasks, throttle};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{StatePosition, StoredLayout};
 use cirrus_proto::settings::{SHARDS_PER_NODE, SPLIT_BUSY_PERCENT};
-use cirrus_proto::v1::SlotRange;
+use cirrus_proto::v1::{NodeDetails, SlotRange};
 use cirrus_replication::{BusyTime, Replication, Shard};
 use cirrus_routing::{ClusterView, Router};
 use parking_lot::Mutex;
 use tokio::time::Instant;
+
+use super::largest_users::{LargeUser, LargestUsers};
+use crate::health::{Condition, HealthSource};
 
 /// The longest pause between two steps of a measurement.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -28,6 +32,8 @@ const BUSY_TICKS: u32 = 6;
 /// A transaction across shards counts as this many commands within one. It runs twice, and takes
 /// and releases locks through the log.
 const CROSS_SHARD_COST: u32 = 8;
+/// A message shows only so much of a user's name.
+const NAME_BYTES_MAX: usize = 256;
 
 /// The lower and the upper half of a shard's slots.
 type Halves = [SlotRange; 2];
@@ -74,11 +80,45 @@ pub(crate) struct SplitReason {
 }
 
 struct Size {
+    shard_id: u32,
     /// The size of the files and buffers. It is cheap to read, but includes overwritten and deleted
     /// data.
     stored_bytes: u64,
     /// The size of the keys, values and pages in each half.
     live_bytes: [u64; 2],
+    largest_user: Option<LargeUser>,
+}
+
+impl Size {
+    /// Describes the shard if it is above the limit, but a split would not help.
+    fn too_large_message(&self, limit_mib: u64) -> Option<String> {
+        let limit_bytes = limit_mib << 20;
+        let live_bytes: u64 = self.live_bytes.iter().sum();
+        let is_too_large = limit_bytes > 0 && live_bytes.min(self.stored_bytes) > limit_bytes;
+        if !is_too_large || exceeds(self.live_bytes, limit_bytes) {
+            return None;
+        }
+
+        let mut message = format!(
+            "shard {} has {} MiB, which is above the limit of {limit_mib} MiB, but a split would \
+             leave nearly all of it in one half",
+            self.shard_id,
+            live_bytes.div_ceil(1 << 20)
+        );
+        if let Some(user) = &self.largest_user {
+            let name = &user.name[..user.name.len().min(NAME_BYTES_MAX)];
+            message.push_str(&format!(
+                ": user {} has at least {} MiB",
+                name.escape_ascii(),
+                user.bytes_min >> 20
+            ));
+        }
+        message.push_str(
+            ". A user never spans shards, so further nodes do not help. Spread the data over \
+             several users or Redis databases, delete some, or raise `split_mib`",
+        );
+        Some(message)
+    }
 }
 
 /// Whether the halves together are above the limit, and each has at least a tenth. A limit of 0 is
@@ -250,12 +290,8 @@ impl SplitReasons {
 
     /// Measures a shard's live data, and stores the result.
     async fn update_size(&self, shard_id: u32, halves: Halves, stored_bytes: u64) {
-        match self.measure_live_bytes(shard_id, halves).await {
-            Ok(Some(live_bytes)) => {
-                let size = Size {
-                    stored_bytes,
-                    live_bytes,
-                };
+        match self.measure_size(shard_id, halves, stored_bytes).await {
+            Ok(Some(size)) => {
                 let key = SlotsKey::of_halves(halves);
                 self.measured.lock().sizes.insert(key, size);
             }
@@ -286,16 +322,18 @@ impl SplitReasons {
         Some(Candidate { shard, halves })
     }
 
-    /// Reads the whole shard, with pauses, and returns the size of the lower and the upper half.
+    /// Reads the whole shard, with pauses, to measure its halves and find its largest user.
     /// Returns `None` if it is split or gets another leader in the meantime.
-    async fn measure_live_bytes(
+    async fn measure_size(
         &self,
         shard_id: u32,
         halves: Halves,
-    ) -> Result<Option<[u64; 2]>, Failure> {
+        stored_bytes: u64,
+    ) -> Result<Option<Size>, Failure> {
         let [_, upper] = halves;
         let mut lower_bytes = 0;
         let mut upper_bytes = 0;
+        let mut users = LargestUsers::default();
         let mut position = Some(StatePosition::default());
         while let Some(from) = position {
             let shard = match self.candidate(shard_id) {
@@ -317,11 +355,30 @@ impl SplitReasons {
                 } else {
                     lower_bytes += item.bytes as u64;
                 }
+                if let Some(user) = item.user() {
+                    users.add(&user, item.bytes as u64);
+                }
             }
             position = next_position;
             throttle(began, PAUSE_MAX).await;
         }
-        Ok(Some([lower_bytes, upper_bytes]))
+        Ok(Some(Size {
+            shard_id,
+            stored_bytes,
+            live_bytes: [lower_bytes, upper_bytes],
+            largest_user: users.into_largest(),
+        }))
+    }
+}
+
+impl HealthSource for SplitReasons {
+    fn describe(&self, details: &mut NodeDetails) {
+        let limit_mib = self.cluster.layout().split_mib();
+        let measured = self.measured.lock();
+        let sizes = measured.sizes.values();
+        let messages = sizes.filter_map(|size| size.too_large_message(limit_mib));
+        let findings = Condition::ShardTooLarge.findings(messages);
+        details.findings.extend(findings);
     }
 }
 
@@ -367,6 +424,28 @@ mod tests {
     fn a_shard_whose_weight_is_in_one_half_stays_whole() {
         assert!(exceeds([90, 11], 100));
         assert!(!exceeds([50, 50], 100) && !exceeds([5000, 100], 100) && !exceeds([5000, 5000], 0));
+    }
+
+    #[test]
+    fn a_large_shard_that_stays_whole_names_its_user() {
+        let message = |lower_mib: u64, upper_mib: u64, limit_mib: u64| {
+            let size = Size {
+                shard_id: 1,
+                stored_bytes: 100 << 20,
+                live_bytes: [lower_mib << 20, upper_mib << 20],
+                largest_user: Some(LargeUser {
+                    name: b"db0\n".to_vec(),
+                    bytes_min: lower_mib << 20,
+                }),
+            };
+            size.too_large_message(limit_mib)
+        };
+        let named = message(50, 1, 10).unwrap();
+        assert!(named.contains(r"user db0\n has at least 50 MiB"), "{named}");
+        assert_eq!(message(50, 50, 10), None, "it splits");
+        assert_eq!(message(5, 0, 10), None, "its files are mostly garbage");
+        assert_eq!(message(500, 0, 200), None, "it is small after compression");
+        assert_eq!(message(50, 1, 0), None, "no size is too large");
     }
 
     #[test]
