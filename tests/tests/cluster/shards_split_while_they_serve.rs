@@ -24,7 +24,7 @@ use cirrus_tests::wait::eventually;
 use futures::future::try_join_all;
 
 /// The steps of a split, by a text that is logged or a file that is renamed.
-const STEPS: [&str; 10] = [
+const STEPS: [&str; 11] = [
     "has begun: an operator",
     "step=Split",
     "split: forks the state",
@@ -35,6 +35,7 @@ const STEPS: [&str; 10] = [
     "split: starts the group",
     "is complete",
     "split: deletes the leftovers",
+    "split: has dropped the leftovers",
 ];
 
 async fn ask_for(client: &Client, shard_count: u32) -> Result<()> {

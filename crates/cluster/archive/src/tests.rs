@@ -267,6 +267,7 @@ async fn the_log_of_a_shard_that_was_split_off_after_the_backup_is_checked() {
         last: 99,
         shard_count: 2,
         has_leftovers: true,
+        kept_slots: None,
     });
     split.new_shard_head = Some(Effect::default());
     archive.write_segment(parents).await.unwrap();

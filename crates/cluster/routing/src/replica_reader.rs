@@ -486,11 +486,12 @@ pub async fn read_page(
     let reading = threads::spawn_blocking(move || {
         let snapshot = pinned.snapshot();
         let applied = snapshot.applied().map_err(Failure::internal)?;
-        let mut builder = PageBuilder::new(&request, applied.log_id.map_or(0, |id| id.index));
-        let mut visit = |key: &[u8], value: &[u8]| builder.visit(key, value);
-
+        let applied_index = applied.log_id.map_or(0, |id| id.index);
         let view = SealedView(&snapshot);
         let head = ShardHead::load(&view)?;
+
+        let mut builder = PageBuilder::new(&request, &head, applied_index);
+        let mut visit = |key: &[u8], value: &[u8]| builder.visit(key, value);
         let table = request.table();
         match &request.users[..] {
             [user] if request.may_seek && head.has_tag_index() => {
@@ -507,6 +508,7 @@ pub async fn read_page(
 
 /// Collects the entries of a scan that a request asks for.
 struct PageBuilder<'a> {
+    head: &'a ShardHead,
     table: Table,
     /// The users whose data is wanted. If there are none, all entries are.
     users: HashSet<&'a [u8]>,
@@ -517,8 +519,9 @@ struct PageBuilder<'a> {
 }
 
 impl<'a> PageBuilder<'a> {
-    fn new(request: &'a ReadState, applied_index: u64) -> Self {
+    fn new(request: &'a ReadState, head: &'a ShardHead, applied_index: u64) -> Self {
         PageBuilder {
+            head,
             table: request.table(),
             users: request.users.iter().map(|user| &user[..]).collect(),
             with_pages: request.with_pages,
@@ -551,6 +554,11 @@ impl<'a> PageBuilder<'a> {
                 // The entry belongs to none of the wanted users.
                 _ => return ControlFlow::Continue(()),
             }
+        }
+
+        // An erasure does not look for names among these, so they must not reach a backup.
+        if self.head.has_given_up(self.table, key) {
+            return ControlFlow::Continue(());
         }
 
         self.page.pairs.push(effect::put(

@@ -3,7 +3,8 @@
 //! Once the catalog has the erasure, the users' values can no longer be opened, and count as
 //! missing. Each node then rewrites its key ring. Deleting the unreadable entries afterwards only
 //! frees their space, and removes their names from the state. A shard that has given the users away
-//! in a split has these names, too, until it has swept its leftovers.
+//! in a split has these names, too, until it has given up its leftovers. From then on, they count
+//! as deleted, and like all deleted entries, they leave the files in a later compaction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

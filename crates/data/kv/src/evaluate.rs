@@ -75,6 +75,7 @@ fn run(
             reply::Kind::Sweep(backfill_marks::sweep(request, transaction)?)
         }
         Some(Kind::SplitShard(request)) => reply::Kind::Done(split::split(request, transaction)?),
+        Some(Kind::DropLeftovers(_)) => reply::Kind::Done(split::drop_leftovers(transaction)),
         Some(Kind::BackfillTagIndex(request)) => {
             reply::Kind::Done(tag_index::backfill(request, transaction)?)
         }

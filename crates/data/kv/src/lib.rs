@@ -22,7 +22,8 @@
 //!   increments.
 //! - `TABLE_EXPIRY` has exactly one key for each value with an expiry, and
 //!   [`ShardHead::expiring_values`] counts them. If the count is 0, an unconditional put reads
-//!   nothing, unless the shard has [`collections`] with pages.
+//!   nothing, unless the shard has [`collections`] with pages. After a [`split`], the first part
+//!   only holds for the shard's own slots, and the count may be too high.
 //! - Every written value gets the shard's next revision as its version, so no two writes to a key
 //!   have the same version. That also holds for writes that a restore or a recovery has lost
 //!   ([`revisions`]), and for those of other shards' [`transactions`].

@@ -203,6 +203,7 @@ fn due_sets<S: Stageable>(transaction: &Transaction<'_>) -> Result<Vec<S>, Failu
     let mut sets = Vec::new();
     let mut visit = |key: &[u8], stored: &[u8]| {
         if is_due(stored, transaction.now_ms())
+            && !transaction.head().has_given_up(Table::Objects, key)
             && let Some(set) = S::of_record(key)
             && set.may_sweep(transaction)
         {

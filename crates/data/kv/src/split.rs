@@ -1,9 +1,12 @@
 //! Splits a shard's slots, and deletes the leftovers.
 //!
 //! Both shards begin with all the data, and differ only in their heads. The data of the other
-//! shard's slots are the *leftovers*. They are hidden at once, and sweeps delete them through the
-//! log, so that the replicas stay equal. Both shards keep the sessions, the revision and the clock,
-//! so request ids, versions and expiry go on as before.
+//! shard's slots are the *leftovers*. They are hidden at once. Both shards keep the sessions, the
+//! revision and the clock, so request ids, versions and expiry go on as before.
+//!
+//! One later entry gives up all leftovers, and each replica then drops them by itself
+//! (docs/decisions/0184). So a reader may meet any part of them, and nothing may write new ones.
+//! Version 0.3 cannot do that. At its feature level, sweeps delete the leftovers through the log.
 
 use std::borrow::Cow;
 use std::ops::ControlFlow;
@@ -97,7 +100,7 @@ struct Halves {
 }
 
 /// Divides the slots. Fails with `INVALID_FIELD` if there are fewer than two.
-fn halves(request: &SplitShard) -> Result<Halves, Failure> {
+fn halves(request: &SplitShard, head: &ShardHead) -> Result<Halves, Failure> {
     let Some([lower, upper]) = request.slots.and_then(SlotRange::halves) else {
         return Err(Failure::invalid_field("slots", "must be two or more"));
     };
@@ -108,6 +111,8 @@ fn halves(request: &SplitShard) -> Result<Halves, Failure> {
         // The new shard has the highest id, which is the number of data shards.
         shard_count: request.new_shard_id,
         has_leftovers: true,
+        // The replicas may still differ in the leftovers of an earlier split.
+        kept_slots: head.kept_slots(),
     };
     Ok(Halves {
         old_shard: after_split(lower),
@@ -132,7 +137,8 @@ pub(crate) fn split(
         }
     }
 
-    transaction.head_mut().own_slots = Some(halves(request)?.old_shard);
+    let halves = halves(request, transaction.head())?;
+    transaction.head_mut().own_slots = Some(halves.old_shard);
     // The new leftovers may lie before the position of a running sweep, so it must begin again.
     transaction.write_unlimited(Table::Meta, SWEPT_KEY, None);
     Ok(Done {})
@@ -141,7 +147,7 @@ pub(crate) fn split(
 /// Returns the head with which the new shard begins, given that of the shard which is split.
 pub fn new_head(request: &SplitShard, head: ShardHead) -> Result<ShardHead, Failure> {
     Ok(ShardHead {
-        own_slots: Some(halves(request)?.new_shard),
+        own_slots: Some(halves(request, &head)?.new_shard),
         ..head
     })
 }
@@ -202,12 +208,35 @@ pub fn walk(
     Ok((items, next))
 }
 
+/// Gives up all leftovers, also those that a sweep has not reached yet.
+pub(crate) fn drop_leftovers(transaction: &mut Transaction<'_>) -> Done {
+    let own_slots = match transaction.head().own_slots {
+        Some(own_slots) if own_slots.has_leftovers => own_slots,
+        _ => return Done {},
+    };
+
+    transaction.write_unlimited(Table::Meta, SWEPT_KEY, None);
+    transaction.head_mut().own_slots = Some(OwnSlots {
+        has_leftovers: false,
+        kept_slots: Some(own_slots.range()),
+        ..own_slots
+    });
+    Done {}
+}
+
 /// Deletes the next leftovers. The position is part of the state, so any leader can go on.
 pub fn sweep_leftovers(transaction: &mut Transaction<'_>) -> Result<SweepOutcome, Failure> {
     let own_slots = match transaction.head().own_slots {
         Some(own_slots) if own_slots.has_leftovers => own_slots,
         _ => return Ok(SweepOutcome::default()),
     };
+
+    // The sender has not learned of the feature level yet. A sweep could meet a value whose entry
+    // in the expiry index is gone, and would subtract that from the head's count a second time.
+    if own_slots.kept_slots.is_some() {
+        drop_leftovers(transaction);
+        return Ok(SweepOutcome::default());
+    }
 
     let from = sweep_position(transaction)?;
     let step = if from.in_expiry_index {

@@ -19,6 +19,9 @@ use crate::{Transaction, sessions};
 
 /// A sweep begins no further removal after this time, which includes its waits for the disk.
 const TIME_TARGET_US: u64 = 5_000;
+/// A sweep looks past at most this many leftovers of a split. The values behind them wait until the
+/// replica has dropped those, which it does first of all.
+const SKIPPED_LEFTOVERS_MAX: usize = 5_000;
 
 /// Limits how much a sweep removes.
 pub(crate) struct Budget {
@@ -84,13 +87,7 @@ pub(crate) fn sweep(
 
 /// Removes expired values, as far as the budget allows. Returns whether some are left.
 fn sweep_values(transaction: &mut Transaction<'_>, budget: &mut Budget) -> Result<bool, Failure> {
-    // The index is sorted by expiry, and a value that expires right now has expired.
-    let first_live_ms = transaction.now_ms().checked_add(1);
-    let end_key = first_live_ms.map(u64::to_be_bytes);
-    let end = end_key.as_ref().map(|end_key| &end_key[..]);
-    let index_keys = first_keys(transaction, Table::Expiry, &[], end, budget.candidates())?;
-
-    for index_key in index_keys {
+    for index_key in expired_index_keys(transaction, budget.candidates())? {
         if !budget.allows(transaction) {
             return Ok(true);
         }
@@ -107,6 +104,34 @@ fn sweep_values(transaction: &mut Transaction<'_>, budget: &mut Budget) -> Resul
         budget.spend();
     }
     Ok(false)
+}
+
+/// Returns up to `count` keys of the expiry index whose values have expired.
+///
+/// It skips the leftovers that the shard has given up. Deleting one would put its name into this
+/// shard's archived log, which the erasure of its user may no longer renew.
+fn expired_index_keys(transaction: &Transaction<'_>, count: usize) -> Result<Vec<Bytes>, Failure> {
+    // The index is sorted by expiry, and a value that expires right now has expired.
+    let first_live_ms = transaction.now_ms().checked_add(1);
+    let end_key = first_live_ms.map(u64::to_be_bytes);
+    let end = end_key.as_ref().map(|end_key| &end_key[..]);
+
+    let mut index_keys = Vec::new();
+    let mut skipped_count = 0;
+    transaction.scan_table(Table::Expiry, &[], end, &mut |index_key, _| {
+        if transaction.head().has_given_up(Table::Expiry, index_key) {
+            skipped_count += 1;
+        } else {
+            index_keys.push(Bytes::copy_from_slice(index_key));
+        }
+
+        if index_keys.len() < count && skipped_count < SKIPPED_LEFTOVERS_MAX {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        }
+    })?;
+    Ok(index_keys)
 }
 
 /// Returns up to `count` of a table's keys in `[start, end)`.

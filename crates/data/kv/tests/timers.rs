@@ -318,6 +318,7 @@ fn each_entry_goes_with_its_user_into_a_restore_and_a_split() {
         last: 8191,
         shard_count: 2,
         has_leftovers: true,
+        kept_slots: None,
     });
     assert_eq!(
         (new.take_at(2500), new.memory.head.next_timer_ms),

@@ -23,8 +23,8 @@ use cirrus_kv::{
 use cirrus_proto::feature_level::{ClusterLevel, KEYS_AND_CALLS};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
-    BackfillOutcome, BackfillTagIndex, Command, ShardUsers, SplitShard, StoredValue, SweepExpired,
-    Table,
+    BackfillOutcome, BackfillTagIndex, Command, DropLeftovers, ShardUsers, SplitShard, StoredValue,
+    SweepExpired, Table,
 };
 use cirrus_proto::merge::Direction;
 use cirrus_proto::routing::routing_key;
@@ -264,6 +264,32 @@ proptest! {
         run(&mut shard, Kind::SplitShard(request));
         while shard.try_run(split::sweep_leftovers).unwrap().more {}
         check_index(&shard);
+    }
+
+    /// The upgrade from version 0.3 may be finalized after any step of a sweep.
+    #[test]
+    fn a_shard_gives_up_exactly_the_leftovers_that_a_sweep_deletes(
+        changes in any_changes(),
+        sweep_steps in 0..2,
+    ) {
+        let [mut swept, mut dropping] = [changes.clone(), changes].map(|changes| {
+            let mut shard = shard_at_level(KEYS_AND_CALLS, changes);
+            let request = SplitShard { new_shard_id: 2, slots: Some(SlotRange::ALL) };
+            run(&mut shard, Kind::SplitShard(request));
+            shard
+        });
+
+        while swept.try_run(split::sweep_leftovers).unwrap().more {}
+        for _ in 0..sweep_steps {
+            dropping.try_run(split::sweep_leftovers).unwrap();
+        }
+        run(&mut dropping, Kind::DropLeftovers(DropLeftovers {}));
+
+        for table in [Table::Data, Table::Expiry, Table::Objects, Table::Meta] {
+            let mut kept = keys(&dropping, table);
+            kept.retain(|key| !dropping.head.has_given_up(table, key));
+            prop_assert_eq!(kept, keys(&swept, table));
+        }
     }
 }
 

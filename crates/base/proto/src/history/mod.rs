@@ -486,6 +486,7 @@ mod tests {
             last: 49,
             shard_count: 7,
             has_leftovers: true,
+            kept_slots: None,
         });
         proposal.new_shard_head = Some(Effect::default());
         let mut cursor = LogCursor {

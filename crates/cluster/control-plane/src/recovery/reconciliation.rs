@@ -192,6 +192,7 @@ mod tests {
                 last: slots.last,
                 shard_count,
                 has_leftovers: false,
+                kept_slots: None,
             };
             heads.add(&Survivor {
                 shard_id,

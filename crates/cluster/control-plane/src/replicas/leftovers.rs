@@ -1,5 +1,5 @@
-//! Deletes the data that a split has left in the wrong shard, and the pages that no database or
-//! collection uses. Each shard's leader proposes the deletions.
+//! Gives up the data that a split has left in the wrong shard, and deletes the pages that no
+//! database or collection uses. Each shard's leader proposes both.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,8 +7,9 @@ use std::time::Duration;
 use cirrus_kv::Transaction;
 use cirrus_platform::tasks::{Cadence, Next, Task, log_failure, throttle};
 use cirrus_proto::Failure;
+use cirrus_proto::feature_level::LOCAL_LEFTOVERS;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, Done};
+use cirrus_proto::internal::v1::{Command, Done, DropLeftovers};
 use cirrus_replication::{Replication, Shard};
 use cirrus_routing::{ClusterView, Router};
 use tokio::time::Instant;
@@ -42,6 +43,26 @@ impl LeftoverSweep {
         }
     }
 
+    /// Gives up the data that a split has given to another shard, so that each replica drops it by
+    /// itself. While nodes of version 0.3 may have replicas, deletes it step by step instead.
+    async fn sweep_split_leftovers(&self, shard: &Shard) -> Result<(), Failure> {
+        if leads_with_leftovers(shard)? {
+            tracing::info!(shard = shard.id(), "split: deletes the leftovers");
+        }
+        while leads_with_leftovers(shard)? {
+            let began = Instant::now();
+            let kind = if self.cluster.feature_level().has_reached(LOCAL_LEFTOVERS) {
+                Kind::DropLeftovers(DropLeftovers {})
+            } else {
+                Kind::SweepLeftovers(Done {})
+            };
+            let command = Command::own(kind);
+            shard.execute(command, began + COMMAND_TIMEOUT).await?;
+            throttle(began, PAUSE_MAX).await;
+        }
+        Ok(())
+    }
+
     /// Deletes the pages that nothing uses, step by step.
     async fn sweep_pages(&self, shard: &Arc<Shard>) -> Result<(), Failure> {
         // Do not sweep during a restore of the cluster. It loads sets of pages before the entries
@@ -72,7 +93,7 @@ impl Task for LeftoverSweep {
             let Some(shard) = self.replication.shard(shard_id) else {
                 continue;
             };
-            if let Err(failure) = sweep_split_leftovers(&shard).await {
+            if let Err(failure) = self.sweep_split_leftovers(&shard).await {
                 log_failure(shard_id, "deleting the leftovers of a split", &failure);
             }
 
@@ -87,20 +108,6 @@ impl Task for LeftoverSweep {
         }
         Ok(Next::Period)
     }
-}
-
-/// Deletes the data that a split has given to another shard, step by step.
-async fn sweep_split_leftovers(shard: &Shard) -> Result<(), Failure> {
-    if leads_with_leftovers(shard)? {
-        tracing::info!(shard = shard.id(), "split: deletes the leftovers");
-    }
-    while leads_with_leftovers(shard)? {
-        let began = Instant::now();
-        let command = Command::own(Kind::SweepLeftovers(Done {}));
-        shard.execute(command, began + COMMAND_TIMEOUT).await?;
-        throttle(began, PAUSE_MAX).await;
-    }
-    Ok(())
 }
 
 fn leads_with_leftovers(shard: &Shard) -> Result<bool, Failure> {

@@ -313,8 +313,7 @@ impl SplitReasons {
         let slots = self.router.shard_map().ok()?.slots_of(shard_id)?;
 
         // The leftovers of the last split would count as the shard's data.
-        let after_last_split = shard.own_slots().ok()?;
-        if after_last_split.is_some_and(|slots| slots.has_leftovers) {
+        if shard.has_leftovers().ok()? {
             return None;
         }
 

@@ -5,8 +5,9 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::restore_user::Step;
 use cirrus_proto::internal::v1::{
     BackfillTagIndex, ChangeBackups, ChangeLayout, ChangeUserRestore, CordonUsers, CreateCluster,
-    Load, NoteArchive, RegisterNode, RemoveErased, ReplaceRecord, RequireCatalog, RestoreUser,
-    RunSchedule, SecurityRecord, SplitShard, SqlAdvanceRollout, SqlUpgrade, SweepExpired,
+    DropLeftovers, Load, NoteArchive, RegisterNode, RemoveErased, ReplaceRecord, RequireCatalog,
+    RestoreUser, RunSchedule, SecurityRecord, SplitShard, SqlAdvanceRollout, SqlUpgrade,
+    SweepExpired,
 };
 use cirrus_proto::limits::Limits;
 use cirrus_proto::name::check_name;
@@ -235,6 +236,22 @@ impl Internal for SweepPages {
 }
 
 impl Internal for SplitShard {
+    fn properties(&self) -> Properties {
+        Properties::new(
+            Cause::Maintenance,
+            Shards::Data,
+            Cost::Small,
+            Space::NotNeeded,
+        )
+        .leaders_own()
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard
+    }
+}
+
+impl Internal for DropLeftovers {
     fn properties(&self) -> Properties {
         Properties::new(
             Cause::Maintenance,

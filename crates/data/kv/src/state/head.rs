@@ -3,9 +3,10 @@
 use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Effect, OwnSlots, StoredHead, Table, TagIndexState};
+use cirrus_proto::v1::SlotRange;
 use prost::Message;
 
-use crate::{View, effect};
+use crate::{View, effect, tables};
 
 /// The current time, which the caller must pass in since the engine reads no clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +32,8 @@ pub struct ShardHead {
     pub catalog_index: u64,
     /// The same for all requests, since rights or keys changed at this index. 0: they never did.
     pub security_index: u64,
-    /// Number of stored values with an expiry, including expired ones.
+    /// Number of stored values with an expiry, including expired ones. Leftovers that the replicas
+    /// have dropped by themselves stay in the count.
     pub expiring_values: u64,
     /// No timer or message is due before this time, in Unix milliseconds. 0: none is due at any
     /// time. Each new entry of the due index lowers it, and only [`crate::timers::advance`] raises
@@ -144,6 +146,20 @@ impl ShardHead {
     #[inline]
     pub(crate) fn has_dependent_entries(&self) -> bool {
         self.expiring_values > 0 || self.has_page_sets
+    }
+
+    /// Returns the slots outside of which the shard has given up all data, if it has done so.
+    #[inline]
+    pub fn kept_slots(&self) -> Option<SlotRange> {
+        self.own_slots?.kept_slots
+    }
+
+    /// Whether an entry is a leftover that counts as deleted. Any replica may have dropped it, and
+    /// none would drop it again, so it must not be written.
+    #[inline]
+    pub fn has_given_up(&self, table: Table, key: &[u8]) -> bool {
+        self.kept_slots()
+            .is_some_and(|slots| tables::is_outside(slots, table, key))
     }
 
     /// Whether the tag index lacks no key. That also holds if the shard has never had a key.

@@ -566,7 +566,7 @@ impl<'v> Transaction<'v> {
         // An isolated view deals with the keys that a split has given away: if it has no value for
         // one, it visits the key with an empty one. Otherwise, each key's slot must be checked.
         let slots_to_check = match self.head.own_slots {
-            Some(own_slots) if own_slots.has_leftovers && within.is_none() => Some(own_slots),
+            Some(own_slots) if within.is_none() => Some(own_slots),
             _ => None,
         };
 

@@ -278,6 +278,17 @@ pub fn slot_of(table: Table, key: &[u8]) -> Option<SlotRange> {
     }
 }
 
+/// Whether an entry goes with a slot outside `slots` in a split. Neither the shard's own records
+/// nor entries with malformed keys do.
+pub fn is_outside(slots: SlotRange, table: Table, key: &[u8]) -> bool {
+    let slot = match describe(table).map(|description| description.ownership) {
+        Some(Ownership::Data(_)) => slot_of(table, key),
+        Some(Ownership::Index(indexed_key)) => indexed_key(key).map(SlotRange::of_key),
+        Some(Ownership::Shard) | None => None,
+    };
+    slot.is_some_and(|slot| !slots.covers(slot))
+}
+
 /// Returns the first prefix of a user's objects that has keys at or after `from`. The indexes in
 /// `TABLE_OBJECTS` do not count.
 pub fn next_object_prefix(user: &[u8], from: &[u8]) -> Option<Vec<u8>> {

@@ -74,8 +74,8 @@ pub enum Interruption {
 pub struct Isolation<'v> {
     local: &'v dyn View,
     lock_buckets: u64,
-    /// Whether the shard still stores keys that a split has given to another one.
-    has_leftovers: bool,
+    /// Whether the replica may store keys that a split has given to another shard.
+    may_have_leftovers: bool,
     now_ms: u64,
     shard_slots: SlotRange,
     scope: Scope<'v>,
@@ -154,7 +154,7 @@ impl<'v> Isolation<'v> {
         Isolation {
             local,
             lock_buckets: head.lock_buckets,
-            has_leftovers: head.own_slots.is_some_and(|slots| slots.has_leftovers),
+            may_have_leftovers: head.own_slots.is_some(),
             now_ms: head.clock_ms,
             shard_slots,
             scope,
@@ -646,7 +646,7 @@ impl<'v> Isolation<'v> {
     ) -> Result<(), ViewError> {
         self.local
             .scan_in(direction, Table::Data, start, end, &mut |key, stored| {
-                let is_leftover = self.has_leftovers && !self.shard_slots.has_key(key);
+                let is_leftover = self.may_have_leftovers && !self.shard_slots.has_key(key);
                 visit(key, if is_leftover { &[] } else { stored })
             })
     }

@@ -71,8 +71,9 @@ pub(crate) fn backfill(
     }
 
     for key in &command.keys {
-        // The key may have been deleted since the sender has read it.
-        if transaction.read(command.table(), key)?.is_some() {
+        // The key may have been deleted or given up since the sender has read it.
+        let is_given_up = transaction.head().has_given_up(command.table(), key);
+        if !is_given_up && transaction.read(command.table(), key)?.is_some() {
             transaction.write_tag_entry(command.table(), key, Some(Bytes::new()));
         }
     }

@@ -272,6 +272,7 @@ impl Shard {
             last: 8191,
             shard_count: 2,
             has_leftovers: true,
+            kept_slots: None,
         });
     }
 

@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use cirrus_kv::{ShardHead, effect};
+use cirrus_kv::{ShardHead, effect, tables};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Effect, LogId, OwnSlots, Table};
-use cirrus_storage::{ApplyBatch, ShardState};
+use cirrus_storage::{ApplyBatch, Leftovers, ShardState, StateSnapshot, StorageError};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use prost::Message as _;
 
 use crate::raft::log::into_io;
-use crate::state_view::StateView;
+use crate::state_view::{SealedView, StateView};
 
 /// The key in TABLE_META of the last entry that split the shard.
 const LAST_SPLIT_KEY: Bytes = Bytes::from_static(b"split");
@@ -79,6 +79,23 @@ impl Splits {
         *self.own_slots.lock() = CachedSlots::Known(own_slots);
     }
 
+    /// Whether one of the effects stores a leftover that the shard has given up. A replica that has
+    /// dropped its leftovers would keep that one for good.
+    pub(crate) fn writes_leftover(&self, effects: &[Effect]) -> bool {
+        let cached = *self.own_slots.lock();
+        let CachedSlots::Known(own_slots) = cached else {
+            return false;
+        };
+        let Some(kept_slots) = own_slots.and_then(|slots| slots.kept_slots) else {
+            return false;
+        };
+
+        effects.iter().any(|written| {
+            let is_put = effect::value_after(written).is_some();
+            is_put && tables::is_outside(kept_slots, written.table(), &written.key)
+        })
+    }
+
     pub(crate) fn forget(&self) {
         *self.own_slots.lock() = CachedSlots::Unknown;
     }
@@ -128,4 +145,16 @@ pub(crate) fn last_split(state: &ShardState) -> io::Result<Option<LogId>> {
         return Ok(None);
     };
     Ok(Some(LogId::decode(bytes)?))
+}
+
+/// Returns the leftovers that a state has given up, if there are any. This may wait for the disk.
+pub(crate) fn leftovers_in(
+    snapshot: &StateSnapshot<'_>,
+) -> Result<Option<Leftovers>, StorageError> {
+    let head = ShardHead::load(&SealedView(snapshot))
+        .map_err(|failure| StorageError::Failed(failure.message))?;
+    Ok(head.kept_slots().map(|kept_slots| Leftovers {
+        kept_slots,
+        is_outside: tables::is_outside,
+    }))
 }

@@ -20,6 +20,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::raft::applied_index::AppliedIndex;
+use crate::raft::splits::leftovers_in;
 
 /// How long the state machine waits for a snapshot. A snapshot that is taken later belongs to a
 /// later index, which the result names.
@@ -201,7 +202,7 @@ fn hash(
     drop(pause);
 
     let started = Instant::now();
-    snapshot.hash(&mut |bytes_hashed| {
+    snapshot.hash(leftovers_in(&snapshot)?, &mut |bytes_hashed| {
         // Sleep for as long as the hashing is ahead of its rate.
         let seconds_at_rate = bytes_hashed as f64 / bytes_per_second.max(1) as f64;
         let ahead_by = Duration::from_secs_f64(seconds_at_rate).saturating_sub(started.elapsed());

@@ -241,6 +241,10 @@ impl StateMachine {
             ..
         } = staged;
         let applied_index = batch.applied.index;
+        debug_assert!(
+            !self.splits.writes_leftover(&batch.effects),
+            "nothing is written outside the slots that the shard has kept"
+        );
 
         if has_proposals {
             batch.effects.push(fence_effect(&self.fence));

@@ -9,6 +9,7 @@ mod groups;
 mod hand_over;
 mod heartbeats;
 mod install;
+mod leftovers;
 mod ownership;
 mod peers;
 mod read_rounds;
@@ -54,6 +55,7 @@ use crate::replication::groups::Groups;
 use crate::replication::hand_over::HandOver;
 use crate::replication::heartbeats::share_heartbeats;
 use crate::replication::install::receive_snapshot;
+use crate::replication::leftovers::drop_leftovers;
 use crate::replication::ownership::{ClaimedLog, claim_log};
 use crate::replication::read_rounds::run_read_rounds;
 use crate::replication::rebuild::Rebuilder;
@@ -214,6 +216,7 @@ impl Replication {
         let scrub = self.config.storage.scrub;
         let clock = peers.clock().clone();
         tokio::spawn(Scrubber::new(scrub, clock, self.files.snapshots()).run(groups()));
+        tokio::spawn(drop_leftovers(groups()));
 
         let peer_records = Arc::downgrade(&self.peer_records);
         tokio::spawn(keep_peer_records(peer_records, peers.clone()));

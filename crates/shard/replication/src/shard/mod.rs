@@ -441,6 +441,17 @@ impl Shard {
         self.splits.own_slots(&self.state)
     }
 
+    /// Whether this replica still stores data that a split has given to another shard.
+    ///
+    /// # Errors
+    /// INTERNAL if the state is unreadable.
+    pub fn has_leftovers(&self) -> Result<bool, Failure> {
+        let Some(own_slots) = self.own_slots()? else {
+            return Ok(false);
+        };
+        Ok(own_slots.has_leftovers || own_slots.kept_slots != self.state.cleaned_slots())
+    }
+
     /// Returns the time that this replica spends on commands while it leads.
     pub fn load(&self) -> &Load {
         &self.load

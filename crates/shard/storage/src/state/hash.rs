@@ -5,10 +5,10 @@ use std::ops::ControlFlow;
 use sha2::{Digest as _, Sha256};
 
 use super::tables::TABLES;
-use super::{Applied, StateSnapshot};
+use super::{Applied, Leftovers, StateSnapshot};
 use crate::StorageError;
 
-/// Size of the keys and values that are hashed between calls to `go_on`, in bytes.
+/// Size of the keys and values that are read between calls to `go_on`, in bytes.
 const STEP_BYTES: u64 = 256 * 1024;
 
 /// A hash that is equal on all replicas that have applied the same entries.
@@ -28,36 +28,43 @@ pub struct StateHash {
 
 impl StateSnapshot<'_> {
     /// Hashes the whole state without filling the block cache. The hash does not depend on the
-    /// applied id, the membership or the physical layout of the tables. `go_on` is called regularly
-    /// with the number of bytes hashed so far, and may sleep to limit the rate. If `go_on` returns
-    /// `Break`, the hash is abandoned, and the result is `None`.
+    /// applied id, the membership or the physical layout of the tables. It leaves out `leftovers`,
+    /// which each replica drops at its own pace. `go_on` is called regularly with the number of
+    /// bytes read so far, and may sleep to limit the rate. If `go_on` returns `Break`, the hash is
+    /// abandoned, and the result is `None`.
     ///
     /// # Errors
     /// `Damaged`, `Failed`.
     pub fn hash(
         &self,
+        leftovers: Option<Leftovers>,
         go_on: &mut dyn FnMut(u64) -> ControlFlow<()>,
     ) -> Result<Option<StateHash>, StorageError> {
         let mut hasher = Sha256::new();
         let mut keys = 0;
         let mut bytes = 0;
+        let mut read_bytes = 0;
         let mut reported_steps = 0;
 
         for table in TABLES {
             let mut flow = ControlFlow::Continue(());
             let mut add = |key: &[u8], value: &[u8]| {
-                hasher.update((table as u32).to_le_bytes());
-                hasher.update((key.len() as u32).to_le_bytes());
-                hasher.update((value.len() as u32).to_le_bytes());
-                hasher.update(key);
-                hasher.update(value);
-                keys += 1;
-                bytes += (key.len() + value.len()) as u64;
+                let pair_bytes = (key.len() + value.len()) as u64;
+                if !leftovers.is_some_and(|leftovers| leftovers.contain(table, key)) {
+                    hasher.update((table as u32).to_le_bytes());
+                    hasher.update((key.len() as u32).to_le_bytes());
+                    hasher.update((value.len() as u32).to_le_bytes());
+                    hasher.update(key);
+                    hasher.update(value);
+                    keys += 1;
+                    bytes += pair_bytes;
+                }
 
-                let steps = bytes / STEP_BYTES;
+                read_bytes += pair_bytes;
+                let steps = read_bytes / STEP_BYTES;
                 if steps > reported_steps {
                     reported_steps = steps;
-                    flow = go_on(bytes);
+                    flow = go_on(read_bytes);
                 }
                 flow
             };
@@ -147,7 +154,7 @@ mod tests {
             let pinned = self.state.pin();
             pinned
                 .snapshot()
-                .hash(&mut |_| ControlFlow::Continue(()))
+                .hash(None, &mut |_| ControlFlow::Continue(()))
                 .unwrap()
                 .unwrap()
         }
@@ -216,7 +223,7 @@ mod tests {
         ]);
         let pinned = replica.state.pin();
         let mut asked = Vec::new();
-        let hash = pinned.snapshot().hash(&mut |bytes| {
+        let hash = pinned.snapshot().hash(None, &mut |bytes| {
             asked.push(bytes);
             ControlFlow::Break(())
         });

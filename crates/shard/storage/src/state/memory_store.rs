@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use bytes::Bytes;
 use cirrus_platform::Disk;
-use cirrus_proto::internal::v1::{Effect, Proposal, effect};
+use cirrus_proto::internal::v1::{self as pb, Effect, Proposal, effect};
 use cirrus_proto::merge::Direction;
 use parking_lot::RwLock;
 use prost::Message as _;
@@ -21,7 +21,7 @@ use super::empty_ranges::bounds;
 use super::recent::Buffer;
 use super::store::{Coverage, InMemory, Store, StoreScan, StoreSnapshot, applied};
 use super::tables::{APPLIED, APPLIED_LOG_ID, APPLIED_MEMBERSHIP, NAMES, TABLES, table_name};
-use super::{Applied, SimulatedDamage, StateStatistics, Visit};
+use super::{Applied, Leftovers, SimulatedDamage, StateStatistics, Visit};
 use crate::StorageError;
 use crate::durable_files::{create_directory, replace_file};
 
@@ -31,6 +31,10 @@ const CHECKSUM_BYTES: usize = 4;
 
 /// The number of keys in a damaged block, unless its table ends before.
 const BLOCK_KEYS: usize = 4;
+
+/// Dropping a table's leftovers takes about this many steps, so that simulations also meet a part
+/// of them.
+const DROP_STEPS: usize = 4;
 
 /// One of this many keys is cold: only the disk has it, unless it was read lately. So simulations
 /// also run the code that waits for the disk.
@@ -204,6 +208,14 @@ impl Store for MemoryStore {
         Ok(buffer.bytes as u64)
     }
 
+    fn write_note(&self, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
+        self.check_writable()?;
+        let mut newest = self.newest.write();
+        let applied = &mut Arc::make_mut(&mut newest)[position_of(APPLIED)?].values;
+        applied.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+        Ok(())
+    }
+
     fn flush(&self) -> Result<(), StorageError> {
         self.check_writable()?;
         let tables = self.newest.read().clone();
@@ -215,6 +227,43 @@ impl Store for MemoryStore {
     fn compact(&self, _: &str, _: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         // A deleted value takes no space here.
         Ok(None)
+    }
+
+    fn drop_leftovers(
+        &self,
+        leftovers: Leftovers,
+        table: pb::Table,
+        start: &[u8],
+    ) -> Result<(), StorageError> {
+        self.check_writable()?;
+        let position = position_of(table_name(table)?)?;
+        let newest = self.newest.read().clone();
+        let stored = &newest[position].values;
+        let dropped_keys: Vec<Bytes> = stored
+            .range::<[u8], _>(bounds(start, None))
+            .map(|(key, _)| key.clone())
+            .filter(|key| leftovers.contain(table, key))
+            .take((stored.len() / 2).div_ceil(DROP_STEPS).max(1))
+            .collect();
+
+        // Like a compaction, this also changes the flushed tables, whatever entry they are at.
+        for tables in [&self.newest, &self.flushed] {
+            let mut tables = tables.write();
+            let values = &mut Arc::make_mut(&mut tables)[position].values;
+            for key in &dropped_keys {
+                values.remove(key);
+            }
+        }
+        write(&*self.disk, &self.directory, &self.flushed.read())
+    }
+
+    fn sequence_number(&self) -> u64 {
+        0
+    }
+
+    fn has_snapshot_before(&self, _: u64) -> Result<bool, StorageError> {
+        // A snapshot is a copy here, which nothing changes.
+        Ok(false)
     }
 
     fn snapshot(&self) -> Box<dyn StoreSnapshot + '_> {

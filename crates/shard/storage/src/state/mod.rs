@@ -22,6 +22,7 @@
 //! | `read` | lookups, scans and snapshots |
 //! | `prefetch` | the node's pool for reads that wait for the disk |
 //! | `garbage` | frees the space of large deleted values |
+//! | `leftovers` | drops what a split has given to another shard, with RocksDB's `leftover_filter` |
 //! | `scan` | merges the buffer with a table, and jumps over the `empty_ranges` that deletions have left |
 //! | `brief_scan` | the same within a budget, and without the disk |
 //! | `hash` | a hash of the whole state, for comparing replicas |
@@ -40,6 +41,8 @@ mod empty_ranges;
 mod garbage;
 mod generation;
 mod hash;
+mod leftover_filter;
+mod leftovers;
 mod memory_store;
 pub(crate) mod metric_descriptions;
 mod prefetch;
@@ -66,6 +69,7 @@ pub use checkpoint::{Checkpoint, CheckpointFile};
 pub use damage::SimulatedDamage;
 pub use garbage::WriteLoad;
 pub use hash::StateHash;
+pub use leftovers::{DropProgress, Leftovers};
 pub use prefetch::{DiskWaitTimer, Miss, PREFETCH_BYTES_TARGET, PrefetchBudget};
 pub use read::{PinnedState, StateSnapshot, Visit};
 pub use scrub::Scrub;
@@ -145,6 +149,7 @@ struct Live {
     /// Number of deletions since the last [`ShardState::flush`].
     deletions: AtomicU64,
     garbage: garbage::Garbage,
+    cleanup: leftovers::Cleanup,
     damage: Damage,
     scrub_progress: Mutex<ScrubProgress>,
     /// This must be declared after `store`, so that the directory of a replaced state is only
@@ -158,6 +163,7 @@ impl Live {
         let scrub_progress = scrub::load_progress(&**resources.disk(), &directory);
         let store = backend::open(&directory, resources, damage.compactions())?;
         let applied = store::applied(|table, key| store.get(table, key))?;
+        let cleanup = leftovers::Cleanup::load(&*store)?;
         Ok(Self {
             store,
             applied: RwLock::new(applied),
@@ -166,6 +172,7 @@ impl Live {
             flushed_bytes: AtomicU64::new(0),
             deletions: AtomicU64::new(0),
             garbage: Default::default(),
+            cleanup,
             damage,
             scrub_progress: Mutex::new(scrub_progress),
             directory: Directory::new(resources.disk().clone(), directory),

@@ -99,7 +99,7 @@ impl ShardState {
 /// replaced state are only removed once no `PinnedState` refers to it.
 #[derive(Clone)]
 pub struct PinnedState {
-    live: Arc<Live>,
+    pub(super) live: Arc<Live>,
 }
 
 impl PinnedState {

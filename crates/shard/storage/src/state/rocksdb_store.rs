@@ -8,20 +8,23 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use cirrus_proto::internal::v1::Table;
 use cirrus_proto::merge::Direction;
 use prost::Message as _;
 use rocksdb::{
-    BlockBasedOptions, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRawIterator,
-    ErrorKind, FlushOptions, Options, ReadOptions, ReadTier, WriteBatch, WriteOptions,
+    BlockBasedOptions, BottommostLevelCompaction, ColumnFamily, ColumnFamilyDescriptor,
+    CompactOptions, DB, DBCompressionType, DBRawIterator, ErrorKind, FlushOptions, Options,
+    ReadOptions, ReadTier, WriteBatch, WriteOptions,
 };
 
 use super::empty_ranges::{TOMBSTONES_MAX, Unvisited, successor};
+use super::leftover_filter::FilterSwitch;
 use super::recent::Buffer;
 use super::store::{Compactions, Coverage, InMemory, Store, StoreScan, StoreSnapshot, applied};
 use super::tables::{
     APPLIED, APPLIED_LOG_ID, APPLIED_MEMBERSHIP, NAMES, NEWER, TABLES, table_name,
 };
-use super::{Applied, StateStatistics, Visit};
+use super::{Applied, Leftovers, StateStatistics, Visit};
 use crate::durable_files::{create_directory, sync_directory, sync_parent};
 use crate::open_files::{Allowance, Loan, ROCKSDB_LIMIT_MIN};
 use crate::resources::RocksDbResources;
@@ -41,8 +44,17 @@ const FLUSH_NEVER: u64 = u64::MAX;
 /// RocksDB's property with the number of a table's files that no compaction has merged yet.
 const UNCOMPACTED_FILES: &str = "rocksdb.num-files-at-level0";
 
+/// RocksDB's property with the sequence number of the oldest open snapshot; 0 if there is none.
+const OLDEST_SNAPSHOT: &str = "rocksdb.oldest-snapshot-sequence";
+
+/// One step drops the leftovers from files of about this size. It cannot be interrupted, so a node
+/// that stops must wait for it. Smaller steps write more, since each also pushes the newer writes
+/// in its range through all levels.
+const DROP_STEP_BYTES: usize = 512 << 20;
+
 pub(super) struct RocksDbStore {
     db: DB,
+    filter: FilterSwitch,
     /// `None` for a copy, which is only open for a short time.
     _files: Option<Allowance>,
     /// Whether the store, or the one of which it is a copy, has no compactions.
@@ -67,12 +79,14 @@ impl RocksDbStore {
         let mut options = options(config, resources);
         options.set_max_open_files(i32::from(files.limit));
 
-        let families = column_families(config, resources, compactions);
+        let filter = FilterSwitch::default();
+        let families = column_families(config, resources, compactions, &filter);
         let db = DB::open_cf_descriptors(&options, directory, families).map_err(
             StorageError::rocksdb(format_args!("open the state in {}", directory.display())),
         )?;
         Ok(RocksDbStore {
             db,
+            filter,
             _files: Some(files),
             files_pile_up: AtomicBool::new(compactions == Compactions::Off),
             loan: resources.files.loan(),
@@ -109,6 +123,7 @@ impl RocksDbStore {
             .map_err(StorageError::blocks("open a copy of the state"))?;
         Ok(RocksDbStore {
             db,
+            filter: FilterSwitch::default(),
             _files: None,
             files_pile_up: AtomicBool::new(compactions == Compactions::Off),
             loan: resources.files.loan(),
@@ -131,6 +146,43 @@ impl RocksDbStore {
             "the state has stopped compacting, and a scan of its table {table} would open {files} \
              files; raise the limit on open files (ulimit -n)"
         )))
+    }
+
+    /// Compacts a table from `start` on, until the files of its deepest level have `bytes`. Returns
+    /// the last key of that range; `None` if it reaches to the table's end.
+    fn compact_files(
+        &self,
+        table: &str,
+        start: &[u8],
+        bytes: usize,
+        deepest_files: BottommostLevelCompaction,
+    ) -> Result<Option<Vec<u8>>, StorageError> {
+        let mut files = self
+            .db
+            .live_files()
+            .map_err(StorageError::rocksdb("list the state's files"))?;
+        files.retain(|file| file.column_family_name == table);
+
+        let deepest_level = files.iter().map(|file| file.level).max();
+        files.retain(|file| {
+            Some(file.level) == deepest_level && file.end_key.as_deref() >= Some(start)
+        });
+        files.sort_unstable_by(|one, other| one.end_key.cmp(&other.end_key));
+
+        let mut total_bytes = 0;
+        let last_file = files.into_iter().find(|file| {
+            total_bytes += file.size;
+            total_bytes >= bytes
+        });
+        let end = last_file.and_then(|file| file.end_key);
+
+        // This reports no errors. After one, RocksDB logs it and refuses the next write.
+        let mut options = CompactOptions::default();
+        options.set_bottommost_level_compaction(deepest_files);
+        let family = column_family(&self.db, table)?;
+        self.db
+            .compact_range_cf_opt(family, Some(start), end.as_ref(), &options);
+        Ok(end)
     }
 
     /// Links or copies the state's files. `flush_at_bytes` says whether to flush first.
@@ -200,7 +252,8 @@ impl RocksDbStore {
         // when the state is opened.
         let present =
             DB::list_cf(&options, directory).map_err(StorageError::blocks("list its tables"))?;
-        let mut families = column_families(config, resources, Compactions::Off);
+        let filter = FilterSwitch::default();
+        let mut families = column_families(config, resources, Compactions::Off, &filter);
         families.retain(|family| {
             let is_present = present.iter().any(|name| name == family.name());
             is_present || !NEWER.contains(&family.name())
@@ -268,6 +321,14 @@ impl Store for RocksDbStore {
         Ok(bytes)
     }
 
+    fn write_note(&self, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
+        let mut options = WriteOptions::default();
+        options.disable_wal(true);
+        self.db
+            .put_cf_opt(column_family(&self.db, APPLIED)?, key, value, &options)
+            .map_err(StorageError::blocks("write to the state"))
+    }
+
     fn flush(&self) -> Result<(), StorageError> {
         let column_families = NAMES
             .iter()
@@ -280,25 +341,45 @@ impl Store for RocksDbStore {
     }
 
     fn compact(&self, table: &str, start: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
-        let mut files = self
-            .db
-            .live_files()
-            .map_err(StorageError::rocksdb("list the state's files"))?;
-        files.retain(|file| file.column_family_name == table);
-
-        // The step ends where the next file of the deepest level does. Without such a file, it
-        // reaches to the table's end.
-        let deepest_level = files.iter().map(|file| file.level).max();
-        let file_ends = files
-            .into_iter()
-            .filter(|file| Some(file.level) == deepest_level)
-            .filter_map(|file| file.end_key);
-        let end = file_ends.filter(|end| &end[..] >= start).min();
-
-        // This reports no errors. After one, RocksDB logs it and refuses the next write.
-        self.db
-            .compact_range_cf(column_family(&self.db, table)?, Some(start), end.as_ref());
+        // The step ends with the first file, which is only rewritten if newer files overlap it.
+        let end = self.compact_files(table, start, 0, BottommostLevelCompaction::Skip)?;
         Ok(end.map(|end| successor(&end)))
+    }
+
+    fn drop_leftovers(
+        &self,
+        leftovers: Leftovers,
+        table: Table,
+        start: &[u8],
+    ) -> Result<(), StorageError> {
+        let name = table_name(table)?;
+        let each_file_once = BottommostLevelCompaction::ForceOptimized;
+
+        self.filter.set(Some(leftovers));
+        let compacted = self.compact_files(name, start, DROP_STEP_BYTES, each_file_once);
+        self.filter.set(None);
+        compacted.map(drop)
+    }
+
+    fn sequence_number(&self) -> u64 {
+        self.db.latest_sequence_number()
+    }
+
+    fn has_snapshot_before(&self, sequence_number: u64) -> Result<bool, StorageError> {
+        let action = "find the state's oldest snapshot";
+        let unknown = || StorageError::Failed(format!("{action}: RocksDB does not report it"));
+
+        let count = self
+            .db
+            .property_int_value(rocksdb::properties::NUM_SNAPSHOTS);
+        let count = count
+            .map_err(StorageError::rocksdb(action))?
+            .ok_or_else(unknown)?;
+        let oldest = self.db.property_int_value(OLDEST_SNAPSHOT);
+        let oldest = oldest
+            .map_err(StorageError::rocksdb(action))?
+            .ok_or_else(unknown)?;
+        Ok(count > 0 && oldest < sequence_number)
     }
 
     fn snapshot(&self) -> Box<dyn StoreSnapshot + '_> {
@@ -585,10 +666,12 @@ fn column_families(
     config: &StorageConfig,
     resources: &RocksDbResources,
     compactions: Compactions,
+    filter: &FilterSwitch,
 ) -> Vec<ColumnFamilyDescriptor> {
     let describe = |name: &str| {
         let mut options = table_options(name, config, resources);
         options.set_disable_auto_compactions(compactions == Compactions::Off);
+        filter.attach(name, &mut options);
         ColumnFamilyDescriptor::new(name, options)
     };
     family_names().map(describe).collect()

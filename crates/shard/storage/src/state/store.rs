@@ -3,13 +3,13 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use cirrus_proto::internal::v1::{LogId, StoredMembership};
+use cirrus_proto::internal::v1::{LogId, StoredMembership, Table};
 use cirrus_proto::merge::Direction;
 use prost::Message;
 
 use super::recent::Buffer;
 use super::tables::{APPLIED, APPLIED_LOG_ID, APPLIED_MEMBERSHIP};
-use super::{Applied, SimulatedDamage, StateStatistics, Visit};
+use super::{Applied, Leftovers, SimulatedDamage, StateStatistics, Visit};
 use crate::StorageError;
 
 /// The tables of one state. Each table is identified by its name, and its keys are in byte order.
@@ -41,12 +41,31 @@ pub(super) trait Store: Send + Sync {
     /// Writes all changes of a buffer atomically, in memory. Returns their size in bytes.
     fn write(&self, buffer: &Buffer) -> Result<u64, StorageError>;
 
+    /// Writes a value into the table [`APPLIED`], in memory.
+    fn write_note(&self, key: &[u8], value: &[u8]) -> Result<(), StorageError>;
+
     /// Writes all tables to disk.
     fn flush(&self) -> Result<(), StorageError>;
 
     /// Frees the space of deleted values in a table, from `start` on, for about one file. Returns
     /// the key at which the next call should start, or `None` if the table is finished.
     fn compact(&self, table: &str, start: &[u8]) -> Result<Option<Vec<u8>>, StorageError>;
+
+    /// Drops the leftover at `start`, and some of those that follow in its table. It may drop any
+    /// other leftover, too, and they may vanish from open snapshots.
+    fn drop_leftovers(
+        &self,
+        leftovers: Leftovers,
+        table: Table,
+        start: &[u8],
+    ) -> Result<(), StorageError>;
+
+    /// Returns a number for [`Self::has_snapshot_before`] that stands for all writes so far.
+    fn sequence_number(&self) -> u64;
+
+    /// Whether a snapshot is open that lacks some of these writes, and that
+    /// [`Self::drop_leftovers`] could change.
+    fn has_snapshot_before(&self, sequence_number: u64) -> Result<bool, StorageError>;
 
     /// Returns a consistent snapshot.
     fn snapshot(&self) -> Box<dyn StoreSnapshot + '_>;

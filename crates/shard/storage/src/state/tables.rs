@@ -8,6 +8,8 @@ use crate::StorageError;
 pub(super) const APPLIED: &str = "applied";
 pub(super) const APPLIED_LOG_ID: &[u8] = b"log_id";
 pub(super) const APPLIED_MEMBERSHIP: &[u8] = b"membership";
+/// The slots outside of which the state has dropped all leftovers. Replicas may differ in this.
+pub(super) const APPLIED_CLEANED_SLOTS: &[u8] = b"cleaned_slots";
 
 /// Tables that are missing in states written by older versions. They are created when the state is
 /// opened.

@@ -14,5 +14,6 @@ mod replica_power_cut;
 mod state_contract;
 mod state_damage;
 mod state_deletions;
+mod state_leftovers;
 mod state_power_cut;
 mod state_stores;

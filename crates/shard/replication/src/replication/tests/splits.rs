@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, SplitShard};
+use cirrus_proto::internal::v1::{Command, DropLeftovers, SplitShard};
 use cirrus_proto::v1::SlotRange;
 use openraft::storage::RaftLogReader as _;
 use tokio::time::Instant;
@@ -15,6 +15,7 @@ use crate::raft::types::{AppendRequest, SnapshotMeta};
 use crate::snapshot::source::{OwnState, SnapshotSource};
 use crate::snapshot::transfer;
 use crate::transport::link::Target;
+use crate::{OwnedSnapshot, Shard};
 
 /// Keys in the lower and in the upper half of the slots.
 const STAYS: &str = "bar";
@@ -73,6 +74,41 @@ async fn a_leader_answers_no_read_while_its_followers_run_the_new_shard_without_
         (refusal.reason, refusal.shard_count_after_split()),
         (Reason::NoLeader, Some(2))
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replicas_that_drop_their_leftovers_at_different_times_have_equal_hashes() {
+    let cluster = Cluster::start(3, Settings::default()).await;
+    cluster.put(STAYS, "kept").await;
+    cluster.put(MOVES, "moved").await;
+    let [slow, fast] = [0, 1].map(|node| cluster.0[node].shard());
+    until("the key has arrived", || value(&slow, MOVES).is_some()).await;
+    let old_reader = OwnedSnapshot::of(slow.state());
+
+    for command in [split(), Command::own(Kind::DropLeftovers(DropLeftovers {}))] {
+        cluster
+            .on_leader("a step of the split", async |shard| {
+                shard.execute(command.clone(), soon()).await
+            })
+            .await;
+    }
+    let is_clean = |shard: &Shard| shard.state().cleaned_slots().is_some();
+    until("a replica is clean", || is_clean(&fast)).await;
+    assert_eq!(value(&fast, MOVES), None);
+    assert_eq!(fast.has_leftovers(), Ok(false));
+
+    let index = fast.state().applied_log_id().unwrap().index;
+    let slow_hash = slow.hash_state(index, BOUND, u64::MAX).await.unwrap();
+    let fast_hash = fast.hash_state(index, BOUND, u64::MAX).await.unwrap();
+    assert_eq!(slow_hash.hash, fast_hash.hash);
+    assert_eq!(slow.has_leftovers(), Ok(true));
+    assert!(value(&slow, MOVES).is_some());
+
+    drop(old_reader);
+    until("the other replica is clean", || is_clean(&slow)).await;
+    assert_eq!(value(&slow, STAYS).unwrap(), "kept");
+    let child = cluster.0[0].replication.shard(2).unwrap();
+    assert_eq!(value(&child, MOVES).unwrap(), "moved");
 }
 
 #[tokio::test(flavor = "multi_thread")]
