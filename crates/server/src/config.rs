@@ -63,8 +63,8 @@ pub use self::traces::TracesSection;
 #[serde(deny_unknown_fields, default)]
 pub struct ServerConfig {
     /// This node's id, at least 1. Never reuse an id in a cluster. With `join`, the default is the
-    /// id in the node's certificate. Without both, a node that has no data creates a one-node
-    /// cluster, which no other node can join.
+    /// id in the node's certificate. Without both, a node that has no data becomes node 1 of a
+    /// new cluster, which others can join later.
     #[schemars(example = 1)]
     pub node_id: Option<u64>,
     /// The address on which the node listens for gRPC requests, host:port. With port 0, the node

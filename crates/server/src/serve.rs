@@ -379,12 +379,13 @@ pub(crate) fn node_config(
     address: String,
     http_address: String,
 ) -> NodeConfig {
+    // No id means the same as `--node-id 1 --expect 1`, unless the data directory has an id.
+    let is_default_id = config.node_id.is_none();
     NodeConfig {
         stores: Default::default(),
-        // A node without an id creates a cluster of its own, which no other node can join.
         node_id: config.node_id.unwrap_or(1),
-        expected_nodes: config.expect,
-        closed: config.node_id.is_none(),
+        expected_nodes: if is_default_id { 1 } else { config.expect },
+        is_default_id,
         data_dir: config.data_dir.clone(),
         machine,
         address,

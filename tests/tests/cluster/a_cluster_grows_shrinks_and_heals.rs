@@ -290,7 +290,7 @@ async fn the_printed_command_line_starts_a_node_that_gets_its_zones_share() -> T
         .await?;
     assert_eq!(
         cirrus
-            .json(&["cluster", "add", "other.example:7100", "--dry-run"])
+            .json(&["cluster", "add", "127.0.0.1:1", "--dry-run"])
             .await?["node_id"],
         5
     );

@@ -207,20 +207,23 @@ async fn a_node_that_was_started_alone_does_not_pretend_to_join_others() -> Test
     twin.until_it_logs("NODE_CONFLICT").await?;
     twin.until_it_logs("is in use by another process").await?;
     assert!(alone.stop()?.success());
-    let others = [
-        "--node-id",
-        "1",
-        "--expect",
-        "3",
-        "--join",
-        "127.0.0.1:1,127.0.0.1:2,127.0.0.1:3",
-    ];
-    let node = LooseNode::start(
-        directory.path(),
-        "with-others",
-        &[&listen[..], &others].concat(),
-    )?;
-    node.until_it_logs("belongs to a cluster of one node")
+
+    let others = TestCluster::start(ClusterOptions {
+        nodes: 1,
+        shards: 1,
+        ..ClusterOptions::default()
+    })
+    .await?;
+    let join = others.endpoint(1)?;
+    let start_as = |node_id: &str| {
+        let arguments = [&listen[..], &["--node-id", node_id, "--join", &join]].concat();
+        LooseNode::start(directory.path(), node_id, &arguments)
+    };
+    start_as("2")?
+        .until_it_logs("needs an empty data directory")
+        .await?;
+    start_as("1")?
+        .until_it_logs("clusters cannot be merged")
         .await?;
     Ok(())
 }

@@ -5,6 +5,7 @@ mod a_cluster_grows_shrinks_and_heals;
 mod a_cluster_is_created_once;
 mod a_joining_node_lets_commands_wait;
 pub(crate) mod a_node_starts_only_on_its_own_data;
+mod a_plain_node_grows_into_a_cluster;
 mod a_shard_requires_no_catalog_that_never_was;
 mod a_trace_follows_a_request;
 mod alerts_fire_when_clients_fail;

@@ -8,8 +8,8 @@ use clap::{Args, Subcommand, ValueEnum};
 #[derive(Debug, Args)]
 pub(crate) struct ServeArgs {
     /// This node's id: 1 or higher, and never reused in a cluster. With --join, the default is the
-    /// id in the node's certificate. Without both, a node that has no data creates a one-node
-    /// cluster, which no other node can join.
+    /// id in the node's certificate. Without both, a node that has no data becomes node 1 of a
+    /// new cluster, which others can join later.
     #[arg(long)]
     pub(crate) node_id: Option<u64>,
     /// The address on which the node listens for gRPC requests. [default: 127.0.0.1:7100]

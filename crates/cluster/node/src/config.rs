@@ -32,9 +32,9 @@ pub struct NodeConfig {
     /// Number of nodes that create a cluster together, including this one. 0 means that this node
     /// does not create a cluster with other nodes.
     pub expected_nodes: u32,
-    /// Whether to create a one-node cluster that no other node can join. If a node has already used
-    /// the data directory, that node's id replaces `node_id`.
-    pub closed: bool,
+    /// Whether `node_id` is only a default. If a node has already used the data directory, that
+    /// node's id then replaces it.
+    pub is_default_id: bool,
     /// Number of data shards, if this node creates a cluster.
     pub shard_count: u32,
     /// The node's failure zone, such as its rack. May be empty.
@@ -65,7 +65,6 @@ impl NodeConfig {
         MembershipConfig {
             join: self.join.clone(),
             expected_nodes: self.expected_nodes,
-            closed: self.closed,
             shard_count: self.shard_count,
             founding_level: self.founding_level,
             needs_tls: self.security.needs_tls,
@@ -76,7 +75,7 @@ impl NodeConfig {
 
     /// Returns the settings that the node reports in its status.
     pub(crate) fn reported(&self) -> ReportedConfig {
-        let expects_no_others = self.closed || self.expected_nodes == 1;
+        let expects_no_others = self.expected_nodes == 1;
         let joins_no_others = self.join.iter().all(|address| *address == self.address);
         ReportedConfig {
             zone: self.zone.clone(),

@@ -259,7 +259,7 @@ impl ClusterNode {
         );
 
         // All parts exist. Resume the node's membership, and read its catalog.
-        membership.resume(identity, &config.data_dir).await?;
+        membership.resume(identity).await?;
         watcher.refresh_at_start().await?;
 
         // The background tasks.

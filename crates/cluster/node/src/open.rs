@@ -40,8 +40,7 @@ pub(crate) fn open(config: &mut NodeConfig) -> Result<Opened, Failure> {
     let disk = config.machine.disk.clone();
     let (identity_file, stored_identity) = IdentityFile::open(disk, config.data_dir.clone())?;
     if let Some(stored) = &stored_identity {
-        if config.closed {
-            // A closed one-node cluster keeps the id that its data directory already has.
+        if config.is_default_id {
             config.node_id = stored.node_id;
         } else {
             check_owns_directory(config, &identity_file, stored)?;
@@ -117,10 +116,11 @@ fn check_owns_directory(
         return Ok(());
     }
 
+    let directory = config.data_dir.display();
+    let stored_id = stored.node_id;
     let text = format!(
-        "{} belongs to node {}, not to node {}",
-        config.data_dir.display(),
-        stored.node_id,
+        "{directory} belongs to node {stored_id}, not to node {}. To go on with its data, start \
+         node {stored_id}. A node that joins another cluster needs an empty data directory",
         config.node_id
     );
     Err(Failure::new(Reason::NodeConflict, text))
@@ -132,7 +132,7 @@ fn check_can_find_cluster(
     stored: Option<&NodeIdentity>,
 ) -> Result<(), Failure> {
     let is_member = stored.is_some_and(|identity| !identity.cluster_id.is_empty());
-    let may_found_alone = config.closed || config.expected_nodes == 1;
+    let may_found_alone = config.expected_nodes == 1;
     if is_member || may_found_alone || !config.join.is_empty() {
         return Ok(());
     }

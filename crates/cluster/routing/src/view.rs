@@ -463,20 +463,6 @@ impl ClusterView {
         self.feature_level().require(feature_level::MIN)
     }
 
-    /// Checks that other nodes may join the cluster.
-    pub fn check_accepts_nodes(&self) -> Result<(), Failure> {
-        if let Some(shard) = self.replication.shard(CATALOG_SHARD)
-            && catalog::cluster(&shard.view())?.is_some_and(|cluster| cluster.closed)
-        {
-            let text = "this cluster was created by `serve` without --node-id, and nobody can \
-                        join it. Create one that can grow, with --node-id, --join and `cirrus \
-                        cluster init`. `cirrus scan -o json | cirrus import json -` copies keys \
-                        to it";
-            return Err(Failure::new(Reason::NodeConflict, text));
-        }
-        Ok(())
-    }
-
     /// Refuses a command or, with `None`, a read while the cluster is being restored. Refuses the
     /// commands of any other restore.
     #[inline]

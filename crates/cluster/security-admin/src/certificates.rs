@@ -168,7 +168,6 @@ impl Certificates {
                 format!("{node_id} cannot be used: ids count from 1, and are never reused"),
             ));
         }
-        self.cluster.check_accepts_nodes()?;
         self.records.secrets()?;
         let expires_at_ms = now_ms + checked_ttl(request.ttl_ms, INVITATION_TTL)?;
 

@@ -213,7 +213,9 @@ fn founding(config: &ServerConfig) -> Result<(), ConfigError> {
     require(
         config.node_id.is_some() || (expected == 0 && named == 0),
         "node_id",
-        "must be set if the node creates a cluster with others, or joins one",
+        "must be set if the node creates a cluster with others, or joins one. A node that was \
+         first started without an id is node 1, and `cirrus cluster add` prints the id for a new \
+         node",
     )?;
     require(
         expected <= EXPECTED_MAX,

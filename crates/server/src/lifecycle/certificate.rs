@@ -119,14 +119,27 @@ fn check_may_run_without_tls(
     if let Some(address) = exposed
         && !config.insecure
     {
+        let remedy = certificate_remedy(&config.data_dir);
         return Err(unusable(format!(
-            "other machines can reach {address}, and this node has no certificate. Use \
-             `cirrus cert init` and --tls-dir for a new cluster, or `cirrus node invite` and \
-             --invitation for a running one. With --insecure, anybody can read and change \
-             everything"
+            "other machines can reach {address}, and this node has no certificate. {remedy}. With \
+             --insecure, anybody can read and change everything"
         )));
     }
     Ok(())
+}
+
+/// Says how the node with this data directory gets a certificate.
+fn certificate_remedy(data_dir: &Path) -> String {
+    match crate::directory_owner(data_dir) {
+        Ok(Some((cluster_id, node_id))) => format!(
+            "If its cluster has no certificates yet, run `cirrus cert init --nodes N --cluster \
+             {cluster_id}` for N nodes, and add --tls-dir cirrus-certs/node-{node_id}"
+        ),
+        // An unreadable directory gets its own error when the node opens it.
+        Ok(None) | Err(_) => "Use `cirrus cert init` and --tls-dir for a new cluster, or `cirrus \
+                              node invite` and --invitation for a running one"
+            .to_owned(),
+    }
 }
 
 /// Makes an existing data directory accessible only to its owner. A directory that the node creates

@@ -30,6 +30,13 @@ pub(super) async fn run(global: &Global, arguments: AddArgs) -> Outcome {
         ))?;
     }
 
+    let is_second_node = !has_joined && added.join.len() == 1;
+    if is_second_node && global.output == Format::Table {
+        output::line(
+            "With two nodes, the loss of either stops all writes, so add a third one next.\n",
+        )?;
+    }
+
     let command = if has_joined {
         None
     } else if global.target()?.credentials.is_some() {

@@ -98,8 +98,8 @@ fn init(global: &Global, directory: &Path, nodes: u64) -> Outcome {
         "Created the certificates of cluster {cluster_id}. Keep them secret.\n\n\
          Copy each node's directory to its machine, and start the node with it:\n  cirrus \
          serve --tls-dir {} --join …\n\
-         Then create the cluster as the account admin:\n  export CIRRUS_CREDENTIALS={}\n  \
-         cirrus cluster init --endpoints …",
+         Then act as the account admin:\n  export CIRRUS_CREDENTIALS={}\n\
+         If the cluster does not exist yet, create it:\n  cirrus cluster init --endpoints …",
         node_directory(&absolute, 1).display(),
         admin.display()
     );

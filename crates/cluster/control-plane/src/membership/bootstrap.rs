@@ -4,22 +4,19 @@
 //! | the node's data directory | its command line | what the node does |
 //! | --- | --- | --- |
 //! | belongs to a cluster | anything | returns to that cluster, and registers its address |
-//! | belongs to none | no `--node-id` | creates a one-node cluster that no other node can join |
-//! | belongs to none | `--expect 1` | creates a one-node cluster that other nodes can join |
+//! | belongs to none | `--expect 1`, or no `--node-id` | creates a one-node cluster, which others can join later |
 //! | belongs to none | `--expect N --join A,…` | joins the cluster of those nodes, or creates one with them after all N have answered |
 //! | belongs to none | `--join A,…` | joins the cluster of those nodes, or waits until an operator creates it (`init`) |
 //!
 //! The last command line serves for a node's first start, for every restart, and for the start
 //! after any nodes have lost their disks.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_catalog as catalog;
 use cirrus_platform::tasks::{Cadence, Next, Task};
-use cirrus_proto::internal::v1::{Founding, GreetRequest, JoinRequest, JoinResponse, NodeIdentity};
-use cirrus_proto::{CATALOG_SHARD, Failure, Reason, counted, feature_level};
+use cirrus_proto::internal::v1::{GreetRequest, JoinRequest, JoinResponse, NodeIdentity};
+use cirrus_proto::{Failure, Reason, counted, feature_level};
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::time::Instant;
 
@@ -37,13 +34,8 @@ impl Membership {
     /// Starts the replicas in the data directory, if it belongs to a cluster.
     ///
     /// # Errors
-    /// INTERNAL if a replica cannot be opened; NODE_CONFLICT if the directory's cluster does not
-    /// fit the configuration.
-    pub async fn resume(
-        self: &Arc<Self>,
-        identity: NodeIdentity,
-        data_dir: &Path,
-    ) -> Result<(), Failure> {
+    /// INTERNAL if a replica cannot be opened.
+    pub async fn resume(self: &Arc<Self>, identity: NodeIdentity) -> Result<(), Failure> {
         if identity.cluster_id.is_empty() {
             return Ok(());
         }
@@ -56,7 +48,6 @@ impl Membership {
             .buffer_unordered(OPENED_AT_ONCE)
             .try_for_each(|_| async { Ok(()) })
             .await?;
-        self.check_is_not_alone(data_dir)?;
 
         // The node may have stopped before the founding was complete.
         if let Some(founding) = identity.founding {
@@ -87,45 +78,12 @@ impl Membership {
         });
     }
 
-    /// Refuses a configuration for several nodes if the directory belongs to a cluster of one node
-    /// that no other can join. Otherwise this node would continue alone, and the others would wait
-    /// for it.
-    fn check_is_not_alone(&self, data_dir: &Path) -> Result<(), Failure> {
-        let config = &self.config;
-        let expects_others = !config.join.is_empty() || config.expected_nodes > 1;
-        if config.closed || !expects_others {
-            return Ok(());
-        }
-        let Some(catalog) = self.replication.shard(CATALOG_SHARD) else {
-            return Ok(());
-        };
-        let cluster = match catalog::cluster(&catalog.view()) {
-            Ok(cluster) => cluster,
-            // Only a node that runs can be rebuilt, so damage must not prevent its start.
-            Err(_) if catalog.state().is_damaged() => return Ok(()),
-            Err(failure) => return Err(failure),
-        };
-        if !cluster.is_some_and(|cluster| cluster.closed) {
-            return Ok(());
-        }
-        let directory = data_dir.display();
-        let text = format!(
-            "{directory} belongs to a cluster of one node, which was created by a start without \
-             --node-id and which no other node can join. Remove the directory to create or join a \
-             cluster with others. To keep its data, start without --node-id, --join and --expect"
-        );
-        Err(Failure::new(Reason::NodeConflict, text))
-    }
-
     /// Makes one attempt to create or join a cluster.
     async fn attempt(self: &Arc<Self>) -> Result<(), Failure> {
         let config = &self.config;
         if config.join.is_empty() {
             let nodes = vec![self.replication.node().clone()];
-            let founding = Founding {
-                closed: config.closed,
-                ..self.founding(nodes, self.config.founding_level)?
-            };
+            let founding = self.founding(nodes, config.founding_level)?;
             return self.adopt(founding).await;
         }
 
@@ -249,16 +207,12 @@ impl Membership {
     /// nodes of `--join`: if the addresses of all nodes have changed, they have no other way to
     /// find each other.
     async fn register_start(&self) -> Result<(), Failure> {
-        let greeting = || Some(self.replication.greeting());
-        for address in &self.config.join {
-            let request = GreetRequest {
-                from: greeting(),
-                expected_nodes: 0,
-                founding: None,
-            };
-            // Ignore the answer: the greeting only has to deliver this node's address.
-            let _ = self.peers.greet(address, request, GREET_TIMEOUT).await;
-        }
+        let request = GreetRequest {
+            from: Some(self.replication.greeting()),
+            expected_nodes: 0,
+            founding: None,
+        };
+        let found = Discovery::ask(&self.peers, &self.config.join, request).await;
 
         let local = self.replication.node();
         let members = self.cluster.members();
@@ -270,13 +224,28 @@ impl Membership {
         }
         let is_only_member = addresses.is_empty() && members.contains_key(&local.node_id);
         if is_only_member {
-            return self.registrar.register(local.clone()).await;
+            self.registrar.register(local.clone()).await?;
+            return self.warn_of_other_clusters(&found);
         }
 
         // Without the catalog, a node knows only the addresses that it was started with.
         addresses.extend_from_slice(&self.config.join);
         self.ask_to_join(addresses.iter().map(String::as_str))
             .await?;
+        Ok(())
+    }
+
+    /// Warns if `--join` names nodes of another cluster. The only node of a cluster is ready without
+    /// them, so its operator could believe that it has joined them.
+    fn warn_of_other_clusters(&self, found: &Discovery) -> Result<(), Failure> {
+        let own_cluster = self.cluster.require_info()?;
+        for address in found.members_of_other_clusters(&own_cluster.cluster_id) {
+            tracing::warn!(
+                "the node at {address} belongs to another cluster than this node's data, and \
+                 clusters cannot be merged. To join that cluster, move this node's data directory \
+                 aside, and start the node again"
+            );
+        }
         Ok(())
     }
 }

@@ -83,6 +83,14 @@ impl Discovery {
             .map(|(address, _)| address)
     }
 
+    /// Returns the addresses of the nodes that belong to a cluster with another id.
+    pub(super) fn members_of_other_clusters(&self, cluster_id: &str) -> Vec<&str> {
+        self.answers()
+            .filter(|(_, answer)| cluster_of(answer).is_some_and(|other| other != cluster_id))
+            .map(|(address, _)| address)
+            .collect()
+    }
+
     /// Returns the id of the nodes' cluster, if one of them has any. `encrypts` is this node's
     /// setting.
     ///

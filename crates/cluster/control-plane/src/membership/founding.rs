@@ -86,7 +86,6 @@ impl Membership {
             cluster_id: certified_id.unwrap_or_else(|| format!("{:032x}", rand::random::<u128>())),
             shard_count: self.config.shard_count,
             nodes: nodes.into_iter().map(Into::into).collect(),
-            closed: false,
             feature_level,
         })
     }

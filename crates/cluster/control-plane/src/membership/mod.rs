@@ -38,8 +38,6 @@ pub struct MembershipConfig {
     /// Number of nodes that create a cluster together, including this one; 0 if it takes an
     /// operator's request.
     pub expected_nodes: u32,
-    /// Whether to create a one-node cluster that no other node can join.
-    pub closed: bool,
     /// Number of data shards, if this node creates a cluster.
     pub shard_count: u32,
     /// The highest feature level at which this node creates a cluster.

@@ -1,6 +1,7 @@
 //! The cluster's side of a node's start: checks who wants to join, and registers the node in the
 //! catalog.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -57,8 +58,8 @@ impl Registrar {
     /// keeps its id, but counts as a new incarnation and gets new replicas.
     ///
     /// # Errors
-    /// NODE_CONFLICT if the id is in use elsewhere, the node belongs to another cluster, or it does
-    /// not answer at its stated address; those of a catalog command.
+    /// NODE_CONFLICT if the id is in use elsewhere, the node belongs to another cluster, or the
+    /// two nodes cannot reach each other; those of a catalog command.
     pub async fn join(&self, request: JoinRequest) -> Result<JoinResponse, Failure> {
         let membership = self.cluster.require_info()?;
         let greeting = request.from.unwrap_or_default();
@@ -71,7 +72,9 @@ impl Registrar {
         }
 
         let joining = parse_node(greeting.node.clone())?;
-        self.cluster.check_accepts_nodes()?;
+        if !self.cluster.known_nodes().contains_key(&joining.node_id) {
+            check_can_reach(&joining.address, self.replication.node()).map_err(conflict)?;
+        }
         self.replication.check_may_take_part(&joining, &greeting)?;
         self.check_registration(&joining).await?;
 
@@ -244,6 +247,29 @@ impl Registrar {
 
 pub(super) fn conflict(text: String) -> Failure {
     Failure::new(Reason::NodeConflict, text)
+}
+
+/// Refuses a new node on another machine while a member advertises a loopback address. The new node
+/// would get a vote, and would then look for that member on its own machine.
+pub(crate) fn check_can_reach(new_address: &str, member: &Node) -> Result<(), String> {
+    if !is_loopback(&member.address) || is_loopback(new_address) {
+        return Ok(());
+    }
+    let id = member.node_id;
+    let address = &member.address;
+    Err(format!(
+        "node {id} advertises {address}, which a node at {new_address} cannot reach. Restart node \
+         {id} with --listen 0.0.0.0:PORT and --advertise HOST:PORT, where HOST names its machine. \
+         The node keeps its data (docs/operations/growing.md)"
+    ))
+}
+
+/// Whether an address of the form host:port leads every machine to itself.
+fn is_loopback(address: &str) -> bool {
+    match address.parse::<SocketAddr>() {
+        Ok(numeric) => numeric.ip().is_loopback(),
+        Err(_) => address.starts_with("localhost:"),
+    }
 }
 
 /// Whether two processes run as the same node, on the same data directory or a copy of it.

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::Placement;
 use super::layout_editor::EditMode;
-use crate::membership::registrar::ADDRESS_BYTES_MAX;
+use crate::membership::registrar::{ADDRESS_BYTES_MAX, check_can_reach};
 use crate::planning::{Departure, Draft, NodeFacts, check_zone};
 
 /// Maximum number of ids that are reserved for nodes which have not joined. Beyond it, the lowest
@@ -28,7 +28,7 @@ impl Placement {
     /// returns its id.
     ///
     /// # Errors
-    /// INVALID_FIELD; CHANGE_REFUSED if no node can join the cluster.
+    /// INVALID_FIELD; CHANGE_REFUSED if a node at that address could not reach this one.
     pub async fn add_node(
         &self,
         request: AddNodeRequest,
@@ -41,12 +41,8 @@ impl Placement {
         } = request;
         check_address(&address).map_err(|problem| Failure::invalid_field("address", problem))?;
         check_zone(&zone).map_err(|problem| Failure::invalid_field("zone", problem))?;
-        self.cluster
-            .check_accepts_nodes()
-            .map_err(|failure| Failure {
-                reason: Reason::ChangeRefused,
-                ..failure
-            })?;
+        check_can_reach(&address, self.replication.node())
+            .map_err(|problem| Failure::new(Reason::ChangeRefused, problem))?;
 
         let absent_ids = self.surveyor.absent_from(&address).await;
         let cluster = self.cluster.clone();

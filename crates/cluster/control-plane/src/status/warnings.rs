@@ -515,8 +515,8 @@ fn command_line_warning(node: &NodeStatus, status: &StatusResponse) -> Option<St
     let details = node.details.as_ref()?;
     if details.would_found_alone && status.nodes.len() > 1 {
         return Some(format!(
-            "node {id} would create a second cluster if it lost its disk: restart it with --join \
-             instead of --expect 1"
+            "node {id} would create a second cluster if it lost its disk: restart it with \
+             --node-id {id}, with the other nodes' addresses in --join, and without --expect"
         ));
     }
 
