@@ -14,6 +14,7 @@ use cirrus_listener::{Connections, PortLifetime, Protocol, serve_each};
 use cirrus_node::{ClusterNode, NodeConfig};
 use cirrus_platform::Machine;
 use cirrus_proto::Failure;
+use cirrus_proto::limits::Limits;
 use cirrus_security_admin::SecurityConfig;
 use cirrus_tls::Tls;
 use futures::{FutureExt as _, Stream, StreamExt as _};
@@ -67,6 +68,11 @@ pub async fn run(
     }
     if config.scheduling == crate::Scheduling::Batch {
         tracing::warn!("ignoring the setting scheduling, which has no effect since version 0.4");
+    }
+    if config.limits.transaction_shards != Limits::DEFAULT.transaction_shards {
+        tracing::warn!(
+            "ignoring the setting limits.transaction_shards, which has no effect since version 0.4"
+        );
     }
 
     let descriptors = Descriptors::new(&config)?;

@@ -45,6 +45,16 @@ function careful(key, other)
     return value
 end
 
+function count_plans()
+    return #kv.scan('plan/')
+end
+
+function drop_plans()
+    local plans = kv.scan('plan/')
+    for _, plan in plans do kv.delete(plan.key) end
+    return #plans
+end
+
 function follow(key)
     while kv.get(key) do key = kv.get(key) end
     return key
@@ -301,6 +311,35 @@ async fn a_call_reads_and_changes_a_large_database_of_another_shard() -> TestRes
         799_205
     );
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_batch_and_a_scan_use_any_number_of_shards() -> TestResult {
+    // Version 0.3 had this limit, and its configuration must still be accepted.
+    let config = "[limits]\ntransaction_shards = 2\ncall_cpu_ms = 20000".to_owned();
+    let options = ClusterOptions {
+        // A round asks these in two steps.
+        shards: 70,
+        config,
+        ..one_node()
+    };
+    let (cluster, client, [ada, ..]) = &start(options, LIBRARY).await?;
+
+    let mut batch = Batch::new();
+    for number in 0..500 {
+        batch = batch.put(format!("plan/{number}"), "free");
+    }
+    client.batch(batch).await?;
+
+    for (function, expected) in [
+        ("count_plans", "500"),
+        ("drop_plans", "500"),
+        ("count_plans", "0"),
+    ] {
+        let result = outcome(client, request(function, &[ada], &[])).await;
+        assert_eq!(result, expected, "{function}");
+    }
+    Ok(check_settled(cluster, client).await?)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

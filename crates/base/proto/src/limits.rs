@@ -30,7 +30,8 @@ pub struct Limits {
     pub write_set_bytes: usize,
     /// Maximum number of operations in one batch or transaction.
     pub operations: usize,
-    /// Maximum number of shards that one request uses.
+    /// Has no effect since version 0.4: a request may use all shards. Remove it from your
+    /// configuration.
     pub transaction_shards: usize,
     /// Maximum size of what one request reads from other shards than that of its first key, in
     /// bytes.

@@ -100,7 +100,7 @@ reasons! {
     QuotaExceeded = "QUOTA_EXCEEDED", ResourceExhausted, Retry;
     /// The write would take the user's data above its quota.
     StorageQuotaExceeded = "STORAGE_QUOTA_EXCEEDED", ResourceExhausted, FixRequest;
-    /// A transaction needs too many shards, too much of their data, or too many runs.
+    /// A transaction needs too much data of other shards, or too many runs.
     TransactionTooLarge = "TRANSACTION_TOO_LARGE", InvalidArgument, FixRequest;
     /// A transaction reads the time, and the clocks of its shards are too far apart.
     ClocksApart = "CLOCKS_APART", Unavailable, Retry;

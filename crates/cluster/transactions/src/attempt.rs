@@ -1,11 +1,11 @@
 //! One attempt at a transaction: rounds of locks and runs, until a run misses nothing.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_kv::transactions::{
-    Contested, FOLLOWED_GAP_MAX_MS, Needs, RemoteData, Settling, answer_bytes_max,
+    Contested, FOLLOWED_GAP_MAX_MS, Needs, RemoteData, SHARDS_AT_ONCE, Settling, answer_bytes_max,
 };
 use cirrus_kv::{Cost, Space, describe};
 use cirrus_proto::internal::v1::{Lock, LockReceipt, Locked, StoredCommit};
@@ -27,8 +27,8 @@ use crate::spans;
 const CPU_LIMITS_MAX: u64 = 20;
 /// A command may need a few records of other shards to note that its procedure has failed.
 const RUNS_AFTER_REFUSAL: usize = 10;
-/// A transaction that has waited this long for one round gives up its locks, so that a failed shard
-/// does not keep other shards' users locked.
+/// A transaction that has waited this long for one shard, or for one run, gives up its locks, so
+/// that a failed shard does not keep other shards' users locked.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(3);
 /// A request that is refused because of its shards' clocks should pause at least this long.
 const CLOCK_PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -84,8 +84,6 @@ pub(crate) struct Attempt<'a> {
     transaction: OpenTransaction,
     remote: Arc<RemoteData>,
     settling: Settling,
-    /// The home shard, and all others that it has needed.
-    shards: BTreeSet<u32>,
     /// Where the transaction may have locks.
     receipts: Vec<LockReceipt>,
     decision: Decision,
@@ -119,7 +117,6 @@ impl<'a> Attempt<'a> {
             transaction,
             remote: Arc::new(remote),
             settling,
-            shards: BTreeSet::from([home.id()]),
             receipts: Vec::new(),
             decision: Decision::Aborted,
         })
@@ -291,8 +288,7 @@ impl<'a> Attempt<'a> {
         self.handover.deadline().min(Instant::now() + ROUND_TIMEOUT)
     }
 
-    /// Sends one round of Locks, and waits for all their answers, so that none arrives after its
-    /// Unlock.
+    /// Sends one round of Locks, to [`SHARDS_AT_ONCE`] shards at a time.
     async fn lock(
         &mut self,
         mut locks: BTreeMap<u32, Lock>,
@@ -302,21 +298,25 @@ impl<'a> Attempt<'a> {
             return Ok(());
         }
 
-        // A command that has been refused may exceed the limit, since it may need other shards to
-        // note that its procedure has failed.
-        self.shards.extend(locks.keys());
-        let actual = self.shards.len();
-        let limit = self.limits.transaction_shards;
-        if actual > limit && self.remote.refusal.is_none() {
-            return self.refuse(ExceededLimit {
-                field: "limits.transaction_shards",
-                actual,
-                limit,
-                text: format!("the request needs {actual} shards, above the limit of {limit}"),
-            });
-        }
-
         self.fill_in(&mut locks);
+        while let Some(first_later_id) = locks.keys().nth(SHARDS_AT_ONCE).copied() {
+            let later = locks.split_off(&first_later_id);
+            self.lock_at_once(locks, progress).await?;
+            // The next run only fails with the refusal, and needs no more data for that.
+            if self.remote.refusal.is_some() {
+                return Ok(());
+            }
+            locks = later;
+        }
+        self.lock_at_once(locks, progress).await
+    }
+
+    /// Sends Locks, and waits for all their answers, so that none arrives after its Unlock.
+    async fn lock_at_once(
+        &mut self,
+        locks: BTreeMap<u32, Lock>,
+        progress: &mut Progress,
+    ) -> Result<(), Ending> {
         let deadline = self.round_deadline();
         let requests = locks
             .iter()

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
@@ -13,13 +14,13 @@ use cirrus_kv::transactions::{
     RemoteData, WatchedData, commits, locks, participant,
 };
 use cirrus_kv::{MemoryShard, Scope, ShardHead, Transaction, effect};
-use cirrus_proto::ShardMap;
 use cirrus_proto::internal::v1::{
-    CommandRecord, Effect, Fetch, Fetched, KeyRange, Lock, Locked, StoredCommit, StoredDatabase,
-    Table, Unlock,
+    CommandRecord, Effect, Fetch, Fetched, KeyRange, Lock, LockReceipt, Locked, StoredCommit,
+    StoredDatabase, Table, Unlock,
 };
 use cirrus_proto::merge::Direction;
 use cirrus_proto::v1::{CallRequest, SlotRange};
+use cirrus_proto::{SHARDS_MAX, ShardMap};
 use proptest::prelude::*;
 use prost::Message as _;
 
@@ -32,6 +33,8 @@ struct Cluster {
     last_token: u64,
     /// Small, so that scans need several rounds.
     read_bytes_max: u64,
+    /// The shards whose leaders have version 0.3, and so cut all scans at `read_bytes_max`.
+    old_shard_ids: BTreeSet<u32>,
     clocks: Clocks,
 }
 
@@ -47,6 +50,7 @@ impl Cluster {
             shards,
             last_token: 0,
             read_bytes_max: 40,
+            old_shard_ids: BTreeSet::from([3, 4]),
             clocks: Clocks::Shared,
         }
     }
@@ -62,13 +66,23 @@ impl Cluster {
         self.shards.get_mut(&shard_id).unwrap().run(change)
     }
 
+    /// Returns a Lock as its shard decodes it.
+    fn received(&self, shard_id: u32, mut lock: Lock) -> Lock {
+        if self.old_shard_ids.contains(&shard_id) {
+            for read in &mut lock.reads {
+                read.allowance = None;
+            }
+        }
+        lock
+    }
+
     fn lock(&mut self, shard_id: u32, lock: Lock) -> Locked {
         self.last_token += 1;
         let token = self.last_token;
         let lock = Lock {
             transaction_id: ID,
             read_bytes_max: self.read_bytes_max,
-            ..lock
+            ..self.received(shard_id, lock)
         };
         self.change(shard_id, |tx| participant::lock(&lock, token, tx).unwrap())
     }
@@ -539,9 +553,15 @@ fn an_unlock_names_the_users_of_all_shards_or_none() {
         let delete = |user: &Bytes| effect::delete(Table::Data, user.clone());
         users.iter().map(delete).collect()
     };
-    let named_users = |at_home: &[Bytes], elsewhere: &[Bytes]| {
+    let named_users = |at_home: &[Bytes], elsewhere: &[Bytes], shard_count: u32| {
+        let receipt = |(_, slots)| LockReceipt {
+            slots: Some(slots),
+            ..LockReceipt::default()
+        };
+        let receipts: Vec<_> = ShardMap::even(shard_count).shards().map(receipt).collect();
         let writes = writes_to(elsewhere);
-        let origin = commits::origin_of(&CommandRecord::default(), &writes_to(at_home), &writes);
+        let record = CommandRecord::default();
+        let origin = commits::origin_of(&record, &writes_to(at_home), &writes, &receipts);
         let commit = StoredCommit {
             origin: Some(origin),
             writes,
@@ -555,8 +575,9 @@ fn an_unlock_names_the_users_of_all_shards_or_none() {
     let users: Vec<Bytes> = (0..65)
         .map(|number| format!("{number:01024}").into())
         .collect();
-    assert_eq!(named_users(&users[..10], &users[5..64]), &users[..64]);
-    assert!(named_users(&users[..10], &users[10..]).is_empty());
+    assert_eq!(named_users(&users[..10], &users[5..64], 64), &users[..64]);
+    assert!(named_users(&users[..10], &users[10..], 2).is_empty());
+    assert!(named_users(&users[..10], &users[5..64], 65).is_empty());
 }
 
 /// The size of the database whose pages are read, and of the blocks in which they travel.
@@ -771,6 +792,7 @@ fn read_without_locks<T>(
         };
 
         for (shard_id, wanted) in needs.by_shard(&cluster.map) {
+            let wanted = cluster.received(shard_id, wanted);
             let fetch = Fetch {
                 slots: wanted.slots,
                 reads: wanted.reads.clone(),
@@ -846,7 +868,7 @@ fn a_reverse_scan_fetches_other_shards_from_their_ends_in_many_rounds() {
     for key in &keys {
         cluster.transact(|tx| put(tx, key, "value"));
     }
-    cluster.read_bytes_max = 40;
+    cluster.old_shard_ids = (1..=5).collect();
 
     let mut fetched_bytes = Vec::new();
     for count in [1, keys.len()] {
@@ -862,4 +884,98 @@ fn a_reverse_scan_fetches_other_shards_from_their_ends_in_many_rounds() {
         fetched_bytes.push(fetched.remote().bytes());
     }
     assert!(fetched_bytes[0] < fetched_bytes[1] / 2, "{fetched_bytes:?}");
+}
+
+/// Fills a cluster with 16 MiB or 20,000 keys. Neighbouring keys belong to the same user, and so to
+/// the same shard. Returns the keys in their order.
+fn fill_with_users(cluster: &mut Cluster, keys_per_user: usize, value_bytes: usize) -> Vec<Bytes> {
+    let value = Bytes::from(vec![b'x'; value_bytes]);
+    let key_count = ((16 << 20) / value_bytes).min(20_000);
+
+    let mut keys = Vec::new();
+    for number in 0..key_count {
+        let key = Bytes::from(format!("{{u{:05}}}{number:05}", number / keys_per_user));
+        let shard_id = cluster.map.shard_of(&key);
+        cluster.change(shard_id, |tx| {
+            tx.put(key.clone(), value.clone(), 0, 0).unwrap()
+        });
+        keys.push(key);
+    }
+    keys
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
+    #[test]
+    fn a_page_of_a_scan_takes_a_few_runs_and_megabytes_with_any_number_of_shards(
+        shard_count in prop_oneof![2..=SHARDS_MAX, 2..=16u32, Just(SHARDS_MAX)],
+        keys_per_user in (0..12u32).prop_map(|exponent| 1usize << exponent),
+        value_bytes in (6..=20u32).prop_map(|exponent| 1usize << exponent),
+        reverse in any::<bool>(),
+    ) {
+        let mut cluster = Cluster::new(shard_count);
+        cluster.old_shard_ids.clear();
+        cluster.read_bytes_max = 64 << 10;
+        let mut keys = fill_with_users(&mut cluster, keys_per_user, value_bytes);
+        if reverse {
+            keys.reverse();
+        }
+        keys.truncate(((1 << 20) / value_bytes).min(1000));
+
+        let runs = Cell::new(0);
+        let (pairs, fetched) = read_without_locks(&mut cluster, |tx| {
+            runs.set(runs.get() + 1);
+            assert!(runs.get() <= 12, "the scan takes too many runs");
+            scan(tx, Direction::from_reverse(reverse), Reach::Cluster, b"", None, keys.len())
+        });
+
+        prop_assert!(pairs.iter().map(|(key, _)| key).eq(&keys));
+        let fetched_bytes = fetched.remote().bytes();
+        prop_assert!(fetched_bytes <= 8 << 20, "{} bytes", fetched_bytes);
+    }
+}
+
+#[test]
+fn a_transaction_scans_and_writes_in_all_shards_of_the_largest_cluster() {
+    let mut cluster = Cluster::new(SHARDS_MAX);
+    // No value fits into a shard's share.
+    let keys = fill_with_users(&mut cluster, 1, 4096);
+
+    let deleted = cluster.transact(|tx| {
+        let pairs = scan(tx, Direction::Ascending, Reach::Cluster, b"", None, 1000);
+        for (key, _) in &pairs {
+            tx.delete(key).unwrap();
+        }
+        pairs.len()
+    });
+    assert_eq!(deleted, 1000);
+
+    let first = cluster.transact(|tx| scan(tx, Direction::Ascending, Reach::Cluster, b"", None, 1));
+    assert_eq!(first[0].0, keys[1000]);
+}
+
+#[test]
+fn a_round_of_many_scans_does_not_grow_with_the_shards() {
+    let mut cluster = Cluster::new(SHARDS_MAX);
+    let interrupted = cluster.run(HOME, &RemoteData::default(), |tx| {
+        for number in 0..1000 {
+            let start = format!("k{number}");
+            scan(
+                tx,
+                Direction::Ascending,
+                Reach::Cluster,
+                start.as_bytes(),
+                None,
+                1,
+            );
+        }
+    });
+    let Interruption::Incomplete(needs) = *interrupted.unwrap_err() else {
+        panic!("nothing is locked");
+    };
+
+    let locks = needs.by_shard(&cluster.map);
+    let read_count: usize = locks.values().map(|lock| lock.reads.len()).sum();
+    assert!((1000..20_000).contains(&read_count), "{read_count} reads");
 }

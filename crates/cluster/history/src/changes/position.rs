@@ -102,7 +102,31 @@ pub fn fuzz_position(bytes: &[u8]) {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
+    use cirrus_proto::SHARDS_MAX;
+    use cirrus_proto::internal::v1::StoredFence;
+
     use super::*;
+
+    #[test]
+    fn a_position_in_the_largest_cluster_is_accepted() {
+        // A shard that writes 10,000 entries a second takes over a century to get this far.
+        const INDEX: u64 = 1 << 45;
+        let cursor = |shard_id| LogCursor {
+            shard_id,
+            index: INDEX,
+            fence: Some(StoredFence {
+                term: 1 << 20,
+                sequence: INDEX,
+            }),
+            slots: Some(SlotRange::at_founding(shard_id, SHARDS_MAX)),
+            clock_ms: 4_000_000_000_000,
+            commands_read: 0,
+        };
+
+        let text = encode("a", (1..=SHARDS_MAX).map(cursor), 0);
+        let position = decode(&text, "a", SlotRange::ALL).unwrap();
+        assert_eq!(position.cursors.len(), SHARDS_MAX as usize);
+    }
 
     #[test]
     fn a_position_only_serves_its_own_branch_and_slots() {

@@ -15,16 +15,18 @@
 //! - It decides nothing but the answer. Whatever goes wrong in another shard, and whichever limit
 //!   is reached, the request then runs as a transaction, which cannot starve, and has the errors.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_evaluator::{Claim, ReadRun, SnapshotRead};
-use cirrus_kv::transactions::{FetchedData, Footprint, Needs, Stalls};
+use cirrus_kv::transactions::{FetchedData, Footprint, Needs, SHARDS_AT_ONCE, Stalls};
 use cirrus_kv::{describe, may_write};
 use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_platform::chance::Seed;
 use cirrus_proto::internal::v1::{
-    Command, Fetch, Fetched, RemoteRead, Table, Validated, command, query, query_result, reply,
+    Command, Fetch, Fetched, Lock, RemoteRead, Table, Validated, command, query, query_result,
+    reply,
 };
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Principal};
@@ -257,9 +259,22 @@ impl LockFreeRead<'_> {
         fetched: &mut FetchedData,
         room: &mut FetchRoom<'_>,
     ) -> Result<(), Setback> {
-        let wanted = needs.by_shard(&*self.router.shard_map()?);
-        self.check_shard_count(wanted.len())?;
+        let mut wanted = needs.by_shard(&*self.router.shard_map()?);
+        while let Some(first_later_id) = wanted.keys().nth(SHARDS_AT_ONCE).copied() {
+            let later = wanted.split_off(&first_later_id);
+            self.fetch_at_once(wanted, fetched, room).await?;
+            wanted = later;
+        }
+        self.fetch_at_once(wanted, fetched, room).await
+    }
 
+    /// Asks some shards for what a transaction would read with these Locks.
+    async fn fetch_at_once(
+        &self,
+        wanted: BTreeMap<u32, Lock>,
+        fetched: &mut FetchedData,
+        room: &mut FetchRoom<'_>,
+    ) -> Result<(), Setback> {
         let Ok(read_bytes_max) = room.reserve_round(fetched.remote().bytes(), wanted.len()) else {
             return Err(Setback::NeedsLocks);
         };
@@ -279,7 +294,6 @@ impl LockFreeRead<'_> {
             fetched.add(shard_id, of_shard, answer);
         }
 
-        self.check_shard_count(fetched.shard_count())?;
         let held_bytes = fetched.remote().bytes();
         if held_bytes > self.limits.transaction_read_bytes || room.resize(held_bytes).is_err() {
             return Err(Setback::NeedsLocks);
@@ -294,14 +308,6 @@ impl LockFreeRead<'_> {
         let is_written = false;
         let shares = self.router.evaluators.shares();
         shares.charge_bytes(claim, answer.encoded_len(), is_written);
-    }
-
-    /// Gives up if the home shard and this many others are more than a request may use.
-    fn check_shard_count(&self, other_shards: usize) -> Result<(), Setback> {
-        if other_shards >= self.limits.transaction_shards {
-            return Err(Setback::NeedsLocks);
-        }
-        Ok(())
     }
 
     /// Takes a snapshot of the home shard, and runs the request on it, unless what was fetched

@@ -7,12 +7,14 @@
 //! A shard that is split off inherits its parent's records. Their home slot shows that they are not
 //! its own.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{
-    CommandRecord, Done, Effect, ForgetCommit, Resolution, Resolve, StoredCommit, Table, Unlock,
+    CommandRecord, Done, Effect, ForgetCommit, LockReceipt, Resolution, Resolve, StoredCommit,
+    Table, Unlock,
 };
 use cirrus_proto::v1::SlotRange;
 use prost::Message as _;
@@ -25,8 +27,10 @@ use crate::{Transaction, View};
 /// What all keys begin with.
 pub const PREFIX: &[u8] = b"commit/";
 
-/// Maximum size of the names that each unlock of a transaction carries.
+/// Maximum size of the names that each unlock of a transaction carries, and that all of them carry
+/// together.
 const NAMES_BYTES_MAX: usize = 64 << 10;
+const ALL_NAMES_BYTES_MAX: usize = 4 << 20;
 
 fn record_key(transaction_id: u64) -> Bytes {
     [PREFIX, &transaction_id.to_be_bytes()].concat().into()
@@ -51,15 +55,16 @@ pub fn all(view: &dyn View) -> Result<Vec<StoredCommit>, Failure> {
 }
 
 /// Returns the record with which the other shards log their parts of a transaction. It names the
-/// users of all parts, unless their names have more than 64 KiB.
+/// users of all parts, unless their names are too large to be sent to each shard that has a lock.
 pub fn origin_of(
     record: &CommandRecord,
     home_writes: &[Effect],
     remote_writes: &[Effect],
+    receipts: &[LockReceipt],
 ) -> CommandRecord {
     let mut users = written_users(home_writes.iter().chain(remote_writes));
     let names_bytes: usize = users.iter().map(Bytes::len).sum();
-    if names_bytes > NAMES_BYTES_MAX {
+    if names_bytes > NAMES_BYTES_MAX || names_bytes * shard_count(receipts) > ALL_NAMES_BYTES_MAX {
         users.clear();
     }
 
@@ -67,6 +72,13 @@ pub fn origin_of(
         written_users: users.into_iter().collect(),
         ..record.clone()
     }
+}
+
+/// Returns the number of shards that have given these receipts.
+fn shard_count(receipts: &[LockReceipt]) -> usize {
+    let slots = receipts.iter().filter_map(|receipt| receipt.slots);
+    let first_slots: BTreeSet<u32> = slots.map(|slots| slots.first).collect();
+    first_slots.len()
 }
 
 /// Stores the decision to commit.
@@ -79,7 +91,10 @@ pub fn store(commit: &StoredCommit, transaction: &mut Transaction<'_>) {
 
 /// Returns the command that finishes a committed transaction in the shard with these slots.
 pub fn unlock_of(commit: &StoredCommit, slots: SlotRange) -> Unlock {
-    let tokens = commit.receipts.iter().map(|receipt| receipt.token);
+    let receipts = commit.receipts.iter();
+    let tokens = receipts
+        .filter(|receipt| may_be_in(receipt, slots))
+        .map(|receipt| receipt.token);
     let writes = commit.writes.iter().filter(|write| lies_in(write, slots));
     let origin = commit.origin.clone().map(|origin| CommandRecord {
         committed_at_ms: commit.committed_at_ms,
@@ -97,6 +112,12 @@ pub fn unlock_of(commit: &StoredCommit, slots: SlotRange) -> Unlock {
         clock_ms: commit.committed_at_ms,
         may_ride: false,
     }
+}
+
+/// Whether the shard with these slots may have a lock. Both halves of a split get its copy.
+fn may_be_in(receipt: &LockReceipt, slots: SlotRange) -> bool {
+    let locked = receipt.slots.unwrap_or(SlotRange::ALL);
+    locked.first <= slots.last && slots.first <= locked.last
 }
 
 fn lies_in(write: &Effect, slots: SlotRange) -> bool {

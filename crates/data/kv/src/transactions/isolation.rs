@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{Age, Effect, RemoteRead, StoredLock, Table};
+use cirrus_proto::internal::v1::{Age, Effect, RemoteRead, ScanAllowance, StoredLock, Table};
 use cirrus_proto::merge::{Direction, scan_merged};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::SlotRange;
 
 use super::footprint::{is_within, lock_name, only_user};
 use super::remote_data::RemoteValue;
+use super::wide_scans::{self, NextRead};
 use super::{
     Clocks, FOLLOWED_GAP_MAX_MS, Footprint, Needs, RemoteData, lock_name_of_user, locks, read_ahead,
 };
@@ -130,10 +131,12 @@ impl<'u> RemotePart<'u> {
     }
 }
 
-/// The rest of a [`RemotePart`], which the transaction has not read yet.
+/// The rest of a scan in some slots, which the transaction has not read yet.
 struct Gap<'u> {
     part: RemotePart<'u>,
     range: KeyRange,
+    /// Set if the part is for all users.
+    allowance: Option<ScanAllowance>,
 }
 
 impl<'v> Isolation<'v> {
@@ -419,6 +422,7 @@ impl<'v> Isolation<'v> {
             reverse: direction.is_reverse(),
             slots: Some(slots),
             user: Bytes::copy_from_slice(user),
+            allowance: gap.allowance,
         };
         self.notes.borrow_mut().needs.add_range(read);
     }
@@ -676,7 +680,8 @@ fn locks_range_with(lock: &StoredLock, key: &[u8]) -> bool {
         .any(|range| is_within(key, &range.start, &range.end))
 }
 
-/// Returns what has not been read yet of these parts of a scan of `start <= key < end`.
+/// Returns what must be read next of these parts of a scan of `start <= key < end`. Nothing is
+/// unknown before the nearest of these gaps.
 fn find_gaps<'u>(
     remote: &RemoteData,
     direction: Direction,
@@ -685,18 +690,40 @@ fn find_gaps<'u>(
     start: &[u8],
     end: Option<&[u8]>,
 ) -> Vec<Gap<'u>> {
-    let mut gaps = Vec::new();
-    for &part in parts {
-        let from = direction.first_boundary(start, end);
-        let Some(unknown) = remote.first_unknown(direction, table, from, part.slots, part.user)
-        else {
-            continue;
-        };
+    if parts.is_empty() {
+        return Vec::new();
+    }
 
-        let range = KeyRange::between(start, end).rest(direction, unknown);
-        if !range.is_empty() {
-            gaps.push(Gap { part, range });
+    let from = direction.first_boundary(start, end);
+    let whole = KeyRange::between(start, end);
+    let rest = |boundary: &Bytes| whole.clone().rest(direction, boundary.clone());
+
+    let mut gaps = Vec::new();
+    let mut of_all_users = Vec::new();
+    for &part in parts {
+        for unread in remote.unread(direction, table, from, part.slots, part.user) {
+            let range = rest(&unread.boundary);
+            if range.is_empty() {
+                continue;
+            }
+            if part.user == ALL_USERS {
+                of_all_users.push(unread);
+            } else {
+                gaps.push(Gap {
+                    part,
+                    range,
+                    allowance: None,
+                });
+            }
         }
+    }
+
+    for NextRead { unread, allowance } in wide_scans::next_reads(direction, from, of_all_users) {
+        gaps.push(Gap {
+            part: RemotePart::of_slots(unread.slots.first, unread.slots.last),
+            range: rest(&unread.boundary),
+            allowance: Some(allowance),
+        });
     }
     gaps
 }

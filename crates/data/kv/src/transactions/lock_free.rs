@@ -86,11 +86,6 @@ impl FetchedData {
         &self.remote
     }
 
-    /// Returns the number of shards from which it comes.
-    pub fn shard_count(&self) -> usize {
-        self.sources.len()
-    }
-
     /// Returns the question for each of these shards.
     pub fn validations(&self) -> Vec<(u32, Validate)> {
         let mut validations = Vec::new();

@@ -32,6 +32,7 @@ mod read_ahead;
 mod recent_writes;
 mod remote_data;
 mod settling;
+mod wide_scans;
 
 pub use self::clocks::{Clocks, FOLLOWED_GAP_MAX_MS};
 pub use self::contested::Contested;
@@ -39,7 +40,7 @@ pub(crate) use self::footprint::only_user;
 pub use self::footprint::{Footprint, lock_name_of_user};
 pub use self::isolation::{Blocked, Interruption, Isolation};
 pub use self::lock_free::{FetchedData, Stalls, WatchedData};
-pub use self::needs::{Needs, answer_bytes_max};
+pub use self::needs::{Needs, SHARDS_AT_ONCE, answer_bytes_max};
 pub use self::recent_writes::RecentWrites;
 pub use self::remote_data::RemoteData;
 pub use self::settling::Settling;

@@ -21,6 +21,13 @@ const HOME_USERS_MAX: usize = 1024;
 /// it, but at least the minimum.
 const ROUND_READ_BYTES: usize = 8 << 20;
 const SHARD_READ_BYTES_MIN: usize = 64 << 10;
+/// A round takes no further scan once it has this many reads of ranges. A scan of all users needs
+/// one in each shard. The next run finds the other scans.
+const ROUND_RANGES_MAX: usize = 16_384;
+
+/// A round asks this many shards at the same time, and then checks the size of all answers so far.
+/// Each answer may have a large value, so a request could otherwise get far more than its limit.
+pub const SHARDS_AT_ONCE: usize = 64;
 
 /// Returns the size at which each answer of a round with this many shards is cut short, in bytes.
 pub fn answer_bytes_max(shard_count: usize) -> u64 {
@@ -171,7 +178,9 @@ impl Needs {
         }
 
         let end_bytes = read.end.as_ref().map_or(0, Bytes::len);
-        self.count(read.key.len() + end_bytes + read.user.len());
+        let allowance = read.allowance.as_ref();
+        let horizon_bytes = allowance.map_or(0, |allowance| allowance.horizon.len());
+        self.count(read.key.len() + end_bytes + horizon_bytes + read.user.len());
         if self.is_within_limit() {
             self.ranges.push(read);
         }
@@ -187,6 +196,7 @@ impl Needs {
         let mut round = Round {
             map,
             locks: BTreeMap::new(),
+            range_count: 0,
         };
         for user in &self.users {
             round.add_user(user);
@@ -195,6 +205,9 @@ impl Needs {
             round.add_key(missed);
         }
         for read in &self.ranges {
+            if round.range_count >= ROUND_RANGES_MAX {
+                break;
+            }
             round.add_range(read);
         }
         round.locks
@@ -206,6 +219,8 @@ struct Round<'m> {
     map: &'m ShardMap,
     /// By shard.
     locks: BTreeMap<u32, Lock>,
+    /// The number of reads of ranges in all of them.
+    range_count: usize,
 }
 
 impl Round<'_> {
@@ -231,6 +246,7 @@ impl Round<'_> {
                 continue;
             }
 
+            self.range_count += 1;
             let lock = self.lock_for_shard(shard_id, slots);
             // A range of one user's keys is protected by the lock on that user.
             if read.user.is_empty() {

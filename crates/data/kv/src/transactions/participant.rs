@@ -14,7 +14,7 @@ use cirrus_proto::v1::SlotRange;
 use prost::Message as _;
 
 use super::footprint::lock_name;
-use super::locks;
+use super::{locks, wide_scans};
 use crate::tables::collection_keys::PageSet;
 use crate::tables::database_keys::{
     database_of_entry, database_of_page, entry_key, page_key, page_prefix,
@@ -29,7 +29,8 @@ const FIRST_PAGES_BYTES: usize = 64 << 10;
 const DATABASE_BLOCK_BYTES: u32 = 256 << 10;
 /// A collection's page comes with the others in its block of this many.
 const COLLECTION_PAGES: u64 = 64;
-/// A range ends once it has this many bytes, or the read has looked at that many.
+/// A range without an allowance ends once it has this many bytes. Any range ends once the read has
+/// looked at that many.
 const RANGE_BYTES: usize = 512 << 10;
 const VISITED_BYTES_MAX: usize = 16 << 20;
 
@@ -224,12 +225,24 @@ impl<'t, 'v> Reader<'t, 'v> {
         let transaction = self.transaction;
         let table = read.table();
         let end = read.end.as_deref().filter(|end| !end.is_empty());
-        let bytes_left_at_end = self.bytes_left.saturating_sub(RANGE_BYTES);
+        let bytes_max = self.bytes_left.min(RANGE_BYTES);
 
-        let mut covered = read.clone();
+        let mut sent_bytes = 0;
+        let mut covered = RemoteRead {
+            allowance: None,
+            ..read.clone()
+        };
         let direction = Direction::from_reverse(read.reverse);
         transaction.scan_table_in(direction, table, &read.key, end, &mut |key, stored| {
-            if self.bytes_left <= bytes_left_at_end || self.is_full() {
+            let pair_bytes = key.len() + stored.len();
+            let wants_pair = is_wanted(read, table, key);
+            let has_room = match &read.allowance {
+                Some(allowance) => {
+                    !wants_pair || wide_scans::allows(allowance, read, key, sent_bytes + pair_bytes)
+                }
+                None => sent_bytes < bytes_max,
+            };
+            if !has_room || self.visited_bytes >= VISITED_BYTES_MAX {
                 let boundary = direction.boundary_before(key);
                 match direction {
                     Direction::Ascending => covered.end = Some(boundary),
@@ -238,8 +251,9 @@ impl<'t, 'v> Reader<'t, 'v> {
                 return ControlFlow::Break(());
             }
 
-            self.visited_bytes += key.len() + stored.len();
-            if is_wanted(read, table, key) {
+            self.visited_bytes += pair_bytes;
+            if wants_pair {
+                sent_bytes += pair_bytes;
                 let value = Bytes::copy_from_slice(stored);
                 self.add_entry(table, Bytes::copy_from_slice(key), value);
             }
@@ -278,6 +292,7 @@ fn block_of_page(set: &PageSet, number: u64) -> RemoteRead {
         slots: Some(SlotRange::of_key(&set.user)),
         user: Bytes::copy_from_slice(&set.user),
         reverse: false,
+        allowance: None,
     }
 }
 

@@ -10,6 +10,7 @@ use cirrus_proto::v1::SlotRange;
 use prost::Message as _;
 
 use super::footprint::is_within;
+use super::wide_scans::Unread;
 use crate::effect;
 use crate::state::per_table::{PerTable, range};
 
@@ -56,8 +57,11 @@ pub struct RemoteData {
     users: BTreeMap<Bytes, LockedUser>,
     /// `None`: the key is known to be missing.
     entries: PerTable<BTreeMap<Bytes, Option<Bytes>>>,
-    /// The ranges in which all other keys are missing.
-    ranges: Vec<RemoteRead>,
+    /// The ranges in which all other keys are missing, by their first slots. A scan has some in
+    /// each shard, and looks for those of each shard.
+    ranges: BTreeMap<u32, Vec<RemoteRead>>,
+    /// The greatest distance between the first and the last slot of one of these ranges.
+    slot_distance_max: u32,
     revision: u64,
     bytes: usize,
 }
@@ -89,7 +93,7 @@ impl RemoteData {
         // The answer's reads are the ranges that were read, and the single keys that are missing.
         for read in locked.reads {
             if read.end.is_some() {
-                self.ranges.push(read);
+                self.add_range(read);
             } else {
                 self.entries[read.table()].entry(read.key).or_insert(None);
             }
@@ -99,6 +103,16 @@ impl RemoteData {
             let value = effect::value_after(&entry).cloned();
             self.entries[entry.table()].insert(entry.key, value);
         }
+    }
+
+    fn add_range(&mut self, read: RemoteRead) {
+        // A range without slots has no entries.
+        let Some(slots) = read.slots else {
+            return;
+        };
+        let slot_distance = slots.last.saturating_sub(slots.first);
+        self.slot_distance_max = self.slot_distance_max.max(slot_distance);
+        self.ranges.entry(slots.first).or_default().push(read);
     }
 
     /// Returns the receipts of all locks.
@@ -166,9 +180,9 @@ impl RemoteData {
         }
     }
 
-    /// Finds the newest range that was read with this slot, and with what a scan visits next at a
-    /// boundary. It was read either for this user or for all users. The empty name finds only
-    /// ranges of the second kind.
+    /// Finds a range that was read with this slot, and with what a scan visits next at a boundary.
+    /// It was read either for this user or for all users. The empty name finds only ranges of the
+    /// second kind.
     fn range_at(
         &self,
         direction: Direction,
@@ -177,7 +191,9 @@ impl RemoteData {
         slot: u32,
         user: &[u8],
     ) -> Option<&RemoteRead> {
-        self.ranges.iter().rev().find(|read| {
+        let first_slots = slot.saturating_sub(self.slot_distance_max)..=slot;
+        let nearby = self.ranges.range(first_slots).flat_map(|(_, reads)| reads);
+        nearby.rev().find(|read| {
             let has_slot = read
                 .slots
                 .is_some_and(|slots| (slots.first..=slots.last).contains(&slot));
@@ -197,18 +213,18 @@ impl RemoteData {
         })
     }
 
-    /// Returns the first boundary from `start` on beyond which nothing is known in one of these
-    /// slots; `None` if all keys are known.
-    pub(super) fn first_unknown(
+    /// Returns, for each part of these slots, the first boundary from `start` on beyond which
+    /// nothing is known. Leaves out the parts whose keys are all known.
+    pub(super) fn unread(
         &self,
         direction: Direction,
         table: Table,
         start: &[u8],
         slots: SlotRange,
         user: &[u8],
-    ) -> Option<Bytes> {
+    ) -> Vec<Unread> {
         // Each shard has answered for its own slots, and may have got further than the others.
-        let mut nearest: Option<&[u8]> = None;
+        let mut unread = Vec::new();
         let mut slot = slots.first;
         while slot <= slots.last {
             let remaining_slots = SlotRange {
@@ -216,14 +232,18 @@ impl RemoteData {
                 last: slots.last,
             };
             let coverage = self.coverage(direction, table, start, remaining_slots, user);
-            if let Some(key) = coverage.first_unknown
-                && nearest.is_none_or(|nearest| direction.compare_boundaries(key, nearest).is_lt())
-            {
-                nearest = Some(key);
+            if let Some(boundary) = coverage.first_unknown {
+                unread.push(Unread {
+                    slots: SlotRange {
+                        first: slot,
+                        last: coverage.last_slot,
+                    },
+                    boundary: Bytes::copy_from_slice(boundary),
+                });
             }
             slot = coverage.last_slot + 1;
         }
-        nearest.map(Bytes::copy_from_slice)
+        unread
     }
 
     /// Finds how far the keys of the first of these slots are known without a gap, by following

@@ -10,8 +10,9 @@ use crate::authorization::Need;
 use crate::context::RequestContext;
 use crate::shards::Shards;
 
-/// How many shards are asked for their users at the same time.
-const CONCURRENT_SHARDS: usize = 4;
+/// How many shards are asked for their users at the same time, for each node of the cluster. All
+/// must answer within the request's deadline, and a cluster with more shards has more nodes.
+const CONCURRENT_SHARDS_PER_NODE: usize = 4;
 
 operations! {
     v1::ListUsersRequest => one, Need::Data,
@@ -61,7 +62,8 @@ async fn merged_page(
         queries.push(shards.query(context, shard_id, kind, consistency));
     }
 
-    let mut answers = futures::stream::iter(queries).buffer_unordered(CONCURRENT_SHARDS);
+    let concurrent_shards = CONCURRENT_SHARDS_PER_NODE * shards.node_count();
+    let mut answers = futures::stream::iter(queries).buffer_unordered(concurrent_shards);
     let mut merged = v1::ListUsersResponse::default();
     while let Some(answer) = answers.try_next().await? {
         let page = answer.typed::<v1::ListUsersResponse>()?.value;

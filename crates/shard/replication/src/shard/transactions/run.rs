@@ -112,12 +112,13 @@ impl Run {
         head: &mut ShardHead,
     ) -> Vec<Effect> {
         record.transaction_id = self.transaction_id;
-        let origin = commits::origin_of(record, home_writes, &remote_writes);
+        let receipts = self.remote.receipts();
+        let origin = commits::origin_of(record, home_writes, &remote_writes, receipts);
         let commit = StoredCommit {
             transaction_id: self.transaction_id,
             home_slot: self.home_slot,
             committed_at_ms: head.clock_ms,
-            receipts: self.remote.receipts().to_vec(),
+            receipts: receipts.to_vec(),
             writes: remote_writes,
             origin: Some(origin),
         };
