@@ -1,6 +1,7 @@
 //! Erasing a user destroys their data on every node and in every backup, and nobody else's.
 
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail, ensure};
 use cirrus_proto::internal::v1::node_client::NodeClient;
@@ -14,6 +15,7 @@ use cirrus_tests::backups::{files_below, moment, wait_archived};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::node_client::call_request;
 use cirrus_tests::outcome::TestResult;
+use cirrus_tests::shards::keys_of_shard;
 use cirrus_tests::wait::{eventually, eventually_with_backoff};
 
 const LIBRARY: &str = "function note(key, text)
@@ -30,7 +32,7 @@ fn marker(user: &str) -> String {
 
 /// Counts the files that contain a text.
 fn files_with(directory: &Path, text: &str) -> Result<usize> {
-    let has_text = |file: &&std::path::PathBuf| {
+    let has_text = |file: &&PathBuf| {
         // A node may have removed the file in the meantime.
         let content = std::fs::read(file).unwrap_or_default();
         memchr::memmem::find(&content, text.as_bytes()).is_some()
@@ -426,6 +428,69 @@ async fn a_later_backup_reuses_no_copy_with_the_names() -> TestResult {
     cirrus.json(&["backup", "create"]).await?;
     cirrus.json(&["backup", "prune", "--keep", "1"]).await?;
     assert_eq!(files_with(&copies, "Zq7xK2mVw9RtYb4HnC6jLp")?, 0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_splits_an_erasure_renews_only_the_copies_that_had_the_user() -> TestResult {
+    const VALUE_BYTES: usize = 100_000;
+    let options = || ClusterOptions {
+        nodes: 1,
+        shards: 1,
+        encrypted: true,
+        ..Default::default()
+    };
+    let cluster = TestCluster::start(options()).await?;
+    let client = cluster.client(true).await?;
+    let cirrus = cluster.command_line();
+
+    // The record of the first copy names this key, and all shards inherit that record.
+    client.put(format!("{{ada}}.{}", marker("ada")), "").await?;
+    let url = cluster.begin_archive().await?;
+    cirrus.json(&["cluster", "split", "--to", "4"]).await?;
+    let status = eventually("the leftovers are deleted", async || {
+        let status = cluster.status().await?;
+        ensure!(status.shards.len() == 5, "{status:?}");
+        ensure!(status.shards.iter().all(|shard| !shard.has_leftovers));
+        Ok(status)
+    })
+    .await?;
+
+    // Each copy is so large that its log does not outgrow it. Encrypted values do not compress.
+    for shard_id in 1..=4 {
+        for key in keys_of_shard(&status, shard_id, "filler", 1) {
+            client.put(key, vec![0; VALUE_BYTES]).await?;
+        }
+    }
+    wait_archived(&cluster).await?;
+    cirrus.json(&["backup", "create", "--full"]).await?;
+
+    let copies = Path::new(&url).join("bases");
+    let large_chunks = || -> Result<BTreeSet<PathBuf>> {
+        let mut large = BTreeSet::new();
+        for file in files_below(&copies)? {
+            if file.metadata()?.len() >= VALUE_BYTES as u64 {
+                large.insert(file);
+            }
+        }
+        Ok(large)
+    };
+    let before = large_chunks()?;
+    cirrus.json(&["erase-user", "ada", "--yes"]).await?;
+    cirrus.json(&["backup", "create"]).await?;
+    assert_eq!(large_chunks()?.difference(&before).count(), 1);
+
+    cirrus.json(&["backup", "prune", "--keep", "1"]).await?;
+    assert_eq!(files_with(&copies, "Zq7xK2mVw9RtYb4HnC6jLp")?, 0);
+
+    // The new cluster has a key ring of its own, so it can erase as many users as any other.
+    let mut heir = TestCluster::prepare(options())?;
+    copy(&cluster.key_directory(1)?, &heir.key_directory(1)?)?;
+    heir.start_all().await?;
+    heir.command_line().json(&["restore", &url]).await?;
+    assert_eq!(heir.contents().await?, cluster.contents().await?);
+    let keys = heir.command_line().run(&["key", "status"]).await?;
+    assert!(keys.output.contains("with 0 erased users"), "{keys:?}");
     Ok(())
 }
 

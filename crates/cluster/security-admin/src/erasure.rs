@@ -179,6 +179,13 @@ impl Erasure {
             .map(ancestor)
             .collect();
 
+        let erased_slots = users.iter().flat_map(|user| slots_of(user));
+        let erased_slots: BTreeSet<u32> = erased_slots.map(|slot| slot.first).collect();
+        let conclusion = RemoveErased {
+            slots: Vec::from_iter(erased_slots),
+            ..RemoveErased::default()
+        };
+
         let mut done = BTreeSet::new();
         loop {
             let mut ends = self
@@ -198,8 +205,8 @@ impl Erasure {
                     self.remove_erased(end.shard_id, users, counts).await?;
                 }
                 // The shard's copy in an archive may have names even if the shard itself had none
-                // left.
-                let last = Command::own(Kind::RemoveErased(RemoveErased::default()));
+                // left. The shard knows which slots that copy has.
+                let last = Command::own(Kind::RemoveErased(conclusion.clone()));
                 self.router
                     .command(end.shard_id, last, Instant::now() + REQUEST_TIMEOUT, true)
                     .await?;
@@ -244,6 +251,7 @@ impl Erasure {
         let removal = RemoveErased {
             user: user.to_vec().into(),
             deletions: deletions.to_vec(),
+            slots: Vec::new(),
         };
         let command = Command::own(Kind::RemoveErased(removal));
         let deadline = Instant::now() + REQUEST_TIMEOUT;

@@ -5,7 +5,7 @@
 //! | --- | --- |
 //! | `archives` | `StoredArchives` |
 //! | `archives/` + the archive's id, big-endian | `Base`: the newest copy of the state, which may be incomplete |
-//! | `erased` | the time of the last erasure that concerned the shard, big-endian |
+//! | `erased` | the time up to which copies may have begun with an erased user's names, big-endian |
 //!
 //! A shard that is split off inherits its parent's records. Their shard id shows that they are not
 //! its own.
@@ -13,7 +13,7 @@
 use bytes::Bytes;
 use cirrus_proto::internal::v1::note_archive::Note;
 use cirrus_proto::internal::v1::{
-    ArchivedLogProgress, Base, Done, NoteArchive, StoredArchives, Table,
+    ArchivedLogProgress, Base, Done, Effect, NoteArchive, StoredArchives, Table,
 };
 use cirrus_proto::{Failure, Reason};
 use prost::Message;
@@ -21,10 +21,17 @@ use prost::Message;
 use crate::{Transaction, View};
 
 const KEY: &[u8] = b"archives";
+const BASE_PREFIX: &[u8] = b"archives/";
 const ERASED_KEY: &[u8] = b"erased";
 
 fn base_key(archive_id: u64) -> Bytes {
-    [KEY, b"/", &archive_id.to_be_bytes()].concat().into()
+    [BASE_PREFIX, &archive_id.to_be_bytes()].concat().into()
+}
+
+/// Whether a pair is the record of a copy. It names keys of that copy, which may belong to another
+/// shard by now. No restore needs it, so later copies leave it out.
+pub fn is_base_record(pair: &Effect) -> bool {
+    pair.table() == Table::Meta && pair.key.starts_with(BASE_PREFIX)
 }
 
 fn decode<M: Message + Default>(stored: Option<Bytes>) -> Result<Option<M>, Failure> {
@@ -95,8 +102,53 @@ fn store_base(
 /// Records the time of an erasure, since the copies of the state that have begun until now may
 /// contain the erased user's keys.
 pub fn note_erasure(transaction: &mut Transaction<'_>) -> Result<(), Failure> {
-    let now = Bytes::copy_from_slice(&transaction.now_ms().to_be_bytes());
-    transaction.write_unlimited(Table::Meta, Bytes::from_static(ERASED_KEY), Some(now));
+    let now_ms = transaction.now_ms();
+    retire_copies(now_ms, transaction)
+}
+
+/// Like [`note_erasure`], for users with these slots. If no archive's newest copy has ever had
+/// these slots, those copies stay in use
+/// ([decision 183](../../../../docs/decisions/0183-an-erasure-renews-only-copies-with-the-user.md)).
+pub fn note_erasure_in(slots: &[u32], transaction: &mut Transaction<'_>) -> Result<(), Failure> {
+    let mut earliest_ms = None;
+    for log in read_archives(transaction)?.logs {
+        let stored = transaction.read(Table::Meta, &base_key(log.archive_id))?;
+        let base: Option<Base> = decode(stored)?;
+        // An archive without a record may be getting its first copy.
+        let Some(base) = base.filter(|base| never_had(base, slots)) else {
+            return note_erasure(transaction);
+        };
+
+        let began_ms = base.start.unwrap_or_default().clock_ms;
+        earliest_ms = Some(began_ms.min(earliest_ms.unwrap_or(u64::MAX)));
+    }
+
+    // A shard never gains slots, so later copies lack the users, too. But the note of an earlier
+    // one may still arrive, from a node that has lost and regained the leadership.
+    match earliest_ms {
+        Some(began_ms) => retire_copies(began_ms.saturating_sub(1), transaction),
+        None => note_erasure(transaction),
+    }
+}
+
+/// Whether a copy is known to have nothing of these slots. If none are given, it is not.
+fn never_had(base: &Base, slots: &[u32]) -> bool {
+    let Some(copied) = base.start.and_then(|start| start.slots) else {
+        return false;
+    };
+    let is_copied = |slot: &u32| (copied.first..=copied.last).contains(slot);
+    base.has_only_own_slots && !slots.is_empty() && !slots.iter().any(is_copied)
+}
+
+/// Keeps later backups from reusing the copies that have begun up to this time.
+fn retire_copies(until_ms: u64, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
+    // Both times are big-endian, so their bytes compare like the numbers.
+    let until = Bytes::copy_from_slice(&until_ms.to_be_bytes());
+    let stored_until = transaction.read(Table::Meta, ERASED_KEY)?;
+    if stored_until.is_some_and(|stored_until| stored_until >= until) {
+        return Ok(());
+    }
+    transaction.write_unlimited(Table::Meta, Bytes::from_static(ERASED_KEY), Some(until));
 
     // Storing a copy's record again removes the keys that it names.
     for log in read_archives(transaction)?.logs {
@@ -179,6 +231,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use cirrus_proto::internal::v1::LogCursor;
+    use cirrus_proto::v1::SlotRange;
 
     use super::*;
     use crate::MemoryShard;
@@ -199,6 +252,94 @@ mod tests {
             note: Some(Note::Log(log)),
         };
         shard.try_run(|transaction| note(&command, transaction))
+    }
+
+    const LOWER: SlotRange = SlotRange { first: 0, last: 99 };
+    const UPPER_SLOT: u32 = 100;
+
+    /// Returns a copy of these slots that began without leftovers.
+    fn copy_of(slots: SlotRange, began_ms: u64) -> Base {
+        let start = LogCursor {
+            slots: Some(slots),
+            clock_ms: began_ms,
+            ..LogCursor::default()
+        };
+        Base {
+            start: Some(start),
+            has_only_own_slots: true,
+            ..Base::default()
+        }
+    }
+
+    /// Returns a shard that has an archive, at the time 1000.
+    fn archived_shard() -> MemoryShard {
+        let mut shard = MemoryShard::default();
+        shard.advance_to(1000);
+        note_end(&mut shard, 1, 1).unwrap();
+        shard
+    }
+
+    fn note_copy(shard: &mut MemoryShard, copy: Base) {
+        shard
+            .try_run(|transaction| store_base(7, copy, transaction))
+            .unwrap();
+    }
+
+    fn erase(shard: &mut MemoryShard, slots: &[u32]) {
+        shard
+            .try_run(|transaction| note_erasure_in(slots, transaction))
+            .unwrap();
+    }
+
+    fn is_retired(shard: &MemoryShard) -> bool {
+        base(&shard.view, 7).unwrap().unwrap().precedes_erasure
+    }
+
+    #[test]
+    fn an_erasure_retires_exactly_the_copies_that_may_have_the_user() {
+        let retires = |copy: Base, slots: &[u32]| {
+            let mut shard = archived_shard();
+            note_copy(&mut shard, copy);
+            erase(&mut shard, slots);
+            is_retired(&shard)
+        };
+        assert!(!retires(copy_of(LOWER, 500), &[UPPER_SLOT]));
+        assert!(retires(copy_of(LOWER, 500), &[UPPER_SLOT, LOWER.last]));
+
+        // This copy is from before the split.
+        assert!(retires(copy_of(SlotRange::ALL, 500), &[UPPER_SLOT]));
+
+        let with_leftovers = Base {
+            has_only_own_slots: false,
+            ..copy_of(LOWER, 500)
+        };
+        assert!(retires(with_leftovers, &[UPPER_SLOT]));
+
+        // Version 0.3 names no slots.
+        assert!(retires(copy_of(LOWER, 500), &[]));
+    }
+
+    #[test]
+    fn a_copy_with_the_user_is_retired_even_if_its_note_comes_after_the_erasure() {
+        for earlier_note in [None, Some(copy_of(LOWER, 500))] {
+            let mut shard = archived_shard();
+            if let Some(copy) = earlier_note {
+                note_copy(&mut shard, copy);
+            }
+            erase(&mut shard, &[UPPER_SLOT]);
+
+            note_copy(&mut shard, copy_of(SlotRange::ALL, 400));
+            assert!(is_retired(&shard));
+        }
+    }
+
+    #[test]
+    fn an_erasure_in_other_slots_does_not_bring_a_retired_copy_back() {
+        let mut shard = archived_shard();
+        note_copy(&mut shard, copy_of(LOWER, 500));
+        erase(&mut shard, &[LOWER.first]);
+        erase(&mut shard, &[UPPER_SLOT]);
+        assert!(is_retired(&shard));
     }
 
     #[test]

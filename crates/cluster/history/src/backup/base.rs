@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_kv::{ShardHead, tables};
+use cirrus_kv::{ShardHead, archiving, tables};
 use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::note_archive::Note;
@@ -78,8 +78,8 @@ pub(super) fn bytes_of(base: &Base) -> u64 {
 }
 
 /// Whether the target's latest backup can use this base (a copy of a shard's state) without a new
-/// copy. A base from an earlier backup is reused unless a full backup was requested, a user was
-/// erased since, or the log since then is larger than the base.
+/// copy. A base from an earlier backup is reused unless a full backup was requested, a user whom
+/// it may have was erased since, or the log since then is larger than the base.
 pub(super) fn serves(base: &Base, log: &ArchivedLogProgress, target: &BackupTarget) -> bool {
     if !is_complete(base) {
         return false;
@@ -176,14 +176,21 @@ impl BaseCopy {
         log: &ArchivedLogProgress,
     ) -> Result<Base, Failure> {
         let head = shard.read_state(ShardHead::load).await?;
+        let start = self.cluster.with_slots(shard.position());
+        // The slots differ if the shard has split since its head was read. A shard that has never
+        // split is only told of the erasures of its own users, so it needs no such mark.
+        let has_only_own_slots = head
+            .own_slots
+            .is_some_and(|own| !own.has_leftovers && Some(own.range()) == start.slots);
 
         let first_table = tables::backed_up().next().unwrap_or(Table::Unspecified);
         Ok(Base {
             backup_number: target.last_number,
-            start: Some(self.cluster.with_slots(shard.position())),
+            start: Some(start),
             next_table: first_table.into(),
             log_bytes_before: log.bytes,
             has_tag_index: head.tag_index == TagIndexState::Complete,
+            has_only_own_slots,
             ..Base::default()
         })
     }
@@ -201,6 +208,7 @@ impl BaseCopy {
         let read_time = began.elapsed();
         base.last_index = base.last_index.max(page.index);
         let next_key = page.next_key.take();
+        page.pairs.retain(|pair| !archiving::is_base_record(pair));
 
         if !page.pairs.is_empty() {
             let writing = async {

@@ -75,7 +75,7 @@ pub(super) fn remove_erased(
 
     // A command without deletions only records the erasure, for the shard's archives.
     if command.deletions.is_empty() {
-        archiving::note_erasure(transaction)?;
+        archiving::note_erasure_in(&command.slots, transaction)?;
     }
     Ok(reply::Kind::Sweep(SweepOutcome {
         removed,
