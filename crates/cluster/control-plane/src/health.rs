@@ -67,6 +67,7 @@ conditions! {
     ClientCertificateExpiring: "client_certificate_expiring", WARNING;
     BackupProblem: "backup_problem", WARNING;
     CredentialsOutdated: "credentials_outdated", WARNING;
+    ErasuresRunningOut: "erasures_running_out", WARNING;
     Misconfigured: "misconfigured", WARNING;
     RoleTooWide: "role_too_wide", WARNING;
     CodeQuarantined: "code_quarantined", WARNING;

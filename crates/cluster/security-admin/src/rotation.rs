@@ -20,6 +20,37 @@ use crate::records::Records;
 
 /// Each erased user adds about 2 KB to the key ring, which must fit into one message between nodes.
 const ERASED_MAX: usize = 25_000;
+/// The way out needs a new cluster and a pause of all writes, so operators get much time to plan.
+const ERASED_WARNING_MIN: usize = 15_000;
+const WAY_OUT: &str = "restore a backup into a new cluster, which gets a new key ring \
+                       (docs/operations/runbook.md#erasures_running_out)";
+
+/// Returns a warning if a cluster that has erased this many users is approaching the limit.
+pub(crate) fn erasures_warning(erased: usize) -> Option<String> {
+    if erased < ERASED_WARNING_MIN {
+        return None;
+    }
+    Some(format!(
+        "the cluster has erased {erased} users, and refuses to erase more than {ERASED_MAX}. To \
+         erase more, {WAY_OUT}"
+    ))
+}
+
+/// Fails with CHANGE_REFUSED if a key ring cannot have this many erased users.
+fn check_erased_count(erased: usize) -> Result<(), Failure> {
+    if erased <= ERASED_MAX {
+        return Ok(());
+    }
+    let text = format!(
+        "{erased} users would have been erased, above the limit of {ERASED_MAX}; nobody was \
+         erased. `cirrus delete-user` still deletes a user's data, but not from backups. To erase \
+         more users, {WAY_OUT}"
+    );
+    Err(Failure::new(Reason::ChangeRefused, text)
+        .with("field", "users")
+        .with("actual", erased)
+        .with("limit", ERASED_MAX))
+}
 
 /// Raises the generations of leaves in a record to at least these.
 pub(crate) fn add_erasures(
@@ -82,13 +113,7 @@ impl KeyRings {
             let mut erasures: HashMap<u64, u32> = record.generations.clone().into_iter().collect();
             erasures.retain(|leaf, generation| before.get(leaf) != Some(generation));
 
-            let erased = record.generations.len();
-            if erased > ERASED_MAX {
-                let text = format!(
-                    "{erased} users would have been erased, above the limit of {ERASED_MAX}"
-                );
-                return Err(Failure::new(Reason::ChangeRefused, text));
-            }
+            check_erased_count(record.generations.len())?;
             Ok((record.version, erasures))
         };
         let ((version, erasures), index) = self.records.change_record(deadline, advance).await?;
@@ -233,6 +258,19 @@ mod tests {
     use cirrus_proto::Advice;
 
     use super::*;
+
+    #[test]
+    fn the_status_warns_ten_thousand_erasures_before_the_first_refusal() {
+        assert_eq!(erasures_warning(0), None);
+        for erased in [ERASED_MAX - 10_000, ERASED_MAX] {
+            assert!(erasures_warning(erased).is_some_and(|text| text.contains(WAY_OUT)));
+            assert!(check_erased_count(erased).is_ok());
+        }
+        assert!(
+            check_erased_count(ERASED_MAX + 1)
+                .is_err_and(|failure| failure.message.contains(WAY_OUT))
+        );
+    }
 
     #[test]
     fn no_failure_after_a_change_says_that_nothing_has_happened() {

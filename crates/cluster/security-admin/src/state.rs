@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use crate::config::SecurityConfig;
 use crate::expiry;
 use crate::ring_file::unwrapped;
+use crate::rotation::erasures_warning;
 
 /// How often the files are checked. A change of the catalog is noticed at once.
 pub(crate) const FILE_CHECKS: Cadence = Cadence::every_ms(500).at_once();
@@ -203,6 +204,11 @@ impl HealthSource for SecurityState {
         let found = &mut details.findings;
         let policy = self.evaluators.rights().policy();
         found.extend(Condition::RoleTooWide.findings(policy.warnings(&self.config.jwt_roles)));
+
+        if let Some(ring) = self.evaluators.rights().keys().held() {
+            let warning = erasures_warning(ring.generations().count());
+            found.extend(Condition::ErasuresRunningOut.findings(warning));
+        }
 
         // This is no fault, since an outage of the provider must not make all nodes unready.
         let id = self.cluster.node_id();
