@@ -188,10 +188,14 @@ impl Archive {
     /// Adds a new segment to `small`, the small files at the end of a shard's log. If there are
     /// many, replaces them with one file. Otherwise, a shard with few writes would leave thousands
     /// of tiny files a day, and every restore would have to read them.
+    ///
+    /// The shard's newest base begins after the entry `base_start_index`. Files that end before
+    /// that stay apart, so that pruning can delete them. They may have the names of erased users.
     pub async fn merge_small(
         &self,
         small: &mut Vec<SegmentName>,
         written: SegmentName,
+        base_start_index: u64,
     ) -> Result<(), Failure> {
         // Only small files that follow each other without a gap can be merged.
         let adjoins = small
@@ -203,6 +207,7 @@ impl Archive {
         if written.is_small() {
             small.push(written);
         }
+        small.retain(|segment| segment.last_index > base_start_index);
 
         if small.len() < MERGED_AT_ONCE {
             return Ok(());

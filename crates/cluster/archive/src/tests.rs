@@ -172,13 +172,34 @@ async fn small_segments_are_merged_while_a_reader_goes_on() {
             .write_segment(segment(index, index + 1))
             .await
             .unwrap();
-        archive.merge_small(&mut small, written).await.unwrap();
+        archive.merge_small(&mut small, written, 0).await.unwrap();
         if index == 50 {
             assert_eq!(read_all(&mut log, 40, 0).await, Ok((41..=51).collect()));
         }
     }
     assert_eq!(archive.segments_after(1, 0).await.unwrap().len(), 4);
     assert_eq!(read_all(&mut log, 20, 0).await, Ok((21..=130).collect()));
+}
+
+/// Such a file would keep the names of an erased user for as long as backups reuse the base.
+#[tokio::test]
+async fn no_merged_segment_reaches_across_the_start_of_a_base() {
+    let (_directory, archive) = new_archive().await;
+    let mut small = Vec::new();
+    for index in 0..80 {
+        let base_start_index = if index < 10 { 0 } else { 10 };
+        let written = archive
+            .write_segment(segment(index, index + 1))
+            .await
+            .unwrap();
+        archive
+            .merge_small(&mut small, written, base_start_index)
+            .await
+            .unwrap();
+    }
+
+    let needed = archive.segments_after(1, 10).await.unwrap();
+    assert_eq!((needed[0].after_index, needed[0].last_index), (10, 74));
 }
 
 #[tokio::test]

@@ -213,6 +213,8 @@ impl Round<'_> {
         self.report_first(shard, log);
 
         let base_index = base.as_ref().map_or(0, |base| base.last_index);
+        let base_start = base.as_ref().and_then(|base| base.start);
+        let base_start_index = base_start.map_or(0, |start| start.index);
         while let Some(cursor) = log.end
             && cursor.index < last_index
         {
@@ -259,7 +261,8 @@ impl Round<'_> {
 
             let Some(written) = written else { continue };
             let small_segments = &mut progress.small_segments;
-            match archive.merge_small(small_segments, written).await {
+            let merging = archive.merge_small(small_segments, written, base_start_index);
+            match merging.await {
                 // No restore gets past that file, so the log is as broken as by a gap.
                 Err(failure) if failure.reason == Reason::ArchiveDamaged => {
                     tracing::error!(
