@@ -88,6 +88,12 @@ pub fn remove_erased(
     key: &Bytes,
     transaction: &mut Transaction<'_>,
 ) -> Result<bool, Failure> {
+    // The shard may have given the entry up since the sender has read it. Deleting it would put its
+    // name into the archived log, after the start of a copy that the erasure does not renew.
+    if transaction.head().has_given_up(table, key) {
+        return Ok(false);
+    }
+
     split::forget_position_at(key, transaction)?;
     if let Some(index_key) = tables::tag_keys::index_key_in(table, key) {
         split::forget_position_at(&index_key, transaction)?;

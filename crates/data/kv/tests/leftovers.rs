@@ -7,7 +7,9 @@ mod shard;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use cirrus_kv::{MemoryShard, MemoryView, Overlay, View, ViewError, Visit, evaluate, split};
+use cirrus_kv::{
+    MemoryShard, MemoryView, Overlay, View, ViewError, Visit, effect, evaluate, restoring, split,
+};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
     BackfillTagIndex, Command, DropLeftovers, SplitShard, SweepExpired, Table,
@@ -168,6 +170,22 @@ fn the_expiry_of_a_leftover_puts_no_name_into_the_log() {
         assert_eq!(keys.len(), 1);
         assert!(keys[0].ends_with(MOVES.as_bytes()), "the replicas drop it");
     }
+}
+
+#[test]
+fn the_erasure_of_a_leftover_puts_no_name_into_the_log() {
+    let mut shard = shard_with_leftover();
+    let key = bytes(MOVES);
+    // To a transaction, an erased value looks like a missing one.
+    shard
+        .view
+        .apply(&[effect::delete(Table::Data, key.clone())]);
+
+    shard
+        .try_run(|transaction| restoring::remove_erased(Table::Data, &key, transaction))
+        .unwrap();
+
+    assert!(shard.last_effects.is_empty());
 }
 
 #[test]
