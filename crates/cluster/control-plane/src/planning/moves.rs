@@ -200,7 +200,7 @@ impl Draft {
         have_all_reported && self.layout.running_split().is_none()
     }
 
-    /// Whether a shard's leader says that it still stores data of another shard.
+    /// Whether one of a shard's voters says that it still stores data of another shard.
     pub(super) fn has_leftovers(&self, shard_id: u32) -> bool {
         self.facts(shard_id)
             .is_some_and(|facts| facts.has_leftovers)

@@ -485,6 +485,16 @@ impl Survey {
         loads.get(loads.len() / 2).copied().unwrap_or(0.0)
     }
 
+    /// Whether one of a shard's voters says that it still stores data of another shard. Each drops
+    /// that data at its own pace, so the leader cannot tell.
+    fn has_voter_with_leftovers(&self, report: &ShardStatus) -> bool {
+        report
+            .voters
+            .iter()
+            .filter_map(|id| self.report_of(*id, report.shard_id))
+            .any(|replica| replica.has_leftovers)
+    }
+
     /// Returns the facts for planning.
     pub(crate) fn observed(&self) -> Observed {
         let mut nodes = BTreeMap::new();
@@ -549,7 +559,7 @@ impl Survey {
             slots: report.slots.first().copied(),
             split_reason: report.split_reason.clone(),
             split_is_for_load: report.split_is_for_load,
-            has_leftovers: report.has_leftovers,
+            has_leftovers: self.has_voter_with_leftovers(report),
             lag_entries: report.voters.iter().map(lag_of).max().unwrap_or(0),
             bytes: state_bytes(report),
             entries_per_second: self.median_load(report),
@@ -725,6 +735,25 @@ mod tests {
                 assert!(!warnings_in(&survey).contains("no leader"));
             }
         }
+    }
+
+    #[test]
+    fn the_planner_counts_the_leftovers_of_a_follower_while_it_answers() {
+        let mut reports = ["leader", "follower", "follower", "none"].map(|role| ShardStatus {
+            leader_node_id: 1,
+            ..report(role, &[1, 2, 3])
+        });
+        reports[2].has_leftovers = true;
+        let has_leftovers = |survey: &Survey| {
+            let observed = survey.observed();
+            observed.shards[&0].as_ref().unwrap().has_leftovers
+        };
+
+        let mut survey = survey_of(1, &reports);
+        assert!(has_leftovers(&survey));
+
+        survey.others.remove(&3);
+        assert!(!has_leftovers(&survey));
     }
 
     #[test]
