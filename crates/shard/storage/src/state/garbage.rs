@@ -126,12 +126,12 @@ impl Garbage {
         estimate.net_bytes = estimate.net_bytes.saturating_sub(bytes);
     }
 
-    /// Compacts the next part of the state, if that is worth it. Returns whether more parts follow.
+    /// Compacts the next part of the state, if that is worth it. Returns whether more may follow.
     pub(super) fn collect(&self, store: &dyn Store, load: WriteLoad) -> Result<bool, StorageError> {
         let mut next = self.next.lock();
 
         // The cursor is taken out, so an error ends the compaction.
-        let mut cursor = match next.take() {
+        let cursor = match next.take() {
             Some(cursor) => cursor,
             None => {
                 let state_bytes = store.statistics().disk_bytes;
@@ -144,15 +144,17 @@ impl Garbage {
             }
         };
 
-        while let Some(table) = TABLES.get(cursor.table) {
-            if let Some(next_key) = store.compact(table_name(*table)?, &cursor.key)? {
-                cursor.key = next_key;
-                *next = Some(cursor);
-                return Ok(true);
-            }
-            cursor = Cursor::start_of(cursor.table + 1);
-        }
-        Ok(false)
+        let Some(table) = TABLES.get(cursor.table) else {
+            return Ok(false);
+        };
+        *next = match store.compact(table_name(*table)?, &cursor.key)? {
+            Some(key) => Some(Cursor {
+                table: cursor.table,
+                key,
+            }),
+            None => Some(Cursor::start_of(cursor.table + 1)),
+        };
+        Ok(true)
     }
 }
 

@@ -168,6 +168,9 @@ impl RocksDbStore {
             Some(file.level) == deepest_level && file.end_key.as_deref() >= Some(start)
         });
         files.sort_unstable_by(|one, other| one.end_key.cmp(&other.end_key));
+        // A range with the last file reaches to the table's end. Otherwise each call could bring a
+        // newer key into that file, and leave work for one more call, as long as writes go on.
+        files.pop();
 
         let mut total_bytes = 0;
         let last_file = files.into_iter().find(|file| {

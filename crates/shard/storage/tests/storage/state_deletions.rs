@@ -415,6 +415,17 @@ impl LargeValues {
         self.state.apply(&deletions).unwrap();
         self.state.write_back().unwrap();
     }
+
+    /// Replaces a key with the next higher one, as the index of expiries does for a renewed value.
+    fn move_up(&mut self, number: u32) {
+        let changes = vec![
+            delete(Table::Data, key(number)),
+            put(Table::Data, key(number + 1), ""),
+        ];
+        self.applied_index += 1;
+        let changes = batch(self.applied_index, changes);
+        self.state.apply(&changes).unwrap();
+    }
 }
 
 #[test]
@@ -434,6 +445,25 @@ fn a_busy_state_is_compacted_once_it_has_shrunk_by_a_third() {
     while values.state.reclaim_space(WriteLoad::Busy).unwrap() {}
     assert!(values.state.statistics().disk_bytes < before / 2);
     assert!(values.state.get(Table::Data, &key(120)).unwrap().is_some());
+}
+
+#[test]
+fn a_compaction_ends_although_the_last_key_of_a_table_keeps_moving_up() {
+    let directory = scratch();
+    let mut values = LargeValues {
+        state: ShardState::open(directory.path(), &resources()).unwrap(),
+        applied_index: 0,
+    };
+    values.store(0..100);
+    let before = values.state.statistics().disk_bytes;
+    values.delete(0..70);
+
+    let has_ended = (99..200).any(|last| {
+        values.move_up(last);
+        !values.state.reclaim_space(WriteLoad::Busy).unwrap()
+    });
+    assert!(has_ended);
+    assert!(values.state.statistics().disk_bytes < before / 2);
 }
 
 #[test]
