@@ -17,6 +17,7 @@ use tonic::Status;
 
 use super::Replication;
 use super::install::{apply_split, has_yet_to_apply, log_id_at, stopped};
+use crate::raft::quorum::is_quorum;
 use crate::raft::types::StoredMembership;
 use crate::shard::Shard;
 use crate::snapshot::transfer::{Header, Purpose};
@@ -102,9 +103,6 @@ fn others_have_majority(shard: &Shard, members: &StoredMembership) -> bool {
         }
     }
 
-    // While the voters change, there are two sets of them.
-    let configurations = members.membership().get_joint_config();
-    let has_majority =
-        |voters: &BTreeSet<u64>| voters.intersection(&intact).count() * 2 > voters.len();
-    !configurations.is_empty() && configurations.iter().all(has_majority)
+    let voters = members.membership().get_joint_config();
+    is_quorum(voters, |replica_id| intact.contains(replica_id))
 }
