@@ -179,6 +179,31 @@ fn no_replica_moves_back_and_forth_while_the_free_space_varies() {
 }
 
 #[test]
+fn a_replica_that_is_still_arriving_drives_no_other_one_away() {
+    let mut draft = cluster_with_disks(&[""; 5], &[100; 5], 2);
+    draft.layout.shards.get_mut(&1).unwrap().voters = vec![1, 2, 4];
+    for shard_id in 1..=2 {
+        facts_mut(&mut draft, shard_id).bytes = 30 * GIB;
+    }
+    report(&mut draft);
+
+    draft.start(Move {
+        shard_id: 2,
+        from_node_id: 3,
+        to_node_id: 4,
+        bytes: 30 * GIB,
+        ..Move::default()
+    });
+    let destination = draft.observed.nodes.get_mut(&4).unwrap();
+    destination.free_bytes -= 29 * GIB;
+
+    draft.advance();
+    for moving in draft.running() {
+        assert!(!moving.reason.contains("disk space"), "{moving:?}");
+    }
+}
+
+#[test]
 fn small_disks_share_the_load_at_first_and_never_fill_up_beside_large_ones() {
     let mut draft = cluster_with_disks(&[""; 6], &[100, 100, 100, 3000, 3000, 3000], 8);
     settle(&mut draft);

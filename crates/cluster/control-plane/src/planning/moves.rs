@@ -320,6 +320,9 @@ impl Draft {
         let space = &weights.space;
         let mut short_ids: Vec<u64> = self.layout.nodes.keys().copied().collect();
         short_ids.retain(|node_id| space.is_short(*node_id));
+        // A snapshot that is arriving takes space, but is no replica yet, so it counts twice.
+        // Balancing would undo a move that is only due to that, and send the next snapshot.
+        short_ids.retain(|node_id| !weights.arriving_bytes.contains_key(node_id));
         short_ids.sort_by(|a, b| space.free_share(*a).total_cmp(&space.free_share(*b)));
 
         // Every node keeps its replica of the catalog. A large shard frees the most space, but
