@@ -58,15 +58,19 @@ impl Draft {
 
     /// Estimates how long these moves and splits take.
     fn seconds_left(&self, moves: &[Move], splits: &[Split]) -> u64 {
-        // The nodes work side by side, so the busiest one decides.
+        // The nodes work side by side, so the busiest one decides. Only senders limit their rate,
+        // but a node receives from at most `moves_max` of them at a time.
+        let moves_max = self.layout.setting(&MOVES_MAX);
         let traffic = self.traffic(moves.iter());
-        let bytes = traffic.sent_bytes.values().copied().max().unwrap_or(0);
+        let sent_bytes = traffic.sent_bytes.values().copied().max().unwrap_or(0);
+        let received_bytes = traffic.received_bytes.values().copied().max().unwrap_or(0);
+        let bytes = sent_bytes.max(received_bytes / moves_max);
         let copying_seconds = (bytes >> 20) / self.layout.setting(&TRANSFER_MIB_PER_SECOND);
 
         // Each node takes part in several moves at once, and splits run one at a time.
         let counts = traffic.sent.values().chain(traffic.received.values());
         let most_moves = counts.copied().max().unwrap_or(0);
-        let rounds = most_moves.div_ceil(self.layout.setting(&MOVES_MAX));
+        let rounds = most_moves.div_ceil(moves_max);
         let overhead_ms = rounds * MOVE_OVERHEAD_MS + splits.len() as u64 * SPLIT_MS;
         copying_seconds + overhead_ms.div_ceil(1000)
     }

@@ -261,6 +261,25 @@ fn a_larger_cluster_replaces_a_dead_node_with_more_moves_at_once() {
 }
 
 #[test]
+fn the_time_left_allows_for_one_node_that_receives_from_many() {
+    let mut draft = cluster_with_disks(&[""; 13], &[1000; 13], 52);
+    for shard_id in 1..=52 {
+        facts_mut(&mut draft, shard_id).bytes = 4 * GIB;
+    }
+    report(&mut draft);
+    draft.observed.nodes.get_mut(&13).unwrap().refuses_replicas = true;
+    settle(&mut draft);
+    draft.observed.nodes.get_mut(&13).unwrap().refuses_replicas = false;
+
+    let plan = draft.plan();
+    let arriving = plan.moves.iter().filter(|next| next.to_node_id == 13);
+    let arriving_mib: u64 = arriving.map(|next| next.bytes >> 20).sum();
+    assert!(arriving_mib > 0, "{plan:?}");
+    // Two nodes send at a time, each at 64 MiB a second.
+    assert!(plan.seconds_left >= arriving_mib / 128, "{plan:?}");
+}
+
+#[test]
 fn leftovers_only_keep_their_own_shard_from_being_balanced() {
     let mut draft = cluster_with_disks(&[""; 4], &[100; 4], 8);
     facts_mut(&mut draft, 1).has_leftovers = true;

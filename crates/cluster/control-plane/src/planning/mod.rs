@@ -166,10 +166,11 @@ impl ShardFacts {
     }
 }
 
-/// The numbers of replicas that some moves make each node receive and send.
+/// The numbers and sizes of the replicas that some moves make each node receive and send.
 #[derive(Default)]
 struct Traffic {
     received: BTreeMap<u64, u64>,
+    received_bytes: BTreeMap<u64, u64>,
     sent: BTreeMap<u64, u64>,
     sent_bytes: BTreeMap<u64, u64>,
 }
@@ -285,6 +286,9 @@ impl Draft {
                 continue;
             };
             *traffic.received.entry(moving.to_node_id).or_default() += 1;
+            let received_bytes = traffic.received_bytes.entry(moving.to_node_id).or_default();
+            *received_bytes = received_bytes.saturating_add(moving.bytes);
+
             *traffic.sent.entry(facts.leader_node_id).or_default() += 1;
             let sent_bytes = traffic.sent_bytes.entry(facts.leader_node_id).or_default();
             *sent_bytes = sent_bytes.saturating_add(moving.bytes);
