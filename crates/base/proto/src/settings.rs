@@ -81,8 +81,8 @@ pub const SPLIT_MIB: Definition = Definition {
 /// rate of transfers, such a replica is rebuilt in a little over four minutes.
 const UNSPREAD_SHARD_MIB_MAX: u64 = 16 << 10;
 /// So many such shards must fit on the smallest disk. Both a split and a move need free space for
-/// a whole shard, so a shard that took half of a disk could never be spread.
-const UNSPREAD_SHARDS_PER_DISK_MIN: u64 = 4;
+/// a whole shard. A disk has that much until it is 80 % full, and the status warns of it.
+const UNSPREAD_SHARDS_PER_DISK_MIN: u64 = 8;
 /// The share of its time above which a shard that evaluates commands is split.
 pub const SPLIT_BUSY_PERCENT: Definition = Definition {
     name: "split_busy_percent",
@@ -323,7 +323,7 @@ mod tests {
     #[test]
     fn a_shard_splits_while_the_smallest_disk_has_room_for_that() {
         let split_mib = |disks_gib: [u64; 3]| layout(&disks_gib, &[[1, 2, 3]]).split_mib();
-        assert_eq!(split_mib([500, 20, 500]), 5 << 10);
+        assert_eq!(split_mib([500, 40, 500]), 5 << 10);
         assert_eq!(split_mib([4; 3]), 2048);
         assert_eq!(split_mib([500, 0, 500]), 16 << 10);
         assert_eq!(split_mib([0; 3]), 2048);

@@ -320,8 +320,23 @@ fn splits_that_follow_each_other_do_not_count_on_the_same_free_space() {
 }
 
 #[test]
+fn a_shard_at_its_limit_can_split_until_the_status_warns_of_the_disks() {
+    const RESERVE_BYTES: u64 = 512 << 20;
+    for disk_gib in [20, 64, 100, 500] {
+        let mut draft = cluster_with_disks(&[""; 3], &[disk_gib; 3], 1);
+        draft.note_disks();
+        let limit_bytes = draft.layout.split_mib() << 20;
+        facts_mut(&mut draft, 1).bytes = limit_bytes;
+        for node in draft.observed.nodes.values_mut() {
+            node.free_bytes = disk_gib * GIB / 5 - RESERVE_BYTES;
+        }
+        assert_eq!(draft.split_obstacle(1), None, "{disk_gib} GiB");
+    }
+}
+
+#[test]
 fn a_large_shard_stays_whole_on_three_nodes_and_is_spread_when_a_fourth_stays() {
-    let mut draft = cluster_with_disks(&[""; 4], &[100; 4], 1);
+    let mut draft = cluster_with_disks(&[""; 4], &[200; 4], 1);
     facts_mut(&mut draft, 1).bytes = 10 * GIB;
     report(&mut draft);
     settle(&mut draft);
