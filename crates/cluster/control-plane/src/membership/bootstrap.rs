@@ -235,8 +235,8 @@ impl Membership {
         Ok(())
     }
 
-    /// Warns if `--join` names nodes of another cluster. The only node of a cluster is ready without
-    /// them, so its operator could believe that it has joined them.
+    /// Warns if `--join` names nodes of another cluster. The only node of a cluster is ready
+    /// without them, so its operator could believe that it has joined them.
     fn warn_of_other_clusters(&self, found: &Discovery) -> Result<(), Failure> {
         let own_cluster = self.cluster.require_info()?;
         for address in found.members_of_other_clusters(&own_cluster.cluster_id) {
