@@ -481,7 +481,7 @@ async fn after_splits_an_erasure_renews_only_the_copies_that_had_the_user() -> T
     assert_eq!(large_chunks()?.difference(&before).count(), 1);
 
     cirrus.json(&["backup", "prune", "--keep", "1"]).await?;
-    assert_eq!(files_with(&copies, "Zq7xK2mVw9RtYb4HnC6jLp")?, 0);
+    assert_eq!(files_with(Path::new(&url), "Zq7xK2mVw9RtYb4HnC6jLp")?, 0);
 
     // The new cluster has a key ring of its own, so it can erase as many users as any other.
     let mut heir = TestCluster::prepare(options())?;

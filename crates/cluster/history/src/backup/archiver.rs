@@ -73,6 +73,9 @@ pub(crate) struct Archiver {
     pub(super) shards: Mutex<BTreeMap<u32, ShardArchiving>>,
     /// The shards for whose logs a backup waits, so that they should not wait for their interval.
     pub(super) awaited: Mutex<BTreeSet<u32>>,
+    /// For each shard, the number of the last backup after whose start this node has archived the
+    /// shard's log.
+    pub(super) log_archived_for: Mutex<BTreeMap<u32, u64>>,
     /// Only known on the catalog's leader.
     pub(super) restorable: Mutex<Restorable>,
     /// The last problem of each task.
@@ -292,6 +295,7 @@ impl Archivers {
             archive: OnceCell::new(),
             shards: Mutex::default(),
             awaited: Mutex::default(),
+            log_archived_for: Mutex::default(),
             restorable: Mutex::default(),
             problems: Mutex::default(),
         };

@@ -139,6 +139,11 @@ impl BaseCopy {
         let mut base = match continued_by(base, &log) {
             Some(base) if serves(&base, &log, target) => return Ok(()),
             Some(unfinished) if unfinished.backup_number == target.last_number => unfinished,
+            // Otherwise, one segment could have both the entries that delete the erased names and
+            // the first ones that the new base needs. Pruning would keep it as long as that base.
+            Some(base) if base.precedes_erasure && !self.has_archived_log(target, shard) => {
+                return Ok(());
+            }
             _ => self.new_base(target, shard, &log).await?,
         };
         while !is_complete(&base) {
@@ -153,6 +158,12 @@ impl BaseCopy {
         // The backup now only waits for the log up to the last chunk.
         self.archiver.awaited.lock().insert(shard.id());
         Ok(())
+    }
+
+    /// Whether the archive has a shard's log up to the start of the target's last backup.
+    fn has_archived_log(&self, target: &BackupTarget, shard: &Shard) -> bool {
+        let archived_for = self.archiver.log_archived_for.lock();
+        archived_for.get(&shard.id()) == Some(&target.last_number)
     }
 
     fn configured_mib_per_second(&self) -> Option<u64> {

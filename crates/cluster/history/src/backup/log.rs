@@ -192,6 +192,9 @@ impl Round<'_> {
             progress.due_at = Some(Instant::now() + RETRY_PAUSE);
             // A write that seemed to fail may have arrived.
             progress.has_listed = false;
+        } else {
+            let mut archived_for = self.archiver.log_archived_for.lock();
+            archived_for.insert(shard.id(), self.target.last_number);
         }
         outcome
     }
