@@ -25,6 +25,11 @@ function wire(from, to, amount)
     send(to, 'bank.credit', amount)
     return kv.incr(from, -amount)
 end
+---@procedure pay_all
+function pay_all(from, count)
+    for number = 1, count do send('payee' .. number, 'bank.credit', 1) end
+    return kv.incr(from, -count)
+end
 ---@procedure credit
 ---@on message
 function credit(to, amount)
@@ -318,6 +323,44 @@ async fn a_restore_with_partners_keeps_the_total_while_clients_and_messages_go_o
     writers.end().await?;
     let balances = bank.settled().await?;
     assert_eq!(balances.iter().sum::<i64>(), 0, "{balances:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn messages_that_travelled_in_a_batch_are_restored_like_single_ones() -> TestResult {
+    const PAYEE_COUNT: i64 = 60;
+    let bank = Bank::open().await?;
+    let payees: Vec<String> = (1..=PAYEE_COUNT)
+        .map(|number| format!("payee{number}"))
+        .collect();
+    let await_payees = async |expected: i64| -> Result<()> {
+        for payee in &payees {
+            bank.await_balance(payee, expected).await?;
+        }
+        Ok(())
+    };
+
+    let waiting_at = bank
+        .moment_after_call("bank.pay_all", "ada", &[&PAYEE_COUNT.to_string()])
+        .await?;
+    await_payees(1).await?;
+
+    let alone = bank
+        .restore(&["ada", "--at", &waiting_at, "--dry-run"])
+        .await?;
+    let warning = format!("a partner keeps the first time: {PAYEE_COUNT} timers or messages");
+    assert!(alone.contains(&warning), "{alone}");
+
+    // The payees lose their money, and the restored messages bring it again.
+    bank.restore(&["ada", "--at", &waiting_at, "--with-partners"])
+        .await?;
+    assert_eq!(bank.settled().await?, [-PAYEE_COUNT, 0, 0, 0]);
+    await_payees(1).await?;
+
+    bank.restore(&["--changed-by", "bank@1", "--with-partners"])
+        .await?;
+    assert_eq!(bank.settled().await?, [0, 0, 0, 0]);
+    await_payees(0).await?;
     Ok(())
 }
 

@@ -29,6 +29,8 @@ pub const SHADOW_VERDICTS: u32 = 4;
 pub const BACKFILLS: u32 = 4;
 /// The level at which each replica drops the leftovers of a split by itself (decision 184).
 pub const LOCAL_LEFTOVERS: u32 = 4;
+/// The level at which messages travel to other shards in batches (decision 185).
+pub const MESSAGE_BATCHES: u32 = 4;
 /// Stands for [`ClusterLevel::Unknown`] in messages, files and metrics.
 pub const UNKNOWN: u32 = 0;
 

@@ -9,7 +9,6 @@ use cirrus_kv::describe;
 use cirrus_kv::transactions::{Contested, Settling};
 use cirrus_platform::retry::{Retries, RetryPolicy};
 use cirrus_platform::tasks::Tasks;
-use cirrus_proto::v1::Cause;
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{CommandResult, Handover, Replication, Shard};
 use cirrus_routing::{ClusterView, Router};
@@ -133,20 +132,15 @@ impl Coordinator {
     }
 
     /// Waits until the earlier transactions of the command's user have had their turns. Returns
-    /// `None` if the command needs no turn.
+    /// `None` if the command has no user.
     async fn wait_for_user(
         &self,
         home: &Shard,
         handover: &Handover,
         progress: &mut Progress,
     ) -> Result<Option<Ticket<'_>>, Failure> {
-        let description = describe(handover.command());
-        let user = description.scope().user();
-
-        // One sender's messages lock different receivers, so they can run at the same time, and
-        // share log entries. Their queues keep them in order.
-        let is_message = description.properties().cause == Cause::Message;
-        if user.is_empty() || is_message {
+        let user = describe(handover.command()).scope().user();
+        if user.is_empty() {
             return Ok(None);
         }
 

@@ -17,6 +17,7 @@
 mod backfills;
 mod cordons;
 mod guarded;
+mod message_batches;
 mod participant;
 mod restores;
 mod scheduled;
@@ -277,6 +278,9 @@ impl ShardEvaluator {
             Kind::RunBackfill(request) => return self.run_backfill(request, transaction, thread),
             Kind::RunTimer(request) => {
                 return timers::run(self, command, request, transaction, thread);
+            }
+            Kind::DeliverMessages(request) => {
+                return message_batches::deliver(self, request, transaction, thread);
             }
 
             // Timers and messages, apart from their handlers.

@@ -238,7 +238,7 @@ fn no_waiter_is_overtaken_without_bound_or_holds_up_another_user() {
 }
 
 #[test]
-fn messages_to_other_shards_share_log_entries_and_arrive_once_and_in_order() {
+fn messages_to_other_shards_travel_in_batches_and_arrive_once_and_in_order() {
     holds("fan-out");
 }
 

@@ -1,7 +1,8 @@
-//! Runs the timers and messages of the shards that this node leads (`runner`, `worker`), and serves
-//! operators' requests about them: here, and in `controls` those that change the catalog. `monitor`
-//! counts the ones that need an operator.
+//! Runs the timers and messages of the shards that this node leads (`runner`, `worker`, `batches`),
+//! and serves operators' requests about them: here, and in `controls` those that change the
+//! catalog. `monitor` counts the ones that need an operator.
 
+mod batches;
 pub(crate) mod controls;
 pub(crate) mod monitor;
 pub(crate) mod runner;

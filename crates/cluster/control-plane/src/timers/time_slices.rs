@@ -92,7 +92,7 @@ impl TimeSlices {
         user.started += count;
 
         if count < wanted {
-            Arc::make_mut(&mut self.skipped).insert(name.clone());
+            self.skip(name);
         }
         count
     }
@@ -106,6 +106,18 @@ impl TimeSlices {
     /// Leaves a user out until a time.
     pub(super) fn pause(&mut self, name: &Bytes, until: Instant) {
         self.users.entry(name.clone()).or_default().paused_until = Some(until);
+        self.skip(name);
+    }
+
+    /// Ends a user's pause, from the next pass on.
+    pub(super) fn resume(&mut self, name: &Bytes) {
+        if let Some(user) = self.users.get_mut(name) {
+            user.paused_until = None;
+        }
+    }
+
+    /// Leaves a user out for the rest of the pass.
+    pub(super) fn skip(&mut self, name: &Bytes) {
         Arc::make_mut(&mut self.skipped).insert(name.clone());
     }
 }

@@ -6,6 +6,8 @@
 //! Commands are proposed in rounds, so that they share log entries. A round is as large as the
 //! shard can evaluate in [`ROUND_TIME`], since clients' commands queue behind it. The next round
 //! does not wait for commands that wait for a lock, or for another shard.
+//!
+//! If a user has many messages for other shards, a pass gathers them, and `batches` sends them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,6 +18,7 @@ use cirrus_kv::tables::timer_keys::record_key;
 use cirrus_kv::timers::DueScan;
 use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_platform::tasks::log_failure;
+use cirrus_proto::feature_level::MESSAGE_BATCHES;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Done, RunTimer, TimerOutcome, TimerTurn};
 use cirrus_proto::v1::TimerId;
@@ -28,6 +31,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use metrics::Unit;
 use tokio::time::Instant;
 
+use super::batches::{Batcher, Fill};
 use super::time_slices::{TimeSlices, averaged};
 
 const ROUND_TIME: Duration = Duration::from_millis(20);
@@ -41,12 +45,11 @@ const PATIENCE: Duration = Duration::from_millis(25);
 const RUNNING_MAX: usize = 1024;
 /// Maximum number of one queue's messages in a round.
 const QUEUE_COMMANDS_MAX: u64 = 32;
-/// The same for a queue whose receiver is in another shard. Each of its messages waits for the lock
-/// that the previous one holds.
-const CROSSING_QUEUE_COMMANDS_MAX: usize = 4;
-/// Maximum number of one user's running messages to other shards. They share their log entries. If
-/// one of those shards is down, the user still has permits for its timers.
-const CROSSING_MAX: usize = 128;
+/// Maximum number of one user's running messages to other shards. They commit one after another,
+/// and the user's clients queue with them.
+const CROSSING_MAX: usize = 8;
+/// A user's messages to other shards go in batches once there are this many.
+const BATCHED_FROM: u64 = CROSSING_MAX as u64;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// A user who is over a quota is tried again after this time at the latest, since the quota may
 /// have been raised.
@@ -86,6 +89,7 @@ pub(super) struct Worker {
     commands: Limiter,
     /// How many of these go to other shards, by sender.
     crossing: BTreeMap<Bytes, usize>,
+    batcher: Batcher,
     /// How long recent handlers have taken.
     estimate: Option<Duration>,
     slices: TimeSlices,
@@ -102,6 +106,7 @@ impl Worker {
         Worker {
             cluster: cluster.clone(),
             router: router.clone(),
+            batcher: Batcher::new(router, shard.id()),
             shard,
             running: FuturesUnordered::new(),
             started: BTreeSet::new(),
@@ -118,6 +123,9 @@ impl Worker {
             log_failure(self.shard.id(), "running timers", &failure);
             // Let the running commands finish, since they may be in the middle of a transaction.
             while self.running.next().await.is_some() {}
+            while !self.batcher.is_idle() {
+                self.collect_batches(Instant::now() + PATIENCE).await;
+            }
             tokio::time::sleep(BACKOFF).await;
         }
     }
@@ -126,6 +134,7 @@ impl Worker {
     async fn run_passes(&mut self) -> Result<(), Failure> {
         let mut has_worked = false;
         loop {
+            self.collect_batches(Instant::now()).await;
             let holds = self.cluster.timer_controls()?.holds.clone();
             let scan = self
                 .shard
@@ -138,8 +147,9 @@ impl Worker {
                     has_worked = true;
                     self.run_pass(scan).await?;
                 }
-                None if self.running.is_empty() => break,
-                None => self.collect(Instant::now() + PATIENCE).await?,
+                None if !self.running.is_empty() => self.collect(Instant::now() + PATIENCE).await?,
+                None if self.batcher.is_idle() => break,
+                None => self.collect_batches(Instant::now() + PATIENCE).await,
             }
         }
 
@@ -161,6 +171,11 @@ impl Worker {
             has_started |= self.run_round(&mut scan).await?;
         }
 
+        // A sender's other commands would only wait for the locks of its batches.
+        for sender in self.batcher.send() {
+            self.slices.pause(&sender, Instant::now() + PAUSE_MAX);
+        }
+
         // If only commands that wait are left, the time cannot advance, and trying would only fill
         // the log.
         let is_nothing_waiting = self.running.is_empty() && self.slices.skipped().is_empty();
@@ -174,11 +189,17 @@ impl Worker {
         // Nothing could start, and scanning many blocked entries again and again must not keep a
         // thread busy. So the longer the pass has taken, the longer is the pause.
         let pause = began.elapsed().saturating_sub(PATIENCE);
-        if self.running.is_empty() {
-            tokio::time::sleep(PATIENCE + 4 * pause).await;
-            return Ok(());
+        if !self.running.is_empty() {
+            return self.collect(Instant::now() + pause).await;
         }
-        self.collect(Instant::now() + pause).await
+
+        if self.batcher.is_idle() {
+            tokio::time::sleep(PATIENCE + 4 * pause).await;
+        } else {
+            self.collect_batches(Instant::now() + PATIENCE + 4 * self.reading)
+                .await;
+        }
+        Ok(())
     }
 
     /// Starts the commands for the scan's next entries, and waits a while for their replies.
@@ -195,6 +216,7 @@ impl Worker {
         let estimate = self.estimate.unwrap_or(FIRST_ESTIMATE);
         let size = round_size(estimate);
         let due = self.read_due(scan, size).await?;
+        let due = self.gather_for_batches(due)?;
 
         // A queue may make several calls. The entries share the round equally.
         let share = ((size / due.len().max(1)) as u64).clamp(1, QUEUE_COMMANDS_MAX);
@@ -237,17 +259,81 @@ impl Worker {
         Ok(due)
     }
 
+    /// Puts the queues of users with many messages for other shards into outboxes. Returns the
+    /// other queues and the timers.
+    fn gather_for_batches(
+        &mut self,
+        due: Vec<(TimerId, u64)>,
+    ) -> Result<Vec<(TimerId, u64)>, Failure> {
+        if !self.cluster.feature_level().has_reached(MESSAGE_BATCHES) {
+            return Ok(due);
+        }
+
+        let mut counts: BTreeMap<&Bytes, u64> = BTreeMap::new();
+        for (id, calls) in &due {
+            if self.may_batch(id)? {
+                *counts.entry(&id.user).or_default() += calls;
+            }
+        }
+        for (sender, count) in counts {
+            let running = self.crossing.get(sender).copied().unwrap_or(0);
+            if count + running as u64 >= BATCHED_FROM {
+                self.batcher.open_outbox(sender);
+            }
+        }
+
+        let mut others = Vec::new();
+        for (id, calls) in due {
+            let fill = if self.may_batch(&id)? {
+                self.batcher.add(&id)?
+            } else {
+                None
+            };
+            match fill {
+                Some(Fill::HasRoom) => {}
+                Some(Fill::Full) => self.slices.skip(&id.user),
+                None => others.push((id, calls)),
+            }
+        }
+        Ok(others)
+    }
+
+    fn may_batch(&self, id: &TimerId) -> Result<bool, Failure> {
+        Ok(self.crosses(id)?
+            && !self.batcher.is_unbatched(id)
+            && !self.started.contains(&record_key(id)))
+    }
+
+    /// Whether this is a queue whose receiver is in another shard.
+    fn crosses(&self, id: &TimerId) -> Result<bool, Failure> {
+        let is_message = !id.receiver.is_empty();
+        Ok(is_message && self.router.shard_of(&id.receiver)? != self.shard.id())
+    }
+
+    /// Lets the senders go on whose outboxes have been sent. If there is none, waits for one until
+    /// `until`.
+    async fn collect_batches(&mut self, mut until: Instant) {
+        let now_ms = self.shard.clock().now().now_ms;
+        while let Some(finished) = self.batcher.next_finished(until, now_ms).await {
+            until = Instant::now();
+            if finished.pause.is_zero() {
+                self.slices.resume(&finished.sender);
+            } else {
+                let pause = finished.pause.min(PAUSE_MAX);
+                self.slices.pause(&finished.sender, until + pause);
+            }
+        }
+    }
+
     /// Starts up to `wanted` commands for a timer or a queue, unless some are running. Returns
     /// their number.
     fn start(&mut self, id: TimerId, mut wanted: usize) -> Result<usize, Failure> {
-        let is_message = !id.receiver.is_empty();
-        let crosses = is_message && self.router.shard_of(&id.receiver)? != self.shard.id();
+        let crosses = self.crosses(&id)?;
         let key = record_key(&id);
         let user = id.user.clone();
         if crosses {
             let crossing = self.crossing.get(&user).copied().unwrap_or(0);
-            let room = CROSSING_MAX - crossing;
-            wanted = wanted.min(room).min(CROSSING_QUEUE_COMMANDS_MAX);
+            wanted = wanted.min(CROSSING_MAX - crossing);
         }
 
         let allowed = if self.started.contains(&key) {
@@ -265,9 +351,18 @@ impl Worker {
         if crosses {
             *self.crossing.entry(user.clone()).or_default() += count;
         }
-        let attempts = permits
-            .into_iter()
-            .map(|permit| attempt(self.shard.clone(), id.clone(), permit));
+
+        // The seed belongs to the first message of the queue, and so to the first command.
+        let mut seed = if crosses {
+            self.batcher.take_seed(&id)
+        } else {
+            Bytes::new()
+        };
+        let mut attempts = Vec::new();
+        for permit in permits {
+            let seed = std::mem::take(&mut seed);
+            attempts.push(attempt(self.shard.clone(), id.clone(), seed, permit));
+        }
         let ended = futures::future::join_all(attempts).map(move |turns| Ended {
             key,
             user,
@@ -338,7 +433,12 @@ fn round_size(estimate: Duration) -> usize {
 }
 
 /// Makes one attempt. Fails if the shard as a whole cannot run timers at the moment.
-async fn attempt(shard: Arc<Shard>, id: TimerId, _permit: Permit) -> Result<TimerTurn, Failure> {
+async fn attempt(
+    shard: Arc<Shard>,
+    id: TimerId,
+    seed: Bytes,
+    _permit: Permit,
+) -> Result<TimerTurn, Failure> {
     let kind = if id.receiver.is_empty() {
         "timer"
     } else {
@@ -348,6 +448,7 @@ async fn attempt(shard: Arc<Shard>, id: TimerId, _permit: Permit) -> Result<Time
     let run = RunTimer {
         id: Some(id.clone()),
         failure: None,
+        seed,
     };
     let turn = match propose(&shard, run).await {
         Ok(turn) => turn,
@@ -360,6 +461,7 @@ async fn attempt(shard: Arc<Shard>, id: TimerId, _permit: Permit) -> Result<Time
             let record_failure = RunTimer {
                 id: Some(id),
                 failure: Some(failure.into()),
+                seed: Bytes::new(),
             };
             match propose(&shard, record_failure).await {
                 Ok(turn) => turn,
@@ -381,7 +483,7 @@ fn is_overload(failure: &Failure) -> bool {
 }
 
 /// Counts a turn that has an outcome, and warns if its timer or message was set aside.
-fn report_turn(shard_id: u32, kind: &'static str, turn: &TimerTurn) {
+pub(super) fn report_turn(shard_id: u32, kind: &'static str, turn: &TimerTurn) {
     let outcome = match turn.outcome() {
         TimerOutcome::Unspecified => return,
         TimerOutcome::Done => "done",
@@ -410,7 +512,7 @@ fn paused() -> TimerTurn {
 }
 
 async fn propose(shard: &Shard, request: RunTimer) -> Result<TimerTurn, Failure> {
-    let command = Command::own(Kind::RunTimer(request));
+    let command = Command::own(request.into());
     let deadline = Instant::now() + COMMAND_TIMEOUT;
     let executed = shard.execute(command, deadline).await?;
     executed.reply.kind.try_into()

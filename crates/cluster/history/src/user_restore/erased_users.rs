@@ -175,6 +175,7 @@ impl<'r> ErasureSearch<'r> {
     }
 
     /// Follows a command, if it has run a restored timer or message, or one that stems from these.
+    /// A message in a batch reaches only its receiver, who was checked when it was sent.
     fn add_run(&mut self, command: &LoggedCommand<'_>) -> Result<(), Failure> {
         if let Some(run) = handler_of(command)
             && let Some(moment) = self.moments.get(&run.user)

@@ -21,7 +21,7 @@ use cirrus_proto::v1::{Cause, ChangeAddress, Moment, SlotRange, TimerId};
 use cirrus_proto::{Failure, Reason};
 
 use super::partners::{Findings, Goal, Treatment, find_partners};
-use super::timelines::{HandlerRun, Position, RestoredTo, Timelines, Transaction};
+use super::timelines::{HandlerRuns, Position, RestoredTo, Timelines, Transaction};
 use crate::log_reader::cursors_after;
 use crate::past::Past;
 use crate::transactions::ledger::commit_stored_by;
@@ -414,7 +414,7 @@ impl Window {
         }
         let position = Position::of(command);
         self.timelines
-            .add_write(record.transaction_id, users, position, handler_of(command))
+            .add_write(record.transaction_id, users, position, handlers_of(command))
     }
 
     fn was_deleted_after(&self, user: &Bytes, moment: Moment) -> bool {
@@ -577,7 +577,49 @@ impl Window {
     }
 }
 
-/// Returns the timer or the message that a command has run, if it has run one.
+/// Returns the timer or the messages that a transaction has used up, if this command is its part in
+/// the shard of their user.
+fn handlers_of(command: &LoggedCommand<'_>) -> Option<HandlerRuns> {
+    let record = command.record;
+    let is_batch = record.cause() == Cause::Message && record.timer_source.is_empty();
+    let keys = if is_batch {
+        delivered_by_batch(command)
+    } else {
+        vec![handler_of(command)?.record_key]
+    };
+
+    let mut record_keys: BTreeMap<Bytes, Vec<Bytes>> = BTreeMap::new();
+    for key in keys {
+        let receiver = id_of_record(&key)?.receiver;
+        record_keys.entry(receiver).or_default().push(key);
+    }
+    (!record_keys.is_empty()).then(|| HandlerRuns {
+        user: Bytes::copy_from_slice(&record.routing_key),
+        record_keys,
+    })
+}
+
+/// Returns the keys of the messages that a part of a batch deletes. A batch commits in its
+/// receivers' shard, so only its unlock has any.
+fn delivered_by_batch(command: &LoggedCommand<'_>) -> Vec<Bytes> {
+    let is_of_sender = |id: TimerId| id.user == command.record.routing_key;
+    let deletions = command.effects.iter().filter(|effect| {
+        matches!(effect.change, Some(Change::Delete(_)))
+            && is_timer_entry(effect.table(), &effect.key)
+            && id_of_record(&effect.key).is_some_and(is_of_sender)
+    });
+    deletions
+        .map(|effect| Bytes::copy_from_slice(&effect.key))
+        .collect()
+}
+
+/// A timer, or a message that had a transaction of its own.
+pub(super) struct HandlerRun {
+    pub(super) user: Bytes,
+    pub(super) record_key: Bytes,
+}
+
+/// Returns the timer or the single message that a command has run, if it has run one.
 pub(super) fn handler_of(command: &LoggedCommand<'_>) -> Option<HandlerRun> {
     let record = command.record;
     if !matches!(record.cause(), Cause::Timer | Cause::Message) || command.is_unlock() {

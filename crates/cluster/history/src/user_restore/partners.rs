@@ -289,18 +289,19 @@ impl<'t> Closure<'t> {
                 partner.transaction_count += 1;
                 partner.lacking_count += u64::from(has_happened);
 
-                let Some(handler) = &transaction.handler else {
+                let Some(handlers) = &transaction.handlers else {
                     continue;
                 };
                 partner.handler_count += 1;
                 if has_happened || self.treatment == Treatment::Restored {
                     continue;
                 }
-                if handler.user == timelines[part.timeline].user {
+                let user = &timelines[part.timeline].user;
+                if handlers.user == *user {
                     partner.lost_handler_count += 1;
                 } else {
-                    let keys = findings.repeated_runs.entry(handler.user.clone());
-                    keys.or_default().insert(handler.record_key.clone());
+                    let keys = findings.repeated_runs.entry(handlers.user.clone());
+                    keys.or_default().extend(handlers.records_reaching(user));
                 }
             }
         }

@@ -61,17 +61,39 @@ pub(super) struct Transaction {
     /// The id of a transaction across shards, or of a restore; 0 if it has none.
     pub(super) id: u64,
     pub(super) parts: Vec<Part>,
-    /// Set if it has run a timer or delivered a message.
-    pub(super) handler: Option<Box<HandlerRun>>,
+    /// Set if it has run a timer or delivered messages.
+    pub(super) handlers: Option<Box<HandlerRuns>>,
     /// Set if it stands for unknown transactions: the time from which timelines would know them.
     pub(super) unknown_since_ms: Option<u64>,
 }
 
-/// The timer or the message that a transaction has used up.
+/// The timer or the messages that a transaction has used up.
 #[derive(Debug)]
-pub(super) struct HandlerRun {
+pub(super) struct HandlerRuns {
+    /// To whom they belonged.
     pub(super) user: Bytes,
-    pub(super) record_key: Bytes,
+    /// The keys of their records, by receiver. That of a timer is empty.
+    pub(super) record_keys: BTreeMap<Bytes, Vec<Bytes>>,
+}
+
+impl HandlerRuns {
+    /// Returns the records whose handlers may have written to a user. In a batch, only the handlers
+    /// of a receiver's own messages can have done so.
+    pub(super) fn records_reaching(&self, user: &[u8]) -> Vec<Bytes> {
+        match self.record_keys.get(user) {
+            Some(keys) => keys.clone(),
+            None => self.record_keys.values().flatten().cloned().collect(),
+        }
+    }
+
+    fn memory_bytes(&self) -> usize {
+        let mut bytes = self.user.len();
+        for (receiver, keys) in &self.record_keys {
+            bytes += receiver.len();
+            bytes += keys.iter().map(|key| PART_BYTES + key.len()).sum::<usize>();
+        }
+        bytes
+    }
 }
 
 /// What a transaction has written to one user.
@@ -241,18 +263,18 @@ impl Timelines {
         id: u64,
         users: impl IntoIterator<Item = Bytes>,
         position: Position,
-        handler: Option<HandlerRun>,
+        handlers: Option<HandlerRuns>,
     ) -> Result<(), Failure> {
         // A transaction's memory is counted with its parts, so none is kept that might get no part.
         let mut users = users.into_iter().peekable();
-        if users.peek().is_none() && handler.is_none() {
+        if users.peek().is_none() && handlers.is_none() {
             return Ok(());
         }
 
         let transaction = self.transaction_with(id);
-        if let Some(handler) = handler {
-            self.hold(PART_BYTES + handler.user.len() + handler.record_key.len())?;
-            self.transactions[transaction].handler = Some(Box::new(handler));
+        if let Some(handlers) = handlers {
+            self.hold(handlers.memory_bytes())?;
+            self.transactions[transaction].handlers = Some(Box::new(handlers));
         }
 
         for user in users {

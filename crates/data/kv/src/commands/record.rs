@@ -3,7 +3,7 @@
 use cirrus_proto::Principal;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::restore_user::Step;
-use cirrus_proto::internal::v1::{Command, CommandRecord, RestoreUser, RunTimer};
+use cirrus_proto::internal::v1::{Command, CommandRecord, RestoreUser};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::Cause;
 
@@ -47,19 +47,23 @@ pub fn record_of(command: &Command) -> CommandRecord {
     record
 }
 
-/// Adds what a command is aimed at: the user of its first key, its first database, or the user that
-/// it restores.
+/// Adds what a command is aimed at: the user of its first key, its first database, the sender of
+/// its messages, or the user that it restores.
 #[inline]
 fn add_target(record: &mut CommandRecord, command: &Command) {
     if let Some(key) = keys(command).next() {
         record.routing_key = key.slice_ref(routing_key(key));
-        if let Some(Kind::RunTimer(RunTimer { id: Some(id), .. })) = &command.kind {
+        if let Some(Kind::RunTimer(run)) = &command.kind
+            && let Some(id) = &run.id
+        {
             record.timer_source = source_name(id).clone();
         }
     } else if let Some(database) = databases(command).next() {
         record.routing_key = database.user.clone();
         record.dbfile = database.dbfile;
         record.dbname.clone_from(&database.dbname);
+    } else if let Some(Kind::DeliverMessages(batch)) = &command.kind {
+        record.routing_key = batch.sender.clone();
     } else if let Some(Kind::RestoreUser(restore)) = &command.kind {
         record.routing_key = restore.user.clone();
         if matches!(restore.step, Some(Step::Publish(_))) {

@@ -1,7 +1,9 @@
 //! Describes the commands that run and change timers and messages. All are safe to repeat.
 
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{ChangeUserTimers, ControlTimers, ImportUserTimers, RunTimer};
+use cirrus_proto::internal::v1::{
+    ChangeUserTimers, ControlTimers, DeliverMessages, ImportUserTimers, RunTimer,
+};
 use cirrus_proto::v1::Cause;
 
 use super::description::{Cost, Properties, QuotaRule, Shards, Space};
@@ -29,6 +31,21 @@ impl Internal for RunTimer {
             Some(id) => Scope::Keys(&id.user, &[]),
             None => Scope::Shard,
         }
+    }
+}
+
+impl Internal for DeliverMessages {
+    fn properties(&self) -> Properties {
+        Properties::new(Cause::Message, Shards::Data, Cost::Long, Space::Needed)
+    }
+
+    /// It names no user, so that it queues behind nobody's commands while it has its sender locked.
+    fn scope(&self) -> Scope<'_> {
+        Scope::Slots(self.slots)
+    }
+
+    fn check(&self) -> Result<(), Failure> {
+        crate::timers::batch::check(self)
     }
 }
 

@@ -23,7 +23,7 @@ use crate::tables::tag_keys;
 use crate::tables::timer_keys::{NOT_DUE, due_time};
 use crate::timers::Fullness;
 use crate::transactions::RemoteData;
-use crate::{ExpiryCheck, ShardHead, View, Visit, page_sets};
+use crate::{ExpiryCheck, ShardHead, View, ViewError, Visit, effect, page_sets};
 
 /// A batch or a transaction may read this many times as much as it may write.
 const READ_PER_WRITTEN_BYTE: usize = 16;
@@ -433,6 +433,33 @@ impl<'v> Transaction<'v> {
         }
     }
 
+    /// Like [`Self::read`], for the view of a nested transaction.
+    pub(crate) fn read_over(
+        &self,
+        view: &dyn View,
+        table: Table,
+        key: &[u8],
+    ) -> Result<Option<Bytes>, ViewError> {
+        match self.writes.get(table, key) {
+            Some(own_write) => Ok(own_write.value.clone()),
+            None => view.get(table, key),
+        }
+    }
+
+    /// Like [`Self::scan_table_in`], for the view of a nested transaction.
+    pub(crate) fn scan_over(
+        &self,
+        view: &dyn View,
+        direction: Direction,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<(), ViewError> {
+        self.writes
+            .scan_over(view, direction, table, start, end, visit)
+    }
+
     /// Stores bytes in a table. Fails with `WRITE_SET_TOO_LARGE`.
     pub fn write(&mut self, table: Table, key: Bytes, value: Bytes) -> Result<(), Failure> {
         self.write_within_limit(table, key, Some(value))
@@ -655,6 +682,22 @@ impl<'v> Transaction<'v> {
             "a request id is never left behind its effects"
         );
         (self.writes.into_effects(), self.head)
+    }
+
+    /// Takes over what a nested transaction has [finished](Self::finish) with. That must have begun
+    /// with this transaction's present head and writes. It has obeyed the limits by itself, and has
+    /// kept the indexes in step.
+    pub fn commit_nested(&mut self, effects: Vec<Effect>, head: ShardHead) {
+        for write in effects {
+            let table = write.table();
+            let value = effect::value_after(&write).cloned();
+            let written = self.writes.write(table, write.key, value, usize::MAX);
+            debug_assert!(
+                written.is_ok(),
+                "no write set holds more than usize::MAX bytes"
+            );
+        }
+        self.head = head;
     }
 
     /// Returns the expiry of a value that is written now with this time to live; 0 if it never

@@ -15,6 +15,7 @@
 //! | `record` | one timer or message, and its changes |
 //! | `room` | the limits, and why full queues do not wait for each other |
 //! | `due_index`, `holds` | what is due, and what a pause or a running drop keeps from running |
+//! | [`batch`] | what the receivers' shard fetches to deliver many messages of one sender |
 //! | `filter`, `list`, `jobs` | the conditions of operators' requests, and their pages |
 //! | `census` | the count of those that have failed |
 //! | `import`, `import_marks` | timers and messages from an export, and how each is stored only once |
@@ -28,6 +29,7 @@
 //!   those that the [`Holds`] with the fingerprint [`crate::ShardHead::timer_holds`] cover.
 //! - Storing and running read only single keys, so they also work for a user of another shard.
 
+pub mod batch;
 mod census;
 mod due_index;
 mod filter;

@@ -21,6 +21,7 @@
 mod clocks;
 pub mod commits;
 mod contested;
+mod delivery;
 mod footprint;
 pub mod forecasts;
 mod isolation;
@@ -36,6 +37,7 @@ mod wide_scans;
 
 pub use self::clocks::{Clocks, FOLLOWED_GAP_MAX_MS};
 pub use self::contested::Contested;
+pub use self::delivery::{DeliveryView, SenderData};
 pub(crate) use self::footprint::only_user;
 pub use self::footprint::{Footprint, lock_name_of_user};
 pub use self::isolation::{Blocked, Interruption, Isolation};

@@ -36,13 +36,14 @@ struct Loan {
 
 impl HandlerSeeds {
     /// Gives a run the seed of its handler's earlier runs that did not count, or else a new one.
+    /// If those ran in another shard, the command has brought the seed into the transaction.
     /// `name` tells the timer, message or schedule from all others, and `user` is its owner.
     pub(super) fn lend(&mut self, name: impl Hash, user: &[u8], transaction: &mut Transaction<'_>) {
         let handler_hash = self.hasher.hash_one(name);
         let kept = self.seeds.get(handler_hash).copied();
         self.seeds.remove(handler_hash);
 
-        let seed = kept.unwrap_or_else(Seed::draw);
+        let seed = transaction.seed().or(kept).unwrap_or_else(Seed::draw);
         transaction.set_seed(Some(seed));
         self.loan = Some(Loan {
             handler_hash,

@@ -218,6 +218,21 @@ impl CallRunner {
         Ok(callee.library_version())
     }
 
+    /// Returns the library version that [`Self::handle`] would run now; `None` if there is none.
+    pub(crate) fn version_of_handler(
+        &self,
+        timer: &Timer,
+        transaction: &Transaction<'_>,
+    ) -> Result<Option<u64>, Failure> {
+        let index = transaction.head().catalog_index;
+        let catalog = self.catalog.snapshot(index, CATALOG_WAIT)?;
+
+        // The attempt itself meets the same failure, and records it.
+        let found = ProcedureName::parse(&timer.stored.procedure)
+            .and_then(|procedure| catalog.runnable(&procedure, &timer.stored.key));
+        Ok(found.ok().map(|found| found.runnable.source.version))
+    }
+
     /// Must be called with the final outcome of each command, so that a handler whose run does not
     /// count keeps its seed.
     #[inline]

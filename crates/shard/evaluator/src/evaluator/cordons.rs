@@ -241,7 +241,7 @@ mod tests {
             user: user.into(),
             ..TimerId::default()
         };
-        Command::own(Kind::RunTimer(RunTimer {
+        Command::own(Kind::from(RunTimer {
             id: Some(id),
             ..RunTimer::default()
         }))

@@ -74,7 +74,10 @@ impl ShardEvaluator {
         let evaluated = self.run_unguarded(command, transaction, thread)?;
 
         // A timer has had its handler's writes checked, since it must record a refusal.
-        let is_checked = matches!(command.kind, Some(Kind::RunTimer(_)));
+        let is_checked = matches!(
+            command.kind,
+            Some(Kind::RunTimer(_) | Kind::DeliverMessages(_))
+        );
         if !is_checked
             && let Err(stopped) = self.accept_writes(command, policy, transaction, before)
         {

@@ -1,8 +1,8 @@
 //! One attempt of a timer or a message. It deletes the record and runs the handler in one
 //! transaction, or records why that failed.
 //!
-//! A message is evaluated in its sender's shard. If the receiver is in another one, this is an
-//! ordinary transaction across shards.
+//! A single message is evaluated in its sender's shard. If the receiver is in another one, this is
+//! an ordinary transaction across shards. `message_batches` runs the same code in the receiver's.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +11,7 @@ use cirrus_catalog::CATALOG_WAIT;
 use cirrus_diagnosis::HandlerRun;
 use cirrus_kv::timers::{self, Holds, Timer};
 use cirrus_kv::{Savepoint, Transaction, users};
+use cirrus_platform::chance::Seed;
 use cirrus_proto::internal::v1::{
     Caller, ChangeUserTimers, Command, ImportUserTimers, RunTimer, SweepOutcome, TimerOutcome,
     TimerTurn, reply,
@@ -61,6 +62,7 @@ pub(super) fn run(
         return Ok(cordons::paused_turn());
     }
 
+    transaction.set_seed(Seed::from_slice(&request.seed));
     let began = Instant::now();
     let before = transaction.savepoint();
     let late_ms = transaction.now_ms() - timer.stored.due_at_ms;
@@ -78,7 +80,10 @@ pub(super) fn run(
     let _running = if is_first_run {
         match admit(evaluator, claim) {
             Ok(running) => Some(running),
-            Err(refusal) => return Ok(postponed(&refusal, late_ms)),
+            Err(refusal) => {
+                let turn = postponed_turn(&refusal, late_ms);
+                return Ok(evaluated(reply::Kind::TimerTurn(turn)));
+            }
         }
     } else {
         None
@@ -235,16 +240,16 @@ fn admit(evaluator: &ShardEvaluator, claim: Claim<'_>) -> Result<Running, Failur
     shares.enter_now(claim, &evaluator.rights.policy())
 }
 
-/// Returns the reply for an attempt that was not admitted, which says how long to pause.
-fn postponed(refusal: &Failure, late_ms: u64) -> Evaluated {
+/// Returns the result of an attempt that was not admitted, which says how long to pause.
+pub(super) fn postponed_turn(refusal: &Failure, late_ms: u64) -> TimerTurn {
     let pause = refusal.retry_after.unwrap_or_default();
-    evaluated(reply::Kind::TimerTurn(TimerTurn {
+    TimerTurn {
         outcome: TimerOutcome::Postponed.into(),
         late_ms,
         took_us: 0,
         // Rounded up, so that the pause is not too short.
         pause_ms: pause.as_millis() as u64 + 1,
-    }))
+    }
 }
 
 /// Deletes the timer's record, runs its handler, and has the writes of both checked. Returns the

@@ -1,45 +1,29 @@
-//! Checks that one user's messages to many users of other shards share their log entries, and still
-//! arrive once and in order.
+//! Checks that one user's messages to many users of other shards travel in batches, and still
+//! arrive once and in order, whatever their handlers do, and through failovers and splits.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use cirrus_client::Client;
-use cirrus_proto::v1::ListTimersRequest;
+use cirrus_proto::v1::{ListTimersRequest, SplitShardsRequest};
 use cirrus_tests::node_client::call_request;
+use cirrus_tests::wait::within;
 
 use super::cluster::{Cluster, NODES};
 
+const LIBRARY: &str = include_str!("fan_out.lua");
 const FOLLOWERS: u64 = 300;
-/// Each follower gets this many messages in a row, if the order is checked.
-const POSTS: u64 = 3;
 /// If each message had log entries of its own, it would need two or more.
-const MESSAGES_PER_ENTRY_MIN: u64 = 2;
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-const LIBRARY: &str = r#"
----@procedure post
-function post(author, handler, followers, text)
-    for number = 1, tonumber(followers) do
-        send("follower" .. number, "blog." .. handler, text)
-    end
-    return "sent"
-end
-
----@procedure deliver
----@on message
-function deliver(follower, text)
-    local key = "{" .. follower .. "}/timeline"
-    kv.put(key, (kv.get(key) or "") .. text)
-end
-
----@procedure count
----@on message
-function count(follower)
-    kv.incr("{" .. follower .. "}/unread")
-    kv.incr("deliveries")
-end
-"#;
+const MESSAGES_PER_ENTRY_MIN: u64 = 4;
+/// The texts of the posts whose order is checked.
+const TEXTS: [&str; 3] = ["a", "b", "c"];
+/// A quarter of the 900 runs of `raffle` win, give or take four standard deviations. If the runs
+/// that a batch discards drew again, only a sixteenth would.
+const WINNERS: RangeInclusive<u64> = 173..=277;
+const FAULT_COUNT: usize = 6;
+const FAULT_DELAY_MAX_MS: u64 = 60;
+const DELIVERY_TIME: Duration = Duration::from_secs(300);
 
 pub(super) fn run(cluster: &mut Cluster) -> Result<()> {
     let client = cluster.connect()?;
@@ -47,15 +31,19 @@ pub(super) fn run(cluster: &mut Cluster) -> Result<()> {
     cluster.block_on(async move { uploader.admin().upload_library("blog", LIBRARY).await })??;
 
     share_entries(cluster, &client)?;
-    cluster.block_on(keep_order(client.clone()))??;
-    cluster.block_on(share_a_counter(client))?
+    for handler in ["quote", "scan", "insert", "flaky", "relay", "raffle"] {
+        let outcome = cluster.block_on(keep_order(client.clone(), handler))?;
+        outcome.with_context(|| format!("with the handler {handler}"))?;
+    }
+    cluster.block_on(keep_odds(client.clone()))??;
+    survive_faults(cluster, &client)
 }
 
 fn share_entries(cluster: &mut Cluster, client: &Client) -> Result<()> {
     let entries_before = log_entries(cluster)?;
     let client = client.clone();
     cluster.block_on(async move {
-        post(&client, "deliver", FOLLOWERS, "0").await?;
+        post(&client, "plain", "0").await?;
         await_deliveries(&client).await
     })??;
 
@@ -67,54 +55,90 @@ fn share_entries(cluster: &mut Cluster, client: &Client) -> Result<()> {
 }
 
 /// Posts again and again, while earlier posts are still under way.
-async fn keep_order(client: Client) -> Result<()> {
+async fn keep_order(client: Client, handler: &str) -> Result<()> {
+    for text in TEXTS {
+        post(&client, handler, text).await?;
+    }
+    await_deliveries(&client).await?;
+    check_traces(&client, handler, &TEXTS.concat()).await
+}
+
+async fn keep_odds(client: Client) -> Result<()> {
+    let stored = client.get("winners").await?.unwrap_or_default();
+    let winners: u64 = std::str::from_utf8(&stored)?.parse()?;
+    ensure!(WINNERS.contains(&winners), "{winners} runs have won");
+    Ok(())
+}
+
+/// Ends a node, or splits a shard, shortly after each post.
+fn survive_faults(cluster: &mut Cluster, client: &Client) -> Result<()> {
     let mut expected = "0".to_owned();
-    for number in 1..=POSTS {
+    for number in 1..=FAULT_COUNT {
         let text = number.to_string();
-        post(&client, "deliver", FOLLOWERS, &text).await?;
         expected.push_str(&text);
-    }
-    await_deliveries(&client).await?;
+        let author = client.clone();
+        cluster.block_on(async move { post(&author, "plain", &text).await })??;
 
-    for number in 1..=FOLLOWERS {
-        let key = format!("{{follower{number}}}/timeline");
-        let timeline = client.get(key).await?.unwrap_or_default();
-        ensure!(
-            timeline == expected,
-            "follower {number} has got {timeline:?}"
-        );
+        let delay_ms = rand::random_range(0..FAULT_DELAY_MAX_MS);
+        cluster.run_for(Duration::from_millis(delay_ms))?;
+        if number % NODES.len() == 0 {
+            cluster.block_on(split(client.clone()))??;
+        } else {
+            let node_id = NODES[rand::random_range(0..NODES.len())];
+            cluster.kill(node_id, rand::random());
+            cluster.start_again(&[node_id])?;
+        }
     }
-    Ok(())
+
+    let client = client.clone();
+    cluster.block_on(async move {
+        await_deliveries(&client).await?;
+        check_traces(&client, "plain", &expected).await
+    })?
 }
 
-/// Delivers messages whose handlers all need one further user, and so cannot run at the same time.
-async fn share_a_counter(client: Client) -> Result<()> {
-    post(&client, "count", FOLLOWERS, "").await?;
-    await_deliveries(&client).await?;
-
-    let deliveries = client.get("deliveries").await?.unwrap_or_default();
-    ensure!(
-        deliveries == FOLLOWERS.to_string(),
-        "{FOLLOWERS} messages were counted as {deliveries:?}"
-    );
-    Ok(())
+async fn split(client: Client) -> Result<()> {
+    within(DELIVERY_TIME, "a split is accepted", async || {
+        let status = client.admin().status().await?;
+        // The list includes the catalog's shard, so this is one more than there are.
+        let request = SplitShardsRequest {
+            shard_count: status.shards.len() as u32,
+            ..SplitShardsRequest::default()
+        };
+        client.admin().split_shards(request).await?;
+        Ok(())
+    })
+    .await
 }
 
-async fn post(client: &Client, handler: &str, followers: u64, text: &str) -> Result<()> {
-    let followers = followers.to_string();
+async fn post(client: &Client, handler: &str, text: &str) -> Result<()> {
+    let followers = FOLLOWERS.to_string();
     let request = call_request("blog.post", "author", &[handler, &followers, text]);
     client.raw().send(request).await?;
     Ok(())
 }
 
+/// Waits until no message is left. A list asks the shards one after another, and so may miss a
+/// message that is passed on. That cannot happen again and again.
 async fn await_deliveries(client: &Client) -> Result<()> {
-    loop {
-        let waiting = client.raw().send(ListTimersRequest::default()).await?;
-        if waiting.timers.is_empty() {
-            return Ok(());
+    const LISTS_IN_A_ROW: usize = 3;
+    within(DELIVERY_TIME, "all messages are delivered", async || {
+        for _ in 0..LISTS_IN_A_ROW {
+            let waiting = client.raw().send(ListTimersRequest::default()).await?;
+            ensure!(waiting.timers.is_empty(), "{:?}", waiting.timers.first());
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        Ok(())
+    })
+    .await
+}
+
+async fn check_traces(client: &Client, handler: &str, expected: &str) -> Result<()> {
+    for number in 1..=FOLLOWERS {
+        let key = format!("{{follower{number}}}/{handler}");
+        let trace = client.get(key).await?.unwrap_or_default();
+        ensure!(trace == expected, "follower {number} has got {trace:?}");
     }
+    Ok(())
 }
 
 /// Returns the number of entries that one node has applied, in all shards together.

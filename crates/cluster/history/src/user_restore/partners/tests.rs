@@ -3,7 +3,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{Rng as _, SeedableRng as _};
 
-use super::super::timelines::{HandlerRun, Position, RestoredTo};
+use super::super::timelines::{HandlerRuns, Position, RestoredTo};
 use super::*;
 
 const USERS: [&str; 6] = ["ada", "bob", "dan", "eve", "fay", "gus"];
@@ -241,9 +241,9 @@ fn users_who_were_only_restored_together_are_no_partners() {
 
 #[test]
 fn a_delivery_is_repeated_if_its_sender_goes_back_alone_and_lost_if_its_receiver_does() {
-    let handler = HandlerRun {
+    let handler = HandlerRuns {
         user: "ada".into(),
-        record_key: "message".into(),
+        record_keys: [("bob".into(), vec!["message".into()])].into(),
     };
     let mut timelines = Timelines::default();
     timelines
