@@ -37,11 +37,22 @@ const STOPPED_WITHIN: Duration = Duration::from_secs(60);
 /// Timeout of requests by the clients that [`TestCluster::node`] returns.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How the first nodes create their cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Founding {
+    /// Each node has an id, and expects all the others.
+    Together,
+    /// Node 1 is a plain `cirrus serve`, which knows of no other node. The others join it.
+    PlainNode,
+}
+
 /// Options of a test cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
     /// Number of nodes. Their ids start at 1.
     pub nodes: u64,
+    /// How they create the cluster.
+    pub founding: Founding,
     /// Number of data shards. The default is 4 instead of the 1 of `cirrus serve`, so that tests
     /// cover routing and transactions across shards.
     pub shards: u32,
@@ -83,6 +94,7 @@ impl Default for ClusterOptions {
     fn default() -> Self {
         ClusterOptions {
             nodes: 3,
+            founding: Founding::Together,
             shards: 4,
             passes_shards: true,
             network: false,
@@ -250,11 +262,7 @@ impl TestCluster {
     }
 
     fn spawn(&mut self, node_id: u64) -> Result<()> {
-        let everyone = self
-            .node_ids()
-            .into_iter()
-            .map(|id| self.advertised(id))
-            .collect::<Result<Vec<_>>>()?;
+        let membership_flags = self.membership_flags(node_id)?;
         let advertised = self.advertised(node_id)?;
         let security_flags = self.security_flags(node_id)?;
         let node = self
@@ -275,7 +283,7 @@ impl TestCluster {
             .arg("serve")
             .args(&node.flags)
             .args(security_flags)
-            .args(["--node-id", &node_id.to_string()])
+            .args(membership_flags)
             .args(["--listen", &node.listen.to_string()])
             .args(["--http-listen", &node.http.to_string()])
             .args(["--worker-threads", &worker_threads.to_string()])
@@ -289,12 +297,6 @@ impl TestCluster {
         if self.options.passes_shards {
             command.args(["--shards", &self.options.shards.to_string()]);
         }
-        command.args([
-            "--expect",
-            &everyone.len().to_string(),
-            "--join",
-            &everyone.join(","),
-        ]);
         command
             // Only a test with a load balancer needs this pause, and sets it in its environment.
             .env("CIRRUS_STOP_PAUSE_MS", "0")
@@ -329,6 +331,29 @@ impl TestCluster {
         node.process = Some(process);
         node.paused = false;
         Ok(())
+    }
+
+    /// Returns the flags that tell a node its id, and the other nodes.
+    fn membership_flags(&self, node_id: u64) -> Result<Vec<String>> {
+        if self.options.founding == Founding::PlainNode && node_id == 1 {
+            return Ok(Vec::new());
+        }
+
+        let everyone = self
+            .node_ids()
+            .into_iter()
+            .map(|id| self.advertised(id))
+            .collect::<Result<Vec<_>>>()?;
+        let mut flags = vec![
+            "--node-id".to_owned(),
+            node_id.to_string(),
+            "--join".to_owned(),
+            everyone.join(","),
+        ];
+        if self.options.founding == Founding::Together {
+            flags.extend(["--expect".to_owned(), everyone.len().to_string()]);
+        }
+        Ok(flags)
     }
 
     /// Returns the address at which other nodes and clients reach a node.
@@ -602,7 +627,7 @@ impl TestCluster {
     }
 
     /// Keeps the directory on disk, and prints its path.
-    fn keep_logs(&mut self) {
+    pub fn keep_logs(&mut self) {
         let Some(directory) = self.directory.take() else {
             return;
         };

@@ -40,6 +40,7 @@
 pub mod backups;
 pub mod cluster;
 mod databases;
+pub mod disk_usage;
 pub mod http;
 mod load;
 pub mod loose_node;

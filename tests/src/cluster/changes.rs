@@ -12,10 +12,16 @@ use crate::wait::eventually_with_backoff;
 impl TestCluster {
     /// Starts a further node, and waits until it is ready.
     pub async fn add_node(&mut self, node_id: u64, flags: &[&str]) -> Result<()> {
+        self.start_new_node(node_id, flags)?;
+        self.wait_node_ready(node_id).await
+    }
+
+    /// Starts a further node, but does not wait until it is ready.
+    pub fn start_new_node(&mut self, node_id: u64, flags: &[&str]) -> Result<()> {
         self.nodes
             .insert(node_id, Node::prepare(self.directory()?, node_id)?);
         self.set_program(node_id, &cirrus_binary()?, flags)?;
-        self.restart(node_id).await
+        self.spawn(node_id)
     }
 
     /// Runs `cirrus cluster …` until the cluster accepts it, and returns the output. A node that

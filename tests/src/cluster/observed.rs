@@ -41,9 +41,30 @@ impl TestCluster {
         self.memory(node_id, "VmRSS:")
     }
 
-    /// Returns the peak resident memory of a node since its start, in bytes.
+    /// Returns the peak resident memory of a node since its start or the last reset, in bytes.
     pub fn most_resident_bytes(&self, node_id: u64) -> Result<u64> {
         self.memory(node_id, "VmHWM:")
+    }
+
+    /// Makes [`TestCluster::most_resident_bytes`] begin again at the node's present memory.
+    pub fn reset_most_resident_bytes(&self, node_id: u64) -> Result<()> {
+        // The manual page proc_pid_clear_refs(5) lists the values.
+        std::fs::write(self.in_proc(node_id, "clear_refs")?, "5")
+            .with_context(|| format!("resetting the peak memory of node {node_id}"))
+    }
+
+    /// Returns how many bytes a node has passed to `write` and similar system calls since its
+    /// start. That includes some of what it sends over the network.
+    ///
+    /// The kernel's counter `write_bytes` is of no use here. With large folios, it grows by 256 KiB
+    /// for each small record of the log, although the disk gets only the changed blocks.
+    pub fn written_bytes(&self, node_id: u64) -> Result<u64> {
+        let counters = std::fs::read_to_string(self.in_proc(node_id, "io")?)?;
+        let bytes = counters
+            .lines()
+            .find_map(|line| line.strip_prefix("wchar:"))
+            .context("no wchar")?;
+        Ok(bytes.trim().parse()?)
     }
 
     /// Returns the resident memory of a node that no file backs, in bytes.

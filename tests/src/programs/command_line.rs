@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
@@ -46,14 +47,25 @@ impl CommandLine {
 
     /// Runs `cirrus` with `input` as its standard input, from a pipe.
     pub async fn run_with_input(&self, arguments: &[&str], input: &str) -> Result<Run> {
+        finish(self.command(arguments)?, input)
+            .await
+            .with_context(|| format!("cirrus {arguments:?}"))
+    }
+
+    /// Like [`CommandLine::run`], but waits for `bound` instead of [`PATIENCE`].
+    pub async fn run_within(&self, bound: Duration, arguments: &[&str]) -> Result<Run> {
+        finish_within(bound, self.command(arguments)?, "")
+            .await
+            .with_context(|| format!("cirrus {arguments:?}"))
+    }
+
+    fn command(&self, arguments: &[&str]) -> Result<Command> {
         let mut command = Command::new(cirrus_binary()?);
         command
             .args(arguments)
             .env("CIRRUS_ENDPOINTS", &self.endpoints)
             .envs(self.environment.clone());
-        finish(command, input)
-            .await
-            .with_context(|| format!("cirrus {arguments:?}"))
+        Ok(command)
     }
 
     /// Returns the output of a run that must succeed.
@@ -150,7 +162,11 @@ impl CommandLine {
 ///
 /// # Errors
 /// If the command takes longer than [`PATIENCE`].
-pub async fn finish(mut command: Command, input: &str) -> Result<Run> {
+pub async fn finish(command: Command, input: &str) -> Result<Run> {
+    finish_within(PATIENCE, command, input).await
+}
+
+async fn finish_within(bound: Duration, mut command: Command, input: &str) -> Result<Run> {
     command
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -161,7 +177,7 @@ pub async fn finish(mut command: Command, input: &str) -> Result<Run> {
     // The process may end before it has read everything, so a failed write is not an error.
     let write = async move { stdin.write_all(input.as_bytes()).await };
     let ended = async { tokio::join!(write, process.wait_with_output()).1 };
-    let output = tokio::time::timeout(PATIENCE, ended)
+    let output = tokio::time::timeout(bound, ended)
         .await
         .context("it does not end")??;
     Ok(Run {

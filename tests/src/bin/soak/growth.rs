@@ -1,10 +1,8 @@
 //! Measures what a node uses, and decides whether that keeps growing.
 
-use std::io::{self, ErrorKind};
-use std::path::Path;
-
 use anyhow::{Result, ensure};
 use cirrus_tests::cluster::TestCluster;
+use cirrus_tests::disk_usage::bytes_in;
 
 /// With fewer rounds, the caches are still filling after the first third of the run.
 pub(crate) const ROUNDS_MIN: usize = 40;
@@ -108,24 +106,6 @@ pub(crate) fn check_growth(rounds: &[Usage]) -> Result<Growth> {
         );
     }
     Ok(Growth::Steady)
-}
-
-fn bytes_in(path: &Path) -> io::Result<u64> {
-    let metadata = path.metadata()?;
-    if !metadata.is_dir() {
-        return Ok(metadata.len());
-    }
-
-    let mut total = 0;
-    for entry in path.read_dir()? {
-        match bytes_in(&entry?.path()) {
-            Ok(bytes) => total += bytes,
-            // The node removes files at any time.
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(total)
 }
 
 #[cfg(test)]
