@@ -52,6 +52,12 @@ impl HandlerSeeds {
         });
     }
 
+    /// Drops a handler's seed, since another shard has got it for the run that will count. A later
+    /// message may have the same name, and must not draw the same numbers.
+    pub(super) fn forget(&mut self, name: impl Hash) {
+        self.seeds.remove(self.hasher.hash_one(name));
+    }
+
     /// Takes back the seed of a handler that the command has run, unless the run counts. It needs
     /// the command's outcome, since even a handler that has succeeded may still be refused.
     #[inline]

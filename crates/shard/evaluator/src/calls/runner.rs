@@ -233,6 +233,11 @@ impl CallRunner {
         Ok(found.ok().map(|found| found.runnable.source.version))
     }
 
+    /// Drops the seed that a message's discarded run has left, since another shard has got it.
+    pub(crate) fn forget_seed(&mut self, message: &Timer) {
+        self.handler_seeds.forget(message.id.encode_to_vec());
+    }
+
     /// Must be called with the final outcome of each command, so that a handler whose run does not
     /// count keeps its seed.
     #[inline]

@@ -66,6 +66,8 @@ struct Batch<'e> {
     handler: Option<Handler>,
     /// The same, for the history, once an attempt has succeeded.
     procedure: Option<(String, u64)>,
+    /// The messages whose runs were discarded, and whose seeds are in the reply.
+    handed_back: Vec<Timer>,
     reply: MessagesDelivered,
 }
 
@@ -100,6 +102,7 @@ pub(super) fn deliver(
         began: Instant::now(),
         handler: None,
         procedure: None,
+        handed_back: Vec::new(),
         reply: MessagesDelivered::default(),
     };
     for queue in &queues {
@@ -115,6 +118,11 @@ pub(super) fn deliver(
             "no batch is discarded after a delivery has counted"
         );
         return Err(Deferral::Noted.into());
+    }
+
+    // Until here, the batch might have run again, and would then have needed the same seeds.
+    for message in &batch.handed_back {
+        batch.evaluator.calls.forget_seed(message);
     }
     Ok(Evaluated {
         procedure: batch.procedure,
@@ -251,13 +259,14 @@ impl Batch<'_> {
 
         let handler = Handler {
             version: self.evaluator.calls.version_of_handler(&message, nested)?,
-            procedure: message.stored.procedure,
+            procedure: message.stored.procedure.clone(),
         };
         if self.handler.as_ref().is_some_and(|own| *own != handler) {
             return Ok(Delivery::Remaining);
         }
 
         let Some(evaluated) = self.evaluate(queue, nested)? else {
+            self.handed_back.push(message);
             return Ok(Delivery::Unbatched(nested.seed()));
         };
         let turn = TimerTurn::try_from(evaluated.reply.kind)?;

@@ -89,3 +89,18 @@ function raffle(follower, text)
         kv.incr("winners")
     end
 end
+
+--- Always needs a third user. Its trace shows whether it has drawn the same number as last time.
+---@procedure draw
+---@on message
+function draw(follower, text)
+    local number = tostring(math.random(1, 1000000000))
+    kv.get("winners")
+
+    local last = "{" .. follower .. "}/last draw"
+    if kv.get(last) == number then
+        note(follower, "draw", "the same number for ")
+    end
+    kv.put(last, number)
+    note(follower, "draw", text)
+end

@@ -36,6 +36,7 @@ pub(super) fn run(cluster: &mut Cluster) -> Result<()> {
         outcome.with_context(|| format!("with the handler {handler}"))?;
     }
     cluster.block_on(keep_odds(client.clone()))??;
+    cluster.block_on(draw_anew(client.clone()))??;
     survive_faults(cluster, &client)
 }
 
@@ -68,6 +69,15 @@ async fn keep_odds(client: Client) -> Result<()> {
     let winners: u64 = std::str::from_utf8(&stored)?.parse()?;
     ensure!(WINNERS.contains(&winners), "{winners} runs have won");
     Ok(())
+}
+
+/// Lets the queues run empty between two posts, so that the messages of both have the same ids.
+async fn draw_anew(client: Client) -> Result<()> {
+    for text in ["a", "b"] {
+        post(&client, "draw", text).await?;
+        await_deliveries(&client).await?;
+    }
+    check_traces(&client, "draw", "ab").await
 }
 
 /// Ends a node, or splits a shard, shortly after each post.
