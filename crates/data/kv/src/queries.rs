@@ -165,6 +165,14 @@ pub fn footprint_of_query(query: &Query) -> Option<Footprint> {
         return Some(Footprint::everything());
     }
 
+    // A batch may have delivered messages that only its unlock will delete.
+    if let Some(Kind::Timers(list)) = &query.kind {
+        return Some(match &list.request {
+            Some(request) if !request.user.is_empty() => Footprint::of_key(&request.user),
+            _ => Footprint::everything(),
+        });
+    }
+
     let description = describe_query(query);
     match (description.source, description.scope) {
         (Source::State, Scope::Keys(key, _)) => Some(Footprint::of_key(key)),

@@ -13,13 +13,13 @@ use cirrus_kv::transactions::{
     Clocks, FOLLOWED_GAP_MAX_MS, FetchedData, Footprint, Interruption, Isolation, Reach,
     RemoteData, WatchedData, commits, locks, participant,
 };
-use cirrus_kv::{MemoryShard, Scope, ShardHead, Transaction, effect};
+use cirrus_kv::{MemoryShard, Scope, ShardHead, Transaction, effect, footprint_of_query};
 use cirrus_proto::internal::v1::{
-    CommandRecord, Effect, Fetch, Fetched, KeyRange, Lock, LockReceipt, Locked, StoredCommit,
-    StoredDatabase, Table, Unlock,
+    CommandRecord, Effect, Fetch, Fetched, KeyRange, Lock, LockReceipt, Locked, Query, ShardTimers,
+    StoredCommit, StoredDatabase, Table, Unlock, query,
 };
 use cirrus_proto::merge::Direction;
-use cirrus_proto::v1::{CallRequest, SlotRange};
+use cirrus_proto::v1::{CallRequest, ListTimersRequest, ReadConsistency, SlotRange};
 use cirrus_proto::{SHARDS_MAX, ShardMap};
 use proptest::prelude::*;
 use prost::Message as _;
@@ -978,4 +978,22 @@ fn a_round_of_many_scans_does_not_grow_with_the_shards() {
     let locks = needs.by_shard(&cluster.map);
     let read_count: usize = locks.values().map(|lock| lock.reads.len()).sum();
     assert!((1000..20_000).contains(&read_count), "{read_count} reads");
+}
+
+#[test]
+fn a_list_of_messages_waits_for_the_locks_of_their_senders() {
+    let footprint_of_list = |user: &'static str| {
+        let list = ShardTimers {
+            request: Some(ListTimersRequest {
+                user: user.into(),
+                ..ListTimersRequest::default()
+            }),
+            ..ShardTimers::default()
+        };
+        let kind: query::Kind = list.into();
+        footprint_of_query(&Query::own(kind, ReadConsistency::Linearizable))
+    };
+
+    assert_eq!(footprint_of_list("ada"), Some(Footprint::of_key(b"ada")));
+    assert_eq!(footprint_of_list(""), Some(Footprint::everything()));
 }
