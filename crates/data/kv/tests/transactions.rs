@@ -997,3 +997,14 @@ fn a_list_of_messages_waits_for_the_locks_of_their_senders() {
     assert_eq!(footprint_of_list("ada"), Some(Footprint::of_key(b"ada")));
     assert_eq!(footprint_of_list(""), Some(Footprint::everything()));
 }
+
+#[test]
+fn a_lock_tells_which_catalog_its_shard_requires() {
+    let mut cluster = Cluster::new(2);
+    cluster.change(2, |tx| tx.require_catalog(42));
+
+    let mut remote = RemoteData::default();
+    remote.add(Vec::new(), cluster.lock(2, Lock::default()));
+    remote.add(Vec::new(), cluster.lock(HOME, Lock::default()));
+    assert_eq!(remote.catalog_index(), 42);
+}

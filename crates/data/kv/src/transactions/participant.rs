@@ -55,6 +55,7 @@ pub fn lock(
 
     let mut answer = read(&command.reads, command.read_bytes_max, transaction)?;
     answer.users = users_concerned(&command.users, &answer);
+    answer.catalog_index = transaction.head().catalog_index;
     // A Lock that only reads more of what is locked already leaves nothing to release.
     if buckets != 0 {
         answer.receipt = Some(LockReceipt {

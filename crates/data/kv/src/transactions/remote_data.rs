@@ -63,6 +63,7 @@ pub struct RemoteData {
     /// The greatest distance between the first and the last slot of one of these ranges.
     slot_distance_max: u32,
     revision: u64,
+    catalog_index: u64,
     bytes: usize,
 }
 
@@ -79,6 +80,7 @@ impl RemoteData {
     pub fn add(&mut self, users: Vec<Bytes>, locked: Locked) {
         self.bytes += locked.encoded_len();
         self.revision = self.revision.max(locked.revision);
+        self.catalog_index = self.catalog_index.max(locked.catalog_index);
         self.locked.extend(users);
         if let Some(receipt) = locked.receipt {
             self.receipts.push(receipt);
@@ -129,6 +131,11 @@ impl RemoteData {
     /// version.
     pub fn revision(&self) -> u64 {
         self.revision
+    }
+
+    /// Returns the highest index of the catalog's log that one of the locked shards requires.
+    pub fn catalog_index(&self) -> u64 {
+        self.catalog_index
     }
 
     /// Returns the size of all answers, in bytes.

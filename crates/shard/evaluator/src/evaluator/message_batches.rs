@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_catalog::CATALOG_WAIT;
 use cirrus_kv::Transaction;
 use cirrus_kv::timers::Timer;
 use cirrus_kv::timers::batch::{self, FetchedQueue};
@@ -91,6 +92,13 @@ pub(super) fn deliver(
         && let Err(refusal) = evaluator.shares.check_debt(claim)
     {
         return Ok(postponed(&refusal));
+    }
+
+    // A drop of one user's messages is only fenced into that user's shard. It must hold them back
+    // here, too.
+    if let Some(remote) = transaction.remote_data() {
+        let index = remote.catalog_index();
+        evaluator.catalog.snapshot(index, CATALOG_WAIT)?;
     }
 
     // A prefetch would keep the sender locked for longer, and would repeat earlier handlers.
