@@ -37,6 +37,12 @@ const RECEIVER_BYTES: usize = 48;
 /// A batch takes no further receiver once their names have this size, so that the history of its
 /// sender's shard can list all of them.
 const BATCH_NAMES_BYTES_MAX: usize = 32 << 10;
+/// The first batch to a shard may fetch one message for each receiver, but at least this many.
+const FIRST_BATCH_SIZE_MIN: usize = 32;
+/// A later batch may fetch this many messages for each attempt that the last one has made. What a
+/// batch leaves is fetched again, so large batches would mostly repeat themselves if the handlers
+/// are slow, or change from one message to the next.
+const FETCHED_PER_ATTEMPT: usize = 4;
 /// An outbox begins no batch after this time, so that its sender's other work gets a turn.
 const SENDING_TIME: Duration = Duration::from_millis(500);
 const BATCH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -52,11 +58,17 @@ struct Destination {
 }
 
 impl Destination {
-    /// Takes out the receivers of the next batch.
-    fn take_batch(&mut self) -> Vec<Bytes> {
+    /// Returns how many messages the first batch may fetch.
+    fn first_batch_size(&self) -> usize {
+        let receiver_count = self.receivers.len();
+        receiver_count.clamp(FIRST_BATCH_SIZE_MIN, MESSAGES_MAX)
+    }
+
+    /// Takes out the receivers of the next batch, which may fetch `size` messages.
+    fn take_batch(&mut self, size: usize) -> Vec<Bytes> {
         let mut batch = Vec::new();
         let mut names_bytes = 0;
-        while batch.len() < MESSAGES_MAX
+        while batch.len() < size
             && names_bytes < BATCH_NAMES_BYTES_MAX
             && let Some(receiver) = self.receivers.pop_front()
         {
@@ -65,6 +77,18 @@ impl Destination {
         }
         batch
     }
+}
+
+/// Returns how many messages a batch may fetch, given the size and the result of the last one.
+fn next_batch_size(last_size: usize, last: &MessagesDelivered) -> usize {
+    let attempt_count = last.turns.len().max(1);
+    let size = (attempt_count * FETCHED_PER_ATTEMPT).min(MESSAGES_MAX);
+
+    // A batch that has left nothing could perhaps have done more.
+    if last.remaining.is_empty() {
+        return size.max(last_size);
+    }
+    size
 }
 
 /// The receivers for whom one sender has messages that are due.
@@ -243,23 +267,30 @@ impl Sending {
         destinations.sort_by_cached_key(|_| rand::random::<u64>());
 
         for (shard_id, mut destination) in destinations {
+            let mut size = destination.first_batch_size();
             while !destination.receivers.is_empty() {
                 if Instant::now() >= self.until || !self.sent.pause.is_zero() {
                     return self.sent;
                 }
-                self.send_batch(shard_id, &mut destination).await;
+                size = self.send_batch(shard_id, &mut destination, size).await;
             }
         }
         self.sent
     }
 
-    /// Sends a destination's next batch. If batches do not get far there, leaves all its receivers
-    /// to single commands.
-    async fn send_batch(&mut self, shard_id: u32, destination: &mut Destination) {
+    /// Sends a destination a batch of up to `size` messages, and returns the size for the next one.
+    /// If batches do not get far there, leaves all its receivers to single commands.
+    async fn send_batch(
+        &mut self,
+        shard_id: u32,
+        destination: &mut Destination,
+        size: usize,
+    ) -> usize {
         let batch = DeliverMessages {
             sender: self.sender.clone(),
-            receivers: destination.take_batch(),
+            receivers: destination.take_batch(size),
             slots: Some(destination.slots),
+            messages_max: size as u32,
         };
         let delivered = match self.execute(shard_id, batch.clone()).await {
             Ok(delivered) => delivered,
@@ -267,7 +298,8 @@ impl Sending {
             Err(failure) => {
                 log_failure(shard_id, "delivering a batch of messages", &failure);
                 destination.receivers.extend(batch.receivers);
-                return self.give_up(destination);
+                self.give_up(destination);
+                return size;
             }
         };
 
@@ -277,12 +309,14 @@ impl Sending {
             self.sent.pause = self.sent.pause.max(pause);
         }
 
+        let next_size = next_batch_size(size, &delivered);
         let is_mostly_unbatched = delivered.unbatched.len() > delivered.turns.len();
         self.sent.unbatched.extend(delivered.unbatched);
         destination.receivers.extend(delivered.remaining);
         if is_mostly_unbatched {
             self.give_up(destination);
         }
+        next_size
     }
 
     fn give_up(&mut self, destination: &mut Destination) {
@@ -306,5 +340,44 @@ impl Sending {
             .command(shard_id, command, deadline, MAY_FORWARD)
             .await?;
         routed.value.reply.kind.try_into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cirrus_proto::internal::v1::TimerTurn;
+
+    use super::*;
+
+    /// Sends one queue in batches that each end after `attempts_max` attempts. Returns how many
+    /// messages each of them has fetched.
+    fn fetched_counts(mut waiting_count: usize, attempts_max: usize) -> Vec<usize> {
+        let mut counts = Vec::new();
+        let mut size = FIRST_BATCH_SIZE_MIN;
+        while waiting_count > 0 {
+            let fetched_count = size.min(waiting_count);
+            let attempt_count = fetched_count.min(attempts_max);
+            waiting_count -= attempt_count;
+            counts.push(fetched_count);
+
+            let delivered = MessagesDelivered {
+                turns: vec![TimerTurn::default(); attempt_count],
+                remaining: vec![Bytes::from("bob")],
+                ..MessagesDelivered::default()
+            };
+            size = next_batch_size(size, &delivered);
+        }
+        counts
+    }
+
+    #[test]
+    fn batches_fetch_little_more_than_they_deliver() {
+        let fetched_count: usize = fetched_counts(1000, 1).iter().sum();
+        assert!(fetched_count < 5000, "{fetched_count} were fetched");
+    }
+
+    #[test]
+    fn batches_grow_while_they_deliver_all_that_they_fetch() {
+        assert_eq!(fetched_counts(700, MESSAGES_MAX), [32, 128, 256, 256, 28]);
     }
 }

@@ -86,8 +86,12 @@ pub fn fetch(
         isolation.check_write(Table::Objects, &usage)?;
     }
 
+    let count_max = match batch.messages_max as usize {
+        0 => MESSAGES_MAX,
+        requested => requested.min(MESSAGES_MAX),
+    };
     let mut room = Room {
-        count: MESSAGES_MAX as u64,
+        count: count_max as u64,
         bytes: FETCHED_BYTES_MAX,
     };
     let mut queues = Vec::new();
