@@ -27,6 +27,9 @@ use crate::StorageError;
 
 /// One step of the search reads keys and values of about this size.
 const SEARCH_BYTES: usize = 16 << 20;
+/// A leftover can outlast a compaction: RocksDB may have begun one of its own just before, without
+/// the filter, and then leaves that one's new files alone. This many in a row are a failure.
+const COMPACTIONS_MAX: usize = 4;
 
 /// The entries of a state that belong to other shards.
 #[derive(Clone, Copy)]
@@ -106,6 +109,8 @@ struct Pass {
     cursor: Cursor,
     /// The leftover at which the last compaction began.
     compacted_from: Option<Cursor>,
+    /// How many compactions have begun there.
+    compaction_count: usize,
 }
 
 impl Pass {
@@ -116,6 +121,7 @@ impl Pass {
             sequence_number: live.store.sequence_number(),
             cursor: Cursor::default(),
             compacted_from: None,
+            compaction_count: 0,
         })
     }
 
@@ -174,13 +180,18 @@ impl Pass {
     /// Drops the leftover at the cursor, and some that follow. The cursor stays, so that the next
     /// search checks the result.
     fn compact(&mut self, store: &dyn Store, table: Table) -> Result<(), StorageError> {
-        if self.compacted_from.as_ref() == Some(&self.cursor) {
+        if self.compacted_from.as_ref() != Some(&self.cursor) {
+            self.compacted_from = Some(self.cursor.clone());
+            self.compaction_count = 0;
+        }
+        if self.compaction_count == COMPACTIONS_MAX {
             return Err(StorageError::Failed(format!(
-                "a compaction of the table {} has not dropped its leftovers",
+                "{COMPACTIONS_MAX} compactions of the table {} have not dropped its leftovers",
                 table_name(table)?
             )));
         }
-        self.compacted_from = Some(self.cursor.clone());
+
+        self.compaction_count += 1;
         store.drop_leftovers(self.leftovers, table, &self.cursor.key)
     }
 }
