@@ -23,8 +23,9 @@ use crate::report::{Baseline, Row, print_table};
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/microblog");
 const MEMORY_MIB: u64 = 2048;
-/// The data is nearly five times the size at which a shard splits, before compression.
-const SHARDS_MIN: u32 = 4;
+/// Compression leaves about two fifths of the data, which is nearly twice the size at which a shard
+/// splits. So only the first split is certain.
+const SHARDS_MIN: u32 = 2;
 /// How long the restored cluster serves the load.
 const RESTORED_FOR: Duration = Duration::from_secs(30);
 
