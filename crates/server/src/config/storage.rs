@@ -23,7 +23,7 @@ pub struct StorageSection {
     /// write 128 MiB a second for each.
     pub background_threads: usize,
     /// Free disk space below which the node stores no new data, in MiB. At most an eighth of the
-    /// disk is reserved.
+    /// disk is reserved, or a third of a disk that is too small for that to reach 64 MiB.
     pub disk_reserve_mib: usize,
     /// How fast the node reads its replicas in search of damaged blocks, in KiB a second. 0
     /// switches this scrub off.

@@ -24,6 +24,11 @@ use cirrus_platform::{DiskUsage, threads};
 use parking_lot::Mutex;
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// With less free space than this, writes could use up the reserve between two looks.
+const CLOSE_WATCH_BELOW_BYTES: u64 = 256 << 20;
+const CLOSE_WATCH_INTERVAL: Duration = Duration::from_millis(50);
+/// What the flushes and compactions of a few replicas need, however small their disk is.
+const WORKING_SPACE_BYTES: u64 = 64 << 20;
 
 /// Reads the usage of the disk that holds the node's data. Returns `None` if it is unknown.
 pub type ReadDiskUsage = Arc<dyn Fn() -> Option<DiskUsage> + Send + Sync>;
@@ -34,6 +39,13 @@ enum Level {
     Reserve = 1,
     Half = 2,
     Quarter = 4,
+}
+
+/// Returns the largest reserve for a disk of this size, since the configured one could be most of a
+/// small disk.
+fn reserve_max(total_bytes: u64) -> u64 {
+    let working_space_bytes = WORKING_SPACE_BYTES.min(total_bytes / 3);
+    (total_bytes / 8).max(working_space_bytes)
 }
 
 /// The free space on the node's disk.
@@ -92,8 +104,7 @@ impl DiskSpace {
         let was_low = self.is_low();
         let was_below_quarter = self.is_below(Level::Quarter);
 
-        // The configured reserve could be most of a small disk, so limit it.
-        let reserve = self.reserve.min(total / 8);
+        let reserve = self.reserve.min(reserve_max(total));
         // Require a little more free space before the node stores data again, so that it does not
         // have to stop again immediately.
         let margin = if was_low { reserve / 4 } else { 0 };
@@ -114,6 +125,14 @@ impl DiskSpace {
             ),
             (true, false) => tracing::info!(free, reserve, "the disk has space again"),
             _ => {}
+        }
+    }
+
+    fn look_interval(&self) -> Duration {
+        if self.free() < CLOSE_WATCH_BELOW_BYTES {
+            CLOSE_WATCH_INTERVAL
+        } else {
+            LOOK_INTERVAL
         }
     }
 
@@ -253,8 +272,8 @@ impl Drop for PromisedSpace<'_> {
 
 /// Checks the free space regularly while the node is running.
 pub(crate) async fn watch(space: Weak<DiskSpace>) {
-    loop {
-        tokio::time::sleep(LOOK_INTERVAL).await;
+    while let Some(interval) = space.upgrade().map(|space| space.look_interval()) {
+        tokio::time::sleep(interval).await;
         let Some(space) = space.upgrade() else { return };
         // The call may block if the disk hangs, so it must not run on a thread that sends
         // heartbeats.
@@ -313,17 +332,22 @@ mod tests {
             Arc::new(|| {
                 Some(DiskUsage {
                     total: 80,
-                    free: 20,
+                    free: 30,
                 })
             }),
             100,
         );
-        assert!(
-            !small.is_low(),
-            "the reserve is at most an eighth of the disk"
-        );
+        assert!(!small.is_low(), "the reserve leaves most of the disk");
         let unknown = DiskSpace::new(Arc::new(|| None), 100);
         assert!(!unknown.is_low());
+    }
+
+    #[test]
+    fn even_a_small_disk_reserves_space_for_compactions() {
+        const MIB: u64 = 1 << 20;
+        assert_eq!(reserve_max(2048 * MIB), 256 * MIB);
+        assert_eq!(reserve_max(256 * MIB), 64 * MIB);
+        assert_eq!(reserve_max(150 * MIB), 50 * MIB);
     }
 
     #[test]
