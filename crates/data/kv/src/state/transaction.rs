@@ -427,10 +427,7 @@ impl<'v> Transaction<'v> {
 
     /// Returns the value stored under a key in a table, exactly as it was written.
     pub fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Failure> {
-        match self.writes.get(table, key) {
-            Some(own_write) => Ok(own_write.value.clone()),
-            None => Ok(self.view.get(table, key)?),
-        }
+        Ok(self.read_over(self.view, table, key)?)
     }
 
     /// Like [`Self::read`], for the view of a nested transaction.
@@ -491,9 +488,7 @@ impl<'v> Transaction<'v> {
         end: Option<&[u8]>,
         visit: Visit<'_>,
     ) -> Result<(), Failure> {
-        Ok(self
-            .writes
-            .scan_over(self.view, direction, table, start, end, visit)?)
+        Ok(self.scan_over(self.view, direction, table, start, end, visit)?)
     }
 
     /// Returns the key's value, or `None` if it is missing or expired. Fails with `WRONG_TYPE` if
