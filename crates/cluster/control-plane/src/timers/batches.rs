@@ -128,7 +128,7 @@ pub(super) struct Batcher {
     filling: BTreeMap<Bytes, Outbox>,
     sending: JoinSet<Sent>,
     /// The sender of each task in `sending`.
-    senders: Vec<(Id, Bytes)>,
+    senders: BTreeMap<Id, Bytes>,
     /// The queues that need a single command, by [`hash_of`], each with [`Unbatched::seed`].
     unbatched: FairCache<Bytes, UNBATCHED_MAX>,
 }
@@ -146,7 +146,7 @@ impl Batcher {
             shard_id,
             filling: BTreeMap::new(),
             sending: JoinSet::new(),
-            senders: Vec::new(),
+            senders: BTreeMap::new(),
             unbatched: FairCache::default(),
         }
     }
@@ -173,7 +173,7 @@ impl Batcher {
 
     /// Gives a sender an outbox for the current pass, unless it has one, or too many others do.
     pub(super) fn open_outbox(&mut self, sender: &Bytes) {
-        let is_sending = self.senders.iter().any(|(_, other)| other == sender);
+        let is_sending = self.senders.values().any(|other| other == sender);
         if !is_sending && self.filling.len() + self.senders.len() < SENDERS_MAX {
             self.filling.entry(sender.clone()).or_default();
         }
@@ -212,7 +212,7 @@ impl Batcher {
                 sent: Sent::default(),
             };
             let task = self.sending.spawn(sending.send(outbox));
-            self.senders.push((task.id(), sender.clone()));
+            self.senders.insert(task.id(), sender.clone());
             senders.push(sender);
         }
         senders
@@ -233,8 +233,7 @@ impl Batcher {
             (error.id(), Sent::default())
         });
 
-        let position = self.senders.iter().position(|(id, _)| *id == task_id);
-        let (_, sender) = self.senders.remove(position?);
+        let sender = self.senders.remove(&task_id)?;
         let tenant = Tenant::of_user(&sender);
         for queue in sent.unbatched {
             let hash = hash_of(&sender, &queue.receiver);
