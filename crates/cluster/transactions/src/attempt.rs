@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_kv::transactions::{
-    Contested, FOLLOWED_GAP_MAX_MS, Needs, RemoteData, SHARDS_AT_ONCE, Settling, answer_bytes_max,
+    Contested, FOLLOWED_GAP_MAX_MS, Needs, RemoteData, Settling, answer_bytes_max, steps_of_round,
 };
 use cirrus_kv::{Cost, Space, describe};
 use cirrus_proto::internal::v1::{Lock, LockReceipt, Locked, StoredCommit};
@@ -288,7 +288,7 @@ impl<'a> Attempt<'a> {
         self.handover.deadline().min(Instant::now() + ROUND_TIMEOUT)
     }
 
-    /// Sends one round of Locks, to [`SHARDS_AT_ONCE`] shards at a time.
+    /// Sends one round of Locks, in the steps of [`steps_of_round`].
     async fn lock(
         &mut self,
         mut locks: BTreeMap<u32, Lock>,
@@ -299,16 +299,14 @@ impl<'a> Attempt<'a> {
         }
 
         self.fill_in(&mut locks);
-        while let Some(first_later_id) = locks.keys().nth(SHARDS_AT_ONCE).copied() {
-            let later = locks.split_off(&first_later_id);
-            self.lock_at_once(locks, progress).await?;
+        for step in steps_of_round(locks) {
+            self.lock_at_once(step, progress).await?;
             // The next run only fails with the refusal, and needs no more data for that.
             if self.remote.refusal.is_some() {
-                return Ok(());
+                break;
             }
-            locks = later;
         }
-        self.lock_at_once(locks, progress).await
+        Ok(())
     }
 
     /// Sends Locks, and waits for all their answers, so that none arrives after its Unlock.

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_evaluator::{Claim, ReadRun, SnapshotRead};
-use cirrus_kv::transactions::{FetchedData, Footprint, Needs, SHARDS_AT_ONCE, Stalls};
+use cirrus_kv::transactions::{FetchedData, Footprint, Needs, Stalls, steps_of_round};
 use cirrus_kv::{describe, may_write};
 use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_platform::chance::Seed;
@@ -259,13 +259,11 @@ impl LockFreeRead<'_> {
         fetched: &mut FetchedData,
         room: &mut FetchRoom<'_>,
     ) -> Result<(), Setback> {
-        let mut wanted = needs.by_shard(&*self.router.shard_map()?);
-        while let Some(first_later_id) = wanted.keys().nth(SHARDS_AT_ONCE).copied() {
-            let later = wanted.split_off(&first_later_id);
-            self.fetch_at_once(wanted, fetched, room).await?;
-            wanted = later;
+        let wanted = needs.by_shard(&*self.router.shard_map()?);
+        for step in steps_of_round(wanted) {
+            self.fetch_at_once(step, fetched, room).await?;
         }
-        self.fetch_at_once(wanted, fetched, room).await
+        Ok(())
     }
 
     /// Asks some shards for what a transaction would read with these Locks.

@@ -42,7 +42,7 @@ pub(crate) use self::footprint::only_user;
 pub use self::footprint::{Footprint, lock_name_of_user};
 pub use self::isolation::{Blocked, Interruption, Isolation};
 pub use self::lock_free::{FetchedData, Stalls, WatchedData};
-pub use self::needs::{Needs, SHARDS_AT_ONCE, answer_bytes_max};
+pub use self::needs::{Needs, answer_bytes_max, steps_of_round};
 pub use self::recent_writes::RecentWrites;
 pub use self::remote_data::RemoteData;
 pub use self::settling::Settling;

@@ -27,7 +27,19 @@ const ROUND_RANGES_MAX: usize = 16_384;
 
 /// A round asks this many shards at the same time, and then checks the size of all answers so far.
 /// Each answer may have a large value, so a request could otherwise get far more than its limit.
-pub const SHARDS_AT_ONCE: usize = 64;
+const SHARDS_AT_ONCE: usize = 64;
+
+/// Divides a round's Locks, by shard id, into the groups that are sent at the same time.
+pub fn steps_of_round(mut locks: BTreeMap<u32, Lock>) -> Vec<BTreeMap<u32, Lock>> {
+    let mut steps = Vec::new();
+    while let Some(first_later_id) = locks.keys().nth(SHARDS_AT_ONCE).copied() {
+        let later = locks.split_off(&first_later_id);
+        steps.push(locks);
+        locks = later;
+    }
+    steps.push(locks);
+    steps
+}
 
 /// Returns the size at which each answer of a round with this many shards is cut short, in bytes.
 pub fn answer_bytes_max(shard_count: usize) -> u64 {
