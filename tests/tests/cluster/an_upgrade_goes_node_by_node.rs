@@ -10,14 +10,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use cirrus_client::{Batch, Compare, Reason, Transaction, TransactionOutcome};
+use cirrus_client::{Batch, Client, Compare, Reason, Transaction, TransactionOutcome};
 use cirrus_proto::feature_level::{MAX as NEW_LEVEL, MIN as OLD_LEVEL};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster, cirrus_binary};
 use cirrus_tests::command_line::{finish, provided_by};
 use cirrus_tests::node_client::call_request;
 use cirrus_tests::outcome::TestResult;
+use cirrus_tests::post;
 use cirrus_tests::steady_load::SteadyLoad;
-use cirrus_tests::wait::eventually;
+use cirrus_tests::wait::{eventually, within};
 
 use crate::replication::a_stop_loses_nothing::pinned;
 
@@ -186,6 +187,84 @@ async fn up_and_down_and_up_again_without_a_failed_request() -> TestResult {
             );
         }
     }
+    cluster.identical_replicas(vec![]).await?;
+    Ok(())
+}
+
+/// One user's messages to receivers in all shards.
+struct FanOut {
+    sender: String,
+    receivers: Vec<String>,
+    sent_count: u64,
+}
+
+impl FanOut {
+    const RECEIVERS: usize = 8;
+    const MESSAGES_EACH: u64 = 25;
+
+    /// The users have the numbers from `first_number` on.
+    fn new(first_number: usize) -> FanOut {
+        let numbers = first_number + 1..=first_number + FanOut::RECEIVERS;
+        FanOut {
+            sender: post::user(first_number),
+            receivers: numbers.map(post::user).collect(),
+            sent_count: 0,
+        }
+    }
+
+    async fn send(&mut self, client: &Client) -> Result<()> {
+        for receiver in &self.receivers {
+            post::mail(client, (&self.sender, receiver), FanOut::MESSAGES_EACH, 0).await?;
+            self.sent_count += FanOut::MESSAGES_EACH;
+        }
+        Ok(())
+    }
+
+    /// Returns the keys that make the receivers refuse their messages.
+    fn closing_keys(&self) -> impl Iterator<Item = String> {
+        let receivers = self.receivers.iter();
+        receivers.map(|receiver| format!("{{{receiver}}}.closed"))
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: builds the previous release"]
+async fn messages_that_are_under_way_arrive_once_and_in_order() -> TestResult {
+    let (mut cluster, _) = old_cluster("").await?;
+    let client = cluster.client(true).await?;
+    let admin = client.admin();
+    admin
+        .upload_library(post::LIBRARY_NAME, post::LIBRARY)
+        .await?;
+
+    // The old version stores these messages, and they wait until the new one sends batches.
+    let mut refused = FanOut::new(100);
+    for key in refused.closing_keys() {
+        client.put(key, "").await?;
+    }
+    refused.send(&client).await?;
+
+    // These are sent just before each restart, and before the upgrade is finalized.
+    let mut flowing = FanOut::new(200);
+    flowing.send(&client).await?;
+    install_and_roll(&mut cluster, &cirrus_binary()?, async |_| {
+        flowing.send(&client).await
+    })
+    .await?;
+    finalize(&cluster).await?;
+
+    for key in refused.closing_keys() {
+        client.delete(key).await?;
+    }
+    let retry = ["proc", "timers", "retry"];
+    cluster.command_line().succeeds(&retry).await?;
+
+    let patience = Duration::from_secs(240);
+    let (_, arrived_count) = within(patience, "all messages have arrived once", async || {
+        post::check(&client).await
+    })
+    .await?;
+    assert_eq!(arrived_count, refused.sent_count + flowing.sent_count);
     cluster.identical_replicas(vec![]).await?;
     Ok(())
 }
