@@ -44,6 +44,12 @@ pub fn backups(view: &dyn View) -> Result<StoredBackups, Failure> {
     read(&Committed(view))
 }
 
+/// Returns the id of the archive to which the cluster writes continuously, if there is one.
+pub(crate) fn archive_id(catalog: &dyn Reads) -> Result<Option<u64>, Failure> {
+    let backups = read(catalog)?;
+    Ok(backups.archive().map(|archive| archive.archive_id))
+}
+
 /// Replaces the record, and adds the events. Fails with NOT_READY if the change is based on an
 /// earlier record.
 pub(crate) fn change_backups(

@@ -179,10 +179,8 @@ fn get_library(
 }
 
 fn list_user_restores(reads: &dyn Reads) -> Result<ListUserRestoresResponse, Failure> {
-    let stored_jobs = user_restores::all(reads)?.into_iter();
-    Ok(ListUserRestoresResponse {
-        jobs: stored_jobs.filter_map(|stored| stored.job).collect(),
-    })
+    let jobs = user_restores::list(reads)?;
+    Ok(ListUserRestoresResponse { jobs })
 }
 
 fn list_schemas(reads: &dyn Reads) -> Result<SqlListSchemasResponse, Failure> {

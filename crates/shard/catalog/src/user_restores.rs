@@ -26,6 +26,7 @@ use cirrus_proto::v1::{RestoreState, UserRestoreJob, UserToRestore};
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
+use crate::backups;
 use crate::reads::{Reads, decode};
 
 const JOBS: &str = "user-restore/";
@@ -56,6 +57,20 @@ pub fn all(reads: &dyn Reads) -> Result<Vec<StoredUserRestore>, Failure> {
         jobs.push(decode("restore of users", stored)?);
     }
     jobs.sort_by_key(|stored| stored.job.as_ref().map(|job| job.begun_at_ms));
+    Ok(jobs)
+}
+
+/// Returns all jobs as clients see them, the oldest first.
+pub(crate) fn list(reads: &dyn Reads) -> Result<Vec<UserRestoreJob>, Failure> {
+    let archive_id = backups::archive_id(reads)?;
+    let mut jobs = Vec::new();
+    for mut stored in all(reads)? {
+        // A recovery or an operator ends the archive without telling the jobs.
+        if archive_id != Some(stored.archive_id) {
+            stored.job_mut().has_incomplete_history = true;
+        }
+        jobs.extend(stored.job);
+    }
     Ok(jobs)
 }
 
@@ -155,6 +170,7 @@ fn begin(
     let mut stored = StoredUserRestore {
         job: Some(job),
         attempt: FIRST_ATTEMPT,
+        archive_id: backups::archive_id(transaction)?.unwrap_or_default(),
         ..StoredUserRestore::default()
     };
     store(&mut stored, transaction)

@@ -160,15 +160,7 @@ impl UserRestore {
             return Ok(ListUserRestoresResponse::default());
         }
         let answer = self.router.ask_catalog(request.into(), deadline).await?;
-        let mut listing: ListUserRestoresResponse = answer.try_into()?;
-
-        // A recovery ends the archive, and does not tell the jobs.
-        if self.cluster.backups().archive().is_none() {
-            for job in &mut listing.jobs {
-                job.has_incomplete_history = true;
-            }
-        }
-        Ok(listing)
+        answer.try_into()
     }
 
     /// Ends a job. Once this has returned, the job changes no further user.

@@ -1,6 +1,7 @@
 #![allow(clippy::unwrap_used)]
 
 use cirrus_kv::MemoryShard;
+use cirrus_proto::internal::v1::{BackupTarget, ChangeBackups};
 
 use super::*;
 use crate::Committed;
@@ -37,6 +38,30 @@ impl Catalog {
 
     fn may_change_users(&self, restore_id: u64, attempt: u32) -> bool {
         check_attempt(&Committed(&self.0.view), restore_id, attempt).is_ok()
+    }
+
+    fn set_archive(&mut self, archive_id: Option<u64>) {
+        let archive = archive_id.map(|archive_id| BackupTarget {
+            archive_id,
+            is_archive: true,
+            ..BackupTarget::default()
+        });
+        let mut record = backups::backups(&self.0.view).unwrap();
+        record.targets = archive.into_iter().collect();
+
+        let command = ChangeBackups {
+            backups: Some(record),
+            events: Vec::new(),
+        };
+        self.0
+            .try_run(|transaction| backups::change_backups(&command, transaction))
+            .unwrap();
+    }
+
+    fn ids_with_history(&self) -> Vec<u64> {
+        let jobs = list(&Committed(&self.0.view)).unwrap();
+        let with_history = jobs.iter().filter(|job| !job.has_incomplete_history);
+        with_history.map(|job| job.restore_id).collect()
     }
 
     fn contains_text(&self, text: &str) -> bool {
@@ -94,6 +119,21 @@ fn only_the_latest_attempt_of_a_running_job_has_any_effect() {
     assert_eq!(taken.plan, None);
     assert_eq!(catalog.job(7).state(), RestoreState::Cancelled);
     assert!(!catalog.may_change_users(7, 2));
+}
+
+#[test]
+fn a_job_has_its_history_only_in_the_archive_in_which_it_began() {
+    let mut catalog = Catalog::default();
+    catalog.set_archive(Some(1));
+    catalog.begin(7, &["ada"]).unwrap();
+    assert_eq!(catalog.ids_with_history(), [7]);
+
+    catalog.set_archive(None);
+    assert!(catalog.ids_with_history().is_empty());
+
+    catalog.set_archive(Some(2));
+    catalog.begin(8, &["bob"]).unwrap();
+    assert_eq!(catalog.ids_with_history(), [8]);
 }
 
 #[test]
