@@ -82,12 +82,10 @@ impl Life {
     pub(crate) async fn live(&mut self) -> Result<()> {
         use Traffic::{Steady, Stopped};
 
-        self.phase("one node", Steady, Life::import_first_half)
-            .await?;
+        self.phase("one node", Steady, Life::import_most).await?;
         self.phase("grow to three", Steady, Life::grow_to_three)
             .await?;
-        self.phase("three nodes", Steady, Life::import_second_half)
-            .await?;
+        self.phase("three nodes", Steady, Life::import_rest).await?;
         self.phase("grow to five", Steady, Life::grow_to_five_and_split)
             .await?;
         self.phase("replace", Steady, Life::replace_dead_node)
@@ -187,11 +185,12 @@ impl Life {
         Ok(())
     }
 
-    async fn import_first_half(&mut self) -> Result<()> {
-        self.import(0..self.size.users / 2).await
+    /// Imports nine tenths. Three nodes that share a machine would take three times as long.
+    async fn import_most(&mut self) -> Result<()> {
+        self.import(0..self.size.users / 10 * 9).await
     }
 
-    async fn import_second_half(&mut self) -> Result<()> {
+    async fn import_rest(&mut self) -> Result<()> {
         self.import(self.imported..self.size.users).await
     }
 
