@@ -6,8 +6,8 @@ use std::time::Duration;
 use cirrus_platform::{Disk, SystemDisk};
 use cirrus_proto::cipher::Cipher;
 use rocksdb::{
-    BlockBasedOptions, Cache, DBCompressionType, Env, InfoLogger, LogLevel, LruCacheOptions,
-    Options, WriteBufferManager,
+    BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, Env, InfoLogger, LogLevel,
+    LruCacheOptions, Options, WriteBufferManager,
 };
 
 use crate::StorageError;
@@ -254,7 +254,11 @@ impl RocksDbResources {
         table.set_cache_index_and_filter_blocks(true);
         table.set_cache_index_and_filter_blocks_with_high_priority(true);
         table.set_pin_l0_filter_and_index_blocks_in_cache(true);
+        // A file of short keys that compress well can have a filter of over 20 MB. In one block, it
+        // would be read again for each lookup. RocksDB only partitions it together with the index.
+        table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
         if filter {
+            table.set_partition_filters(true);
             table.set_bloom_filter(10.0, false);
             table.set_optimize_filters_for_memory(true);
         }
@@ -265,9 +269,9 @@ impl RocksDbResources {
 
 /// Creates the block cache, whose partitions each have a lock and an equal part of the capacity.
 ///
-/// By default, RocksDB makes partitions as small as 512 KiB. But the index or the filter of one
-/// file can be larger than that. It then evicts all else in its partition, or is itself read from
-/// the disk again for each key.
+/// By default, RocksDB makes partitions as small as 512 KiB. But version 0.3 wrote a file's index
+/// and its filter as one block each, which can be larger than that. Such a block evicts all else in
+/// its partition, or is itself read from the disk again for each key.
 fn new_block_cache(capacity_bytes: usize) -> Cache {
     const PARTITION_BYTES_MIN: usize = 16 << 20;
     // This is RocksDB's own limit for the default.

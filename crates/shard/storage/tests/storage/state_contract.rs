@@ -575,6 +575,39 @@ fn a_small_cache_keeps_what_was_read_beside_a_large_index() {
 }
 
 #[test]
+fn a_lookup_reads_only_a_part_of_a_filter_that_is_larger_than_the_cache() {
+    const KEY_COUNT: u64 = 400_000;
+    // So many new files begin a compaction. Until then, their filters are pinned in the cache.
+    const FLUSH_COUNT: u64 = 4;
+
+    let config = StorageConfig {
+        block_cache_bytes: 256 << 10,
+        ..StorageConfig::default()
+    };
+    let directory = scratch();
+    let state = ShardState::open(directory.path(), &SharedResources::new(config).unwrap()).unwrap();
+
+    // With ten bits for each key, the compacted file's filter takes 500 kB.
+    let key_of = |number: u64| format!("{number:06}");
+    for flush in 0..FLUSH_COUNT {
+        let numbers = (flush..KEY_COUNT).step_by(FLUSH_COUNT as usize);
+        let effects = numbers.map(|number| put(Table::Data, key_of(number), "v"));
+        state.apply(&batch(flush + 1, effects.collect())).unwrap();
+        state.flush().unwrap();
+    }
+
+    let first_key = key_of(0);
+    let last_key = key_of(KEY_COUNT - 1);
+    eventually(|| {
+        for key in [&first_key, &last_key] {
+            assert!(state.get(Table::Data, key.as_bytes()).unwrap().is_some());
+        }
+        let first = state.get_in_memory(Table::Data, first_key.as_bytes());
+        first.unwrap() != InMemory::Unknown
+    });
+}
+
+#[test]
 fn reads_in_memory_never_reach_the_disk() {
     let directory = scratch();
     let state = ShardState::open(directory.path(), &resources()).unwrap();
