@@ -1,4 +1,4 @@
-# Envoy as a sidecar of an application, in front of the gRPC ports of three nodes at 10.0.0.1 to 10.0.0.3. See docs/reference/grpc.md.
+# Envoy as a sidecar of an application, in front of the gRPC ports of three nodes at 10.0.0.1 to 10.0.0.3. See docs/clients/grpc.md.
 static_resources:
   listeners:
     # Tokens arrive here without TLS. Give the listener a certificate before you let other machines reach it.

@@ -10,7 +10,7 @@ from host import RESOLV_CONF, new_directory, run
 
 ARCHIVE = Path(os.environ["CIRRUS_TEST_IMAGE"])
 ROOT = new_directory()
-# How long docs/operations/operations.md tells operators to wait for a stop.
+# How long a stop may take once the cluster can spare the node (docs/operations/deploy.md).
 STOP_TIMEOUT_S = 60
 _RUNC = ["runc", "--root", new_directory()]
 

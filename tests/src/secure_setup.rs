@@ -1,4 +1,4 @@
-//! Starts secure clusters from nothing, with the commands that docs/operations/security.md shows.
+//! Starts secure clusters from nothing, with the commands that docs/security/tls.md shows.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::path::PathBuf;

@@ -1,5 +1,5 @@
 //! The lines that `cirrus export` writes and `cirrus import json` reads, apart from those of keys.
-//! docs/operations/backups.md describes them.
+//! docs/operations/export.md gives an overview.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;

@@ -1,5 +1,5 @@
 //! Reads a project's directory: its project file, libraries, modules, tests and schemas
-//! (docs/guides/projects.md).
+//! (docs/procedures/deploying.md).
 
 use std::collections::BTreeMap;
 use std::io;

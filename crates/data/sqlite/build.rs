@@ -9,7 +9,7 @@ use std::{env, fs};
 use patching::{PATCHES, apply, patch_files};
 
 /// SQLite's compile-time options. They decide which statements a node accepts, so
-/// docs/guides/sql.md must follow a change.
+/// docs/sql/compatibility.md must follow a change.
 const OPTIONS: &[&str] = &[
     // What `libsqlite3-sys` sets, and `rusqlite` may therefore rely on.
     "SQLITE_CORE",

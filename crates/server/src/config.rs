@@ -63,8 +63,8 @@ pub use self::traces::TracesSection;
 #[serde(deny_unknown_fields, default)]
 pub struct ServerConfig {
     /// This node's id, at least 1. Never reuse an id in a cluster. With `join`, the default is the
-    /// id in the node's certificate. Without both, a node that has no data becomes node 1 of a
-    /// new cluster, which others can join later.
+    /// id in the node's certificate. If neither `node_id` nor `join` is set, a node that has no
+    /// data becomes node 1 of a new cluster, which other nodes can join later.
     #[schemars(example = 1)]
     pub node_id: Option<u64>,
     /// The address on which the node listens for gRPC requests, host:port. With port 0, the node
@@ -73,23 +73,24 @@ pub struct ServerConfig {
     /// The address on which the node listens for HTTP requests (keys, procedures, metrics and
     /// probes), host:port.
     pub http_listen: String,
-    /// A further address for HTTP, for end users, host:port. It serves the API, but neither the
-    /// console nor metrics. Empty: there is none.
+    /// A second HTTP address, for end users, host:port. This address serves the API, but neither
+    /// the console nor metrics. Empty: the node has no such address.
     pub http_public_listen: String,
-    /// The gRPC address at which clients and other nodes reach this node. Default: the address on
-    /// which it listens.
+    /// The gRPC address at which clients and other nodes reach this node. The default is the
+    /// address in `listen`.
     #[schemars(example = "node-1.example:7100")]
     pub advertise: Option<String>,
     /// The HTTP address at which clients reach this node. Default: the host of `advertise` with the
     /// HTTP port.
     #[schemars(example = "node-1.example:7180")]
     pub http_advertise: Option<String>,
-    /// Further host names by which HTTP clients may address this node. "localhost", the hosts above
-    /// and IP addresses are always allowed. A web page that uses any other name cannot access the
-    /// node.
+    /// Further host names by which HTTP clients may address this node. "localhost", IP addresses
+    /// and the hosts in the node's own addresses are always allowed. A request to any other name
+    /// gets status 403, so that other websites cannot reach the node through a visitor's browser.
+    /// Requests for metrics and probes may use any name.
     #[serde(deserialize_with = "list_or_commas")]
     pub http_hosts: Vec<String>,
-    /// The origins of web pages on other servers that may call this node, such as
+    /// The origins of web pages on other servers that may call this node (CORS), such as
     /// `https://app.example`.
     #[serde(deserialize_with = "list_or_commas")]
     pub http_origins: Vec<String>,
@@ -99,21 +100,21 @@ pub struct ServerConfig {
     /// node has no data, it joins the cluster of these nodes.
     #[serde(deserialize_with = "list_or_commas")]
     pub join: Vec<String>,
-    /// The number of nodes without data, including this one, that must reach each other through
-    /// `join` before they create a cluster together. They do so again if all of them lose their
-    /// disks. 0: only `cirrus cluster init` creates a cluster, which is safe.
+    /// The number of nodes without data, including this node, that must reach each other through
+    /// `join` before they create a cluster together. If all these nodes lose their disks, they
+    /// create a new, empty cluster. 0: only `cirrus cluster init` creates a cluster, which is safe.
     pub expect: u32,
-    /// What `cirrus node invite` has printed. A node without a certificate gets one with it, from
-    /// the nodes in `join`.
+    /// The invitation that `cirrus node invite` has printed. A node without a certificate uses the
+    /// invitation to get a certificate from the nodes in `join`.
     pub invitation: String,
     /// Lets anybody connect without TLS, even from other machines. Whoever reaches the node can
     /// then read and change everything.
     pub insecure: bool,
-    /// Number of data shards with which a cluster begins that this node creates. They split by
-    /// themselves when that helps. Ignored in an existing cluster.
+    /// Initial number of data shards, if this node creates a cluster: 1 to 1,024. Shards split
+    /// automatically later. An existing cluster ignores this setting.
     pub shards: u32,
-    /// The node's failure zone, such as its rack or availability zone. The replicas of a shard are
-    /// spread over as many zones as possible.
+    /// The node's failure zone, such as its rack or availability zone: up to 63 letters, digits,
+    /// `-`, `_` and `.`. The replicas of a shard are spread over as many zones as possible.
     #[serde(deserialize_with = "text_or_number")]
     pub zone: String,
     /// Has no effect since version 0.4: the way back to the previous version always stays open
@@ -123,37 +124,38 @@ pub struct ServerConfig {
     /// it, to get a cluster whose upgrade is not finalized.
     #[serde(skip)]
     pub founding_level: u32,
-    /// How long a node that has been told to stop waits until the cluster can spare it, in
-    /// milliseconds. After this time, or after a second signal, it stops anyway. 0: it does not
-    /// wait.
+    /// How long a node that has been told to stop waits until the cluster can spare the node, in
+    /// milliseconds. After this time, or after a second signal, the node stops anyway. 0: the node
+    /// does not wait.
     pub stop_wait_ms: u64,
-    /// How long a stopping node keeps serving after it has begun to report that it is not ready, so
-    /// that load balancers notice, in milliseconds. A second signal ends this pause, and the only
-    /// node of a cluster makes none.
+    /// How long a stopping node keeps serving after `/readyz` has begun to return 503, so that load
+    /// balancers notice, in milliseconds. A second signal ends this pause. The only node of a
+    /// cluster does not pause.
     pub stop_pause_ms: u64,
-    /// The memory that the node may use, in MiB. The defaults of its caches and buffers follow it.
-    /// 0: the limit of its container or service, or else the machine's memory.
+    /// The memory that the node may use, in MiB. The default sizes of caches and buffers follow
+    /// this amount, but the amount is not a hard limit. Set it if the node shares its machine. 0:
+    /// the limit of the node's container or service, or else the machine's memory.
     pub memory_mib: u64,
-    /// Number of threads that serve requests and replicate data. 0: depends on the number of
-    /// processors that the node may use.
+    /// Number of threads that serve requests and replicate data. 0: one thread for each CPU core
+    /// that the node may use, but only one thread if there are two cores.
     pub worker_threads: usize,
     /// Has no effect since version 0.4. Remove it from your configuration.
     pub scheduling: Scheduling,
-    /// Maximum time for which the worker thread polls for work before it sleeps, in microseconds.
-    /// Applies only if the node has a single worker thread. If work usually takes longer than this
-    /// to arrive, the thread sleeps immediately. While it polls, it lets other threads run. 0: it
-    /// never polls, which is the default if the node's processor time is limited.
+    /// Maximum time for which a node's only worker thread polls for work before it sleeps, in
+    /// microseconds. Polling lowers latency, but keeps a CPU core busy, so set 0 if CPU time is
+    /// billed or throttled. 0: the thread never polls, which is the default if the node has a CPU
+    /// quota. A node with several worker threads ignores this setting.
     pub idle_poll_us: u64,
-    /// The node's certificate.
+    /// The node's TLS certificate.
     pub tls: TlsSection,
-    /// An identity provider whose tokens the node accepts.
+    /// An identity provider whose tokens (JWTs) the node accepts.
     pub jwt: JwtSection,
-    /// The decisions that the node keeps.
+    /// The audit log, in which the node records which requests it has allowed and denied.
     pub audit: AuditSection,
-    /// Encrypts users' data at rest. All nodes of a cluster need it from their first start on, or
-    /// none.
+    /// Encryption of users' data at rest. Either all nodes of a cluster use encryption from their
+    /// first start on, or no node does. Encryption cannot be enabled later.
     pub encryption: EncryptionSection,
-    /// Raft's timing, and how much of its log is kept.
+    /// Raft's timing, and how much of the Raft log is kept. Use the same values on all nodes.
     pub replication: ReplicationSection,
     /// Limits on requests and connections.
     pub limits: Limits,

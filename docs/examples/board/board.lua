@@ -1,4 +1,4 @@
--- A board with notes, which the members of a workspace share. docs/guides/shared-data.md explains it.
+-- A board with notes, which the members of a workspace share. docs/procedures/shared-data.md explains it.
 
 local function role_of(user)
     local row = sql.query("board", "SELECT role FROM members WHERE user = ?", user)[1]

@@ -1,6 +1,6 @@
 """The microblog's server side. A web application's handlers would call the class Microblog; here, a command line does.
 
-docs/tutorials/microblog.md explains it. The cluster's address and the server's credentials come from CIRRUS_ENDPOINTS,
+docs/procedures/microblog.md explains it. The cluster's address and the server's credentials come from CIRRUS_ENDPOINTS,
 CIRRUS_CREDENTIALS and CIRRUS_TOKEN.
 """
 

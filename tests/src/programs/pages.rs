@@ -2,6 +2,16 @@
 //!
 //! A page shows commands in `console` blocks, with the output after each, or in `sh` blocks without
 //! output. If the first line of a Lua block names a file, the reader writes that file.
+//!
+//! Comments on the page, each on a line of its own, tell the test what the commands need:
+//!
+//! | Directive | Meaning |
+//! | --- | --- |
+//! | `<!-- test: tutorial -->` | The page starts its own cluster, and cleans up. |
+//! | `<!-- test: cluster nodes=1 shards=8 -->` | The test starts this cluster. Add `secure` for TLS and encryption. |
+//! | `<!-- test: continues -->` | The commands run after those of the previous page with commands, in its shell. |
+//! | `<!-- test: skip "docker" because REASON -->` | Commands that begin like this are not run. |
+//! | `<!-- test: varies "cirrus top" -->` | Commands that begin like this must succeed, with any output. |
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -19,7 +29,7 @@ use crate::cluster::cirrus_binary;
 use crate::wait::PATIENCE;
 
 /// What a reader does with a code block.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Writes a file.
     Write {
@@ -35,6 +45,103 @@ pub enum Step {
         /// The output that the page shows; `None` if it shows none.
         prints: Option<String>,
     },
+}
+
+/// The cluster that a test starts for a page.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClusterShape {
+    /// The number of nodes.
+    pub nodes: u64,
+    /// A page whose output depends on this number needs the one that its readers have, which is 1
+    /// unless the page names another. Other pages should run on several, where more can go wrong.
+    pub shards: u32,
+    /// Whether the cluster has TLS, access control and encryption at rest.
+    pub is_secure: bool,
+}
+
+/// Where a page's commands run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Setup {
+    /// In the shell that the README and all tutorials share. The page starts its own cluster.
+    Tutorial,
+    /// In a new shell, on a cluster that the test starts.
+    Cluster(ClusterShape),
+    /// In the shell of the previous page that has commands.
+    Continues,
+}
+
+/// What a page's comments say about its commands.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Directives {
+    /// `None` if the page has no commands to run.
+    pub setup: Option<Setup>,
+    /// The beginnings of commands that the test does not run.
+    pub skipped: Vec<String>,
+    /// The beginnings of commands whose output depends on the cluster, the date or the reader's
+    /// data.
+    pub varying: Vec<String>,
+}
+
+impl Directives {
+    /// Reads the directives of a page. Fails if one is malformed.
+    pub fn parse(page: &str) -> Result<Directives> {
+        let mut directives = Directives::default();
+        for line in page.lines() {
+            if let Some(rest) = line.strip_prefix("<!-- test: ") {
+                let directive = rest.strip_suffix(" -->").context("a directive is one line");
+                directives.add(directive?).context(line.to_owned())?;
+            }
+        }
+        Ok(directives)
+    }
+
+    fn add(&mut self, directive: &str) -> Result<()> {
+        let (keyword, arguments) = directive.split_once(' ').unwrap_or((directive, ""));
+        match keyword {
+            "tutorial" => self.set_setup(Setup::Tutorial)?,
+            "cluster" => self.set_setup(Setup::Cluster(ClusterShape::parse(arguments)?))?,
+            "continues" => self.set_setup(Setup::Continues)?,
+            "skip" => {
+                let (start, _reason) = arguments.split_once(" because ").context("no reason")?;
+                self.skipped.push(unquoted(start)?);
+            }
+            "varies" => self.varying.push(unquoted(arguments)?),
+            _ => bail!("there is no directive {keyword:?}"),
+        }
+        Ok(())
+    }
+
+    fn set_setup(&mut self, setup: Setup) -> Result<()> {
+        ensure!(self.setup.is_none(), "the page already has a setup");
+        self.setup = Some(setup);
+        Ok(())
+    }
+}
+
+impl ClusterShape {
+    fn parse(arguments: &str) -> Result<ClusterShape> {
+        let mut shape = ClusterShape {
+            nodes: 1,
+            shards: 1,
+            is_secure: false,
+        };
+        for word in arguments.split_whitespace() {
+            match word.split_once('=') {
+                Some(("nodes", number)) => shape.nodes = number.parse()?,
+                Some(("shards", number)) => shape.shards = number.parse()?,
+                None if word == "secure" => shape.is_secure = true,
+                _ => bail!("a cluster has no option {word:?}"),
+            }
+        }
+        Ok(shape)
+    }
+}
+
+fn unquoted(text: &str) -> Result<String> {
+    let inner = text
+        .strip_prefix('"')
+        .and_then(|rest| rest.strip_suffix('"'));
+    Ok(inner.context("the command needs double quotes")?.to_owned())
 }
 
 /// Returns the paths of the manual's pages, relative to its folder `docs`. Decisions and examples
@@ -244,7 +351,7 @@ impl Reader {
     /// Performs a step, and fails if a command does not print what the page shows. If a command
     /// begins with one of the strings in `varies`, checks only that it succeeds, since its output
     /// depends on the cluster or the date.
-    pub async fn perform(&mut self, step: &Step, varies: &[&str]) -> Result<()> {
+    pub async fn perform(&mut self, step: &Step, varies: &[String]) -> Result<()> {
         let (command, prints) = match step {
             Step::Write { file, text } => return write(&self.directory.join(file), text),
             Step::Run { command, prints } => (command, prints),
@@ -308,6 +415,35 @@ mod tests {
         ];
         assert_eq!(steps(page)?, expected);
         assert!(steps("\n```console\nno command\n```\n").is_err());
+        Ok(())
+    }
+
+    #[test]
+    fn comments_say_what_the_commands_need() -> Result<()> {
+        let page = "# T\n\
+                    <!-- test: cluster shards=8 secure -->\n\
+                    <!-- test: skip \"docker run\" because it needs Docker -->\n\
+                    <!-- test: varies \"cirrus top\" -->\n";
+        let expected = Directives {
+            setup: Some(Setup::Cluster(ClusterShape {
+                nodes: 1,
+                shards: 8,
+                is_secure: true,
+            })),
+            skipped: vec!["docker run".into()],
+            varying: vec!["cirrus top".into()],
+        };
+        assert_eq!(Directives::parse(page)?, expected);
+
+        for malformed in [
+            "<!-- test: skip \"docker\" -->",
+            "<!-- test: varies cirrus -->",
+            "<!-- test: cluster node=3 -->",
+            "<!-- test: tutorial -->\n<!-- test: continues -->",
+            "<!-- test: tutorials -->",
+        ] {
+            assert!(Directives::parse(malformed).is_err(), "{malformed}");
+        }
         Ok(())
     }
 

@@ -163,7 +163,7 @@ fn the_tutorial_quotes_the_examples_code() -> TestResult {
     }
     let code = without_indentation(&code);
 
-    let page = std::fs::read_to_string(format!("{EXAMPLE}/../../tutorials/microblog.md"))?;
+    let page = std::fs::read_to_string(format!("{EXAMPLE}/../../procedures/microblog.md"))?;
     for rest in page.split("```lua\n").skip(1) {
         let (quoted, _) = rest.split_once("```").context("a block without an end")?;
         assert!(code.contains(&without_indentation(quoted)), "{quoted}");

@@ -1,6 +1,5 @@
-//! Runs the Python code in docs/clients/python.md and docs/clients/clients.md without changes. With
-//! the retries in docs/clients/clients.md, every increment counts exactly once, even if the leader
-//! is killed.
+//! Runs the Python code in docs/clients and docs/keys without changes. With the retries in
+//! docs/clients/retries.md, every increment counts exactly once, even if the leader is killed.
 #![allow(clippy::unwrap_used)]
 
 use std::path::PathBuf;
@@ -32,6 +31,22 @@ async fn the_page_for_python_runs() -> TestResult {
         said.contains("b'user:ada' b'Ada'") && said.contains("ran 8 blocks"),
         "{said}"
     );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_page_for_grpc_runs() -> TestResult {
+    let python = with_grpc().await?;
+    let cluster = TestCluster::three_nodes().await?;
+
+    let mut command = Command::new(python);
+    command
+        .arg(program("page.py"))
+        .arg(page("grpc.md"))
+        .current_dir(program("../.."))
+        .env("CIRRUS_ENDPOINTS", cluster.endpoints().join(","));
+    let said = run(&mut command, PATIENCE).await?;
+    assert!(said.contains("ran 6 blocks"), "{said}");
     Ok(())
 }
 
@@ -76,6 +91,6 @@ async fn the_pages_about_keys_run() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_without_the_package_counts_through_a_failover() -> TestResult {
     let mut command = Command::new(with_grpc().await?);
-    command.arg(program("page.py")).arg(page("clients.md"));
+    command.arg(program("page.py")).arg(page("retries.md"));
     counts_through_a_failover(command).await
 }

@@ -1,5 +1,5 @@
-//! Every remedy in docs/operations/operations.md is tried on real processes. This file names the
-//! test for each, and has those that fit nowhere else.
+//! Every remedy in docs/operations/troubleshooting.md is tried on real processes. This file names
+//! the test for each, and has those that fit nowhere else.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -17,97 +17,105 @@ use cirrus_tests::wait::{eventually, eventually_with_backoff};
 use super::a_node_starts_only_on_its_own_data::copy;
 use super::operators_see_what_is_wrong::wait_for_warning;
 
-/// How each row of the page's table begins, and its test.
+/// How each symptom's heading begins, and its test, in the order of the page.
 const REMEDIES: [(&str, &str); 23] = [
     (
-        "A node dies",
+        "A node is down",
         "writes_resume_and_nothing_acknowledged_is_lost",
     ),
     (
-        "Two of three nodes are down",
+        "Requests fail with NO_LEADER",
         "one_survivor_of_three_serves_stale_reads_only",
     ),
     (
-        "All nodes are killed",
+        "All nodes have crashed",
         "killing_all_nodes_at_once_loses_nothing_acknowledged",
     ),
-    ("A node hangs", "a_disk_that_hangs_is_replaced"),
     (
-        "A node's disk is slow",
+        "Most nodes are lost",
+        "one_survivor_of_three_goes_on_after_consent",
+    ),
+    ("A node or its disk hangs", "a_disk_that_hangs_is_replaced"),
+    (
+        "A node has a slow disk",
         "a_node_with_a_slow_disk_is_named_and_leads_nothing",
     ),
-    ("Lua or SQL crashes", "until_an_operator_lifts_it"),
+    ("A node restarts", "until_an_operator_lifts_it"),
+    ("The disk is full", "freeing_space_needs_no_restart"),
+    ("A disk has failed", "a_node_whose_disk_failed_is_restarted"),
     (
-        "Most nodes' clocks were fast",
-        "calls_may_read_the_time_across_a_gap_once_the_operator_allows_it",
-    ),
-    ("A node's clock is wrong", "a_wrong_clock_is_set"),
-    ("A disk is nearly full", "freeing_space_needs_no_restart"),
-    ("A disk fails", "a_node_whose_disk_failed_is_restarted"),
-    (
-        "A node's disk or its whole data directory is lost",
+        "A node has lost its disk",
         "each_node_in_turn_loses_its_disk_while_clients_write",
     ),
+    ("A node reports a damaged block", "when_a_reader_meets_it"),
     (
-        "`log/`, `IDENTITY` or the mount",
+        "A replica has the role",
+        "its_node_serves_on_and_its_leader_fills_it",
+    ),
+    ("A replica differs", "or_else_it_is_found"),
+    (
+        "Backups have stopped",
+        "on_s3_while_nodes_and_the_store_fail",
+    ),
+    (
+        "A node does not start: a part",
         "a_missing_part_is_noticed_and_named",
     ),
     (
-        "The log is damaged",
+        "A node does not start: its Raft log",
         "a_node_with_a_damaged_log_returns_once_its_directory_is_removed",
     ),
-    ("An older copy", "yesterdays_copy_is_refused_by_the_others"),
+    (
+        "A node cannot join",
+        "a_copied_id_or_address_is_refused_and_named",
+    ),
+    (
+        "A clone of a running node",
+        "a_copy_of_a_running_node_takes_nothing_from_it",
+    ),
+    (
+        "A node is refused after",
+        "yesterdays_copy_is_refused_by_the_others",
+    ),
     (
         "Most nodes were restored",
         "copies_of_different_ages_run_without_their_peer_records",
     ),
     (
-        "A copy of a running node's directory",
-        "a_copy_of_a_running_node_takes_nothing_from_it",
+        "A node logs that the leader lacks",
+        "the_last_copy_of_a_write_is_kept",
     ),
-    ("A block in the files", "when_a_reader_meets_it"),
+    ("A node's clock is wrong", "a_wrong_clock_is_set"),
     (
-        "The files of one shard",
-        "its_node_serves_on_and_its_leader_fills_it",
-    ),
-    ("A replica differs", "or_else_it_is_found"),
-    (
-        "A node has the same",
-        "a_copied_id_or_address_is_refused_and_named",
-    ),
-    ("Two failures", "the_last_copy_of_a_write_is_kept"),
-    (
-        "Most nodes are lost",
-        "one_survivor_of_three_goes_on_after_consent",
-    ),
-    (
-        "The store for backups",
-        "on_s3_while_nodes_and_the_store_fail",
+        "Calls fail with CLOCKS_APART",
+        "calls_may_read_the_time_across_a_gap_once_the_operator_allows_it",
     ),
 ];
 
+/// The symptoms below this heading need no test here, since they follow from no failure of a node.
+const OTHER_SYMPTOMS: &str = "\n## Other symptoms\n";
+
 #[test]
-fn every_row_of_the_page_has_a_test() -> TestResult {
+fn every_symptom_on_the_page_has_a_test() -> TestResult {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let page = std::fs::read_to_string(here.join("../docs/operations/operations.md"))?;
-    let table = page
-        .split_once("| event | consequence | solution |")
-        .context("the table")?
-        .1;
-    let rows: Vec<&str> = table
+    let page = std::fs::read_to_string(here.join("../docs/operations/troubleshooting.md"))?;
+    let (failures, _) = page.split_once(OTHER_SYMPTOMS).context(OTHER_SYMPTOMS)?;
+    let headings: Vec<&str> = failures
         .lines()
-        .skip(2)
-        .map_while(|line| line.strip_prefix("| "))
+        .filter_map(|line| line.strip_prefix("### "))
         .collect();
+
     let sources = cirrus_tests::backups::files_below(&here.join("tests"))?
         .into_iter()
         .map(std::fs::read_to_string);
     let sources: String = sources.collect::<Result<_, _>>()?;
-    assert_eq!(rows.len(), REMEDIES.len());
-    for (row, (event, test)) in rows.into_iter().zip(REMEDIES) {
+
+    assert_eq!(headings.len(), REMEDIES.len());
+    for (heading, (symptom, test)) in headings.into_iter().zip(REMEDIES) {
+        assert!(heading.starts_with(symptom), "{heading} is not {symptom}");
         assert!(
-            row.starts_with(event) && sources.contains(&format!("async fn {test}()")),
-            "{row}"
+            sources.contains(&format!("async fn {test}()")),
+            "there is no test {test}"
         );
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! The libraries of docs/guides/recipes.md do what the page says, also when clients compete and
+//! The libraries of docs/procedures/recipes.md do what the page says, also when clients compete and
 //! when time runs out.
 #![allow(clippy::unwrap_used)]
 
@@ -8,7 +8,7 @@ use cirrus_tests::command_line::{CommandLine, Run};
 use cirrus_tests::outcome::TestResult;
 use futures::future::try_join_all;
 
-const PAGE: &str = include_str!("../../../docs/guides/recipes.md");
+const PAGE: &str = include_str!("../../../docs/procedures/recipes.md");
 const RECIPES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/recipes");
 /// `election` requires `lock`, which must be uploaded first.
 const LIBRARIES: [&str; 4] = ["lock", "election", "rate", "names"];

@@ -153,7 +153,7 @@ async fn the_archive_runs_where_it_is_unpacked() -> TestResult {
     for part in [
         "LICENSE",
         "README.md",
-        "docs/operations/operations.md",
+        "docs/operations/deploy.md",
         "etc/cirrus/cirrus.toml",
         "share/man/man1/cirrus.1.gz",
     ] {

@@ -1,5 +1,5 @@
 //! A shared function serves the members of a workspace, and strangers cost them nothing. The
-//! library is the example of docs/guides/shared-data.md.
+//! library is the example of docs/procedures/shared-data.md.
 #![allow(clippy::unwrap_used)]
 
 use anyhow::{Context as _, Result, ensure};

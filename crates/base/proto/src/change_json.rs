@@ -51,7 +51,7 @@ impl Change {
     }
 }
 
-/// Converts a change to the JSON object that docs/tutorials/history.md describes.
+/// Converts a change to the JSON object that docs/keys/watches.md describes.
 pub fn change_to_json(change: &Change) -> Value {
     let address = change.address.unwrap_or_default();
     let is_call = !change.procedure.is_empty();

@@ -26,79 +26,82 @@ pub struct Limits {
     pub key_bytes: usize,
     /// Maximum length of a value, in bytes.
     pub value_bytes: usize,
-    /// Maximum size of a batch, and of all keys and values that one command writes, in bytes.
+    /// Maximum size of a batch, and of all keys and values that one request writes, in bytes.
     pub write_set_bytes: usize,
     /// Maximum number of operations in one batch or transaction.
     pub operations: usize,
-    /// Has no effect since version 0.4: a request may use all shards. Remove it from your
-    /// configuration.
+    /// This setting has no effect, because a request may use all shards. Remove the setting from
+    /// your configuration.
     pub transaction_shards: usize,
-    /// Maximum size of what one request reads from other shards than that of its first key, in
+    /// Maximum size of the data that one request reads outside the shard of its first key, in
     /// bytes.
     pub transaction_read_bytes: usize,
-    /// Maximum number of times that a request runs with locks in other shards.
+    /// Maximum number of times that a request across shards runs. Such a request runs again
+    /// whenever it needs more data from other shards.
     pub transaction_runs: usize,
     /// Maximum length of a library's source, in bytes.
     pub library_bytes: usize,
     /// Maximum CPU time of one procedure call, in milliseconds.
     pub call_cpu_ms: u64,
-    /// Maximum size of one procedure call's Luau heap, in bytes.
+    /// Maximum memory of one procedure call's Lua values, in bytes.
     pub call_memory_bytes: usize,
     /// Maximum length of a procedure call's result, in bytes.
     pub call_reply_bytes: usize,
-    /// Maximum memory of a large Redis command, transaction or script, in bytes. All of them on
-    /// a node share twice this amount, with their Lua heaps and their replies.
+    /// Maximum memory of one large Redis command, transaction or script, in bytes. All large Redis
+    /// commands on a node share twice this amount.
     pub redis_memory_bytes: usize,
-    /// Maximum number of pairs in one page of a scan.
+    /// Maximum number of keys in one page of a scan.
     pub scan_page_pairs: usize,
     /// Maximum size of one page of a scan, in bytes.
     pub scan_page_bytes: usize,
-    /// Maximum number of commands that wait for one shard.
+    /// Maximum number of requests that wait for one shard.
     pub mailbox_commands: usize,
-    /// Maximum number of unacknowledged replies in a client session.
+    /// Maximum number of responses that a shard stores for one client until the client acknowledges
+    /// them.
     pub session_replies: usize,
-    /// How long a session is kept after its last new request, in milliseconds.
+    /// How long a shard remembers a client's request ids (idempotency keys) after the client's last
+    /// new request, in milliseconds.
     pub session_idle_ms: u64,
-    /// Whether a caller or a user that keeps others waiting with slow or many requests must wait
-    /// for them in turn.
+    /// Whether a busy node serves callers and users (tenants) in turn, so that slow or numerous
+    /// requests from one caller or user do not hold up everybody else.
     pub fair_shares: bool,
-    /// Maximum number of clients' connections on each port for gRPC, Redis and memcached. Above it,
-    /// a new connection replaces one that has not sent a complete request. If there is no such
-    /// connection, the new one is refused. The HTTP port holds as many live queries and watches.
+    /// Maximum number of client connections on each of the ports for gRPC, Redis and memcached. At
+    /// the limit, a new connection replaces a connection that has not sent a complete request, or
+    /// else is refused. The HTTP port holds the same number of live queries and watches.
     pub connections: usize,
     /// Maximum number of open requests on one connection (HTTP/2 streams).
     pub streams_per_connection: u32,
-    /// Maximum total size of large requests that have not arrived completely yet, in bytes. Above
-    /// it, the node reads these requests one after another. Complete requests may take twice as
-    /// much, counted by their decoded size.
+    /// Maximum total size of the large requests that a node is still receiving, in bytes. At the
+    /// limit, the node receives such requests one at a time. Completely received requests may take
+    /// twice this amount of memory.
     pub request_bytes: usize,
-    /// Maximum total size of answers that wait for the client of one connection, in bytes. Above
-    /// it, the connection's large reads wait.
+    /// Maximum total size of the responses that the client of one connection has not read yet, in
+    /// bytes. At the limit, the connection's large reads wait.
     pub answer_bytes_per_connection: usize,
-    /// Maximum total size of answers that wait on all connections, in bytes. Above it, each
-    /// connection gets one large answer at a time.
+    /// Maximum total size of the unread responses on all connections, in bytes. At the limit, each
+    /// connection gets one large response at a time.
     pub answer_bytes: usize,
-    /// How long a client may leave its answers unread, in milliseconds. After that, its connection
-    /// is closed.
+    /// How long a client may leave its responses unread before the node closes the connection, in
+    /// milliseconds.
     pub answer_idle_ms: u64,
-    /// Maximum number of concurrent unary requests on the node. Above it, new requests fail with
-    /// TOO_MANY_REQUESTS.
+    /// Maximum number of concurrent requests on the node, not counting streams.
     pub requests_in_flight: usize,
     /// Maximum number of concurrent scans on the node.
     pub scan_streams: usize,
-    /// Maximum number of open streams of changes on the node.
+    /// Maximum number of open watches and live queries on the node.
     pub watchers: usize,
     /// Maximum number of open pipelines on the node.
     pub pipeline_streams: usize,
-    /// Maximum number of concurrent requests on one pipeline. Above it, the node stops reading from
-    /// the stream.
+    /// Maximum number of concurrent requests on one pipeline. At the limit, the node stops reading
+    /// from the pipeline.
     pub pipeline_requests: usize,
-    /// Maximum total size of concurrent requests on one pipeline, in bytes. Above it, the node
-    /// stops reading from the stream.
+    /// Maximum total size of the concurrent requests on one pipeline, in bytes. At the limit, the
+    /// node stops reading from the pipeline.
     pub pipeline_bytes: usize,
-    /// The deadline of a request whose client sets none, in milliseconds.
+    /// The deadline (timeout) of a request whose client sets no deadline, in milliseconds.
     pub deadline_default_ms: u64,
-    /// The maximum deadline of a request, in milliseconds. Longer deadlines are shortened to it.
+    /// The maximum deadline (timeout) of a request, in milliseconds. A longer deadline is shortened
+    /// to this value.
     pub deadline_max_ms: u64,
 }
 
@@ -199,24 +202,24 @@ impl From<Limits> for CurrentLimits {
     serde(deny_unknown_fields, default)
 )]
 pub struct SqlLimits {
-    /// Maximum total size of the pages that a database uses, in bytes. At most 1 GiB.
+    /// Maximum size of a database without its free pages, in bytes. At most 1 GiB.
     pub database_bytes: usize,
     /// Page size of a new database, in bytes: a power of two from 512 to 65,536.
     pub page_bytes: usize,
-    /// Maximum length of the name of a database's user, in bytes.
+    /// Maximum length of the name of the user (tenant) that owns a database, in bytes.
     pub user_bytes: usize,
-    /// Maximum length of a dbname, in bytes.
+    /// Maximum length of a database's name (`dbname`), in bytes.
     pub dbname_bytes: usize,
     /// Maximum number of statements in one request.
     pub statements: usize,
     /// Maximum length of one statement's text, in bytes.
     pub sql_bytes: usize,
     /// Maximum length of a stored row, in bytes. A string or a blob within a statement may have
-    /// this length or `reply_bytes`, whichever is larger.
+    /// this length or `sql.reply_bytes`, whichever is larger.
     pub value_bytes: usize,
     /// Maximum CPU time of one request's statements, in milliseconds.
     pub cpu_ms: u64,
-    /// Maximum CPU time for upgrading a database to its schema's version, in milliseconds.
+    /// Maximum CPU time for migrating a database to its schema's current version, in milliseconds.
     pub upgrade_cpu_ms: u64,
     /// Maximum CPU time for checking and converting an imported file, in milliseconds.
     pub import_cpu_ms: u64,
@@ -228,28 +231,30 @@ pub struct SqlLimits {
     pub reply_bytes: usize,
     /// Maximum number of databases in one page of a list.
     pub list_databases: usize,
-    /// Maximum number of databases that stay open on a node. `open_bytes` usually allows fewer.
+    /// Maximum number of databases that stay open on a node. The memory limit `sql.open_bytes`
+    /// usually allows fewer.
     pub open_databases: usize,
-    /// Maximum memory for the databases that stay open on a node, in bytes. All shards, queries and
-    /// clients' connections share it. By default, it is a sixteenth of the node's memory.
+    /// Maximum memory for the databases that stay open on a node, in bytes. The default is a
+    /// sixteenth of the node's memory.
     pub open_bytes: usize,
-    /// How long a transaction that spans requests may go without one while another writer waits for
-    /// it, in milliseconds.
+    /// How long an interactive SQL transaction may be idle while another writer waits for the same
+    /// database, in milliseconds.
     pub transaction_idle_ms: u64,
-    /// How long such a transaction may last, in milliseconds.
+    /// How long an interactive SQL transaction may stay open, in milliseconds.
     pub transaction_ms: u64,
-    /// Maximum number of such transactions on a node, open or waiting. Accounts and users get
-    /// shares of them.
+    /// Maximum number of open or waiting interactive SQL transactions on a node. One account or
+    /// user gets only a share of this number.
     pub transactions: usize,
-    /// Maximum memory of all these transactions, in bytes. It is raised if the largest change would
-    /// need more than a quarter.
+    /// Maximum memory of all interactive SQL transactions on a node, in bytes. The node raises the
+    /// limit if the largest allowed change would need more than a quarter of this memory.
     pub transaction_bytes: usize,
-    /// Maximum number of concurrent imports on the node. Each holds its file in memory.
+    /// Maximum number of concurrent database imports on the node. Each import holds its file in
+    /// memory.
     pub imports: usize,
-    /// Maximum number of concurrent exports on the node.
+    /// Maximum number of concurrent database exports on the node.
     pub exports: usize,
-    /// Maximum number of concurrent queries with streamed results. Each of them uses a thread, and
-    /// keeps a snapshot of its shard's state.
+    /// Maximum number of concurrent SQL queries with streamed results on the node. Each such query
+    /// uses a thread.
     pub query_streams: usize,
     /// How long a client may stop reading a query stream or an export before the stream is
     /// cancelled, in milliseconds.

@@ -1,4 +1,6 @@
 //! The settings of a whole cluster, which the catalog stores: their names, ranges and defaults.
+//!
+//! The doc comment of each definition is its description in docs/reference/settings.md.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -31,21 +33,24 @@ pub const REPLICATION_FACTOR: Definition = Definition {
     default: Some(3),
     meaning: "replicas of each shard",
 };
-/// How long a node may be silent before it counts as dead.
+/// How long a node may be silent before it counts as dead, in seconds. Other nodes then get the
+/// dead node's replicas automatically.
 pub const REPLACE_AFTER_SECONDS: Definition = Definition {
     name: "replace_after_seconds",
     range: 5..=31_536_000,
     default: Some(600),
     meaning: "silence after which other nodes get a node's replicas",
 };
-/// Maximum number of replicas that one node receives at a time, and of those that it sends.
+/// Maximum number of replicas that one node receives at the same time. The same limit applies to
+/// the replicas that a node sends.
 pub const MOVES_MAX: Definition = Definition {
     name: "moves_max",
     range: 1..=64,
     default: Some(2),
     meaning: "replicas that each node sends, or receives, at the same time",
 };
-/// Each node's budget for sending snapshots.
+/// The rate at which each node copies data to new replicas and to followers that have fallen
+/// behind, in MiB a second. Keep this rate well above the rate at which clients write.
 pub const TRANSFER_MIB_PER_SECOND: Definition = Definition {
     name: "transfer_mib_per_second",
     range: 1..=65_536,
@@ -70,7 +75,11 @@ pub fn too_many_shards(shards: u32, nodes: usize) -> Option<String> {
     ))
 }
 
-/// The size above which a shard is split, while there are few. See [`StoredLayout::split_mib`].
+// `StoredLayout::split_mib` applies these rules.
+/// The size above which a shard splits, in MiB. The limit is twice this size with more than 8
+/// shards for each node, three times with more than 16, and so on. Unless you set a value, shards
+/// may grow up to 16 GiB while the same nodes hold all shards. 0: no shard splits because of its
+/// size.
 pub const SPLIT_MIB: Definition = Definition {
     name: "split_mib",
     range: 0..=1 << 20,
@@ -83,63 +92,76 @@ const UNSPREAD_SHARD_MIB_MAX: u64 = 16 << 10;
 /// So many such shards must fit on the smallest disk. Both a split and a move need free space for
 /// a whole shard. A disk has that much until it is 80 % full, and the status warns of it.
 const UNSPREAD_SHARDS_PER_DISK_MIN: u64 = 8;
-/// The share of its time above which a shard that evaluates commands is split.
+/// The load above which a shard splits: the percentage of its time that the shard's leader spends
+/// on writes, such as procedures and SQL. 0: no shard splits because of its load.
 pub const SPLIT_BUSY_PERCENT: Definition = Definition {
     name: "split_busy_percent",
     range: 0..=100,
     default: Some(70),
     meaning: "load above which a shard splits; 0: never",
 };
-/// How much of a processor must be idle on one of a busy shard's nodes for the shard to be split.
+/// A busy shard splits only if one of its nodes has at least this percentage of a CPU core to
+/// spare.
 pub const SPLIT_IDLE_PERCENT: Definition = Definition {
     name: "split_idle_percent",
     range: 0..=100,
     default: Some(50),
     meaning: "idle share of a processor that a split for load needs",
 };
-/// How long a few nodes may be without data before a shard is split for them. It needs the feature
-/// level of transactions across shards.
+// Such a split needs the feature level of transactions across shards.
+/// How long added nodes may be without data before a shard splits to give them some, in seconds. If
+/// there are enough such nodes for all replicas of a new shard, the split does not wait. 0: no
+/// shard splits for this reason.
 pub const SPLIT_SPARE_SECONDS: Definition = Definition {
     name: "split_spare_seconds",
     range: 0..=31_536_000,
     default: Some(600),
     meaning: "wait before a shard splits for a node without data; 0: never",
 };
-/// Each node's budget for copying its shards to a backup. While it is not set, each node follows
-/// the speed of its own machine.
+/// The rate at which each node reads its data for a backup, in MiB a second. Unless you set a
+/// value, each node follows the speed of its own machine.
 pub const BACKUP_MIB_PER_SECOND: Definition = Definition {
     name: "backup_mib_per_second",
     range: 1..=65_536,
     default: None,
     meaning: "rate at which each node reads its data for a backup",
 };
-/// How often each shard's new log entries are written to the archive.
+/// How often each shard's new changes are written to the archive, in milliseconds. If you lose the
+/// whole cluster, you lose the changes of about this interval, so it is your recovery point
+/// objective (RPO).
 pub const ARCHIVE_INTERVAL_MS: Definition = Definition {
     name: "archive_interval_ms",
     range: 200..=3_600_000,
     default: Some(3000),
     meaning: "time between two writes of a shard's log to the archive",
 };
-/// Whether a transaction that reads the time is refused while its shards' clocks are far apart.
+/// 1: a transaction that reads the time fails with `CLOCKS_APART` while the clocks of its shards
+/// are far apart. 0: the transaction runs, and may see the time go backwards.
 pub const WAIT_FOR_CLOCKS: Definition = Definition {
     name: "wait_for_clocks",
     range: 0..=1,
     default: Some(1),
     meaning: "0: calls may read the time across clocks that are far apart",
 };
+/// Maximum length of a value, in bytes. If set, this value overrides `limits.value_bytes` in the
+/// configuration of every node.
 const VALUE_BYTES: Definition = Definition {
     name: "limits.value_bytes",
     range: 1024..=BYTES_MAX,
     default: None,
     meaning: "maximum length of a value",
 };
-/// The minimum leaves room for the layout, so that the setting can always be changed back.
+// The minimum leaves room for the layout, so that the setting can always be changed back.
+/// Maximum total size of the keys and values that one request writes, in bytes. If set, this value
+/// overrides `limits.write_set_bytes` in the configuration of every node.
 const WRITE_SET_BYTES: Definition = Definition {
     name: "limits.write_set_bytes",
     range: 1 << 20..=BYTES_MAX,
     default: None,
     meaning: "maximum size of all that one command writes",
 };
+/// Maximum length of a library's source, in bytes. If set, this value overrides
+/// `limits.library_bytes` in the configuration of every node.
 const LIBRARY_BYTES: Definition = Definition {
     name: "limits.library_bytes",
     range: 1024..=BYTES_MAX,

@@ -247,6 +247,7 @@ pub(crate) struct QuotaLimits {
     /// The size of the user's keys, values and databases, such as 500MB or 2GiB.
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub(crate) bytes: Option<u64>,
+    /// The number of requests that the user may make each second.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) requests_per_second: Option<u32>,
     /// The time for procedures and SQL, in percent of one processor.

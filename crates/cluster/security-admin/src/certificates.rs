@@ -62,7 +62,7 @@ fn authority_in(secrets: &StoredSecrets) -> Result<Authority, Failure> {
     let none = || {
         refused(
             "this cluster has no authority of its own: it runs without TLS, or with other \
-             certificates (docs/operations/security.md)",
+             certificates (docs/security/tls.md)",
         )
     };
     Authority::from_stored(secrets.authority.clone().ok_or_else(none)?).map_err(Failure::internal)

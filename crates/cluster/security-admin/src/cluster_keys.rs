@@ -29,7 +29,7 @@ pub enum ClusterKeys {
 /// The way to a key management service.
 pub trait KeyService: Send + Sync {
     /// Sends `create`, `get ID` or `destroy ID`, and returns the answer
-    /// (docs/operations/security.md). A failure says nothing about the key.
+    /// (docs/security/encryption.md). A failure says nothing about the key.
     fn request<'r>(&'r self, arguments: &'r [&'r str]) -> BoxFuture<'r, Result<String, Failure>>;
 
     /// How often a node checks that its key still exists. A service may charge for each request.

@@ -198,7 +198,7 @@ impl KeyRings {
             Failure::new(
                 Reason::ChangeRefused,
                 "this command requires encryption at rest, which is disabled; to enable it, \
-                 restore a backup into a new cluster that encrypts (docs/operations/security.md)",
+                 restore a backup into a new cluster that encrypts (docs/security/encryption.md)",
             )
         })
     }

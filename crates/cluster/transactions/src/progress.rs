@@ -14,24 +14,31 @@ pub(crate) fn describe_metrics() {
     use metrics::{describe_counter, describe_gauge, describe_histogram};
     describe_counter!(
         "cirrus_transactions_total",
-        "Requests that needed several shards, by outcome"
+        "Requests that ran as transactions across shards. Label: `outcome`."
     );
     describe_counter!(
         "cirrus_transaction_restarts_total",
-        "Transactions that released their locks and began again"
+        "Times that a transaction across shards started again, because of an older transaction \
+         (`conflict`) or a shard that did not respond (`unavailable`). Label: `cause`."
     );
     describe_counter!(
         "cirrus_transactions_resolved_total",
-        "Transactions that were finished without their coordinator"
+        "Transactions across shards whose locks a shard released by itself, because the \
+         coordinating node had not released the locks in time."
     );
     describe_histogram!(
         "cirrus_transaction_seconds",
-        "From a request's first run until its answer, across shards"
+        "Latency of transactions across shards, from the first run to the response."
     );
-    describe_gauge!("cirrus_locks", "Transactions that hold locks in a shard");
+    describe_gauge!(
+        "cirrus_locks",
+        "Transactions that hold locks in the shard. Only the shard's leader reports the count. \
+         Label: `shard`."
+    );
     describe_gauge!(
         "cirrus_oldest_lock_seconds",
-        "The age of a shard's oldest lock"
+        "Age of the oldest lock in the shard. Only the shard's leader reports the age. Label: \
+         `shard`."
     );
 }
 

@@ -47,7 +47,7 @@ pub struct Warning {
     pub line: u32,
     /// The column in characters, counted from 1; `None` if it is unknown.
     pub column: Option<u32>,
-    /// The kind of mistake, such as `unknown-global`. docs/tutorials/procedures.md lists them all.
+    /// The kind of mistake, such as `unknown-global`.
     pub code: &'static str,
     /// The message for people.
     pub message: String,

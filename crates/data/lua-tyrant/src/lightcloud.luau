@@ -19,6 +19,8 @@
 --
 -- The functions of this library return what LightCloud returns, for example ["a", "b"], None or 0. If they fail, they raise an
 -- error. A failure never looks like a key without a value.
+--
+-- scripts/ci/reference copies the declarations and the examples into docs/reference/lua.md, and runs the examples.
 
 local LIST_LIMIT = 200
 local LIST_MAX = 10000
@@ -74,7 +76,9 @@ local function add(at, delta)
     return if type(sum) == "string" then integer.fromstring(sum) else sum
 end
 
---- Returns the value of the key, or nil if it has none.
+-- Example: lightcloud.set("color", "blue")
+-- Example: lightcloud.get("color") --> "blue"
+--- Returns the key's value, or nil if the key does not exist.
 ---@procedure get
 ---@read_only
 ---@key key
@@ -83,6 +87,7 @@ function lightcloud.get(key)
     return kv.get(key)
 end
 
+-- Example: lightcloud.set("color", "blue") --> true
 --- Stores a value.
 ---@procedure set
 ---@key key
@@ -92,6 +97,7 @@ function lightcloud.set(key, value)
     return kv.put(key, value)
 end
 
+-- Example: lightcloud.delete("color") --> 0
 --- Removes the value. Lists and counters with the same name are not affected.
 ---@procedure delete
 ---@key key
@@ -100,6 +106,7 @@ function lightcloud.delete(key)
     return if kv.delete(key) then 1 else 0
 end
 
+-- Example: lightcloud.incr("visits", 3) --> 3
 --- Adds to the key's value, with exact 64-bit numbers.
 ---@procedure incr
 ---@key key
@@ -185,6 +192,7 @@ local function append_new(list, values)
     return list
 end
 
+-- Example: lightcloud.list_init("fruit") --> true
 --- Removes all elements of the list. Creates the list if it does not exist.
 ---@procedure list_init
 ---@key key
@@ -194,8 +202,9 @@ function lightcloud.list_init(key)
     return true
 end
 
---- Returns the list's elements as strings, the oldest first. A list that does not exist has no elements. Request a typed result;
---- otherwise only the first element is returned.
+-- Example: lightcloud.list_set("fruit", { "apple", "pear" })
+-- Example: lightcloud.list_get("fruit") --> { "apple", "pear" }
+--- Returns the list's elements as strings, the oldest first. A list that does not exist has no elements.
 ---@procedure list_get
 ---@read_only
 ---@key key
@@ -204,10 +213,11 @@ function lightcloud.list_get(key)
     return json.array(load(place("list", key)) or {})
 end
 
+-- Example: lightcloud.list_add("fruit", { "apple", "pear", "apple" }) --> 2
 --- Appends elements that the list does not have yet. If the list exceeds the limit, the oldest elements are removed.
 ---@procedure list_add
 ---@key key
----@param values any a list of strings and numbers, or a single one
+---@param values any a list of strings and numbers, or a single string or number
 ---@param limit integer? 200 by default, at most 10000
 ---@return integer the new number of elements
 function lightcloud.list_add(key, values, limit)
@@ -223,19 +233,22 @@ function lightcloud.list_add(key, values, limit)
     return store(at, list)
 end
 
+-- Example: lightcloud.list_set("fruit", { "apple", "pear" }) --> 2
 --- Replaces the list with these elements, without duplicates.
 ---@procedure list_set
 ---@key key
----@param values any a list of strings and numbers, or a single one
+---@param values any a list of strings and numbers, or a single string or number
 ---@return integer the new number of elements
 function lightcloud.list_set(key, values)
     return store(place("list", key), append_new({}, elements(values)))
 end
 
---- Removes these elements from the list. Ignores elements that it does not have.
+-- Example: lightcloud.list_set("fruit", { "apple", "pear" })
+-- Example: lightcloud.list_remove("fruit", "pear") --> 1
+--- Removes these elements from the list. Ignores elements that the list does not have.
 ---@procedure list_remove
 ---@key key
----@param values any a list of strings and numbers, or a single one
+---@param values any a list of strings and numbers, or a single string or number
 ---@return integer the number of removed elements
 function lightcloud.list_remove(key, values)
     local at = place("list", key)
@@ -255,6 +268,8 @@ function lightcloud.list_remove(key, values)
     return #list - #kept
 end
 
+-- Example: lightcloud.list_init("fruit")
+-- Example: lightcloud.list_varnish("fruit") --> 1
 --- Removes the list. The function has the same name as in LightCloud.
 ---@procedure list_varnish
 ---@key key
@@ -265,6 +280,7 @@ end
 
 -- Counters.
 
+-- Example: lightcloud.counter_incr("visits") --> 1
 --- Adds to the key's counter.
 ---@procedure counter_incr
 ---@key key
@@ -274,6 +290,8 @@ function lightcloud.counter_incr(key, delta)
     return add(place("counter", key), whole("delta", delta, "1"))
 end
 
+-- Example: lightcloud.counter_incr("visits", 3)
+-- Example: lightcloud.counter_get("visits") --> 3
 --- Returns the key's counter, or 0 if nothing was counted.
 ---@procedure counter_get
 ---@read_only
@@ -283,6 +301,8 @@ function lightcloud.counter_get(key)
     return counted(place("counter", key))
 end
 
+-- Example: lightcloud.counter_incr("visits")
+-- Example: lightcloud.counter_reset("visits") --> 1
 --- Sets the key's counter to 0.
 ---@procedure counter_reset
 ---@key key
@@ -334,7 +354,8 @@ local function day_place(key, day)
     return place("day", key) .. "." .. day
 end
 
---- Adds to the key's counter for one day.
+-- Example: lightcloud.day_incr("visits", 3, "2026-11-25") --> 3
+--- Adds to the key's counter for one day. A day is given as text, such as 2026-11-25.
 ---@procedure day_incr
 ---@key key
 ---@param delta integer? 1 by default
@@ -344,8 +365,9 @@ function lightcloud.day_incr(key, delta, day)
     return add(day_place(key, day_of(noon("day", day))), whole("delta", delta, "1"))
 end
 
+-- Example: lightcloud.day_get("visits", "2026-11-25", "2026-11-25") --> { { day = "2026-11-25", count = 0 } }
 --- Returns the key's counts for up to 366 days: a list of {day, count}, the earliest first. Days on which nothing was counted have the
---- count 0. Request a typed result.
+--- count 0.
 ---@procedure day_get
 ---@read_only
 ---@key key
@@ -360,6 +382,8 @@ function lightcloud.day_get(key, from_day, to_day)
     return counts
 end
 
+-- Example: lightcloud.day_incr("visits")
+-- Example: lightcloud.day_reset("visits") --> 1
 --- Sets the key's counters for a range of days to 0.
 ---@procedure day_reset
 ---@key key

@@ -48,7 +48,7 @@
 //! and `Transaction::next_generator`). They are allowed, since only the leader evaluates requests.
 //!
 //! Read in this order: [`DatabaseId`], `storage/`, [`Databases::execute`],
-//! `sqlite/session.rs`, [`Schema`]. For users: docs/guides/sql.md.
+//! `sqlite/session.rs`, [`Schema`]. For users: docs/sql/databases.md.
 //!
 //! Next stop on a request's path: the executor proposes the transaction's effects to Raft
 //! (`cirrus-replication`).

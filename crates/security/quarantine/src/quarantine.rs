@@ -74,7 +74,7 @@ impl Quarantine {
     pub fn new(settings: QuarantineSettings) -> Quarantine {
         metrics::describe_gauge!(
             "cirrus_quarantine_incidents",
-            "Incidents of users' code that are in force."
+            "Quarantines that are in force for Lua or SQL code that crashed or stalled a node."
         );
         Quarantine {
             monitor: Monitor::new(settings.node_id, settings.clock.now_ms()),

@@ -7,16 +7,17 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct LogSection {
-    /// A filter for `tracing`. With "info,openraft=error,cirrus_gateway=debug", each request has a
-    /// span with its shard and request id.
+    /// The log level, as a filter in the syntax of the Rust library `tracing`. With
+    /// "info,openraft=error,cirrus_gateway=debug", each request has a span with its shard and
+    /// request id.
     pub filter: String,
     /// The format of the log: text or JSON.
     pub format: LogFormat,
-    /// The file to which the log is appended. SIGHUP reopens it, for example after logrotate has
-    /// renamed it. Empty: standard error.
+    /// The file to which the log is appended. SIGHUP reopens the file, for example after logrotate
+    /// has renamed it. Empty: standard error.
     pub file: String,
-    /// Requests that take this long or longer are logged, without their keys and values, up to ten
-    /// a second. 0: all requests.
+    /// The duration from which a request is logged as slow, in milliseconds. The node logs up to
+    /// ten slow requests a second, without their keys and values. 0: every request counts as slow.
     pub slow_request_ms: u64,
 }
 

@@ -11,9 +11,12 @@ pub struct ReplicationSection {
     /// Interval between a leader's heartbeats, in milliseconds.
     pub heartbeat_ms: u64,
     /// Minimum time between the end of a silent leader's lease and an election, in milliseconds.
+    /// Must be at least twice `heartbeat_ms`. If a slow network causes needless failovers, raise
+    /// this setting, `election_max_ms` and `heartbeat_ms`.
     pub election_min_ms: u64,
     /// Maximum time between the end of a silent leader's lease and an election, in milliseconds.
-    /// This is also the length of the lease.
+    /// This is also the length of the lease, so with the defaults, a failover begins 1.0 to 1.2
+    /// seconds after a leader falls silent. Must be above `election_min_ms`.
     pub election_max_ms: u64,
     /// Number of log entries after which a snapshot is taken.
     pub snapshot_log_entries: u64,
@@ -27,14 +30,16 @@ pub struct ReplicationSection {
     /// Maximum size of the log that a shard's leader keeps for followers that are catching up, in
     /// MiB. A follower that needs older entries gets a snapshot.
     pub catch_up_log_mib: u64,
-    /// Maximum total size of the logs of all shards on the node, in MiB. Above it, no shard keeps
-    /// more than its share.
+    /// Maximum total size of the logs of all shards on the node, in MiB. Above this size, each
+    /// shard is limited to an equal share.
     pub node_log_mib: u64,
-    /// After a shard was hardly written for this many seconds, its deletions free their disk space,
-    /// and its log shrinks to a quarter of its data or 1 MiB. A busy shard is checked at this
-    /// interval, and compacted if deletions have shrunk its data by a third. 0: never.
+    /// How long a shard must be nearly without writes before the node frees the disk space of
+    /// deleted data, in seconds. The shard's log then shrinks too, which shortens the history of a
+    /// cluster without an archive. A busy shard is checked at the same interval, and is compacted
+    /// if deletions have shrunk its data by a third. 0: never.
     pub quiet_after_seconds: u64,
-    /// Whether leaders leave a node whose disk or processor is much slower than those of its peers.
+    /// Whether the leadership of shards moves away from a node whose disk or CPU is much slower
+    /// than on the other nodes.
     pub avoid_slow_nodes: bool,
 }
 

@@ -1,4 +1,4 @@
-//! `[tls]`, `[jwt]`, `[audit]` and `[encryption]` (docs/operations/security.md).
+//! `[tls]`, `[jwt]`, `[audit]` and `[encryption]` (docs/security/).
 
 use std::path::{Path, PathBuf};
 
@@ -17,11 +17,13 @@ pub struct TlsSection {
     /// The directory with ca.crt, tls.crt and tls.key. Changed files are reloaded without a
     /// restart. Empty: `tls` in the data directory, if that has a certificate.
     pub dir: PathBuf,
-    /// A directory with tls.crt and tls.key from any authority, for browsers. They are used at
-    /// `http_public_listen`, or else at `http_listen`. Empty: the node's certificate is used.
+    /// A directory with tls.crt and tls.key from any certificate authority, for browsers. The node
+    /// uses this certificate at `http_public_listen`, or else at `http_listen`. Empty: the node
+    /// uses its own certificate.
     pub web_dir: PathBuf,
     /// How long the certificates from the cluster's own authority are valid, in milliseconds. The
-    /// node renews its certificate when a third of that is left. 0: it never changes the files.
+    /// node renews its certificate when a third of this time is left. 0: the node never changes the
+    /// certificate's files.
     pub certificate_lifetime_ms: u64,
 }
 
@@ -44,17 +46,19 @@ pub struct JwtSection {
     pub keys: String,
     /// The value that the claim `iss` must have. Empty: no JWT is accepted.
     pub issuer: String,
-    /// A value that `audience_claim` must have.
+    /// The value that the token's audience claim (see `audience_claim`) must have. Required with
+    /// `issuer`.
     pub audience: String,
-    /// The claim that says for whom a token is. Empty: `aud`, or `client_id` if there is no `aud`.
+    /// The claim that names a token's audience. Empty: `aud`, or `client_id` if the token has no
+    /// `aud`.
     pub audience_claim: String,
-    /// The claim with the caller's name, for which `$self` stands in a rule.
+    /// The claim that contains the caller's name. In a role's rules, `$self` stands for this name.
     pub name_claim: String,
     /// The claim with the caller's roles, or a path such as `realm_access.roles`. Empty: the
     /// provider cannot give roles.
     pub roles_claim: String,
     /// The roles that all of the provider's callers have. Give each rule that allows something the
-    /// condition `user=$self` (docs/operations/trust.md).
+    /// condition `user=$self` (docs/security/end-users.md).
     #[serde(deserialize_with = "list_or_commas")]
     pub roles: Vec<String>,
 }
@@ -77,12 +81,13 @@ impl Default for JwtSection {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct AuditSection {
-    /// Which decisions are kept. `cirrus audit follow` sees all new ones anyway.
+    /// Which requests the audit log records. `cirrus audit follow` shows all new events at any
+    /// level.
     pub level: AuditLevel,
-    /// How long they are kept, in milliseconds.
+    /// How long the audit log keeps an event, in milliseconds.
     pub keep_ms: u64,
-    /// Maximum size of administrators' events, and again of all others, in MiB. Above it, the
-    /// oldest ones are deleted early.
+    /// Maximum size of administrators' events, in MiB. All other events together may take the same
+    /// size. Above this size, the oldest events are deleted early.
     pub keep_mib: u64,
 }
 
@@ -123,14 +128,14 @@ impl Default for AuditSection {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct EncryptionSection {
-    /// A directory for the cluster key, which wraps the key ring. It belongs on another disk than
-    /// the data.
+    /// A directory for the cluster key, which encrypts the key ring. The directory must be outside
+    /// the data directory, and belongs on another disk.
     pub key_dir: PathBuf,
-    /// Instead of that, a program that keeps cluster keys in a key management service. It is run
-    /// with `create`, `get ID` or `destroy ID`.
+    /// A program that keeps cluster keys in a key management service (KMS), as an alternative to
+    /// `key_dir`. The node runs the program with `create`, `get ID` or `destroy ID`.
     pub key_command: PathBuf,
-    /// The file with the node's copy of the key ring. No backup can be read without a copy. Empty:
-    /// KEYRING in the data directory.
+    /// The file with the node's copy of the key ring. No backup can be read without a copy of the
+    /// key ring. Empty: KEYRING in the data directory.
     pub key_ring: PathBuf,
 }
 

@@ -14,16 +14,17 @@ pub struct StorageSection {
     pub block_cache_mib: usize,
     /// Total size of the write buffers of all RocksDB instances, in MiB.
     pub write_buffer_mib: usize,
-    /// Size of each replica's write buffer, in MiB. On a node with few replicas, it may be four
-    /// times as large. With many replicas, it shrinks to an equal part of `write_buffer_mib`.
+    /// Size of each replica's write buffer, in MiB. On a node with few replicas, the buffer may be
+    /// four times as large. With many replicas, each buffer shrinks to an equal part of
+    /// `write_buffer_mib`.
     pub state_buffer_mib: usize,
     /// Total size of the newest log entries that stay in memory, in MiB.
     pub log_cache_mib: usize,
-    /// Number of threads for RocksDB's compactions. Its flushes get as many, and together they may
-    /// write 128 MiB a second for each.
+    /// Number of threads for RocksDB's compactions. Flushes get the same number of threads.
+    /// Compactions and flushes together may write 128 MiB a second times this number.
     pub background_threads: usize,
-    /// Free disk space below which the node stores no new data, in MiB. At most an eighth of the
-    /// disk is reserved, or a third of a disk that is too small for that to reach 64 MiB.
+    /// Free disk space below which the node stores no new data, and writes fail with `DISK_FULL`,
+    /// in MiB. On a small disk, the node reserves less: usually an eighth of the disk.
     pub disk_reserve_mib: usize,
     /// How fast the node reads its replicas in search of damaged blocks, in KiB a second. 0
     /// switches this scrub off.

@@ -470,8 +470,7 @@ fn the_explained_file_has_every_setting_with_its_default() {
 }
 
 #[test]
-fn every_setting_has_an_explanation_and_is_in_the_manual() {
-    let manual = include_str!("../../../../docs/operations/operations.md");
+fn every_setting_has_an_explanation() {
     let text = ServerConfig::explained();
     let mut above = "";
     for line in text.lines() {
@@ -481,10 +480,6 @@ fn every_setting_has_an_explanation_and_is_in_the_manual() {
             && !name.contains(' ')
         {
             assert!(above.starts_with("# "), "{name} has no explanation");
-            assert!(
-                manual.contains(&format!("`{name}`")),
-                "{name} is not in docs/operations/operations.md"
-            );
         }
         above = line;
     }

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct TracesSection {
-    /// The address of a collector for OTLP over gRPC, host:port. Its usual port is 4317. Empty: no
-    /// traces are recorded.
+    /// The address of a collector for OTLP over gRPC, host:port. The usual port is 4317. The
+    /// connection does not use TLS. Empty: no traces are recorded.
     pub collector: String,
     /// One in this many requests is traced, unless the client has decided with the header
     /// `traceparent`. 0: only clients decide.

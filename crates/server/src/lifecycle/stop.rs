@@ -11,7 +11,8 @@
 //! | requests that still wait for a leader are refused | `SHUTTING_DOWN`, which guarantees that the request had no effect |
 //! | the Raft groups stop, the state is flushed | none, since nobody is connected any more |
 //!
-//! docs/operations/operations.md adds up the time limits, and the packages allow for that sum.
+//! The time limits must add up to less than 60 s, which docs/operations/deploy.md and the packages
+//! allow for a stop.
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -12,10 +12,17 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Keeps the metric current, until the future is dropped.
 pub(crate) async fn sample(node: Arc<ClusterNode>, gateway: Arc<Gateway>) {
-    metrics::describe_gauge!("cirrus_memory_bytes", "Memory, by its use");
+    metrics::describe_gauge!(
+        "cirrus_memory_bytes",
+        "Memory usage of each part of the node, such as `block_cache`, `write_buffers`, \
+         `log_cache`, `lua`, `sqlite`, `requests` and `answers`. Caches grow until they reach \
+         their limits, which can take hours. Label: `use`."
+    );
     metrics::describe_gauge!(
         "cirrus_memory_reserved_bytes",
-        "Memory that running work has reserved, by its use"
+        "Memory that `large_redis_commands`, `memcached_reads` and `sql_transactions` have \
+         reserved. Do not add this metric to `cirrus_memory_bytes`, because the two overlap. \
+         Label: `use`."
     );
 
     let keys = node.evaluators().rights().keys();

@@ -32,73 +32,82 @@ fn install() -> Result<PrometheusHandle, BuildError> {
         .install_recorder()?;
     metrics::describe_counter!(
         "cirrus_requests_total",
-        "Requests answered, by rpc and gRPC status code"
+        "Requests that the node has responded to, by method and gRPC status code. Use this metric \
+         for throughput and error rate. Labels: `rpc`, `code`."
     );
     metrics::describe_histogram!(
         "cirrus_request_seconds",
-        "From a request's arrival to its answer, by rpc"
+        "Request latency, from the arrival of a request to its response. Label: `rpc`."
     );
     metrics::describe_counter!(
         "cirrus_denied_total",
-        "Requests that lacked valid credentials or a right"
+        "Requests that were refused because of invalid credentials or a missing permission."
     );
-    metrics::describe_counter!(
-        "cirrus_handshake_failures_total",
-        "TLS handshakes that failed"
-    );
+    metrics::describe_counter!("cirrus_handshake_failures_total", "Failed TLS handshakes.");
     metrics::describe_counter!(
         "cirrus_audit_failures_total",
-        "Times that audit events could not be written"
+        "Times that events could not be written to the audit log."
     );
     metrics::describe_counter!(
         "cirrus_share_refusals_total",
-        "Requests whose turn did not come in time"
+        "Requests that failed with `SHARE_EXCEEDED`."
     );
     metrics::describe_counter!(
         "cirrus_requests_shed_total",
-        "Requests that were refused on arrival, since their shard is overloaded"
+        "Requests that were refused on arrival because their shard was overloaded. The kind is \
+         `command`, `get`, `read_only_call` or `sql_query`. Label: `kind`."
     );
     metrics::describe_counter!(
         "cirrus_requests_too_late_total",
-        "Requests that were not begun, since they would have ended after their deadlines"
+        "Requests that were dropped because they had waited too long to meet their deadline. The \
+         queue is `shard`, or `coordinator` for transactions across shards. Label: `queue`."
     );
     // An alert on their rates needs the values before the first refusal.
     metrics::counter!("cirrus_requests_shed_total", "kind" => "command").increment(0);
     metrics::counter!("cirrus_requests_too_late_total", "queue" => "shard").increment(0);
     metrics::describe_gauge!(
         "cirrus_certificate_expiry_timestamp_seconds",
-        "When the node's certificate expires, in Unix seconds"
+        "Unix time at which the node's TLS certificate expires, or 0 without a certificate."
     );
     // This registers the gauge, so that a node without a certificate has it, too.
     metrics::gauge!("cirrus_certificate_expiry_timestamp_seconds").increment(0);
     metrics::describe_counter!(
         "cirrus_streamed_requests_total",
-        "Requests that other nodes have sent on their streams"
+        "Requests that other nodes have forwarded to this node over their shared streams."
     );
     metrics::describe_counter!(
         "cirrus_streamed_batches_total",
-        "Batches in which these requests have arrived"
+        "Batches in which other nodes have forwarded requests to this node."
     );
     // A node to which nobody has sent a request has these, too.
     metrics::counter!("cirrus_streamed_requests_total").increment(0);
     metrics::counter!("cirrus_streamed_batches_total").increment(0);
-    metrics::describe_gauge!("cirrus_requests_in_flight", "Requests under way, by kind");
-    metrics::describe_gauge!("cirrus_connections", "Open connections, by listener");
+    metrics::describe_gauge!(
+        "cirrus_requests_in_flight",
+        "Running requests and streams of each kind that has a limit, such as `requests`, `scans` \
+         and `pipelines`. Label: `kind`."
+    );
+    metrics::describe_gauge!("cirrus_connections", "Open connections. Label: `listener`.");
     metrics::describe_counter!(
         "cirrus_connections_refused_total",
-        "Connections closed at once: too many are open"
+        "New connections that the node refused because too many connections were open. Label: \
+         `listener`."
     );
     metrics::describe_counter!(
         "cirrus_connections_closed_total",
-        "Connections closed by the node, by why"
+        "Connections that the node closed because the client sent nothing (`silent`), did not \
+         complete a request (`unfinished`) or did not read its responses (`idle`), or to make room \
+         for a new connection (`displaced`). Labels: `listener`, `why`."
     );
     metrics::describe_gauge!(
         "cirrus_answers_waiting_bytes",
-        "Answers of 4 KiB and more that clients have not taken"
+        "Total size of the responses that clients have not read yet. Responses below 4 KiB are not \
+         counted."
     );
     metrics::describe_counter!(
         "cirrus_logging_dropped_lines_total",
-        "Lines that standard error or the log's file did not take in time"
+        "Lines of the node's log that were dropped because standard error or `log.file` did not \
+         accept them in time."
     );
     Ok(handle)
 }

@@ -39,43 +39,47 @@ pub(crate) fn render(page: &mut String) {
 
     add(
         "process_cpu_seconds_total",
-        "Processor time, in user and system mode",
+        "CPU time that the process has used, in user and system mode.",
         Some(cpu_clock::process_time().as_secs_f64()),
     );
     add(
         "process_resident_memory_bytes",
-        "Resident memory",
+        "Resident memory (RSS) of the process.",
         bytes("VmRSS:"),
     );
     add(
         "process_resident_memory_anon_bytes",
-        "Resident memory of the allocator and of stacks",
+        "Resident memory of the heap and the stacks, without the program's code.",
         bytes("RssAnon:"),
     );
     add(
         "process_resident_memory_peak_bytes",
-        "The most resident memory since the start",
+        "Highest resident memory since the process started.",
         bytes("VmHWM:"),
     );
     add(
         "process_virtual_memory_bytes",
-        "Reserved address space",
+        "Reserved address space, most of which is never used.",
         bytes("VmSize:"),
     );
-    add("process_threads", "Threads", figure(&status, "Threads:"));
+    add(
+        "process_threads",
+        "Number of threads in the process.",
+        figure(&status, "Threads:"),
+    );
     add(
         "process_open_fds",
-        "Open file descriptors",
+        "Number of open file descriptors.",
         open_descriptors(),
     );
     add(
         "process_max_fds",
-        "The limit on open file descriptors",
+        "Limit on the number of open file descriptors.",
         descriptors_max(),
     );
     add(
         "process_start_time_seconds",
-        "When the process started, in Unix seconds",
+        "Unix time at which the process started.",
         *START_TIME,
     );
 }

@@ -111,38 +111,48 @@ impl KnownProcedures {
 pub(crate) fn describe() {
     metrics::describe_counter!(
         "cirrus_calls_total",
-        "Calls evaluated, by library and procedure"
+        "Procedure calls that have run. After 256 procedures, further procedures are counted as \
+         `other`. Labels: `library`, `procedure`."
     );
     metrics::describe_counter!(
         "cirrus_call_failures_total",
-        "Calls that failed, by library, procedure and reason"
+        "Procedure calls that ran and failed. Labels: `library`, `procedure`, `reason`."
     );
-    metrics::describe_histogram!("cirrus_call_seconds", Unit::Seconds, "Evaluating one call");
+    metrics::describe_histogram!(
+        "cirrus_call_seconds",
+        Unit::Seconds,
+        "Time that a procedure call took to run. Labels: `library`, `procedure`."
+    );
     metrics::describe_histogram!(
         "cirrus_call_cpu_seconds",
         Unit::Seconds,
-        "CPU time of one successful call"
+        "CPU time of a successful procedure call. Labels: `library`, `procedure`."
     );
     metrics::describe_counter!(
         "cirrus_call_top_level_runs_total",
-        "Successful calls for which the library's top level had to run"
+        "Successful procedure calls that had to run the library's top-level code again, which \
+         makes a call slower. Labels: `library`, `procedure`."
     );
     metrics::describe_counter!(
         "cirrus_calls_refused_total",
-        "Calls refused before they ran, by procedure and reason"
+        "Procedure calls that were refused before they ran, with `PROCEDURE_SUSPENDED`, \
+         `LIBRARY_BUSY` or `LIBRARY_BUDGET_EXCEEDED`. Labels: `library`, `procedure`, `reason`."
     );
     metrics::describe_counter!(
         "cirrus_procedure_suspensions_total",
-        "Times that a procedure was suspended, since its calls were killed again and again"
+        "Times that a procedure was suspended, or its suspension was extended, because its calls \
+         kept exceeding their limits. Labels: `library`, `procedure`."
     );
     metrics::describe_gauge!(
         "cirrus_procedures_suspended",
-        "Procedures that are suspended"
+        "Procedures that are suspended on this node. No shipped alert watches this metric, so add \
+         your own alert for values above 0."
     );
     metrics::describe_counter!(
         "cirrus_call_write_bytes_total",
         Unit::Bytes,
-        "Keys and values that calls wrote"
+        "Size of the keys and values that procedure calls have written. Labels: `library`, \
+         `procedure`."
     );
 }
 

@@ -64,7 +64,8 @@ impl LargeUnits {
     pub(crate) fn new(context: &NodeContext) -> Arc<LargeUnits> {
         metrics::describe_counter!(
             "cirrus_redis_large_commands_total",
-            "Redis commands, transactions and scripts that were too large for a shard's executor."
+            "Redis commands, transactions and scripts that were so large that they ran in the \
+             background."
         );
         let replies = Arc::new(OpenReplies::default());
         Arc::new(LargeUnits {

@@ -1,4 +1,4 @@
-// Decides whether a failed attempt is repeated, and where. The rules are those of docs/reference/errors.md.
+// Decides whether a failed attempt is repeated, and where. The rules are those of docs/clients/retries.md.
 import type { CirrusError } from "../error.js";
 
 /** A longer pause would leave little time for the next attempt. The caller then gets the error, and can decide whether to wait. */

@@ -1,4 +1,4 @@
-// Request ids make it safe to send a write again (docs/clients/clients.md).
+// Request ids make it safe to send a write again (docs/clients/retries.md).
 import { create } from "@bufbuild/protobuf";
 import { randomBytes } from "#random";
 import { type RequestId, RequestIdSchema } from "../generated/cirrus/v1/common_pb.js";

@@ -11,8 +11,10 @@ const { get, put } = KeyValue.method;
 const RESOURCE_EXHAUSTED = 8;
 
 test("every reason is treated as docs/reference/errors.md advises", () => {
-  const rows = [...readFromRepository("docs/reference/errors.md").matchAll(/^\| `(\w+)` \| `(\w+)` \| ([a-z ]+) \|/gm)];
+  const page = readFromRepository("docs/reference/errors.md");
+  const rows = [...page.matchAll(/^### (\w+)\n\ngRPC code: `(\w+)`\. Advice: ([a-z ]+)\.$/gm)];
   assert.ok(rows.length > 50);
+  assert.equal(rows.length, page.match(/^### /gm)!.length);
   for (const [, reason, code, advice] of rows) {
     const failed = new FailedAttempt(new CirrusError(code as Code, "", { reason }));
     assert.ok(failed.advice === advice || (advice === "retry" && failed.advice === "retry elsewhere"), `${reason}: ${failed.advice}`);

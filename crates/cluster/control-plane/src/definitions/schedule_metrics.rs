@@ -23,20 +23,22 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) fn describe() {
     metrics::describe_counter!(
         "cirrus_schedule_runs_total",
-        "Ticks of schedules that ran, by schedule"
+        "Scheduled runs that this node has made. After 256 schedules, further schedules are \
+         counted as `other`. Label: `schedule`."
     );
     metrics::describe_counter!(
         "cirrus_schedule_failures_total",
-        "Ticks that failed, by schedule and reason"
+        "Scheduled runs that failed. Labels: `schedule`, `reason`."
     );
     metrics::describe_counter!(
         "cirrus_schedule_skipped_total",
-        "Ticks that were missed and skipped, by schedule"
+        "Scheduled runs that were skipped because they could not start in time. Label: `schedule`."
     );
     metrics::describe_histogram!(
         "cirrus_schedule_lateness_seconds",
         Unit::Seconds,
-        "From when a tick was due to its run"
+        "Delay between the planned time of a scheduled run and its start. The delay grows if runs \
+         take longer than the schedule's interval."
     );
 }
 

@@ -24,68 +24,78 @@ const NOT_READY_INTERVAL: Duration = Duration::from_millis(250);
 fn describe() {
     metrics::describe_gauge!(
         "cirrus_health_condition",
-        "Whether this node sees a condition of the runbook"
+        "1 if this node sees the health condition, and otherwise 0. The severity is `critical` or \
+         `warning`. Labels: `condition`, `severity`."
     );
     metrics::describe_gauge!(
         "cirrus_disk_size_bytes",
         Unit::Bytes,
-        "Size of the disk with the node's data"
+        "Size of the disk that holds the data directory."
     );
     metrics::describe_gauge!(
         "cirrus_build_info",
-        "Always 1; the label is the node's version"
+        "Always 1. The label shows the node's version. Label: `version`."
     );
-    metrics::describe_gauge!("cirrus_feature_level", "The cluster's feature level");
+    metrics::describe_gauge!(
+        "cirrus_feature_level",
+        "The cluster's feature level, which rises when an upgrade is finalized. A new node reports \
+         0 until it knows the level."
+    );
     metrics::describe_gauge!(
         "cirrus_moves_paused",
-        "Whether an operator has paused moves and splits"
+        "1 after `cirrus cluster pause` has paused moves and splits, and otherwise 0."
     );
     metrics::describe_gauge!(
         "cirrus_moves_running",
-        "Replicas that are being moved in the whole cluster"
+        "Replicas that are being moved between nodes, in the whole cluster."
     );
     metrics::describe_gauge!(
         "cirrus_shard_is_leader",
-        "Whether this node leads the shard"
+        "1 if this node is the shard's leader, and otherwise 0. Label: `shard`."
     );
     metrics::describe_gauge!(
         "cirrus_shard_term",
-        "The shard's term, which grows with every election"
+        "The shard's Raft term, which grows with every leader election. Label: `shard`."
     );
     metrics::describe_gauge!(
         "cirrus_shard_has_leader",
-        "Whether this node knows a leader of the shard"
+        "1 if this node knows a leader of the shard, and otherwise 0. Label: `shard`."
     );
     metrics::describe_gauge!(
         "cirrus_replica_lag_entries",
-        "On the leader: entries that the slowest voter lacks"
+        "Replication lag: log entries that the slowest reachable voting replica lacks. Only the \
+         shard's leader reports the lag. Label: `shard`."
     );
     metrics::describe_gauge!(
         "cirrus_shard_missing_replicas",
-        "On the leader: voters that are down, lost, or not created"
+        "Voting replicas that are unreachable, have lost their data, or have not been created yet. \
+         Only the shard's leader reports the count. Label: `shard`."
     );
     metrics::describe_counter!(
         "cirrus_requests_rerouted_total",
-        "Requests that reached a shard after its split"
+        "Requests that were routed again because they reached a shard just after its split."
     );
     metrics::describe_counter!(
         "cirrus_expired_total",
-        "Values and sessions that were removed after they had expired"
+        "Keys, client sessions and internal records that were removed because their TTL had \
+         passed. Label: `shard`."
     );
     metrics::describe_gauge!(
         "cirrus_disk_wait_seconds",
         Unit::Seconds,
-        "How long the log has been waiting for its disk"
+        "How long the Raft log has been waiting for a write to complete. Several seconds mean that \
+         the disk has failed or is overloaded."
     );
     metrics::describe_gauge!(
         "cirrus_state_disk_bytes",
         Unit::Bytes,
-        "Live table files of a replica's state, by shard"
+        "Disk space that a replica's data takes, without the Raft log. Label: `shard`."
     );
     metrics::describe_gauge!(
         "cirrus_state_memory_bytes",
         Unit::Bytes,
-        "What of it is in memory so far, by shard"
+        "Size of the changes to a replica's data that are still in write buffers in memory. Label: \
+         `shard`."
     );
 }
 

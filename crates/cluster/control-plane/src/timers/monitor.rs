@@ -22,19 +22,21 @@ const PAUSE_FACTOR: u32 = 20;
 fn describe_metrics() {
     metrics::describe_gauge!(
         "cirrus_timers_stuck",
-        "On the leader: timers and messages that keep failing or are set aside, by state"
+        "Timers and messages that have `failed` permanently, keep `retrying`, or were `paused` by \
+         a restore, in the shards that this node leads. Label: `state`."
     );
     metrics::describe_gauge!(
         "cirrus_message_queues_blocked",
-        "On the leader: queues whose first message keeps failing, or has failed for good"
+        "Message queues whose first message keeps failing or has failed permanently, in the shards \
+         that this node leads."
     );
     metrics::describe_gauge!(
         "cirrus_messages_blocked",
-        "On the leader: messages in these queues"
+        "Messages that wait in blocked queues, in the shards that this node leads."
     );
     metrics::describe_gauge!(
         "cirrus_timer_pauses",
-        "Pauses of timers and messages in the whole cluster"
+        "Pauses of timers and messages that are in force in the whole cluster."
     );
 }
 

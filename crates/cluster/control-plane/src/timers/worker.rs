@@ -60,12 +60,14 @@ const BACKOFF: Duration = Duration::from_millis(200);
 pub(super) fn describe_metrics() {
     metrics::describe_counter!(
         "cirrus_timer_attempts_total",
-        "Attempts of timers and messages, by kind and outcome"
+        "Attempts to run a `timer` or a `message` on this node. The outcome is `done`, `failed`, \
+         `postponed` or `set_aside`. After `set_aside`, check `cirrus proc timers --state failed`. \
+         Labels: `kind`, `outcome`."
     );
     metrics::describe_histogram!(
         "cirrus_timer_lateness_seconds",
         Unit::Seconds,
-        "From when a timer or a message was due to its attempt"
+        "Delay between the time at which a timer or message was due and the start of its attempt."
     );
 }
 

@@ -218,35 +218,36 @@ fn describe_metrics() {
     metrics::describe_gauge!(
         "cirrus_archive_lag_seconds",
         Unit::Seconds,
-        "How far the archive is behind the shards that this node leads"
+        "How far the continuous backup (the archive) is behind the shards that this node leads."
     );
     metrics::describe_gauge!(
         "cirrus_backup_age_seconds",
         Unit::Seconds,
-        "Time since the last backup to the archive; 0 without an archive"
+        "Time since the last backup, or 0 if the cluster has no archive."
     );
     metrics::describe_gauge!(
         "cirrus_backup_interval_seconds",
         Unit::Seconds,
-        "Time between two scheduled backups; 0 without a schedule"
+        "Time between scheduled backups, or 0 if backups have no schedule."
     );
     metrics::describe_counter!(
         "cirrus_archive_bytes_total",
         Unit::Bytes,
-        "Size of the chunks and segments that this node has written"
+        "Bytes that this node has written to backups and to the archive."
     );
     metrics::describe_counter!(
         "cirrus_restore_bytes_total",
         Unit::Bytes,
-        "Size of the chunks that this node has loaded for a restore"
+        "Bytes that this node has loaded from a backup for a restore."
     );
     metrics::describe_counter!(
         "cirrus_archive_failures_total",
-        "Failed attempts to write a backup or the archive"
+        "Failed attempts to write a backup or the archive."
     );
     metrics::describe_counter!(
         "cirrus_archive_gaps_total",
-        "Times that a shard purged entries which the archive lacked"
+        "Times that a shard dropped log entries before they were archived. A point in time within \
+         such a gap cannot be restored."
     );
     // An alert on an increase needs the value before the first gap.
     metrics::counter!("cirrus_archive_gaps_total").increment(0);

@@ -69,10 +69,14 @@ impl Sources {
         reader: &Arc<ReplicaReader>,
         archivers: &Arc<Archivers>,
     ) -> Arc<Sources> {
-        metrics::describe_gauge!("cirrus_watchers", "Open streams of changes");
+        metrics::describe_gauge!(
+            "cirrus_watchers",
+            "Open watches and other streams of changes, including the streams that live queries \
+             use."
+        );
         metrics::describe_counter!(
             "cirrus_watcher_log_reads_total",
-            "Reads of the log or the archive for streams of changes that are behind"
+            "Reads of the Raft log or the archive for watchers that have fallen behind."
         );
         let cluster = cluster.clone();
         let reader = reader.clone();

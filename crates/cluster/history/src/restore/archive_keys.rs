@@ -257,7 +257,7 @@ fn no_key_ring(archive: &Archive, problem: Option<String>) -> Failure {
         None => format!(
             "{url} is encrypted, and has no key ring, as backups of version 0.3 do not. Name \
              newer backups with --key-ring-from, or start a new cluster with a copy of the old \
-             key ring (docs/operations/security.md)"
+             key ring (docs/security/encryption.md)"
         ),
     };
     Failure::new(Reason::ArchiveUnavailable, text)

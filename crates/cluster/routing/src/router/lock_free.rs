@@ -61,7 +61,8 @@ impl LockFreeReads {
     pub(super) fn new() -> Self {
         metrics::describe_counter!(
             "cirrus_lock_free_reads_total",
-            "Reads that needed several shards or met a lock, by whether they did without locks"
+            "Reads that needed several shards or met a lock. The outcome is `answered` if the read \
+             took no locks, and otherwise `locked`. Label: `outcome`."
         );
         LockFreeReads {
             running: Limiter::new("reads without locks", RUNNING_MAX),

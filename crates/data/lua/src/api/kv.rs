@@ -1,6 +1,6 @@
 //! The modern API: `kv.*` and `now`.
 //!
-//! docs/reference/lua-reference.md lists the functions and their options.
+//! docs/reference/lua.md lists the functions and their options.
 //!
 //! Keys and values may be strings or numbers. A failure raises an error whose text begins with the
 //! reason, as in `KEY_TOO_LARGE: …`. `pcall` can catch it.

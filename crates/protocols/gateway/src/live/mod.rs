@@ -117,7 +117,7 @@ impl LiveQueries {
     ) -> LiveQueries {
         metrics::describe_counter!(
             "cirrus_live_query_runs_total",
-            "Runs of live queries. Equal ones share a run"
+            "Runs of live queries. Identical live queries share one run."
         );
 
         let services = Arc::new(Services {

@@ -53,7 +53,7 @@ impl SlowLog {
     pub(crate) fn new(threshold: Duration, is_encrypted: bool) -> SlowLog {
         metrics::describe_counter!(
             "cirrus_slow_requests_total",
-            "Requests that took log.slow_request_ms or longer"
+            "Slow requests, which took at least `log.slow_request_ms`."
         );
         SlowLog {
             threshold,

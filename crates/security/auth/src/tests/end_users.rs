@@ -80,7 +80,7 @@ fn an_upgraded_cluster_keeps_its_rules_and_warns_of_the_open_ones() {
 
 /// Returns the rules in each line of the trust model that begins with `start`.
 fn documented_roles(start: &str) -> Vec<Vec<&'static str>> {
-    let page = include_str!("../../../../../docs/operations/trust.md");
+    let page = include_str!("../../../../../docs/security/end-users.md");
     let is_rule = |text: &&str| text.starts_with("allow ") || text.starts_with("deny ");
     let roles: Vec<Vec<&str>> = page
         .lines()

@@ -74,10 +74,14 @@ pub(crate) struct Subscription {
 
 /// Registers descriptions of this module's metrics.
 pub(crate) fn describe() {
-    metrics::describe_counter!("cirrus_call_log_lines_total", "Lines that calls logged");
+    metrics::describe_counter!(
+        "cirrus_call_log_lines_total",
+        "Lines that procedure calls have logged."
+    );
     metrics::describe_counter!(
         "cirrus_call_log_lines_dropped_total",
-        "Lines that a subscriber did not get"
+        "Log lines of procedures that were not sent to a client that follows the logs, because \
+         there were too many lines."
     );
 }
 

@@ -50,7 +50,9 @@ impl ScanPageCounters {
     pub(crate) fn new() -> ScanPageCounters {
         metrics::describe_counter!(
             "cirrus_scan_pages_total",
-            "Pages that scans have read from this node's replicas."
+            "Pages that scans have read from this node's replicas. Small pages in memory are read \
+             at once (`runtime`), and all other pages on a separate thread (`pool`). Label: \
+             `thread`."
         );
         ScanPageCounters {
             on_runtime: metrics::counter!("cirrus_scan_pages_total", "thread" => "runtime"),

@@ -107,7 +107,7 @@ impl NodeClock {
         metrics::describe_gauge!(
             "cirrus_clock_skew_seconds",
             metrics::Unit::Seconds,
-            "How far the system's clock is ahead of the median of all nodes' clocks"
+            "How far this node's system clock is ahead of the median of all nodes' clocks."
         );
         let own = Reading::of_system(&system);
         Arc::new(NodeClock {

@@ -73,7 +73,7 @@ impl DiskSpace {
         metrics::describe_gauge!(
             "cirrus_disk_free_bytes",
             metrics::Unit::Bytes,
-            "Free space on the disk with the node's data"
+            "Free space on the disk that holds the data directory."
         );
         let space = DiskSpace {
             read,

@@ -215,11 +215,12 @@ fn describe_metrics() {
     metrics::describe_gauge!(
         "cirrus_processor_delay_seconds",
         Unit::Seconds,
-        "How long work that is due waits until it runs, on average"
+        "Average time that work waits for a CPU. The delay is about a millisecond on an idle node."
     );
     metrics::describe_gauge!(
         "cirrus_node_slow",
-        "Whether the node's disk or processor counts as much slower than those of its peers"
+        "1 while the node's `disk` or `processor` is much slower than on the other nodes, and \
+         otherwise 0. Label: `resource`."
     );
 }
 

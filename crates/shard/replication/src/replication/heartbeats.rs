@@ -19,19 +19,19 @@ use crate::transport::timeouts::SILENCE_MAX;
 pub(crate) async fn share_heartbeats(groups: Weak<Groups>, timing: Timing) {
     metrics::describe_counter!(
         "cirrus_group_wakes_total",
-        "Writes that first had to wake their group"
+        "Writes that first had to wake an idle shard, which takes one round trip."
     );
     metrics::describe_counter!(
         "cirrus_group_wakes_by_followers_total",
-        "Sleeping groups that woke because a follower needed its leader"
+        "Times that an idle shard woke because a follower had to catch up."
     );
     metrics::describe_counter!(
         "cirrus_group_heartbeats_total",
-        "Heartbeats of single groups that this node received"
+        "Raft heartbeats that this node has received from shards that are not idle."
     );
     metrics::describe_gauge!(
         "cirrus_replicas_asleep",
-        "Replicas whose groups sleep because they are idle"
+        "Replicas whose shards are idle, and so send no heartbeats of their own."
     );
     let asleep_gauge = metrics::gauge!("cirrus_replicas_asleep");
     // A sleeping leader wakes after `election_min_ms` without a quorum's confirmation, so two

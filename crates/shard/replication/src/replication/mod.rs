@@ -490,78 +490,89 @@ fn data_dir_failure(config: &ReplicationConfig, error: impl std::fmt::Display) -
 }
 
 fn describe_metrics() {
-    metrics::describe_histogram!("cirrus_batch_commands", "Commands in a proposal");
+    metrics::describe_histogram!(
+        "cirrus_batch_commands",
+        "Number of write requests that share one entry of the Raft log. Label: `shard`."
+    );
     metrics::describe_histogram!(
         "cirrus_commit_seconds",
-        "From a proposal until the leader has applied it"
+        "Commit latency: the time from proposing a log entry until the leader has applied the \
+         entry. Label: `shard`."
     );
     metrics::describe_histogram!(
         "cirrus_evaluate_seconds",
-        "Time for evaluating the commands of a batch"
+        "Time that the leader took to run one batch of requests, before replication. Label: \
+         `shard`."
     );
     metrics::describe_histogram!(
         "cirrus_lock_wait_seconds",
-        "How long commands that met a lock have waited"
+        "Time that a request waited for the locks of transactions across shards. Label: `shard`."
     );
     metrics::describe_histogram!(
         "cirrus_read_index_reads",
-        "Reads that one round of messages confirmed"
+        "Number of linearizable reads that one round of messages to the other nodes confirmed."
     );
     metrics::describe_counter!(
         "cirrus_command_prefetches_total",
-        "Times that a command let others pass while its data was read from the disk"
+        "Times that a request let other requests pass while its data was read from disk. If most \
+         requests do so, more memory would help."
     );
     metrics::describe_counter!(
         "cirrus_commands_yielded_total",
-        "Slow commands that let others pass"
+        "Slow SQL requests that continued in the background, so that other requests to the shard \
+         could run. Label: `shard`."
     );
     metrics::describe_counter!(
         "cirrus_evaluator_panics_total",
-        "Commands that caused a panic"
+        "Requests that hit a bug (a panic) in the node, and failed with `INTERNAL`. No shipped \
+         alert watches this metric, so add your own alert for any increase. Label: `shard`."
     );
     metrics::describe_counter!(
         "cirrus_group_failures_total",
-        "Raft groups that failed and were restarted"
+        "Times that the shard's replica on this node failed and was restarted. Label: `shard`."
     );
     metrics::describe_counter!(
         "cirrus_proposals_applied_total",
-        "Proposals that took effect"
+        "Entries of the Raft log whose writes took effect. Label: `shard`."
     );
     metrics::describe_counter!(
         "cirrus_proposals_skipped_total",
-        "Proposals of deposed leaders that were skipped"
+        "Entries of the Raft log that were skipped because they came from a former leader. A few \
+         are normal during a failover. Label: `shard`."
     );
     metrics::describe_counter!(
         "cirrus_replicas_lost_total",
-        "Replicas whose files were unusable"
+        "Replicas on this node whose files were unusable. Label: `shard`."
     );
     metrics::describe_gauge!(
         "cirrus_replicas_damaged",
-        "Replicas with a damaged block that have not been rebuilt yet"
+        "Replicas on this node that have a corrupt block, and have not been rebuilt yet."
     );
     metrics::describe_counter!(
         "cirrus_replicas_rebuilt_total",
-        "Damaged states that were replaced with a leader's"
+        "Corrupt replicas that were replaced with a copy from the shard's leader."
     );
     metrics::describe_counter!(
         "cirrus_scrub_bytes_total",
         metrics::Unit::Bytes,
-        "Keys and values that the scrub has read"
+        "Size of the keys and values that the background check for disk corruption (the scrub) has \
+         read."
     );
     metrics::describe_counter!(
         "cirrus_replicas_removed_total",
-        "Replicas that were deleted after a move"
+        "Replicas that this node deleted after they had moved to another node."
     );
     metrics::describe_counter!(
         "cirrus_splits_total",
-        "Replicas of new shards that were split off"
+        "Replicas that this node has split in two."
     );
     metrics::describe_counter!(
         "cirrus_early_elections_total",
-        "Attempts to replace a leader whose process had ended"
+        "Leader elections that began without a timeout, because the leader's process had ended."
     );
     metrics::describe_counter!(
         "cirrus_vote_requests_total",
-        "Requests for a vote or a pre-vote that this node sent"
+        "Requests for a vote or pre-vote that this node has sent. The count stays constant while \
+         all shards have leaders."
     );
 }

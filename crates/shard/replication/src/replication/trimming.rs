@@ -78,20 +78,21 @@ fn describe_metrics() {
     metrics::describe_gauge!(
         "cirrus_shard_log_bytes",
         metrics::Unit::Bytes,
-        "Entries in a replica's log"
+        "Size of the entries in a replica's Raft log. Label: `shard`."
     );
     metrics::describe_counter!(
         "cirrus_followers_left_behind_total",
-        "Followers that were too slow for the log that is kept"
+        "Times that a follower fell so far behind that it needed a snapshot. Label: `shard`."
     );
     metrics::describe_counter!(
         "cirrus_snapshots_skipped_total",
-        "Snapshots that arrived after their entries"
+        "Snapshots that were received but not installed, because the replica had caught up \
+         meanwhile."
     );
     metrics::describe_counter!(
         "cirrus_snapshot_sent_bytes_total",
         metrics::Unit::Bytes,
-        "Snapshots sent to followers"
+        "Size of the snapshots that this node has sent to followers."
     );
 }
 

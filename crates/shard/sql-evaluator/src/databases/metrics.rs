@@ -72,39 +72,46 @@ impl RequestKind {
 pub(crate) fn describe() {
     metrics::describe_counter!(
         "cirrus_sql_requests_total",
-        "Requests to databases that were evaluated, by kind"
+        "SQL requests, by kind. For example, `batch` counts SQL in batches, and `call` counts \
+         `sql.exec` and `sql.query` in procedures. Label: `request`."
     );
     metrics::describe_counter!(
         "cirrus_sql_failures_total",
-        "Those that failed, by kind and reason"
+        "SQL requests that failed. Labels: `request`, `reason`."
     );
     metrics::describe_histogram!(
         "cirrus_sql_seconds",
         Unit::Seconds,
-        "Evaluating one request to a database"
+        "Time that a SQL request took to run. For the kind `stream`, only CPU time counts. Label: \
+         `request`."
     );
     metrics::describe_counter!(
         "cirrus_sql_write_bytes_total",
         Unit::Bytes,
-        "Keys and values written for databases"
+        "Size of the data that SQL requests have written. Label: `request`."
     );
     metrics::describe_counter!(
         "cirrus_sql_pages_written_total",
-        "Pages of databases written or removed by statements"
+        "Database pages that SQL statements have written or removed."
     );
     metrics::describe_counter!(
         "cirrus_sql_opens_total",
-        "Requests that opened their database, found it open, or were reassigned a connection"
+        "SQL requests whose database had to be `opened`, was `found_open`, or was `reassigned` an \
+         open connection. If many are `opened`, raise `sql.open_bytes`. Label: `database`."
     );
     metrics::describe_counter!(
         "cirrus_sql_upgrades_total",
-        "Upgrades to a schema's version, by outcome"
+        "Migrations of a database to another schema version. The outcome is `upgraded` or \
+         `failed`. Label: `outcome`."
     );
-    metrics::describe_gauge!("cirrus_sql_open_databases", "Databases that are kept open");
+    metrics::describe_gauge!(
+        "cirrus_sql_open_databases",
+        "Databases that stay open between requests."
+    );
     metrics::describe_gauge!(
         "cirrus_sql_open_bytes",
         Unit::Bytes,
-        "Memory of the databases that are kept open"
+        "Memory of the databases that stay open between requests."
     );
 }
 

@@ -64,7 +64,7 @@ impl SqlConnections {
     pub(crate) fn new(large_changes: &Arc<LargeChanges>) -> Arc<Self> {
         metrics::describe_gauge!(
             "cirrus_sql_connections",
-            "Connections with an open transaction or temporary tables"
+            "SQL connections that have an open transaction or temporary tables."
         );
         Arc::new(SqlConnections {
             large_changes: large_changes.clone(),

@@ -497,40 +497,45 @@ fn describe_metrics() {
     metrics::describe_histogram!(
         "cirrus_log_fsync_seconds",
         Unit::Seconds,
-        "Writing and fsyncing one batch of the log"
+        "Time to write and fsync one batch of the Raft log. This time is the disk's share of write \
+         latency."
     );
     metrics::describe_histogram!(
         "cirrus_log_batch_operations",
-        "Operations that shared one fsync"
+        "Number of operations on the Raft log that shared one fsync."
     );
     metrics::describe_counter!(
         "cirrus_log_append_bytes_total",
         Unit::Bytes,
-        "Bytes of entries appended"
+        "Size of the entries that were appended to the Raft log."
     );
     metrics::describe_gauge!(
         "cirrus_log_cache_bytes",
         Unit::Bytes,
-        "Log entries kept in memory"
+        "Size of the Raft log entries that are cached in memory."
     );
     metrics::describe_counter!(
         "cirrus_log_disk_reads_total",
-        "Log reads that the cache could not serve alone"
+        "Reads of Raft log entries that were not in memory. Slow followers and restarts cause such \
+         reads."
     );
-    metrics::describe_gauge!("cirrus_log_segments", "Segment files of the log");
+    metrics::describe_gauge!(
+        "cirrus_log_segments",
+        "Number of files that the Raft log has."
+    );
     metrics::describe_gauge!(
         "cirrus_log_segment_bytes",
         Unit::Bytes,
-        "Size of the log's segment files"
+        "Disk space that the files of the Raft log take."
     );
     metrics::describe_gauge!(
         "cirrus_log_live_bytes",
         Unit::Bytes,
-        "What of the log's segments is still needed"
+        "Size of the Raft log entries that are still needed."
     );
     metrics::describe_counter!(
         "cirrus_log_failures_total",
-        "I/O errors that failed the node's log"
+        "I/O errors after which the node's Raft log refuses all writes."
     );
     metrics::counter!("cirrus_log_failures_total").increment(0);
 }
