@@ -8,6 +8,7 @@ import { Empty, Failure, Notice } from "./components/feedback";
 import { Icon } from "./components/icon";
 import { Page } from "./components/layout";
 import { capitalized } from "./format";
+import { JobsPage } from "./jobs/page";
 import { ProceduresPage } from "./procedures/page";
 import { type Query, useQuery } from "./requests";
 import { href, usePath } from "./route";
@@ -20,7 +21,7 @@ import { TopPage } from "./top/page";
 import { UserSearch } from "./users/search";
 import { UserPage } from "./users/page";
 
-const SECTIONS = ["cluster", "top", "users", "procedures", "schemas", "access"] as const;
+const SECTIONS = ["cluster", "top", "jobs", "users", "procedures", "schemas", "access"] as const;
 
 export function Shell() {
   const { identity } = useSession();
@@ -97,6 +98,7 @@ function Section({ section, path, status }: { section: string; path: string[]; s
   if (error) return <Failure error={error} retry={retry} />;
   if (section === "cluster") return <ClusterPage status={status} />;
   if (section === "top") return <TopPage />;
+  if (section === "jobs") return <JobsPage />;
   if (section === "users") return path[0] === undefined ? <UserSearch /> : <UserPage user={path[0]} path={path.slice(1)} />;
   if (section === "procedures") return <ProceduresPage name={path[0]} tab={path[1]} />;
   if (section === "schemas") return <SchemasPage dbname={path[0]} />;

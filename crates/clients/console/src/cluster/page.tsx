@@ -1,4 +1,4 @@
-import type { StatusResponse } from "cirrus-db/v1/cluster";
+import type { HealthFinding, StatusResponse } from "cirrus-db/v1/cluster";
 import { Badge, Loaded, Notice, Prose, Requires, type Tone } from "../components/feedback";
 import { Card, Page } from "../components/layout";
 import { capitalized, counted, listed } from "../format";
@@ -8,6 +8,8 @@ import { versions } from "../status";
 import { Backups, Events, Plan, Upgrade } from "./activity";
 import { ClusterMap } from "./map";
 import { Traffic } from "./traffic";
+
+const describe = ({ severity, condition, message }: HealthFinding) => `${severity} \`${condition}\`: ${capitalized(message)}`;
 
 function Findings({ tone, texts }: { tone: Tone; texts: string[] }) {
   if (texts.length === 0) return null;
@@ -34,8 +36,7 @@ export function ClusterPage({ status }: { status: Query<StatusResponse> }) {
       </Page>
     );
   const isOutdated = status.error !== undefined;
-  const textsOf = (severity: string) =>
-    data.findings.filter((finding) => finding.severity === severity).map(({ message, condition }) => `${message} [${condition}]`);
+  const textsOf = (severity: string) => data.findings.filter((finding) => finding.severity === severity).map(describe);
   const critical = textsOf("critical");
   // A node of version 0.3 sends only warnings, and end users get neither findings nor warnings.
   const notReady = data.notReady ? [`this node is not ready: ${data.notReady}`] : [];

@@ -2,6 +2,7 @@ const PATHS = {
   logo: "M8 8h7q3 0 3-2.5M5 12h11q3 0 3-2M7 16h6q3 0 3 2",
   cluster: "M4 4h16v6H4zM4 14h16v6H4zM8 7h.1M8 17h.1",
   top: "M3 12h4l3-8 4 16 3-8h4",
+  jobs: "M12 3a9 9 0 1 0 .01 0M12 7v5l3 2",
   users: "M12 4a4 4 0 1 0 .01 0M4 21q1-6 8-6t8 6",
   procedures: "m8 7-5 5 5 5M16 7l5 5-5 5M13 5l-2 14",
   schemas: "M4 5h16v14H4zM4 10h16M10 10v9",

@@ -2,12 +2,14 @@ import { DefinitionKind, ReleaseAction, type ReleaseChange, type ReleasePlan } f
 import { escapeText } from "../bytes";
 import { words } from "../format";
 
-/** What a release changes, with a line for each definition. */
+/** What a release changes, with a line for each definition. A canary's lines have details, such as a library's own share. */
 export function Changes({ plan }: { plan: ReleasePlan }) {
   return (
     <div>
       {plan.changes.map((change) => (
-        <div>{describe(change)}</div>
+        <div>
+          {describe(change)} {plan.canaryPercent > 0 && change.detail && <span class="muted">({escapeText(change.detail)})</span>}
+        </div>
       ))}
     </div>
   );

@@ -62,7 +62,8 @@ export function ReleasesOf({ project, onChange }: { project: string; onChange?: 
             keyOf={({ plan }) => String(plan!.releaseAfter)}
             empty={<NoReleases />}
             columns={[
-              ["Release", (release) => numberAndState(release, currentRelease), "narrow"],
+              ["Release", ({ plan }) => String(plan!.releaseAfter), "narrow"],
+              ["State", (release) => stateOf(release, releases, currentRelease), "narrow"],
               ["Changes", ({ plan }) => <Changes plan={plan!} />, "data"],
               ["Deployed", ({ createdAtMs, createdBy }) => timeAndAuthor(createdAtMs, createdBy), "data"],
               ["Rolled back", ({ rolledBackAtMs, rolledBackBy }) => timeAndAuthor(rolledBackAtMs, rolledBackBy), "data"],
@@ -117,15 +118,16 @@ function Actions({ plan, currentRelease, onAnswer }: ActionsProps) {
   );
 }
 
-function numberAndState({ plan, rolledBackAtMs }: Release, currentRelease: bigint) {
+/** The states of `cirrus releases`. */
+function stateOf({ plan, hasFailed, rolledBackAtMs }: Release, releases: Release[], currentRelease: bigint) {
   const { releaseAfter, canaryPercent } = plan!;
-  const current = canaryPercent > 0 ? <Badge tone="warning">canary, {canaryPercent} %</Badge> : <Badge tone="good">current</Badge>;
-  return (
-    <>
-      {String(releaseAfter)} {releaseAfter === currentRelease && current}
-      {rolledBackAtMs > 0 && <Badge tone="warning">rolled back</Badge>}
-    </>
-  );
+  const canary = releases.find((release) => release.plan!.canaryPercent > 0);
+  if (canaryPercent > 0) return <Badge tone="warning">canary, {canaryPercent} %</Badge>;
+  if (releaseAfter === currentRelease) return <Badge tone="good">current</Badge>;
+  if (hasFailed) return <Badge tone="bad">failed, rolled back</Badge>;
+  if (rolledBackAtMs > 0) return <Badge tone="warning">rolled back</Badge>;
+  if (releaseAfter === canary?.plan!.releaseBefore) return <Badge tone="good">current for the others</Badge>;
+  return <Badge>replaced</Badge>;
 }
 
 const timeAndAuthor = (atMs: bigint, author: string) => time(atMs) + (author && ` by ${escapeText(author)}`);

@@ -1,26 +1,21 @@
 import { Access } from "cirrus-db/v1/access";
-import { ReadConsistency } from "cirrus-db/v1/common";
-import { Sql } from "cirrus-db/v1/sql";
+import { KeyValue } from "cirrus-db/v1/key_value";
 import { useState } from "preact/hooks";
-import { escapeBytes, unescapeBytes, userOfKey } from "../bytes";
+import { escapeBytes, unescapeBytes } from "../bytes";
 import { Empty, Loaded, MissingNodes } from "../components/feedback";
 import { Form } from "../components/form";
 import { Card, Page } from "../components/layout";
-import { Table } from "../components/table";
+import { PAGE_ROWS, Table, usePages } from "../components/table";
 import { rounded, size } from "../format";
 import { useDebounced, useQuery } from "../requests";
 import { href, navigate } from "../route";
 import { db, useSession } from "../session";
 import { may } from "./rights";
 
-const SUGGESTIONS_MAX = 24;
-const SCANNED_KEYS = 200;
-
 export function UserSearch() {
   const session = useSession();
   const [text, setText] = useState(escapeBytes(session.identity.onlyUser));
   const prefix = useDebounced(text);
-  const found = useQuery((signal) => suggest(prefix, signal), [prefix]);
   return (
     <Page title="Users">
       <Form class="row search" onSubmit={() => navigate("users", escapeBytes(unescapeBytes(text)))}>
@@ -34,63 +29,65 @@ export function UserSearch() {
         />
         <button class="primary">Open</button>
       </Form>
-      <Card title={prefix ? "Suggestions" : "Some users"}>
-        <Loaded query={found}>
-          {(users) => {
-            if (users === null) return <Empty title="You may not list all users">Enter a user's whole name, and open it.</Empty>;
-            if (users.length === 0)
-              return (
-                <Empty title="No user was found">
-                  {
-                    "A user such as ada owns the keys with `{ada}` in them, and the databases `ada/…`. Open any name to see or add its data."
-                  }
-                </Empty>
-              );
-            return (
-              <div class="row">
-                {users.map((user) => (
-                  <a class="chip" href={href("users", user)}>
-                    {user}
-                  </a>
-                ))}
-              </div>
-            );
-          }}
-        </Loaded>
+      <Card title={prefix ? "Matching users" : "All users"}>
+        <UserList prefix={prefix} />
       </Card>
       {session.may.cluster && <TopUsers />}
     </Page>
   );
 }
 
-/** There is no list of users, so this looks at the first keys and databases. Returns null if the caller may not. */
-async function suggest(prefix: string, signal: AbortSignal): Promise<string[] | null> {
-  if (!(await may("read", { prefix: new Uint8Array() }))) return null;
-  const list = { userPrefix: unescapeBytes(prefix), pageSize: SUGGESTIONS_MAX, consistency: ReadConsistency.STALE };
-  const [{ databases }, ...owners] = await Promise.all([
-    db.raw.send(Sql.method.list, list, { signal }),
-    ownersOf(`{${prefix}`, signal),
-    ownersOf(prefix, signal),
-  ]);
-  const users = new Set([...databases.map(({ database }) => escapeBytes(database!.user)), ...owners.flat()]);
-  return [...users]
-    .filter((user) => user.startsWith(prefix))
-    .sort()
-    .slice(0, SUGGESTIONS_MAX);
+function UserList({ prefix }: { prefix: string }) {
+  const [start, pageButtons] = usePages(unescapeBytes(prefix), [prefix]);
+  const list = useQuery((signal) => listUsers(unescapeBytes(prefix), start, signal), [start]);
+  return (
+    <Loaded query={list}>
+      {(users) => {
+        if (users === null) return <Empty title="You may not list all users">Enter a user's whole name, and open it.</Empty>;
+        return (
+          <>
+            <UserLinks names={users.slice(0, PAGE_ROWS).map(escapeBytes)} />
+            {pageButtons(users[PAGE_ROWS])}
+          </>
+        );
+      }}
+    </Loaded>
+  );
 }
 
-async function ownersOf(prefix: string, signal: AbortSignal): Promise<string[]> {
-  const users = new Set<string>();
-  for (let start = ""; ;) {
-    const keys = [];
-    const range = { prefix: unescapeBytes(prefix), start: unescapeBytes(start), limit: SCANNED_KEYS };
-    for await (const { key } of db.scan({ ...range, keysOnly: true, consistency: "stale", signal })) keys.push(key);
-    for (const key of keys) users.add(userOfKey(key));
-    const last = keys[SCANNED_KEYS - 1];
-    if (!last || users.size >= SUGGESTIONS_MAX || !escapeBytes(last).startsWith(`{${userOfKey(last)}}`)) return [...users];
-    // One user's many keys must not hide the next users. "~" follows "}".
-    start = `{${userOfKey(last)}~`;
-  }
+function UserLinks({ names }: { names: string[] }) {
+  if (names.length === 0)
+    return (
+      <Empty title="No user was found">
+        {
+          "A user such as ada is listed if it has a key with `{ada}` in it, a database, a timer or a message. You can also open any other name."
+        }
+      </Empty>
+    );
+  return (
+    <div class="row">
+      {names.map((name) => (
+        <a class="chip" href={href("users", name)}>
+          {name}
+        </a>
+      ))}
+    </div>
+  );
+}
+
+/** Returns the users with this prefix from `start` on: more than fit on a page, if there are so many. Returns null if the caller may not. */
+async function listUsers(prefix: Uint8Array, start: Uint8Array, signal: AbortSignal): Promise<Uint8Array[] | null> {
+  if (!(await may("read", { prefix: new Uint8Array() }))) return null;
+  const hasPrefix = (name: Uint8Array) => prefix.every((byte, index) => name[index] === byte);
+  const users: Uint8Array[] = [];
+  let cursor = start;
+  // An answer may be short or empty although more users follow.
+  do {
+    const answer = await db.raw.send(KeyValue.method.listUsers, { cursor }, { signal });
+    users.push(...answer.users.filter(hasPrefix));
+    cursor = answer.cursor;
+  } while (users.length <= PAGE_ROWS && cursor.length > 0 && hasPrefix(cursor));
+  return users;
 }
 
 function TopUsers() {

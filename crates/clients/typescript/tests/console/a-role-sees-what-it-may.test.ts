@@ -3,6 +3,8 @@ import { join } from "node:path";
 import { test } from "node:test";
 import { Cirrus } from "cirrus-db";
 import { Access } from "cirrus-db/v1/access";
+import { Backups } from "cirrus-db/v1/backups";
+import { Cluster } from "cirrus-db/v1/cluster";
 import { History } from "cirrus-db/v1/history";
 import { Procedures } from "cirrus-db/v1/procedures";
 import { Projects } from "cirrus-db/v1/projects";
@@ -58,6 +60,7 @@ test("on a secure cluster", async (context) => {
       "users/ada/timers": "the right upload",
       "users/ada/usage": "the right cluster",
       top: "the right cluster",
+      jobs: "one of the rights backup, cluster, upload and schema",
       "procedures/shop": "the right upload",
       "access/roles": "the right access",
       "users/ada/databases": "a first note",
@@ -97,11 +100,25 @@ test("on a secure cluster", async (context) => {
       () => db.raw.send(Projects.method.rollback, {}),
       () => db.raw.send(testLibrary, {}),
       () => db.raw.send(changeTimers, {}),
+      () => db.raw.send(Procedures.method.changeBackfill, {}),
+      () => db.raw.send(Procedures.method.cancelTimerJob, {}),
+      () => db.raw.send(History.method.cancelUserRestore, {}),
+      () => db.raw.send(Backups.method.cancelRestore, {}),
+      () => db.raw.send(Backups.method.stopBackups, {}),
+      () => db.raw.send(Cluster.method.pauseMoves, {}),
       () => db.raw.send(Access.method.changeAccess, { change: { case: "setRole", value: { name: "reader", rules: ["allow all"] } } }),
       () => db.raw.stream(History.method.restoreUsers, {}).next(),
     ];
     for (const attempt of attempts) await assert.rejects(attempt, { reason: "PERMISSION_DENIED" });
     assert.equal(await db.getText("{ada}.mail"), "ada@example.org");
+  });
+
+  await context.test("a role with some rights sees the jobs of those kinds, and is told what it lacks", async () => {
+    await cirrus("role", "set", "reader", "allow read", "allow upload");
+    await reader.go("jobs");
+    await reader.page.reload();
+    await reader.sees("you also need the rights backup, cluster and schema");
+    await reader.sees("No job is running");
   });
 
   await context.test("a denial is explained and audited, and a revoked account is signed out", async () => {

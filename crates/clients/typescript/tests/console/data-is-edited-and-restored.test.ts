@@ -15,7 +15,8 @@ test("in the console", async (context) => {
 
   await context.test("every page of an empty cluster opens without a login", async () => {
     const ofUser = ["keys", "databases", "timeline", "timers", "usage"].map((tab) => `users/ada/${tab}`);
-    for (const path of ["cluster", "users", ...ofUser, "procedures", "procedures/new", "access/roles", "access/explain", "access/audit"]) {
+    const ofAccess = ["roles", "explain", "audit"].map((tab) => `access/${tab}`);
+    for (const path of ["cluster", "jobs", "users", ...ofUser, "procedures", "procedures/new", ...ofAccess]) {
       await visitor.go(path);
       await page.getByRole("alert").first().waitFor({ state: "detached" });
       await visitor.inspect(`empty-${path.replaceAll("/", "-")}`);
@@ -43,7 +44,7 @@ test("in the console", async (context) => {
     for (const key of ["ada", "{ada}.mail", "orders/{ada}", "{adam}.mail", "{ada23406}.mail"]) await db.put(key, "old");
     await visitor.go("users");
     await visitor.fill({ User: "ad" });
-    await visitor.sees("Suggestions");
+    await visitor.sees("Matching users");
     await page.locator(".chip", { hasText: /^ada$/ }).click();
     await visitor.sees("orders/{ada}");
     assert.deepEqual(await page.locator("td:first-child").allInnerTexts(), ["ada", "orders/{ada}", "{ada}.mail"]);
