@@ -90,7 +90,8 @@ def update(pages: list[str], only_checks: bool) -> list[str]:
 def main() -> None:
     arguments = parse_arguments()
     # An exit, unlike the signal's default action, also stops the temporary node.
-    signal.signal(signal.SIGTERM, lambda number, _frame: sys.exit(128 + number))
+    for ending in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(ending, lambda number, _frame: sys.exit(128 + number))
     try:
         outdated = update(arguments.pages or list(GENERATORS), arguments.check)
     except SourceError as error:

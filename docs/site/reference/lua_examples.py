@@ -34,6 +34,8 @@ end
 def with_checks(example: str) -> str:
     """Returns code that also fails if a line's results differ from those after its `-->`."""
     checked = re.sub(r"^(.+) --> (.+)$", r"check([=[\1]=], table.pack(\1), table.pack(\2))", example, flags=re.MULTILINE)
+    if "-->" in checked:
+        raise SourceError(f"write each result as `EXPRESSION --> RESULT` on one line, so that it is checked:\n{example}")
     return PRELUDE + checked
 
 

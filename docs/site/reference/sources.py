@@ -66,7 +66,7 @@ class Sources:
         """Returns what `cirrus` prints with these arguments. To address the node, pass `--endpoints` with `node().grpc_address`."""
         ended = self._run(*arguments)
         if ended.returncode != 0:
-            raise SourceError(f"`cirrus {' '.join(arguments)}` exited with {ended.returncode}:\n{ended.stderr}")
+            raise SourceError(f"`cirrus {' '.join(arguments)}` exited with {ended.returncode}:\n{ended.stdout}{ended.stderr}")
         return ended.stdout
 
     def node(self) -> Node:

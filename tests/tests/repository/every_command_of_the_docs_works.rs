@@ -172,6 +172,10 @@ fn pages_in_reading_order() -> Result<Vec<Page>> {
     for name in names {
         pages.push(Page::read(format!("docs/{name}"))?);
     }
+    ensure!(
+        pages.iter().any(Page::is_selected),
+        "CIRRUS_TEST_PAGE matches no page"
+    );
     Ok(pages)
 }
 
@@ -250,8 +254,9 @@ async fn newcomer(home: &Path) -> Result<Reader> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn in_the_readme_and_then_the_tutorials_in_one_shell() -> TestResult {
     let mut tutorials = pages_in_reading_order()?;
-    tutorials.retain(|page| page.directives.setup == Some(Setup::Tutorial) && page.is_selected());
+    tutorials.retain(|page| page.directives.setup == Some(Setup::Tutorial));
     assert!(!tutorials.is_empty(), "no tutorial was found");
+    tutorials.retain(Page::is_selected);
 
     let binary = cirrus_binary()?.display().to_string();
     let python = with_grpc().await?.display().to_string();
