@@ -76,8 +76,10 @@ class Sources:
         return self._node
 
     def _run(self, *arguments: str) -> subprocess.CompletedProcess:
-        command = [self._binary, *arguments]
-        return subprocess.run(command, capture_output=True, encoding="utf-8", timeout=TIMEOUT_SECONDS, check=False, **self._isolation())
+        # The help shows the name by which the program was called, whatever the name of its file is.
+        command = ["cirrus", *arguments]
+        output = {"capture_output": True, "encoding": "utf-8"}
+        return subprocess.run(command, executable=self._binary, timeout=TIMEOUT_SECONDS, check=False, **output, **self._isolation())
 
     def _isolation(self) -> dict:
         """Returns the options for a process that sees neither the developer's variables nor a running `cirrus dev`."""
