@@ -204,7 +204,7 @@ class Chart(unittest.TestCase):
         run("kubectl", "delete", "secret", "cirrus-admin")
         run("kubectl", "delete", "jobs", "--all")
         run("kubectl", "apply", "-f", "-", stdin=run("helm", "template", "cirrus", CHART, "--no-hooks", "-s", "templates/jobs.yaml").stdout)
-        self.until("the Job waits", lambda: "does not reach them: it does not exist" in self.log("cirrus-setup-*"))
+        self.until("the Job waits", lambda: "with the Secret cirrus-admin: it does not exist" in self.log("cirrus-setup-*"))
         run("kubectl", "replace", "--force", "-f", "-", stdin=self.cirrus("kubernetes", "credentials", "cirrus"))
         run("kubectl", "delete", "jobs", "--all")
         self.lose_volumes("cirrus-0")

@@ -144,7 +144,7 @@ def check_wrong_arguments(db):
     raises(ValueError, "limit", db.scan_page, limit=0)
     raises(TypeError, "list of keys", db.get_many, "ab")
     raises(TypeError, "ttl_ms", db.put, "k", "v", ttl_ms=5)
-    raises(TypeError, "a batch cannot get", db.batch, [cirrus.Operation.get("k")])
+    raises(TypeError, "a batch cannot contain a get", db.batch, [cirrus.Operation.get("k")])
     raises(OverflowError, "64-bit", db.incr, "n", 2**63)
     raises(OverflowError, "argument 1 does not fit", db.call, "check.echo", "k", 1, 2**63)
     raises(TypeError, "not set", db.call, "check.echo", "k", {1})

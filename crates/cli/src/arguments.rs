@@ -59,7 +59,7 @@ pub(crate) use sql::{
 };
 pub(crate) use top::TopArguments;
 
-/// A strongly consistent key-value service: its nodes and its client.
+/// Server and command-line client of Cirrus, a strongly consistent key-value service.
 #[derive(Debug, Parser)]
 #[command(name = "cirrus", version = version::line())]
 #[command(propagate_version = true, arg_required_else_help = true)]
@@ -85,15 +85,16 @@ pub(crate) struct Global {
     )]
     pub(crate) endpoints: Vec<String>,
     /// The id of the expected cluster, as shown by `cirrus status`. Nodes of any other cluster
-    /// refuse the request.
+    /// reject the request.
     #[arg(long, global = true, env = "CIRRUS_CLUSTER", value_name = "ID")]
     pub(crate) cluster: Option<String>,
-    /// Connect with TLS: a directory with the cluster's ca.crt, and perhaps your certificate.
-    /// CIRRUS_TOKEN, or CIRRUS_ACCOUNT with CIRRUS_PASSWORD, count before the certificate.
+    /// Connect with TLS, using this directory with the cluster's ca.crt and, optionally, your
+    /// client certificate. CIRRUS_TOKEN, or CIRRUS_ACCOUNT with CIRRUS_PASSWORD, takes precedence
+    /// over the certificate.
     #[arg(long, global = true, env = "CIRRUS_CREDENTIALS", value_name = "DIR")]
     credentials: Option<PathBuf>,
-    /// Maximum time for each request, including retries. Reads of the past get at least ten
-    /// minutes, and deploys one.
+    /// Timeout for each request, including retries. Point-in-time reads always get at least 10
+    /// minutes, and deploys at least 1 minute.
     #[arg(
         long,
         global = true,
@@ -197,7 +198,8 @@ impl Global {
 
         // If no node has answered at the default address, the user may not have a cluster yet.
         if target.endpoints == [DEFAULT_ENDPOINT] && error.failure.is_none() {
-            let hint = "start a cluster with `cirrus dev`, or name one in CIRRUS_ENDPOINTS";
+            let hint = "start a cluster with `cirrus dev`, or set CIRRUS_ENDPOINTS to your \
+                        cluster's address";
             error.message = format!("{} ({hint})", error.message);
         }
         Err(error)
@@ -206,75 +208,84 @@ impl Global {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run a node.
+    /// Start a server node.
     ///
-    /// Without flags, it is a one-node cluster that only this machine can reach.
+    /// Without flags, the node forms a single-node cluster that only this machine can reach.
     Serve(ServeArgs),
-    /// Run a local cluster until you press Ctrl-C, with a process for each node.
+    /// Run a local development cluster until you press Ctrl-C.
     ///
-    /// While it runs, your other commands go to it, unless you name --endpoints. If this directory
-    /// has a project, it is deployed at the start, and whenever you save one of its files. The
-    /// log lines and failed calls of procedures go to standard error.
+    /// Each node is a separate process. Your other commands connect to this cluster, unless you
+    /// pass --endpoints. If the current directory has a project, the project is deployed at
+    /// startup, and whenever you save one of its files. The log lines and failed calls of
+    /// procedures go to standard error.
     Dev(DevArgs),
-    /// Show the nodes and shards of the cluster, and what is wrong.
+    /// Show the cluster's status: nodes, shards and warnings.
     Status {
         /// Show the status again every second, until you press Ctrl-C.
         #[arg(long)]
         watch: bool,
-        /// Exit with 1 if there is a warning.
+        /// Exit with status 1 if there is a warning.
         #[arg(long, conflicts_with = "watch")]
         check: bool,
     },
-    /// Find out why it is slow: show the hottest users, keys, procedures, lines of Lua and SQL
-    /// statements, open transactions, waits for locks, and the disks' latency.
+    /// Diagnose performance: show hot keys, slow queries and lock waits.
+    ///
+    /// Shows the hottest users, keys, procedures, lines of Lua and SQL statements, as well as open
+    /// transactions, lock waits and disk latency.
     Top(TopArguments),
-    /// Say whether the node on this machine is ready, and if not, why; exit 1 if it is not. This
-    /// needs no credentials.
+    /// Run a health check on the local node.
+    ///
+    /// If the node is not ready, the command prints the reason, and exits with status 1. No
+    /// credentials are needed.
     Health {
         /// The node's HTTP address. [default: every node of a running `cirrus dev`, or
         /// 127.0.0.1:7180]
         #[arg(long, env = "CIRRUS_HTTP_LISTEN", value_name = "HOST:PORT")]
         address: Option<String>,
-        /// Only check that it needs no restart.
+        /// Check only liveness, which means that the node does not need a restart.
         #[arg(long)]
         live: bool,
     },
-    /// Create a cluster, add and remove its nodes, change its settings, and compare its replicas.
+    /// Manage the cluster: add and remove nodes, split shards, change settings, verify replicas.
     #[command(subcommand)]
     Cluster(ClusterCommand),
-    /// Prepare, watch and finish an upgrade from node to node.
+    /// Check, run and finalize a rolling upgrade.
     #[command(subcommand)]
     Upgrade(UpgradeCommand),
-    /// Run the steps of the Helm chart, inside its pods.
+    /// Run the Helm chart's hooks and setup steps, inside its pods.
     #[command(subcommand)]
     Kubernetes(KubernetesCommand),
-    /// Make, list, check, schedule and prune backups.
+    /// Create, list, verify, schedule and prune backups.
     #[command(subcommand)]
     Backup(BackupCommand),
-    /// Fill a new, empty cluster from backups, up to any moment.
+    /// Restore backups into a new, empty cluster (point-in-time recovery).
     Restore(RestoreArgs),
-    /// List, follow or cancel long operations: backups, restores, backfills, rollouts, jobs on
-    /// timers, moves.
+    /// List, follow or cancel background jobs.
+    ///
+    /// Jobs are backups, restores, backfills, schema rollouts, bulk changes of timers, and replica
+    /// moves.
     Jobs(JobsArgs),
-    /// Show what changed, when, and by which procedure and request.
+    /// Show the change history: what changed, when, and by which procedure and request.
     History(HistoryArgs),
-    /// Return single users to a past moment, while the cluster serves.
+    /// Restore individual users (tenants) to a point in time, while the cluster stays online.
     RestoreUser(RestoreUserArgs),
-    /// Copy a user's keys and databases to a new name.
+    /// Clone a user (tenant): copy the user's keys and databases to a new name.
     ForkUser(ForkUserArgs),
-    /// Change the level of the nodes' logs, or collect a bundle for a bug report.
+    /// Change the nodes' log level, or collect a debug bundle for a bug report.
     #[command(subcommand)]
     Debug(DebugCommand),
-    /// Check the data directory of a stopped node, and say what to do; exit 1 if it is damaged.
+    /// Check a stopped node's data directory for corruption.
+    ///
+    /// The command recommends what to do next. The exit status is 1 if the directory is damaged.
     Doctor {
         /// The node's --data-dir.
         directory: PathBuf,
     },
-    /// Make a cluster go on after it has lost a majority for good.
+    /// Recover a cluster after permanent quorum loss.
     ///
-    /// Without flags, only show what may be lost.
+    /// Without flags, the command changes nothing, and only shows which data may be lost.
     Recover {
-        /// The ids of all nodes that do not answer. They are removed for good.
+        /// The ids of all unreachable nodes. These nodes are removed permanently.
         #[arg(
             long,
             value_delimiter = ',',
@@ -282,33 +293,41 @@ pub(crate) enum Command {
             requires = "accept_data_loss"
         )]
         lost: Vec<u64>,
-        /// Go on with the surviving replicas, although they may lack acknowledged writes.
+        /// Continue with the surviving replicas, although they may lack acknowledged writes.
         #[arg(long)]
         accept_data_loss: bool,
-        /// Change nothing, and list again the transactions of which a recovery has lost a part.
-        /// TIME is when the loss began. The exit status is 1 if the list may be incomplete.
+        /// List the cross-shard transactions that an earlier recovery has partly lost, and change
+        /// nothing. TIME is when the data loss began. The exit status is 1 if the list may be
+        /// incomplete.
         #[arg(long, value_name = "TIME", value_parser = crate::moments::parse)]
         #[arg(conflicts_with = "accept_data_loss")]
         list_torn_since: Option<u64>,
     },
-    /// Print a key's value; exit 1 if there is none.
+    /// Get a key's value.
+    ///
+    /// The exit status is 1 if the key does not exist.
     Get(GetArgs),
-    /// Print several keys as they were at one moment; exit 1 if a key has no value.
+    /// Get multiple keys from one consistent snapshot.
+    ///
+    /// The exit status is 1 if any of the keys does not exist.
     GetMany {
+        /// The keys to read.
         #[arg(required = true)]
         keys: Vec<OsString>,
     },
-    /// Store a value.
+    /// Set a key's value.
     Put(PutArgs),
-    /// Remove a key, a prefix or a range.
+    /// Delete a key, or all keys with a prefix or in a range.
     ///
-    /// A prefix or a range is deleted in steps. If the command is interrupted, run it again.
+    /// Deleting a prefix or a range is not atomic. If the command is interrupted, run it again.
     Delete(DeleteArgs),
-    /// Set or extend a key's TTL, and keep its value; exit 1 if there is no value.
+    /// Set or extend a key's TTL, without changing its value.
+    ///
+    /// The exit status is 1 if the key does not exist.
     Expire {
         #[command(flatten)]
         target: ExpiryArgs,
-        /// Let the value expire this long from now, such as 30s or 2h.
+        /// The new TTL, counted from now, such as 30s or 2h.
         #[arg(long, required = true, value_name = "DURATION", value_parser = parse_ttl)]
         ttl: Option<u64>,
         /// The old name of --ttl, in milliseconds.
@@ -316,9 +335,11 @@ pub(crate) enum Command {
         #[arg(value_parser = clap::value_parser!(u64).range(1..))]
         ttl_ms: Option<u64>,
     },
-    /// Remove a key's TTL; exit 1 if there is no value.
+    /// Remove a key's TTL, so that the key never expires.
+    ///
+    /// The exit status is 1 if the key does not exist.
     Persist(ExpiryArgs),
-    /// Add to the number stored under a key, and print the sum.
+    /// Increment a counter atomically, and print the new value.
     Incr(IncrementArgs),
     /// List keys and values in key order.
     ///
@@ -326,44 +347,55 @@ pub(crate) enum Command {
     Scan(ScanArgs),
     /// Count the keys with a prefix, or in a range.
     Count(RangeArgs),
-    /// List the users who have a key with a hash tag, a database, a timer or a message.
+    /// List the users (tenants).
+    ///
+    /// A user is listed if the user owns a key with a hash tag, a database, a timer or a message.
     ListUsers,
-    /// Delete a user's keys, databases, timers and messages. Backups and the history keep them.
+    /// Delete a user (tenant): all of the user's keys, databases, timers and messages.
+    ///
+    /// The data remains in backups and in the history.
     DeleteUser {
-        /// The user, without braces.
+        /// The user's name, without braces: ada for the key `{ada}.mail`.
         user: OsString,
-        /// Do not ask. Scripts need this.
+        /// Do not ask for confirmation. Required in scripts.
         #[arg(long)]
         yes: bool,
     },
-    /// Print the changes of keys as they happen, until you press Ctrl-C.
+    /// Watch keys, and print each change as it happens, until you press Ctrl-C.
     Watch(WatchArgs),
-    /// Print all keys, databases, libraries, schemas, timers, messages and schedules as JSON lines,
-    /// which `cirrus import json` reads.
+    /// Export all data as JSON lines, which `cirrus import json` reads.
+    ///
+    /// The export goes to standard output. It contains all keys, databases, libraries, schemas,
+    /// timers, messages and schedules.
     Export {
-        /// Print only this user's keys, databases, timers, and the undelivered messages that the
-        /// user has sent.
+        /// Export only this user's keys, databases and timers, and the undelivered messages that
+        /// the user has sent.
         #[arg(long)]
         user: Option<OsString>,
     },
-    /// Import data from Tokyo Tyrant, LightCloud, SPHiveDB, SQLite files, text, or another cluster.
+    /// Import data from Redis, Tokyo Tyrant, LightCloud, SPHiveDB, SQLite files, text, or another
+    /// cluster.
     #[command(subcommand)]
     Import(ImportCommand),
     #[command(flatten)]
     Project(ProjectCommand),
-    /// Call a Lua procedure and print its result: a string as it is, anything else as JSON.
-    Call(CallArguments),
-    /// Evaluate Lua code on a user's data; a dry run unless --commit is given.
-    Eval(EvalArguments),
-    /// Call a Lua procedure exactly once for each user; exit 1 if a user fails.
+    /// Call a Lua procedure, and print its result.
     ///
-    /// The function gets the user's name as its key. The cluster runs the backfill by itself, also
-    /// after this command has ended: see `cirrus jobs`.
+    /// A string result is printed unchanged, and any other result as JSON.
+    Call(CallArguments),
+    /// Evaluate Lua code on a user's data, as a dry run unless you pass --commit.
+    Eval(EvalArguments),
+    /// Run a backfill: call a Lua procedure exactly once for each user.
+    ///
+    /// The procedure gets the user's name as its key. The backfill is a background job, which
+    /// continues after this command has exited: see `cirrus jobs`. The exit status is 1 if the call
+    /// fails for any user.
     Backfill(BackfillArgs),
-    /// Run libraries' tests without a server; exit 1 if any fail.
+    /// Run the unit tests of Lua libraries, without a server.
+    ///
+    /// The exit status is 1 if a test fails.
     Test(TestArguments),
-    /// Print what procedures have logged on all nodes or, with --follow, new lines as they are
-    /// written.
+    /// Print or follow the logs of procedures, from all nodes.
     Logs(LogsArgs),
     /// Manage Lua libraries, and their versions, running calls, schedules and timers.
     #[command(subcommand)]
@@ -373,7 +405,7 @@ pub(crate) enum Command {
     Sql(SqlCommand),
     #[command(flatten)]
     Security(SecurityCommand),
-    /// Measure throughput and latency.
+    /// Run a benchmark that measures throughput and latency.
     Bench(cirrus_bench::BenchArgs),
     /// Print a configuration file for `cirrus serve --config`, with every setting explained and
     /// commented out.
@@ -382,6 +414,7 @@ pub(crate) enum Command {
     ///
     /// For bash: source <(cirrus completions bash)
     Completions {
+        /// The shell for which to print the script.
         #[arg(value_enum)]
         shell: clap_complete::Shell,
     },
@@ -394,12 +427,13 @@ pub(crate) enum Command {
 
 #[derive(Debug, Args)]
 pub(crate) struct GetArgs {
+    /// The key to read.
     pub(crate) key: OsString,
-    /// How fresh the value must be.
+    /// The read consistency level.
     #[arg(long, value_enum, default_value_t = Consistency::Linearizable)]
     pub(crate) consistency: Consistency,
-    /// Print the value that the key had at this time, such as '10 minutes ago'. This needs an
-    /// archive.
+    /// Print the value that the key had at this time, such as '10 minutes ago'. Requires a backup
+    /// archive: see `cirrus backup create`.
     #[arg(long, value_name = "TIME", conflicts_with = "consistency")]
     #[arg(value_parser = crate::moments::parse)]
     pub(crate) at: Option<u64>,
@@ -413,9 +447,10 @@ pub(crate) struct GetArgs {
 pub(crate) enum Consistency {
     /// Sees every write that was acknowledged before the read.
     Linearizable,
-    /// The leader's state, as long as its lease is valid.
+    /// Reads from the leader without a quorum round trip. Relies on the nodes' clocks running at
+    /// the same rate.
     Lease,
-    /// The state of any replica, however old.
+    /// Reads from any replica, and may miss recent writes.
     Stale,
 }
 
@@ -431,26 +466,27 @@ impl From<Consistency> for cirrus_client::v1::ReadConsistency {
 
 #[derive(Debug, Args)]
 pub(crate) struct PutArgs {
+    /// The key to write.
     pub(crate) key: OsString,
-    /// The value; `-` reads it from standard input, `@FILE` from a file.
+    /// The value. `-` reads the value from standard input, and `@FILE` reads it from a file.
     #[arg(allow_hyphen_values = true)]
     pub(crate) value: OsString,
-    /// Let the value expire after this time, such as 30s or 2h. [default: never]
+    /// The key's TTL: the key expires after this time, such as 30s or 2h. [default: never]
     #[arg(long, value_name = "DURATION", value_parser = parse_ttl)]
     pub(crate) ttl: Option<u64>,
     /// The old name of --ttl, in milliseconds; 0: never.
     #[arg(long, hide = true, value_name = "MS", conflicts_with = "ttl")]
     pub(crate) ttl_ms: Option<u64>,
-    /// Keep the old value's expiry. --ttl then applies only if the key has no value.
+    /// Keep the key's current TTL. --ttl then applies only if the key does not exist yet.
     #[arg(long)]
     pub(crate) keep_ttl: bool,
     /// Print the previous value, if there was one, instead of the new version.
     #[arg(long)]
     pub(crate) return_previous: bool,
-    /// Write only if the key has no value.
+    /// Write only if the key does not exist.
     #[arg(long, conflicts_with = "if_version")]
     pub(crate) if_absent: bool,
-    /// Write only if the value has this version.
+    /// Compare and swap: write only if the key has this version.
     #[arg(long, value_name = "VERSION")]
     pub(crate) if_version: Option<u64>,
     /// A 32-bit number to store with the value.
@@ -463,9 +499,10 @@ const RANGE_FLAGS: [&str; 4] = ["prefix", "start", "end", "all"];
 
 #[derive(Debug, Args)]
 pub(crate) struct DeleteArgs {
+    /// The key to delete. Omit the key to delete a prefix or a range.
     #[arg(required_unless_present_any = RANGE_FLAGS, conflicts_with_all = RANGE_FLAGS)]
     pub(crate) key: Option<OsString>,
-    /// Delete only if the value has this version.
+    /// Delete only if the key has this version.
     #[arg(long, value_name = "VERSION", conflicts_with_all = RANGE_FLAGS)]
     pub(crate) if_version: Option<u64>,
     /// Print the deleted value, if there was one, instead of its version.
@@ -473,33 +510,35 @@ pub(crate) struct DeleteArgs {
     pub(crate) return_previous: bool,
     #[command(flatten)]
     pub(crate) range: RangeArgs,
-    /// Allow a range without --start or --end. Alone, this deletes every key.
+    /// Allow a range without --start or --end. Without any prefix or bound, --all deletes every
+    /// key.
     #[arg(long)]
     pub(crate) all: bool,
-    /// Count the keys of the prefix or range, and delete nothing.
+    /// Count the keys with the prefix or in the range, and delete nothing.
     #[arg(long, conflicts_with = "key")]
     pub(crate) dry_run: bool,
-    /// Delete the prefix or range without asking.
+    /// Delete the prefix or range without asking for confirmation.
     #[arg(long, conflicts_with = "key")]
     pub(crate) yes: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct ExpiryArgs {
+    /// The key whose TTL to change.
     pub(crate) key: OsString,
-    /// Change the TTL only if the value has this version.
+    /// Change the TTL only if the key has this version.
     #[arg(long, value_name = "VERSION")]
     pub(crate) if_version: Option<u64>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct IncrementArgs {
+    /// The counter's key.
     pub(crate) key: OsString,
     /// The number to add; may be negative.
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     pub(crate) delta: i64,
-    /// If the key has no value yet, let the new value expire after this time, such as 30s or 2h.
-    /// [default: never]
+    /// The TTL, such as 30s or 2h. Applies only if the key does not exist yet. [default: never]
     #[arg(long, value_name = "DURATION", value_parser = parse_ttl)]
     pub(crate) ttl: Option<u64>,
     /// The old name of --ttl, in milliseconds; 0: never.
@@ -509,13 +548,13 @@ pub(crate) struct IncrementArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct RangeArgs {
-    /// Only keys that begin with this.
+    /// Select only the keys with this prefix.
     #[arg(long, conflicts_with_all = ["start", "end"])]
     pub(crate) prefix: Option<OsString>,
-    /// The first key of the range.
+    /// The start of the range (inclusive).
     #[arg(long)]
     pub(crate) start: Option<OsString>,
-    /// The first key after the range.
+    /// The end of the range (exclusive).
     #[arg(long)]
     pub(crate) end: Option<OsString>,
 }
@@ -527,10 +566,12 @@ pub(crate) struct ScanArgs {
     /// List the keys in descending order, so that --limit selects the last keys.
     #[arg(long)]
     pub(crate) reverse: bool,
-    /// Continue an earlier scan with the same range and direction.
+    /// Get the next page: pass the cursor that an earlier scan has printed. Use the same range and
+    /// direction.
     #[arg(long, allow_hyphen_values = true)]
     pub(crate) cursor: Option<OsString>,
-    /// Print at most this many keys. If more keys follow, standard error gets a cursor.
+    /// Print at most this many keys. If more keys follow, a pagination cursor is printed to
+    /// standard error.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) limit: Option<u64>,
     /// Do not print the values.

@@ -53,7 +53,10 @@ pub(crate) async fn execute(
     let replies = response.results.pop().unwrap_or_default().replies;
     match replies.last().and_then(Reply::decode) {
         Some((reply, _length)) => Ok(reply),
-        None => Err(cirrus_client::Failure::internal("a node's reply is no RESP").into()),
+        None => Err(cirrus_client::Failure::internal(
+            "a node's reply is not valid RESP (the Redis protocol)",
+        )
+        .into()),
     }
 }
 
@@ -77,7 +80,9 @@ pub(crate) async fn dump(
         // ZSCAN returns each member before its score, but ZADD takes the score first.
         "zset" => dump.scan("ZSCAN", "ZADD", &[1, 0]).await?,
         "stream" => dump.stream().await?,
-        other => bail!("the type {other} belongs to a module of Redis, and Cirrus has none"),
+        other => {
+            bail!("the type {other} belongs to a Redis module, and Cirrus does not support modules")
+        }
     }
     Ok(dump.commands)
 }
@@ -211,8 +216,8 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
             }
         }
         bail!(
-            "the list is too large to read at once, and keeps changing: stop its writers for a \
-             moment, or export a restored backup"
+            "the list is too large to read at once, and keeps changing; pause writes to the list, \
+             or export from a restored backup"
         )
     }
 

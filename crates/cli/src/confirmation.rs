@@ -9,7 +9,7 @@ use crate::output;
 pub(crate) fn confirm(effect: &str) -> Result<(), CommandError> {
     if !io::stdin().is_terminal() {
         return Err(CommandError::local(format!(
-            "this {effect}: confirm with --yes"
+            "this command {effect}; confirm with --yes"
         )));
     }
 
@@ -17,7 +17,7 @@ pub(crate) fn confirm(effect: &str) -> Result<(), CommandError> {
     let mut answer = String::new();
     io::stdin().read_line(&mut answer)?;
     if answer.trim() != "yes" {
-        return Err(CommandError::local("nothing was changed"));
+        return Err(CommandError::local("not confirmed, so nothing was changed"));
     }
     Ok(())
 }

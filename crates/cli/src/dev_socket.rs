@@ -111,8 +111,8 @@ impl DevConnection {
         writeln!(self.stream.get_mut(), "{line}")?;
         receive(&mut self.stream).map_err(|error| match error.kind() {
             ErrorKind::UnexpectedEof => io::Error::other(
-                "`cirrus dev` has not answered: it is stopping, or it is an older version, which \
-                 you must restart with this one",
+                "`cirrus dev` did not respond: it is either shutting down, or an older version \
+                 that you must restart with this version",
             ),
             _ => error,
         })

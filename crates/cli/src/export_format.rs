@@ -151,7 +151,7 @@ impl TryFrom<String> for MigrationFormat {
     fn try_from(name: String) -> Result<Self, String> {
         match SqlMigrationFormat::from_name(&name) {
             Some(format) => Ok(MigrationFormat(format)),
-            None => Err(format!("{name:?} is no format of migrations")),
+            None => Err(format!("{name:?} is not a known migration format")),
         }
     }
 }

@@ -73,7 +73,8 @@ impl ExportedDatabase {
             Err(error) if error.reason() == Some(Reason::PermissionDenied) => return None,
             Err(error) => {
                 output::explain(format!(
-                    "it is not known whether its schema's version {version} is withdrawn: {error}"
+                    "cannot check whether the database's schema version {version} is withdrawn: \
+                     {error}"
                 ));
                 return None;
             }
@@ -81,7 +82,7 @@ impl ExportedDatabase {
 
         output::explain(format!(
             "{} has the withdrawn version {version} of its schema. Its migrations up to number {} \
-             may not be those of the current version, and an import cannot tell.",
+             may differ from the current version's migrations, and an import cannot detect that.",
             output::database_name(&self.database),
             self.migration
         ));

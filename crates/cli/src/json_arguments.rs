@@ -17,7 +17,9 @@ pub(crate) fn parse(argument: &[u8]) -> Result<Option<Value>, String> {
 
     let first_byte = argument.trim_ascii_start().first();
     if matches!(first_byte, Some(b'[' | b'{' | b'"')) {
-        return Err(format!("it begins like JSON, but is none: {error}"));
+        return Err(format!(
+            "the argument starts like JSON, but is not valid JSON: {error}"
+        ));
     }
 
     // A number that is too large for a double is still valid JSON. Report it instead of passing it

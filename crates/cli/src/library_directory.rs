@@ -68,7 +68,10 @@ impl LibraryDirectory {
             check_library_name(&file.stem)
                 .map_err(|failure| CommandError::local(at(&file.path, failure.message)))?;
             if let Some(other) = paths_by_name.get(&file.stem) {
-                let problem = format!("{} is the same library", other.display());
+                let problem = format!(
+                    "{} has the same library name; rename or delete one of the files",
+                    other.display()
+                );
                 return Err(CommandError::local(at(&file.path, problem)));
             }
             paths_by_name.insert(file.stem, file.path);
@@ -82,7 +85,7 @@ impl LibraryDirectory {
         if self.libraries()?.is_empty() {
             return Err(CommandError::local(at(
                 &self.path,
-                "there is no library, which is a file *.lua or *.luau",
+                "no library was found; a library is a *.lua or *.luau file",
             )));
         }
         Ok(self
@@ -153,7 +156,8 @@ impl LibraryDirectory {
         let directory = self.path.display();
         let file = self.path.join(format!("{stem}.lua"));
         let problem = format!(
-            "there is no {stem}.lua in {directory} (from a cluster: cirrus proc show {stem} > {})",
+            "there is no {stem}.lua in {directory} (to download it from a cluster: cirrus proc \
+             show {stem} > {})",
             file.display()
         );
         Failure::new(Reason::LibraryNotFound, problem).with("library", stem)
@@ -194,7 +198,9 @@ impl LibrarySources for LibraryDirectory {
             };
             if found.is_some() {
                 let directory = self.path.display();
-                let problem = format!("both {stem}.lua and {stem}.luau are in {directory}");
+                let problem = format!(
+                    "both {stem}.lua and {stem}.luau are in {directory}; keep only one of the files"
+                );
                 return Err(Failure::new(Reason::LibraryInvalid, problem));
             }
             found = Some(Bytes::from(source));

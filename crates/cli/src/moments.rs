@@ -3,7 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 const FORMS: &str =
-    "write '10 minutes ago', 2026-03-01T14:30:00Z, 2026-03-01T15:30:00+01:00, or Unix milliseconds";
+    "use '10 minutes ago', 2026-03-01T14:30:00Z, 2026-03-01T15:30:00+01:00, or Unix milliseconds";
 /// Smaller numbers are probably seconds. As milliseconds, they would be before 2001.
 const UNIX_MS_MIN: u64 = 1_000_000_000_000;
 

@@ -109,7 +109,7 @@ impl ScheduleEntry {
     fn into_request(self, name: &str) -> Result<ScheduleProcedureRequest, String> {
         let every = interval(&self.every).map_err(|problem| format!("every: {problem}"))?;
         let mut keys = self.keys.into_iter().map(Bytes::from);
-        let first_key = keys.next().ok_or("keys: there must be at least one")?;
+        let first_key = keys.next().ok_or("keys: must contain at least one key")?;
 
         Ok(ScheduleProcedureRequest {
             name: name.to_owned(),
@@ -142,7 +142,8 @@ pub(crate) fn deploy_request(path: &Path, author: String) -> Result<DeployReques
         Some(manifest) => manifest,
         None if libraries.is_empty() => {
             let problem = format!(
-                "there is neither a {PROJECT_FILE} nor a library; `cirrus init` writes both"
+                "there is neither a {PROJECT_FILE} nor a library; create a project with `cirrus \
+                 init`"
             );
             return Err(CommandError::local(at(path, problem)));
         }

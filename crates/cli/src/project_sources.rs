@@ -53,8 +53,8 @@ impl LibrarySources for ProjectSources {
     fn source(&self, name: &str, version: Option<u64>) -> Result<Bytes, Failure> {
         if version.is_none() && self.is_module(name) {
             let problem = format!(
-                "{name} is a module, and no library, since another file requires it and it has no \
-                 \"---@procedure\"; a test can require it"
+                "{name} is a module, not a library, because another file requires it and it has \
+                 no \"---@procedure\" annotation; load it with require in the test"
             );
             return Err(Failure::new(Reason::LibraryNotFound, problem).with("library", name));
         }

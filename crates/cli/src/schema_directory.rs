@@ -63,7 +63,7 @@ pub(crate) fn migrations_folder(
 
     for path in &contents.ignored {
         let note = format!(
-            "ignored, since it is no migration in the format {}",
+            "ignored, because it is not a migration in the format {}",
             contents.format.name()
         );
         output::explain(at(&folder.join(path), note));

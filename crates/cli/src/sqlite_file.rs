@@ -44,7 +44,8 @@ pub(crate) fn check_no_log(path: &Path) -> Result<(), String> {
     match find_log(path) {
         Some(log) => Err(at(
             &log,
-            "belongs to another database, and SQLite would apply it to the new file",
+            "belongs to another database, and SQLite would apply it to the new file; choose \
+             another file name",
         )),
         None => Ok(()),
     }
@@ -199,9 +200,9 @@ fn read_copy(path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
     }
     files.check_wal()?;
 
-    let folder = tempfile::tempdir().context("a temporary directory")?;
+    let folder = tempfile::tempdir().context("creating a temporary directory")?;
     let copy = folder.path().join("database");
-    files.write(&copy).context("a temporary copy")?;
+    files.write(&copy).context("writing a temporary copy")?;
     snapshot(&Connection::open(copy)?, bytes_max)
 }
 

@@ -44,8 +44,7 @@ def render_command(command: Command) -> str:
     ]
     if command.subcommands:
         parts.append(f"Subcommands: {', '.join(map(link, command.subcommands))}.")
-    # An argument without a description appears only in the usage.
-    parts.append(parameter_table("Argument", [argument for argument in command.arguments if argument.description]))
+    parts.append(parameter_table("Argument", command.arguments))
     parts.append(parameter_table("Option", command.options))
     if command.remarks:
         parts.append(markdown.block(command.remarks))

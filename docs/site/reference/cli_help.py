@@ -13,6 +13,8 @@ SECTION_TITLE = re.compile(r"^([A-Z][^\n:]*):\n", re.MULTILINE)
 PARAMETER_NAME = re.compile(r"^ {2,6}([-<\[].*)\n", re.MULTILINE)
 COMMAND_NAME = re.compile(r"^  (\S+)", re.MULTILINE)
 UNINDENTED = re.compile(r"^\S.*", re.MULTILINE | re.DOTALL)
+# Nothing, or only the notes that follow a description.
+NO_DESCRIPTION = re.compile(r"\s*(\Z|\[(default|env|possible values):|Possible values:)")
 # clap adds these to every command.
 AUTOMATIC_OPTIONS = ("-h, --help", "-V, --version")
 
@@ -90,8 +92,7 @@ def parse_parameters(command: Command, text: str) -> list[Parameter]:
     for name, description in split_entries(command, PARAMETER_NAME, text).items():
         if "  " in name:
             raise SourceError(f"the help of `{command.name}` has a name and its description on one line: {name!r}")
-        # The name of an argument, such as <KEY>, may say enough.
-        if name.startswith("-") and not description.strip():
+        if NO_DESCRIPTION.match(description):
             raise SourceError(f"`{command.name} {name}` has no description")
         if name not in AUTOMATIC_OPTIONS:
             parameters.append(Parameter(name, textwrap.dedent(description).strip()))

@@ -399,7 +399,7 @@ async fn a_large_reply_leaves_no_request_that_holds_up_a_stop() -> TestResult {
 
     cluster.stop(1).await?;
     let log = cluster.log_of(1)?;
-    assert!(!log.contains("their answers were cut off"), "{log}");
+    assert!(!log.contains("requests or their responses"), "{log}");
     Ok(())
 }
 
@@ -459,7 +459,7 @@ async fn unread_replies_make_room_for_others_unless_their_command_has_written() 
     }
     eventually("a reply is evicted", async || {
         let log = cluster.log_of(1)?;
-        anyhow::ensure!(log.contains("loses a large Redis reply"), "{log}");
+        anyhow::ensure!(log.contains("dropped a large Redis reply"), "{log}");
         Ok(())
     })
     .await?;

@@ -147,12 +147,12 @@ async fn sql_and_batches_are_plain_json() -> TestResult {
         (
             "/v1/sql/ada/d/query?access_token=x",
             json!({ "sql": "SELECT 1" }),
-            "no such parameter",
+            "unknown query parameter",
         ),
         (
             "/v1/batch",
             json!([{ "put": { "key": "k", "value": 1 } }]),
-            "must be a text",
+            "must be a string",
         ),
     ] {
         let (code, answer) = post(address, path, &[], body).await?;

@@ -220,7 +220,7 @@ async fn a_node_that_was_started_alone_does_not_pretend_to_join_others() -> Test
         LooseNode::start(directory.path(), node_id, &arguments)
     };
     start_as("2")?
-        .until_it_logs("needs an empty data directory")
+        .until_it_logs("use an empty data directory")
         .await?;
     start_as("1")?
         .until_it_logs("clusters cannot be merged")

@@ -170,7 +170,7 @@ async fn up_and_down_and_up_again_without_a_failed_request() -> TestResult {
 
     cluster.install(1, &old)?;
     let error = cirrus.fails(&["upgrade", "run"]).await?;
-    assert!(error.contains("there is no way back"), "{error}");
+    assert!(error.contains("downgrade is no longer possible"), "{error}");
     roll(&mut cluster, &load, &new).await?;
     load.check(&cluster).await?;
     ends.store(true, Ordering::Relaxed);

@@ -70,7 +70,7 @@ async fn levels_change_and_expire_and_missing_nodes_are_named() -> TestResult {
 
     let changed = run(&cirrus, "debug log-level warn --for 100ms", 1).await?;
     assert!(changed.errors.contains("missing: node 3"), "{changed:?}");
-    wait_for_line(&cluster, 1, "its configured filter again").await?;
+    wait_for_line(&cluster, 1, "log filter is restored").await?;
 
     run(&cirrus, "cluster events", 0).await?;
 

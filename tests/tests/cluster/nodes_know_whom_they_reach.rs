@@ -47,7 +47,7 @@ async fn a_copied_id_or_address_is_refused_and_named() -> TestResult {
         .until_it_logs(&format!("node 2 runs at {taken} already"))
         .await?;
     // It must not wait for node 2 to be restarted, and take its place then.
-    same_id.until_it_logs("gives up joining").await?;
+    same_id.until_it_logs("giving up joining").await?;
     assert!(
         !same_id
             .log()?
@@ -107,7 +107,7 @@ async fn a_copy_of_a_running_node_takes_nothing_from_it() -> TestResult {
             let (code, reason) = cluster.http_get(2, "/readyz").await?;
             assert_eq!(code, 200, "{reason}");
         }
-        let refusals = copy.log()?.matches("does not register this one").count();
+        let refusals = copy.log()?.matches("refuses to register this node").count();
         assert!(
             refusals <= 2,
             "it tries again each second, and logged {refusals} refusals"

@@ -406,7 +406,7 @@ async fn a_session_on_the_command_line() -> TestResult {
     cirrus.fails(&["no-such-command"]).await?;
     let wrong_port = CommandLine::at(cluster.http_address(1)?.to_string());
     let error = wrong_port.fails(&["get", "greeting"]).await?;
-    assert!(error.contains("the node's port for HTTP"), "{error}");
+    assert!(error.contains("the node's HTTP port"), "{error}");
     let nobody = CommandLine::at("127.0.0.1:1");
     let unreachable = nobody.run(&["get", "greeting"]).await?;
     assert_eq!(
@@ -543,7 +543,9 @@ async fn results(cirrus: &CommandLine, folder: &std::path::Path) -> TestResult {
             .fails(&[&back[..], &[broken, "--json"]].concat())
             .await?;
         assert!(
-            error.starts_with("error: argument 4: it begins like JSON, but is none: "),
+            error.starts_with(
+                "error: argument 4: the argument starts like JSON, but is not valid JSON: "
+            ),
             "{error}"
         );
     }

@@ -47,7 +47,7 @@ const SCRIPTS: &[(&str, &str, &str)] = &[
     (
         "BEGIN; DELETE FROM t;\n.dump\nROLLBACK;",
         "1,2",
-        "would not see the transaction",
+        "cannot see uncommitted changes",
     ),
     (
         "SAVEPOINT a; DELETE FROM t; ROLLBACK TO \"A\"; INSERT INTO t VALUES (3); RELEASE \

@@ -123,7 +123,7 @@ async fn statements(cirrus: &CommandLine) -> TestResult {
         cirrus
             .fails(&given)
             .await?
-            .contains("--param is for a single statement, and there are 2")
+            .contains("--param requires a single statement, got 2")
     );
     assert!(
         cirrus
@@ -224,7 +224,7 @@ async fn statements(cirrus: &CommandLine) -> TestResult {
         ),
         (
             &["exec", "ada/notes", "SELECT 1; SELECT 2"],
-            "one statement is expected",
+            "expected one statement",
         ),
         (&["exec", "ada/notes", "SELECT ?"], "SQL_INVALID"),
         (&["exec", "ada/notes", "ATTACH 'x' AS y"], "SQL_NOT_ALLOWED"),
@@ -521,7 +521,7 @@ async fn schemas(cirrus: &CommandLine, folder: &Path) -> TestResult {
             .await?;
         assert!(
             error.contains(neither)
-                && error.contains("Give a file, or DDL, which begins with CREATE"),
+                && error.contains("Pass a schema file, or DDL that begins with CREATE"),
             "{error}"
         );
     }
@@ -661,7 +661,7 @@ async fn schemas(cirrus: &CommandLine, folder: &Path) -> TestResult {
         (&["set", "people", "nowhere.sql"], "nowhere.sql"),
         (
             &["set", "people", &third, "--migration", &unnumbered],
-            "begins with its number",
+            "must begin with a number",
         ),
         (&["show", "nothing"], "SCHEMA_NOT_FOUND"),
         (&["status", "nothing"], "SCHEMA_NOT_FOUND"),
@@ -703,7 +703,7 @@ async fn folder_of_a_tool(cirrus: &CommandLine, folder: &Path) -> TestResult {
     std::fs::write(migrations.join("2_stray.sql"), "DROP TABLE t;")?;
     let error = cirrus.fails(&set).await?;
     assert!(
-        error.contains("2_stray.sql") && error.contains("different formats"),
+        error.contains("2_stray.sql") && error.contains("different migration formats"),
         "{error}"
     );
     Ok(())
@@ -861,7 +861,7 @@ async fn shell(cirrus: &CommandLine) -> TestResult {
     );
     for expected in [
         "error: SQL_INVALID: ",
-        "there is no command .nonsense",
+        "unknown command .nonsense",
         "error: SQL_CONSTRAINT: ",
     ] {
         assert!(failed.errors.contains(expected), "{failed:?}");

@@ -104,7 +104,7 @@ async fn one_survivor_of_three_goes_on_after_consent() -> TestResult {
         cirrus
             .fails(&["recover", "--lost", "1", "--accept-data-loss"])
             .await?
-            .contains("exactly those")
+            .contains("must match the nodes that do not answer")
     );
     cirrus
         .succeeds(&["recover", "--lost", "1,3", "--accept-data-loss"])
@@ -205,7 +205,7 @@ async fn recover_reports_an_unread_archive_and_its_own_interruption() -> TestRes
 
     // The node dies once the catalog has lost its other voters, and before the layout says why.
     let recover = ["recover", "--lost", "1,3", "--accept-data-loss"];
-    cluster.kill_at("goes on without the lost replicas")?;
+    cluster.kill_at("continues without the lost replicas")?;
     tokio::select! {
         run = cirrus.run(&recover) => panic!("the recovery was not interrupted: {run:?}"),
         killed = cluster.killed() => assert_eq!(killed?, 2),

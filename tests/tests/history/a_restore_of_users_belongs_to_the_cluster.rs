@@ -246,7 +246,7 @@ async fn and_knows_at_once_that_a_user_is_too_large_to_undo() -> TestResult {
 
     let cancel = ["jobs", "cancel", &restore.job.name()];
     let ended = restore.cluster.command_line().succeeds(&cancel).await?;
-    assert!(ended.contains("too large for an undo"), "{ended}");
+    assert!(ended.contains("too large to undo this"), "{ended}");
     Ok(())
 }
 

@@ -250,7 +250,7 @@ async fn a_user_is_copied_and_restored_and_leaves_no_pages_behind() -> TestResul
         cirrus
             .fails(&["restore-user", "odd}key", "--at", &earlier])
             .await?
-            .contains("no hash tag can have")
+            .contains("is used as a hash tag")
     );
     let later = moment().await?.to_string();
     assert_eq!(

@@ -288,7 +288,7 @@ async fn shared_code_does_not_escape_the_checks() -> TestResult {
     for expected in [
         "1 SQL statement checked, 2 not checked (stats:3, stats:4)",
         "stats:4: the dbname",
-        "stats:5: it calls ./lib/db.cuont",
+        "stats:5: the code calls ./lib/db.cuont",
     ] {
         assert!(report.contains(expected), "{report}");
     }
@@ -358,10 +358,10 @@ async fn a_function_stays_while_something_refers_to_it() -> TestResult {
 
     desk.write("desk.lua", &format!("---@procedure snooze\n{SNOOZE}"))?;
     desk.deploy_is_refused(&[
-        "references: mail:1: it uses desk.open",
-        "references: desk:2: it uses desk.open",
+        "references: mail:1: the code uses desk.open",
+        "references: desk:2: the code uses desk.open",
         "references: role guest: ",
-        "references: desk.open: it goes, but timers or messages wait",
+        "references: desk.open: the release removes this procedure, but timers or messages",
     ])
     .await?;
     desk.deploys(&["--skip", "references"]).await?;
@@ -419,10 +419,13 @@ async fn a_release_needs_the_right_for_each_of_its_changes() -> TestResult {
     desk.write("added.lua", "function f() return 1 end")?;
     ci.succeeds(&["deploy", desk.path()?]).await?;
     for (settings, refusal) in [
-        ("roles.ci = ['allow all']", "lacks the right \"access\""),
+        (
+            "roles.ci = ['allow all']",
+            "lacks the permission \"access\"",
+        ),
         (
             "roles.ci = ['allow upload,schema']\nlibrary_roles.desk = ['admin']",
-            "lacks the right \"access\"",
+            "lacks the permission \"access\"",
         ),
         (
             "roles.ci = ['allow upload,schema']
@@ -553,7 +556,7 @@ async fn shared_code_is_checked_and_tested_but_cannot_be_called() -> TestResult 
     desk.write("lib/store.lua", &STORE.replace("title", "subject"))?;
     desk.deploy_is_refused(&["sql: lib/store:2: "]).await?;
     desk.write("lib/store.lua", &STORE.replace("most", "highest"))?;
-    desk.deploy_is_refused(&["references: shop:1: it uses ./lib/store.most"])
+    desk.deploy_is_refused(&["references: shop:1: the code uses ./lib/store.most"])
         .await?;
     Ok(())
 }

@@ -38,7 +38,7 @@ fn what_is_new_passes_and_is_never_overwritten() {
     let file = directory.join("a/b/stock.lua");
     std::fs::write(&file, "-- mine").unwrap();
     let (code, _, errors) = cirrus(directory, &["proc", "new", "stock", "--dir", "a/b"]);
-    assert!(code == 2 && errors.contains("is there already"), "{errors}");
+    assert!(code == 2 && errors.contains("already exists"), "{errors}");
     std::fs::remove_file(directory.join("a/b/stock_test.lua")).unwrap();
     assert_eq!(
         cirrus(directory, &["proc", "new", "stock", "--dir", "a/b"]).0,

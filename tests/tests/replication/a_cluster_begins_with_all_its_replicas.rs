@@ -16,7 +16,7 @@ async fn one_node_of_three_waits_and_takes_no_write() -> TestResult {
     cluster.start_again(1)?;
     eventually("node 1 says whom it waits for", async || {
         let log = cluster.log_of(1)?;
-        ensure!(log.contains("waits for 3 nodes"), "it logged {log}");
+        ensure!(log.contains("waiting for 3 nodes"), "it logged {log}");
         Ok(())
     })
     .await?;

@@ -147,7 +147,7 @@ async fn data_that_a_shard_needs_is_not_given_up_while_a_disk_is_unmounted() -> 
         eventually("the node is refused", async || {
             let (_, why) = cluster.http_get(*node_id, "/readyz").await?;
             ensure!(
-                why.contains("no majority in shard 1. Mount its disk"),
+                why.contains("no quorum in shard 1. Mount the node's disk"),
                 "{why}"
             );
             Ok(())

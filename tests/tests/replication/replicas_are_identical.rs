@@ -253,7 +253,8 @@ async fn or_else_it_is_found() -> TestResult {
     let unknown = cluster_verify(&cluster, &["--shard", "9"]).await?;
     assert_eq!(unknown.status.code(), Some(2));
     assert!(
-        String::from_utf8_lossy(&unknown.stderr).contains("there is no shard 9; the last is 2"),
+        String::from_utf8_lossy(&unknown.stderr)
+            .contains("there is no shard 9; the highest shard id is 2"),
         "{unknown:?}"
     );
 
@@ -265,7 +266,7 @@ async fn or_else_it_is_found() -> TestResult {
     assert!(
         refused
             .to_string()
-            .contains("bytes_per_second: 1000 is below the least"),
+            .contains("bytes_per_second: 1000 is below the minimum"),
         "{refused}"
     );
 

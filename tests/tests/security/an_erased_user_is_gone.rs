@@ -302,7 +302,7 @@ async fn no_node_and_no_backup_has_an_erased_users_data() -> TestResult {
         .run(&["erase-user", "bob", "--yes"])
         .await?;
     assert!(
-        erased.code == 1 && erased.output.contains("from whose backup"),
+        erased.code == 1 && erased.output.contains("cluster whose backup"),
         "{erased:?}"
     );
     Ok(())

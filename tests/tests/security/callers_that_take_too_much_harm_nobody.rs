@@ -499,7 +499,7 @@ async fn who_never_finishes_large_requests() -> TestResult {
         .context("none makes way")?
         .context("no posts")??;
     assert!(
-        refusal.starts_with("HTTP/1.1 503") && refusal.contains("made way"),
+        refusal.starts_with("HTTP/1.1 503") && refusal.contains("partly received"),
         "{refusal}"
     );
 

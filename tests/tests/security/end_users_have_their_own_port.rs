@@ -87,7 +87,7 @@ async fn a_web_certificate_is_only_replaced_by_a_usable_one() -> TestResult {
     expect_status(&web, public, "/readyz", "200").await?;
 
     fs::write(directory.path().join("tls.key"), "no key")?;
-    node.until_it_logs("tls.key does not contain the key")
+    node.until_it_logs("tls.key does not contain the private key")
         .await?;
     expect_status(&web, public, "/readyz", "200").await?;
 

@@ -185,7 +185,7 @@ async fn an_erasure_names_the_key_of_a_lost_machine() -> TestResult {
         cirrus
             .fails(&["key", "forget", "mistyped"])
             .await?
-            .contains("is not abandoned")
+            .contains("is not an abandoned")
     );
     let refused = cluster
         .client(true)
@@ -196,7 +196,7 @@ async fn an_erasure_names_the_key_of_a_lost_machine() -> TestResult {
         })
         .await;
     assert!(
-        format!("{refused:?}").contains("is not abandoned"),
+        format!("{refused:?}").contains("is not an abandoned"),
         "{refused:?}"
     );
     Ok(())

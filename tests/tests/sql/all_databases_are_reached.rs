@@ -252,7 +252,7 @@ async fn a_query_does_not_add_up_the_two_versions_of_a_rollout() -> TestResult {
     assert!(matches!(upgraded, Some(1..20)), "{canary}");
 
     let (code, error) = total(&cirrus, "").await?;
-    let names_versions = error.to_string().contains("of the schema, and others have");
+    let names_versions = error.to_string().contains("but other databases have");
     assert!(code == 2 && names_versions, "{code}: {error}");
     assert_eq!(total(&cirrus, "--skip-failures").await?.0, 1);
     assert_eq!(total(&cirrus, "--mixed-versions").await?.0, 0);

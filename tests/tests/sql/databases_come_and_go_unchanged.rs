@@ -358,7 +358,7 @@ async fn an_import_skips_nothing_and_repeats_nothing() -> TestResult {
         cirrus
             .fails(&["sql", "import", "cut/db", path_text(&cut)?])
             .await?
-            .contains("not whole pages")
+            .contains("not a multiple of its page size")
     );
     Ok(())
 }

@@ -247,7 +247,7 @@ async fn lightcloud(cirrus: &CommandLine) -> TestResult {
         .run(&["import", "tokyo-cabinet", &format!("{FILES}/tree.tcb")])
         .await?;
     assert!(
-        tree.code == 2 && tree.errors.contains("key ada has another value"),
+        tree.code == 2 && tree.errors.contains("key ada has multiple values"),
         "{tree:?}"
     );
     Ok(())

@@ -569,14 +569,15 @@ async fn statements() -> TestResult {
         (vec!["attach '/etc/passwd' as p"], {
             failed(
                 23,
-                "ATTACH and VACUUM INTO are refused: a request has one database",
+                "ATTACH and VACUUM INTO are not allowed, because a request can access only one \
+                 database",
             )
         }),
         (vec!["begin"], {
             failed(
                 23,
-                "BEGIN is refused: all statements of this request are one transaction; use \
-                 SAVEPOINT, or a connection",
+                "BEGIN is not allowed, because this request already runs as one transaction; use \
+                 SAVEPOINT, or an interactive SQL connection",
             )
         }),
         // A request that fails midway changes nothing. Not even the table that its first statement

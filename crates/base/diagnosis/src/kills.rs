@@ -44,18 +44,16 @@ impl Uncertainty {
     /// Returns the operator's answer.
     pub fn into_failure(self) -> Failure {
         let cause = match self {
-            Uncertainty::Leadership => {
-                "its node cannot confirm that it has led the shard all along"
-            }
-            Uncertainty::OtherAttempt => "it may have been sent more than once",
-            Uncertainty::PartOfTransaction => "this was only one step of a transaction",
+            Uncertainty::Leadership => "the shard's leader may have changed",
+            Uncertainty::OtherAttempt => "the request may have been sent more than once",
+            Uncertainty::PartOfTransaction => "the attempt was only one step of a transaction",
             Uncertainty::JoinedRequests => {
-                "it had several Redis commands, which now run separately"
+                "the attempt had several Redis commands, which now run separately"
             }
         };
         let text = format!(
-            "this attempt was killed, but the request may go on or have taken effect, since \
-             {cause}; look again at what runs and waits"
+            "this attempt was killed, but the request may continue or have taken effect, since \
+             {cause}; list the running requests again"
         );
         Failure::new(Reason::KillUncertain, text)
     }

@@ -66,7 +66,10 @@ impl Monitor {
     pub fn open_window(&self) -> Result<Window<'_>, Failure> {
         let mut windows = self.windows.lock();
         if windows.len() >= WINDOWS_MAX {
-            let text = format!("{WINDOWS_MAX} requests watch the node already, which is the limit");
+            let text = format!(
+                "{WINDOWS_MAX} monitoring requests are already running on this node, which is the \
+                 limit; retry later"
+            );
             return Err(Failure::new(Reason::TooManyRequests, text).with("limit", WINDOWS_MAX));
         }
 

@@ -314,7 +314,7 @@ impl Shared {
     #[cold]
     fn full(&self, actual: usize) -> Failure {
         let message = format!(
-            "the node has {} {} under way, its limit",
+            "the node is at its limit of {} {} in progress; retry later",
             self.capacity(),
             self.things
         );
@@ -329,7 +329,7 @@ impl Shared {
     fn share_exceeded(&self, exceeded: &Exceeded, weight: usize) -> Failure {
         let Exceeded { who, held } = *exceeded;
         let message = format!(
-            "{who} has {held} {} under way, its share of this node",
+            "{who} has {held} {} in progress, and has used up its share of this node; retry later",
             self.things
         );
         let failure = Failure::new(Reason::ShareExceeded, message);

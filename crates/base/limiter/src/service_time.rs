@@ -46,8 +46,8 @@ impl ServiceTime {
 
         let typical = self.typical.get();
         let text = format!(
-            "the request was not begun: it has waited so long for its {queue} that it would not \
-             end before its deadline (others take {} ms)",
+            "the request was not started: after waiting for its {queue}, it would miss its \
+             deadline (requests typically take {} ms); retry later, or use a longer timeout",
             typical.as_millis()
         );
         Failure::new(Reason::DeadlineExceeded, text).retry_after(typical * SAFETY_FACTOR)

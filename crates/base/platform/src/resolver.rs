@@ -136,7 +136,8 @@ impl Resolver {
 fn evict_one(names: &mut BTreeMap<String, Name>) -> io::Result<()> {
     let idle = names.iter().find(|(_, name)| name.lookup.is_none());
     let Some(address) = idle.map(|(address, _)| address.clone()) else {
-        let problem = format!("{NAMES_MAX} host names are being looked up already");
+        let problem =
+            format!("{NAMES_MAX} DNS lookups are already in progress, which is the limit");
         return Err(io::Error::other(problem));
     };
     names.remove(&address);

@@ -128,7 +128,9 @@ impl Tasks {
     fn spawn_boxed(&self, name: &'static str, work: BoxFuture<'static, ()>) {
         let guarded = AssertUnwindSafe(work).catch_unwind().map(move |ended| {
             if ended.is_err() {
-                tracing::error!("{name} has panicked, and is not done any more: restart the node");
+                tracing::error!(
+                    "the background task \"{name}\" has panicked and stopped; restart the node"
+                );
             }
         });
         self.running.lock().spawn(guarded);

@@ -24,7 +24,8 @@ pub fn is_sealed(stored: &[u8]) -> bool {
 pub fn no_cipher() -> Failure {
     Failure::new(
         Reason::ChangeRefused,
-        "the data is encrypted, and this node has no key ring: see docs/security/encryption.md",
+        "the data is encrypted, but this node has no key ring with the encryption keys; see \
+         docs/security/encryption.md",
     )
 }
 

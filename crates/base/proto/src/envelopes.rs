@@ -12,7 +12,7 @@ use crate::internal::v1::reply;
 /// contain users' data.
 #[cold]
 pub fn mismatched_reply() -> Failure {
-    Failure::internal("a node's reply does not fit the request")
+    Failure::internal("a node's response has the wrong type for the request")
 }
 
 /// Like [`mismatched_reply`], but quotes a stored failure, so that its cause is not lost.
@@ -20,7 +20,7 @@ pub fn mismatched_reply() -> Failure {
 pub fn unexpected_reply(kind: Option<reply::Kind>) -> Failure {
     match kind {
         Some(reply::Kind::Failure(failure)) => {
-            Failure::internal(format!("a shard answered with {failure:?}"))
+            Failure::internal(format!("a shard returned an unexpected error: {failure:?}"))
         }
         _ => mismatched_reply(),
     }

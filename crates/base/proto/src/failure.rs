@@ -93,7 +93,7 @@ impl Failure {
     pub fn too_many_operations(actual: usize, limit: usize) -> Self {
         Failure::new(
             Reason::TooManyOperations,
-            format!("{actual} operations, above the limit of {limit}"),
+            format!("the request has {actual} operations, above the limit of {limit}"),
         )
         .with("field", "operations")
         .with("actual", actual)

@@ -73,7 +73,7 @@ impl ClusterLevel {
     /// NOT_READY while the level is unknown; CHANGE_REFUSED if it is too low.
     pub fn require(self, needed: u32) -> Result<(), Failure> {
         let ClusterLevel::Known(level) = self else {
-            let text = "this node does not have the catalog yet";
+            let text = "this node has not loaded the cluster's metadata yet; retry later";
             return Err(Failure::new(Reason::NotReady, text));
         };
         if level >= needed {
@@ -81,8 +81,8 @@ impl ClusterLevel {
         }
 
         let text = format!(
-            "this needs feature level {needed}, and the cluster is still at level {level}: \
-             see `cirrus upgrade status`"
+            "this request needs feature level {needed}, and the cluster is still at level {level}; \
+             finish the rolling upgrade first (see `cirrus upgrade status`)"
         );
         Err(Failure::new(Reason::ChangeRefused, text))
     }

@@ -204,7 +204,7 @@ impl Tally {
         let limit = ELEMENT_BYTES_MAX;
         let problem = format!(
             "the request's elements take {actual} bytes or more in memory, above the limit of \
-             {limit}"
+             {limit}; send fewer elements in each request"
         );
         Err(Failure::invalid_field(field, problem)
             .with("actual", actual)

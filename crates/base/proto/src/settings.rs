@@ -71,7 +71,8 @@ pub fn too_many_shards(shards: u32, nodes: usize) -> Option<String> {
 
     let nodes_text = crate::counted(node_count, "node");
     Some(format!(
-        "{shards} shards are slower than {most} on {nodes_text}, and shards cannot be merged"
+        "{shards} shards are slower than {most} shards on {nodes_text}, and shards cannot be \
+         merged later"
     ))
 }
 

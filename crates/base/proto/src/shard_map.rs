@@ -119,9 +119,11 @@ impl ShardMap {
         let slots = self
             .slots_of(shard_id)
             .ok_or_else(|| invalid(format!("must be 1 to {count}, not {shard_id}")))?;
-        let [lower, upper] = slots
-            .halves()
-            .ok_or_else(|| invalid(format!("shard {shard_id} has only one slot")))?;
+        let [lower, upper] = slots.halves().ok_or_else(|| {
+            invalid(format!(
+                "shard {shard_id} has only one slot, so the shard cannot be split"
+            ))
+        })?;
         if count >= SHARDS_MAX {
             return Err(invalid(format!(
                 "the cluster has {count} shards, which is the limit"
@@ -167,7 +169,7 @@ impl StoredLayout {
             if actual.new_shard_id != plan.new_shard_id || actual.slots != plan.slots {
                 return Err(Failure::invalid_field(
                     "layout",
-                    "a planned split does not follow from the earlier ones",
+                    "a planned shard split is inconsistent with the earlier splits",
                 ));
             }
         }

@@ -91,7 +91,8 @@ impl OwnSlots {
             return Ok(());
         }
         let text = format!(
-            "the shard was split, and has only slots {} now; nothing happened",
+            "the shard was split, and has only slots {} now; the request had no effect, and is \
+             safe to retry",
             self.range()
         );
         Err(Failure::new(Reason::NoLeader, text).with(SHARD_COUNT_METADATA, self.shard_count))

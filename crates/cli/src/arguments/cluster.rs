@@ -4,13 +4,14 @@ use clap::{ArgGroup, Args, Subcommand};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Create a cluster from nodes that were started with --join, and wait until they are ready.
+    /// Bootstrap a new cluster from nodes that were started with --join, and wait until it is
+    /// ready.
     ///
-    /// If one of the nodes belongs to a cluster, this changes nothing. Do not run it for nodes that
-    /// have only lost their disks.
+    /// If any of the nodes already belongs to a cluster, the command changes nothing. Do not run
+    /// this command for nodes of an existing cluster that have lost their disks.
     Init {
-        /// The nodes that hold the first replicas, besides the one that gets the request.
-        /// [default: those in that node's --join]
+        /// The nodes that hold the first replicas, in addition to the node that receives this
+        /// request. [default: the addresses in that node's --join]
         #[arg(long, value_delimiter = ',', value_name = "HOST:PORT,…")]
         founders: Vec<String>,
         /// How long to wait for the nodes.
@@ -18,105 +19,116 @@ pub(crate) enum ClusterCommand {
         #[arg(value_parser = crate::moments::parse_duration)]
         wait: u64,
     },
-    /// Print the command line for a new node, and wait until it has joined and received its share
-    /// of the data.
+    /// Add a node to the cluster.
+    ///
+    /// Prints the command that starts the new node. Then waits until the node has joined, and has
+    /// received its share of the data.
     Add(AddArgs),
-    /// Move all leaders and replicas off a node, and say when it is safe to stop.
+    /// Drain a node: move all leaders and replicas off the node, so that it is safe to stop.
     Drain {
         /// The node's id.
         node: u64,
-        /// Make the node active again. This also cancels a removal that is not complete.
+        /// Cancel the drain, and make the node active again. This also cancels an unfinished
+        /// removal.
         #[arg(long, conflicts_with = "accept_fewer_replicas")]
         cancel: bool,
-        /// Go on even if the remaining nodes are too few for the replication factor.
+        /// Continue even if too few nodes remain for the replication factor.
         #[arg(long)]
         accept_fewer_replicas: bool,
         #[command(flatten)]
         options: ChangeOptions,
     },
-    /// Stop all nodes at once. Their data stays, and the cluster continues when you start them.
+    /// Shut down the whole cluster.
     ///
-    /// The exit status is 1 if a node could not be told. Containers that restart by themselves must
-    /// be stopped with Docker or Kubernetes instead.
+    /// The data is kept, and the cluster resumes when you start the nodes again. The exit status is
+    /// 1 if a node could not be told to stop. Stop containers that restart automatically with
+    /// Docker or Kubernetes instead.
     Stop {
         /// Do not ask for confirmation.
         #[arg(long)]
         yes: bool,
     },
-    /// Drain a node, which may be dead, and remove it for good.
+    /// Remove (decommission) a node permanently.
+    ///
+    /// The node is drained first. The node may be dead.
     Remove {
         /// The node's id.
         node: u64,
-        /// Make the node active again, unless its removal is complete.
+        /// Cancel an unfinished removal, and make the node active again.
         #[arg(long, conflicts_with = "accept_fewer_replicas")]
         cancel: bool,
-        /// Go on even if the remaining nodes are too few for the replication factor.
+        /// Continue even if too few nodes remain for the replication factor.
         #[arg(long)]
         accept_fewer_replicas: bool,
         #[command(flatten)]
         options: ChangeOptions,
     },
-    /// Give a node's replicas to another node, and remove it for good. The node may be dead.
+    /// Replace a node: move its replicas to another node, and remove the old node permanently.
+    ///
+    /// The old node may be dead.
     Replace {
-        /// The id of the node that goes.
+        /// The id of the node to replace.
         node: u64,
-        /// The id of the node that takes its place. It must have joined the cluster. Shards that it
-        /// already holds go to other nodes.
+        /// The id of the replacement node, which must have joined the cluster. If the replacement
+        /// already has a replica of a shard, that shard's replica moves to another node.
         #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
         with: u64,
         #[command(flatten)]
         options: ChangeOptions,
     },
-    /// Split a shard in two, or split shards until there are as many as --to says. Shards cannot be
-    /// merged again.
+    /// Split one shard in two, or increase the number of shards with --to.
+    ///
+    /// Shards cannot be merged again.
     Split(SplitArgs),
-    /// Show the running and the coming moves and splits, with their reasons.
+    /// Show the rebalancing plan: running and pending replica moves and shard splits, with reasons.
     Plan {
         /// Wait until nothing is left to move or to split.
         #[arg(long)]
         wait: bool,
     },
-    /// Show a key's slot and shard, and the nodes that hold it.
+    /// Show a key's slot and shard, and the nodes that store the key.
     Locate {
-        /// The key. A user's databases are where the key `{USER}` is.
+        /// The key. To locate a user's databases, pass the key `{USER}`.
         key: std::ffi::OsString,
     },
-    /// Show what has happened to nodes, replicas and settings.
+    /// Show the cluster's event log: changes of nodes, replicas and settings.
     Events {
         /// Show only this many of the latest events. The cluster keeps 1,000.
         #[arg(long, default_value_t = 50)]
         limit: usize,
     },
-    /// Start no further moves or splits, not even to replace a dead node.
+    /// Pause rebalancing: start no more replica moves or shard splits, even if a node dies.
     Pause,
-    /// Let replicas move again.
+    /// Resume rebalancing after `cirrus cluster pause`.
     Resume,
-    /// Let Lua or SQL run again that was quarantined, because it crashed or ignored its time limit.
+    /// Lift the quarantine of Lua or SQL code that crashed or ignored its time limit.
     Lift {
         /// The incident's id, from `cirrus status` or from the error QUARANTINED.
         incident: String,
     },
-    /// Show or change the settings of the whole cluster.
+    /// Show or change the cluster-wide settings.
     Settings {
         #[command(subcommand)]
         command: Option<SettingsCommand>,
     },
-    /// Compare all replicas of each shard; exit 1 if any differ, 2 if any could not be compared.
-    /// This reads all data, but the shards keep serving requests.
+    /// Verify that all replicas of each shard are identical (a consistency check).
+    ///
+    /// The check reads all data, but the shards keep serving requests. The exit status is 1 if
+    /// replicas differ, and 2 if a replica could not be compared.
     Verify(VerifyArgs),
 }
 
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("what").required(true)))]
 pub(crate) struct SplitArgs {
-    /// The id of a data shard. The catalog (0) cannot be split.
+    /// The id of the shard to split. The catalog (shard 0) cannot be split.
     #[arg(group = "what")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(cirrus_proto::SHARDS_MAX)))]
     pub(crate) shard: Option<u32>,
-    /// The number of data shards at the end. The shards with the most slots are split first.
+    /// The target number of data shards. The shards with the most slots are split first.
     #[arg(long, group = "what", value_name = "SHARDS")]
     pub(crate) to: Option<u32>,
-    /// Drop the splits that have not begun.
+    /// Cancel the splits that have not started.
     #[arg(long, group = "what")]
     pub(crate) cancel: bool,
     #[command(flatten)]
@@ -139,7 +151,8 @@ pub(crate) struct ChangeOptions {
     /// Show what would happen, and change nothing.
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Return at once. The cluster completes the change by itself, as it does after Ctrl-C.
+    /// Do not wait. The cluster completes the change in the background, as it also does after
+    /// Ctrl-C.
     #[arg(long)]
     pub(crate) no_wait: bool,
 }
@@ -165,15 +178,27 @@ pub(crate) struct AddArgs {
 #[derive(Debug, Subcommand)]
 pub(crate) enum SettingsCommand {
     /// Print the value of one setting.
-    Get { name: String },
+    Get {
+        /// The setting's name, as `cirrus cluster settings` lists it.
+        name: String,
+    },
     /// Change a setting on all nodes.
-    Set { name: String, value: u64 },
-    /// Give a setting its default again.
-    Reset { name: String },
+    Set {
+        /// The setting's name, as `cirrus cluster settings` lists it.
+        name: String,
+        /// The new value, as a whole number.
+        value: u64,
+    },
+    /// Reset a setting to its default.
+    Reset {
+        /// The setting's name, as `cirrus cluster settings` lists it.
+        name: String,
+    },
     /// List the last 20 versions of the settings.
     History,
-    /// Return to the values of an earlier version.
+    /// Roll the settings back to an earlier version.
     Rollback {
+        /// The version to restore, as `cirrus cluster settings history` lists it.
         #[arg(id = "earlier", value_name = "VERSION")]
         version: u64,
     },
@@ -181,28 +206,35 @@ pub(crate) enum SettingsCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum UpgradeCommand {
-    /// Restart the nodes one at a time, with the program that is installed on their machines.
+    /// Run a rolling upgrade or a rolling restart.
     ///
-    /// Use this to upgrade, to go back, or to apply changed configuration files. Each node first
-    /// checks its configuration with the installed program. The command waits until a node has
-    /// caught up before it restarts the next one, and halts at the first problem.
+    /// Restarts the nodes one at a time, with the `cirrus` binary that is installed on their
+    /// machines. Use this command to upgrade, to downgrade, or to apply changed configuration
+    /// files.
+    ///
+    /// Each node first checks its configuration with the installed binary. The command waits until
+    /// a node has caught up before restarting the next node, and stops at the first problem.
     Run(UpgradeRunArgs),
-    /// Check that any one node can be restarted with this program now; exit 1 if not.
+    /// Check whether it is safe to restart one node with this version now.
+    ///
+    /// The exit status is 1 if a restart is not safe.
     Check,
-    /// Show each node's version, and the next step.
+    /// Show each node's version, and the next step of the upgrade.
     Status,
-    /// Switch on the new version's features, once all nodes run it. The old version cannot return
-    /// afterwards.
+    /// Finalize an upgrade: enable the new features, once all nodes run the new version.
+    ///
+    /// You cannot downgrade afterwards.
     Finalize,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct UpgradeRunArgs {
-    /// A shell command that restarts a node of version 0.3, which cannot restart on request. It
-    /// runs on this machine, with the variables NODE_HOST and NODE_ID.
+    /// A shell command that restarts a node of version 0.3, since such nodes cannot restart on
+    /// request. The command runs on this machine, with the environment variables NODE_HOST and
+    /// NODE_ID.
     #[arg(long, value_name = "COMMAND")]
     pub(crate) restart_command: Option<String>,
-    /// How long to wait until a node can be spared, and then until it has caught up.
+    /// How long to wait until a node is safe to restart, and then until the node has caught up.
     #[arg(long, value_name = "DURATION", default_value = "10m")]
     #[arg(value_parser = crate::moments::parse_duration)]
     pub(crate) wait: u64,

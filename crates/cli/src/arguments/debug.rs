@@ -7,11 +7,13 @@ use clap::{Args, Subcommand};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DebugCommand {
-    /// Show or change what the nodes log, without a restart; exit 1 if a node does not answer.
-    LogLevel(LogLevelArgs),
-    /// Collect all nodes' status, settings, metrics, events and recent logs into one archive.
+    /// Show or change the nodes' log level, without a restart.
     ///
-    /// It contains no secrets and no users' data. The exit status is 1 if a part is missing.
+    /// The exit status is 1 if a node does not respond.
+    LogLevel(LogLevelArgs),
+    /// Collect a debug bundle: all nodes' status, settings, metrics, events and recent logs.
+    ///
+    /// The bundle contains no secrets and no user data. The exit status is 1 if a part is missing.
     Bundle {
         /// The file to create. [default: cirrus-debug-TIME.tar.gz]
         file: Option<PathBuf>,
@@ -20,11 +22,11 @@ pub(crate) enum DebugCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct LogLevelArgs {
-    /// LEVEL or MODULE=LEVEL, or several with commas, to apply on top of the setting log.filter.
-    /// The levels are off, error, warn, info, debug and trace.
+    /// The log filter: LEVEL or MODULE=LEVEL, or a comma-separated list of both. The filter applies
+    /// on top of the setting log.filter. The levels are off, error, warn, info, debug and trace.
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     pub(crate) filter: Option<String>,
-    /// Only this node. [default: all]
+    /// Apply the command only to this node. [default: all]
     #[arg(long, value_name = "ID")]
     pub(crate) node: Option<u64>,
     /// Return to the configured filter after this time, such as 10m. [default: at the next restart]

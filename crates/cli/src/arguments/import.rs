@@ -6,68 +6,71 @@ use clap::{Args, Subcommand, ValueEnum};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ImportCommand {
-    /// Keys and values from lines of text, each with a key, a tab and a value, as `tchmgr list -pv`
-    /// prints them.
+    /// Import keys and values from a tab-separated (TSV) file.
+    ///
+    /// Each line has a key, a tab and a value, as `tchmgr list -pv` prints them.
     Tsv {
-        /// `-` reads standard input.
+        /// The file to import, or `-` for standard input.
         file: PathBuf,
         /// How the file represents the bytes of keys and values.
         #[arg(long, value_enum, default_value_t = Notation::Plain)]
         notation: Notation,
-        /// Convert LightCloud's lists and counters for the library `lightcloud`, which comes with
-        /// Cirrus.
+        /// Convert LightCloud's lists and counters for the built-in library `lightcloud`.
         #[arg(long)]
         lightcloud: bool,
         #[command(flatten)]
         keys: KeyOptions,
     },
-    /// JSON lines, as `cirrus export`, `cirrus scan -o json` and GET /v1/keys print them.
+    /// Import JSON lines from `cirrus export`, `cirrus scan -o json` or GET /v1/keys.
     Json {
-        /// `-` reads standard input.
+        /// The file to import, or `-` for standard input.
         file: PathBuf,
         #[command(flatten)]
         keys: KeyOptions,
     },
-    /// Keys and values from a file of Tokyo Cabinet or Tokyo Tyrant: a hash database (.tch) or a B+
-    /// tree (.tcb).
+    /// Import a Tokyo Cabinet or Tokyo Tyrant file: a hash database (.tch) or a B+ tree (.tcb).
     TokyoCabinet {
-        /// A file that no server has open, or a copy made by `tcrmgr copy`.
+        /// The file to import, which no server may have open. For a running server, use a copy made
+        /// by `tcrmgr copy`.
         file: PathBuf,
-        /// Convert LightCloud's lists and counters for the library `lightcloud`, which comes with
-        /// Cirrus.
+        /// Convert LightCloud's lists and counters for the built-in library `lightcloud`.
         #[arg(long)]
         lightcloud: bool,
         #[command(flatten)]
         keys: KeyOptions,
     },
-    /// Keys of all types from a running Redis, with their expiries. Each numbered database goes
-    /// into the same one here.
+    /// Import keys of all types from a running Redis server, with their TTLs.
+    ///
+    /// Each numbered Redis database is imported into the database with the same number.
     Redis {
-        /// `redis://USER:PASSWORD@HOST:PORT/DATABASE`, or `rediss://` for TLS. Only the host is
-        /// needed. REDISCLI_AUTH holds a password.
+        /// The Redis server: `redis://USER:PASSWORD@HOST:PORT/DATABASE`, or `rediss://` for TLS.
+        /// Only the host is required. You can also pass the password in REDISCLI_AUTH.
         url: String,
-        /// Give the keys to this user instead.
+        /// Import the keys for this user, instead of into a numbered database.
         #[arg(long)]
         user: Option<String>,
         #[command(flatten)]
         keys: KeyOptions,
     },
-    /// SQLite databases from the files in a directory. Databases that the cluster already has stay
-    /// as they are.
+    /// Import a directory of SQLite or SPHiveDB files as databases.
+    ///
+    /// Databases that already exist in the cluster are left unchanged.
     Databases {
+        /// The directory with the database files.
         directory: PathBuf,
         /// A pattern for the files' paths below the directory, with {user}, {dbname}, {dbfile},
         /// and * for any text except slashes. For SPHiveDB's files, which end with .tch, leave out
         /// {user}, since the files contain the users' names.
         #[arg(long, default_value = "{user}/{dbname}.db")]
         pattern: String,
-        /// The dbname, if the pattern has none.
+        /// The database name, if the pattern has no {dbname}.
         #[arg(long)]
         dbname: Option<String>,
-        /// The dbfile, if the pattern has none.
+        /// The dbfile number, if the pattern has no {dbfile}.
         #[arg(long, value_name = "N", default_value_t = 0)]
         dbfile: u32,
-        /// The number of the last migration that the databases have had. Only the later ones run.
+        /// The number of the last migration that was applied to the databases. Only later
+        /// migrations will run.
         #[arg(long, value_name = "N", default_value_t = 0)]
         last_migration: u64,
         #[command(flatten)]
@@ -84,7 +87,8 @@ pub(crate) struct ImportOptions {
     /// Report entries that cannot be stored, and continue. The exit status is then 1.
     #[arg(long)]
     pub(crate) keep_going: bool,
-    /// Check everything against the default limits, and write nothing. Needs no cluster.
+    /// Validate all entries against the default limits, and write nothing. No running cluster is
+    /// needed.
     #[arg(long)]
     pub(crate) dry_run: bool,
 }
@@ -92,8 +96,7 @@ pub(crate) struct ImportOptions {
 /// Flags of the commands that import keys.
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct KeyOptions {
-    /// Do not change keys that already have a value, nor libraries, schemas and schedules that
-    /// exist.
+    /// Do not overwrite existing keys, libraries, schemas or schedules.
     #[arg(long)]
     pub(crate) if_absent: bool,
     #[command(flatten)]
@@ -103,9 +106,9 @@ pub(crate) struct KeyOptions {
 /// How a text file represents the bytes of keys and values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Notation {
-    /// As they are. Keys and values cannot contain line breaks, and keys cannot contain tabs.
+    /// Raw bytes. Keys and values cannot contain line breaks, and keys cannot contain tabs.
     Plain,
-    /// As they are, except for the escapes \t, \n, \r, \0, \\ and \xFF.
+    /// Raw bytes, except for the escapes \t, \n, \r, \0, \\ and \xFF.
     Escaped,
     /// In hexadecimal, with or without spaces, as `tchmgr list -pv -px` prints them.
     Hex,

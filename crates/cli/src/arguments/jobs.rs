@@ -10,12 +10,15 @@ pub(crate) struct JobsArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum JobsCommand {
-    /// Show a job's progress until it ends. Ctrl-C only ends the waiting.
+    /// Show a job's progress until the job ends. Ctrl-C does not cancel the job.
     Follow {
         /// The job's name, as `cirrus jobs` lists it.
         job: String,
     },
-    /// End a job early. A cluster's restore is undone; a rollout and the moves are paused.
+    /// Cancel a job.
+    ///
+    /// Cancelling a cluster restore undoes the restore. Schema rollouts and replica moves are only
+    /// paused.
     Cancel {
         /// The job's name, as `cirrus jobs` lists it.
         job: String,

@@ -14,7 +14,7 @@ use super::Consistency;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ProcedureCommand {
-    /// Create a library from a template, NAME.lua, with tests that pass, NAME_test.lua.
+    /// Create a Lua library from a template: NAME.lua, and its tests in NAME_test.lua.
     New {
         /// The library's name.
         name: String,
@@ -27,17 +27,18 @@ pub(crate) enum ProcedureCommand {
     Test(TestArguments),
     /// The same as `cirrus deploy`.
     Deploy(super::DeployArguments),
-    /// Release one file as a project of its own, without the checks of `deploy`.
+    /// Upload a single Lua file as a library, without the checks of `cirrus deploy`.
     ///
-    /// The library and its project are named after the file, without its extension.
+    /// The file is released as a project of its own. The library and the project are named after
+    /// the file, without its extension.
     Upload {
-        /// Luau or Lua 5.1 source.
+        /// The source file, in Luau or Lua 5.1.
         #[arg(required_unless_present = "shipped", conflicts_with = "shipped")]
         file: Option<PathBuf>,
-        /// Instead of a file, upload this library, which comes with Cirrus.
+        /// Upload this built-in library instead of a file.
         #[arg(long, value_name = "NAME", value_parser = PossibleValuesParser::new(shipped::NAMES))]
         shipped: Option<String>,
-        /// Run it for only this percentage of the users, until `cirrus promote`.
+        /// Run the new version for only this percentage of the users, until `cirrus promote`.
         #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(1..=99))]
         canary: Option<u32>,
         /// For scripts of version 0.3: store the version for `proc activate`, without a release.
@@ -46,7 +47,9 @@ pub(crate) enum ProcedureCommand {
         #[command(flatten)]
         author: Author,
     },
-    /// Find likely mistakes in source files, without a server; exit 1 if there are any.
+    /// Lint Lua source files for likely mistakes, without a server.
+    ///
+    /// The exit status is 1 if there are any findings.
     Lint {
         /// Source files, or directories with libraries and their tests.
         #[arg(required = true, value_name = "FILE|DIR")]
@@ -60,7 +63,7 @@ pub(crate) enum ProcedureCommand {
     },
     /// List the libraries, each with its active version.
     List,
-    /// List a library's versions: which one is active, and who uploaded each one and when.
+    /// List a library's versions, with the active version, authors and upload times.
     Versions {
         /// The library's name.
         library: String,
@@ -85,7 +88,7 @@ pub(crate) enum ProcedureCommand {
         #[command(flatten)]
         author: Author,
     },
-    /// Limit the resources that a library's calls use on each node, or show the limits.
+    /// Show or set a library's concurrency and CPU limits, which apply on each node.
     Limit {
         /// The library's name.
         library: String,
@@ -103,22 +106,26 @@ pub(crate) enum ProcedureCommand {
         #[command(flatten)]
         author: Author,
     },
-    /// Show the differences between two versions; exit 1 if there are any.
+    /// Show the diff between two versions of a library.
+    ///
+    /// The exit status is 1 if the versions differ.
     Diff {
         /// The library's name.
         library: String,
-        /// The older version. [default: the active one]
+        /// The older version. [default: the active version]
         from: Option<u64>,
-        /// The newer version. [default: the last one uploaded]
+        /// The newer version. [default: the latest uploaded version]
         to: Option<u64>,
     },
-    /// Print a version's source.
+    /// Print a library's source code.
     Show {
+        /// The library's name, optionally with a version. The default is the active version.
         #[arg(value_name = "LIB[@VERSION]")]
         library: LibraryName,
     },
-    /// Remove a version that nothing uses, or a whole library.
+    /// Delete a library, or an unused version of a library.
     Delete {
+        /// The library's name. With a version, only that version is deleted.
         #[arg(value_name = "LIB[@VERSION]")]
         library: LibraryName,
     },
@@ -132,22 +139,23 @@ pub(crate) enum ProcedureCommand {
     },
     /// List the calls that are running now on all nodes, longest-running first.
     Running,
-    /// End a running call. None of its changes take effect.
+    /// Kill a running call, and roll back its changes.
     Kill {
         /// The call's id, as shown by `proc running`.
         call: String,
     },
-    /// Call a function periodically. No call takes effect twice, even after a failover.
+    /// Schedule a procedure to run periodically, like a cron job.
+    ///
+    /// No call takes effect twice, even after a failover.
     Schedule(ScheduleArguments),
-    /// List the schedules: when each runs next, and how its previous runs went.
+    /// List the schedules, with their next run and the results of previous runs.
     Schedules,
-    /// End a schedule.
+    /// Delete a schedule.
     Unschedule {
         /// The schedule's name, as shown by `proc schedules`.
         name: String,
     },
-    /// List, retry, delete or pause the timers that have not run yet, and the messages that have
-    /// not been delivered.
+    /// List, retry, delete or pause pending timers and undelivered messages.
     Timers(TimerArguments),
     /// The same as `cirrus call`.
     #[command(hide = true)]
@@ -167,18 +175,18 @@ pub(crate) struct TestArguments {
     /// Seed for the tests' random numbers.
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub(crate) seed: u64,
-    /// Show the output of all tests, not only of those that fail.
+    /// Show the output of all tests, including the tests that pass.
     #[arg(long)]
     pub(crate) show_output: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct CallArguments {
-    /// library.function, or library@version.function
+    /// The procedure to call, as library.function or library@version.function.
     #[arg(value_name = "LIB[@VERSION].FUNCTION")]
     pub(crate) procedure: String,
-    /// The function's first argument, a key whose shard runs the call. To pass more keys, repeat
-    /// this option; they become the next arguments. They may be in any shards.
+    /// The procedure's first argument: a key, which selects the shard that runs the call. Repeat
+    /// this option to pass more keys as the next arguments. The keys may be in different shards.
     #[arg(long = "key", value_name = "KEY", required = true)]
     pub(crate) keys: Vec<OsString>,
     /// Read the arguments as JSON, so that they keep their types. 64-bit integers stay exact. An
@@ -186,11 +194,11 @@ pub(crate) struct CallArguments {
     /// {"base64": "…"}.
     #[arg(long)]
     pub(crate) json: bool,
-    /// Convert the result to a string, like Tokyo Tyrant. Of a list, only the first element is
-    /// returned. A call that returns nil or false fails, and writes nothing.
+    /// Convert the result to a string, like Tokyo Tyrant. If the result is a list, only its first
+    /// element is returned. A call that returns nil or false fails, and writes nothing.
     #[arg(long)]
     pub(crate) text_result: bool,
-    /// How fresh the data must be, if the procedure is declared read-only.
+    /// The read consistency level, if the procedure is declared read-only.
     #[arg(long, value_enum)]
     pub(crate) consistency: Option<Consistency>,
     /// Report what the call would write, and write nothing.
@@ -199,7 +207,7 @@ pub(crate) struct CallArguments {
     /// Report what the call did, step by step, even if it fails.
     #[arg(long)]
     pub(crate) trace: bool,
-    /// The function's other arguments. After `--`, they may begin with a dash.
+    /// The procedure's other arguments. After `--`, arguments may begin with a dash.
     #[arg(value_name = "ARG", allow_negative_numbers = true)]
     pub(crate) args: Vec<OsString>,
 }
@@ -209,25 +217,25 @@ pub(crate) struct EvalArguments {
     /// A Lua expression, or statements that may end with `return`.
     #[arg(value_name = "CODE")]
     pub(crate) code: String,
-    /// A user's name or key, which the code gets as `key`. Its shard runs the code, and SQL uses
-    /// its user's databases.
+    /// A user's name or a key, which the code gets as `key`. The code runs on this key's shard, and
+    /// SQL uses the databases of this key's user.
     #[arg(long, value_name = "KEY")]
     pub(crate) key: OsString,
-    /// Keep the code's changes. Without this flag, they are only reported.
+    /// Commit the code's changes. Without this flag, the changes are only reported.
     #[arg(long)]
     pub(crate) commit: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct ScheduleArguments {
-    /// library.function, or library@version.function
+    /// The procedure to call, as library.function or library@version.function.
     #[arg(value_name = "LIB[@VERSION].FUNCTION")]
     pub(crate) procedure: String,
-    /// The time from one call to the next, such as 5s or "1h 30min"; from 100ms to 366days.
+    /// The interval between calls, such as 5s or "1h 30min"; from 100ms to 366days.
     #[arg(long, value_name = "DURATION", value_parser = interval)]
     pub(crate) every: Duration,
-    /// The function's first argument, a key whose shard runs the calls. To pass more keys, repeat
-    /// this option; they become the next arguments. They may be in any shards.
+    /// The procedure's first argument: a key, which selects the shard that runs the calls. Repeat
+    /// this option to pass more keys as the next arguments. The keys may be in different shards.
     #[arg(long = "key", value_name = "KEY", required = true)]
     pub(crate) keys: Vec<OsString>,
     /// Read the arguments as JSON, like `cirrus call --json`.
@@ -242,46 +250,48 @@ pub(crate) struct ScheduleArguments {
     pub(crate) missed: Missed,
     #[command(flatten)]
     pub(crate) author: Author,
-    /// The function's other arguments. After `--`, they may begin with a dash. If the function
-    /// declares the further parameters `tick` and `due_ms`, it also gets the number of the call and
-    /// the time when it was due.
+    /// The procedure's other arguments. After `--`, arguments may begin with a dash. If the
+    /// procedure declares the additional parameters `tick` and `due_ms`, it also gets the call's
+    /// sequence number and due time.
     #[arg(value_name = "ARG", allow_negative_numbers = true)]
     pub(crate) args: Vec<OsString>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct TimerArguments {
-    /// What to do with those that the options select.
+    /// What to do with the timers and messages that the options select.
     #[arg(value_enum, value_name = "ACTION", default_value_t = TimerVerb::List)]
     pub(crate) verb: TimerVerb,
-    /// Only those that this user has set or sent. A pause also covers the messages to this user.
+    /// Select only the timers that this user has set, and the messages that this user has sent. A
+    /// pause also covers the messages to this user.
     #[arg(long)]
     pub(crate) user: Option<OsString>,
-    /// Only messages to this user.
+    /// Select only the messages to this user.
     #[arg(long, value_name = "USER", conflicts_with = "name")]
     pub(crate) to: Option<OsString>,
-    /// Only timers with this name.
+    /// Select only the timers with this name.
     #[arg(long)]
     pub(crate) name: Option<OsString>,
-    /// Only those for these procedures.
+    /// Select only the timers and messages that call these procedures.
     #[arg(long, value_name = "LIBRARY[.FUNCTION]")]
     pub(crate) procedure: Option<String>,
-    /// Only those in this state.
+    /// Select only the timers and messages in this state.
     #[arg(long, value_enum)]
     pub(crate) state: Option<TimerStateName>,
     /// Delete, pause or resume all timers and messages of all users.
     #[arg(long, conflicts_with_all = ["user", "to", "name", "procedure", "state"])]
     pub(crate) all: bool,
-    /// Only the first N. [default: 100 for list, 10 for show, and otherwise all]
+    /// Select only the first N timers and messages. [default: 100 for list, 10 for show, and
+    /// otherwise all]
     #[arg(long, value_name = "N")]
     pub(crate) limit: Option<usize>,
-    /// The name of the pause to begin or to end. [default: all, user:USER or procedure:LIBRARY]
+    /// The name of the pause to create or to end. [default: all, user:USER or procedure:LIBRARY]
     #[arg(long, value_name = "NAME")]
     pub(crate) pause: Option<String>,
-    /// Why they are paused, for other operators.
+    /// The reason for the pause, which other operators can see.
     #[arg(long, value_name = "TEXT")]
     pub(crate) reason: Option<String>,
-    /// The retry or deletion to cancel, as `jobs` lists it.
+    /// The id of the job to cancel, as `cirrus proc timers jobs` lists it.
     #[arg(long, value_name = "ID")]
     pub(crate) job: Option<String>,
 }
@@ -289,20 +299,20 @@ pub(crate) struct TimerArguments {
 /// What `proc timers` does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum TimerVerb {
-    /// Print a line for each.
+    /// Print one line for each timer or message.
     List,
-    /// Print each one whole, with its value and its last error.
+    /// Print all details of each timer or message, including its value and its last error.
     Show,
-    /// Forget their failures, and run them as soon as they are due.
+    /// Reset the failure count, and run the timers and messages as soon as they are due.
     Retry,
-    /// Delete those that exist now. None of them runs in the meantime.
+    /// Delete the selected timers and messages that exist now. They do not run during the deletion.
     #[value(alias = "drop")]
     Delete,
-    /// List the retries and deletions that have not ended.
+    /// List the unfinished retry and delete jobs.
     Jobs,
-    /// End a retry or a deletion early.
+    /// Cancel a retry or delete job.
     Cancel,
-    /// Keep them, and later ones like them, from running.
+    /// Pause the selected timers and messages, including matching ones that are created later.
     Pause,
     /// End a pause.
     Resume,
@@ -313,13 +323,13 @@ pub(crate) enum TimerVerb {
 /// The state of a timer or a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum TimerStateName {
-    /// It waits for its time, or for earlier messages.
+    /// Not due yet, or waiting for earlier messages.
     Waiting,
-    /// It has failed, and will be tried again.
+    /// Failed, and will be retried.
     Retrying,
-    /// It has failed 20 times, and is set aside.
+    /// Failed 20 times, and is no longer retried automatically.
     Failed,
-    /// A restore has set it aside.
+    /// Paused by a restore.
     Paused,
 }
 
@@ -338,9 +348,9 @@ impl From<TimerStateName> for TimerState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Missed {
-    /// Run only the newest one, and skip the others.
+    /// Run only the newest missed call, and skip the older calls.
     Skip,
-    /// Run all of them in order, but at most the newest 10,000.
+    /// Run all missed calls in order, but at most the newest 10,000.
     CatchUp,
 }
 
@@ -355,7 +365,7 @@ impl From<Missed> for MissedTicks {
 
 #[derive(Debug, Args)]
 pub(crate) struct LogsArgs {
-    /// Show only the lines of this library's calls.
+    /// Show only the log lines of this library's calls.
     pub(crate) library: Option<String>,
     /// Keep printing new lines until Ctrl-C.
     #[arg(long, short)]
@@ -363,8 +373,8 @@ pub(crate) struct LogsArgs {
     /// Show lines of this level and above. [default: debug]
     #[arg(long)]
     pub(crate) level: Option<Level>,
-    /// Begin with only the last N lines that the nodes have kept.
-    /// [default: all; with --follow, none]
+    /// Start with only the last N lines that the nodes have retained. [default: all; with --follow,
+    /// none]
     #[arg(long, alias = "last", value_name = "N")]
     pub(crate) limit: Option<u32>,
 }
@@ -403,7 +413,7 @@ pub(crate) fn interval(text: &str) -> Result<Duration, String> {
 /// The person who changes libraries or schedules.
 #[derive(Debug, Args)]
 pub(crate) struct Author {
-    /// The author to record with the change; not verified. [default: the user's name]
+    /// The author to record with the change; not verified. [default: your login name]
     #[arg(long, env = "CIRRUS_AUTHOR", value_name = "NAME")]
     author: Option<String>,
 }
@@ -440,7 +450,7 @@ impl FromStr for LibraryName {
                 version,
             }),
             _ => Err(format!(
-                "{version:?} is no version: versions are numbers from 1"
+                "{version:?} is not a valid version; versions are whole numbers starting at 1"
             )),
         }
     }
@@ -456,7 +466,7 @@ impl FromStr for PinnedLibrary {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let library: LibraryName = text.parse()?;
         match library.version {
-            0 => Err(format!("name the version, as in {text}@3")),
+            0 => Err(format!("a version is required, as in {text}@3")),
             _ => Ok(PinnedLibrary(library)),
         }
     }

@@ -11,36 +11,46 @@ use super::Author;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ProjectCommand {
-    /// Write a new project: a library, its tests, a schema, a role and a schedule.
+    /// Create a new project with a library, tests, a schema, a role and a schedule.
     ///
-    /// Also writes the type definitions and settings for editors with luau-lsp, unless they exist.
+    /// Also writes the type definitions and settings for editors with luau-lsp, unless these files
+    /// exist.
     Init {
-        /// The directory, which is created if it is missing.
+        /// The project's directory, which is created if it does not exist.
         #[arg(default_value = ".")]
         dir: PathBuf,
-        /// The project's name. [default: that of the directory]
+        /// The project's name. [default: the directory's name]
         #[arg(long)]
         name: Option<String>,
     },
-    /// Check a project, and apply it as one release; exit 1 if a check fails.
-    Deploy(DeployArguments),
-    /// Make a canary run for all users, or for more of them; exit 1 if a check fails.
-    Promote(PromoteArguments),
-    /// Go back by one release; exit 1 if a check fails.
+    /// Check a project, and deploy it as one release.
     ///
-    /// This restores libraries, roles and schedules, or ends a canary. Schemas and data stay as
-    /// they are.
+    /// The exit status is 1 if a check fails.
+    Deploy(DeployArguments),
+    /// Promote a canary release to all users, or to a larger share of the users.
+    ///
+    /// The exit status is 1 if a check fails.
+    Promote(PromoteArguments),
+    /// Roll back to the previous release.
+    ///
+    /// A rollback restores the previous libraries, roles and schedules, or ends a canary. Schemas
+    /// and data stay unchanged. The exit status is 1 if a check fails.
     Rollback(RollbackArguments),
     /// List a project's latest releases.
     Releases {
-        /// [default: the project in this directory, or else the cluster's only one]
+        /// The project's name. [default: the project in this directory, or else the cluster's only
+        /// project]
         project: Option<String>,
     },
-    /// Show what a project's latest shadow has found. `deploy --shadow` starts one.
+    /// Show the results of a project's latest shadow test.
+    ///
+    /// A shadow runs new code on live calls, and reports the differences without changing any data.
+    /// Start a shadow with `cirrus deploy --shadow`.
     Shadow {
-        /// [default: the project in this directory, or else the cluster's only one]
+        /// The project's name. [default: the project in this directory, or else the cluster's only
+        /// project]
         project: Option<String>,
-        /// End it first.
+        /// Stop the shadow before showing its results.
         #[arg(long)]
         stop: bool,
     },
@@ -48,7 +58,7 @@ pub(crate) enum ProjectCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct DeployArguments {
-    /// A project, or any directory with libraries.
+    /// The project's directory, or any directory with libraries.
     #[arg(default_value = ".")]
     pub(crate) dir: PathBuf,
     /// The same as `--skip tests`.
@@ -59,7 +69,7 @@ pub(crate) struct DeployArguments {
     pub(crate) mixed_versions: bool,
     /// Run the changed libraries for only this percentage of the users, until `cirrus promote`.
     ///
-    /// The release is rolled back by itself if its calls fail more often than the others.
+    /// The canary is rolled back automatically if its calls fail more often than the other calls.
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(1..=99))]
     pub(crate) canary: Option<u32>,
     #[command(flatten)]
@@ -70,18 +80,21 @@ pub(crate) struct DeployArguments {
 
 #[derive(Debug, Args)]
 pub(crate) struct ShadowOptions {
-    /// First try the release on this many live calls, and stop if one of them differs or fails.
+    /// First test the release in a shadow on this many live calls, and do not deploy if a call
+    /// differs or fails.
     ///
-    /// That has no effect on the calls. With --dry-run, the release is tried, but not deployed.
+    /// The shadow does not affect the live calls. With --dry-run, the release is tested, but not
+    /// deployed.
     #[arg(long = "shadow", value_name = "CALLS")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) shadow_calls: Option<u64>,
-    /// Let the shadow pass although this function behaves differently. Repeat it for each function.
+    /// Let the shadow pass although this procedure behaves differently. Repeat this option for each
+    /// procedure.
     ///
-    /// A call that fails with the release still stops the deploy.
+    /// A call that fails with the new release still stops the deploy.
     #[arg(long, value_name = "LIBRARY.FUNCTION", requires = "shadow_calls")]
     pub(crate) accept: Vec<String>,
-    /// The share of the live calls on which it is tried.
+    /// The percentage of live calls that the shadow samples.
     #[arg(
         long,
         value_name = "PERCENT",
@@ -90,7 +103,7 @@ pub(crate) struct ShadowOptions {
     )]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=100))]
     pub(crate) shadow_percent: u32,
-    /// Stop if there have not been enough calls after this time; up to 24h.
+    /// Stop if the shadow has not seen enough calls after this time, up to 24h.
     #[arg(
         long,
         value_name = "DURATION",
@@ -103,12 +116,13 @@ pub(crate) struct ShadowOptions {
 
 #[derive(Debug, Args)]
 pub(crate) struct PromoteArguments {
-    /// A project, or a library that was uploaded. [default: the project in this directory]
+    /// The name of a project, or of an uploaded library. [default: the project in this directory]
     pub(crate) project: Option<String>,
-    /// Keep it a canary, for this percentage of the users.
+    /// Keep the release a canary, for this percentage of the users.
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(1..=99))]
     pub(crate) canary: Option<u32>,
-    /// Only promote if this release is the current one, and not a colleague's later canary.
+    /// Promote only if this release is the current release. This guards against promoting a
+    /// colleague's later canary.
     #[arg(long, value_name = "RELEASE", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) from: Option<u64>,
     #[command(flatten)]
@@ -117,9 +131,9 @@ pub(crate) struct PromoteArguments {
 
 #[derive(Debug, Args)]
 pub(crate) struct RollbackArguments {
-    /// A project, or a library that was uploaded. [default: the project in this directory]
+    /// The name of a project, or of an uploaded library. [default: the project in this directory]
     pub(crate) project: Option<String>,
-    /// Only go back if this release is the current one, so that the command is safe to repeat.
+    /// Roll back only if this release is the current release, so that the command is safe to retry.
     #[arg(long, value_name = "RELEASE", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) from: Option<u64>,
     #[command(flatten)]
@@ -131,7 +145,7 @@ pub(crate) struct ReleaseOptions {
     /// Run the checks and show the plan, but change nothing.
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Leave out these checks.
+    /// Skip these checks.
     #[arg(long, value_enum, value_delimiter = ',', value_name = "CHECK,…")]
     pub(crate) skip: Vec<Check>,
     #[command(flatten)]
@@ -144,13 +158,13 @@ pub(crate) struct ReleaseOptions {
 pub(crate) enum Check {
     /// The tests pass.
     Tests,
-    /// The libraries' constant SQL fits the schemas.
+    /// The constant SQL statements in the libraries are valid for the schemas.
     Sql,
-    /// Real databases can be upgraded. In a rollback: the migrations have only added something.
+    /// The migrations succeed on real databases. In a rollback, the migrations were only additive.
     Migrations,
-    /// No library, role, timer or message names a function that goes.
+    /// No library, role, timer or message refers to a function that the release removes.
     References,
-    /// Nothing belongs to another project.
+    /// Nothing in the release belongs to another project.
     Ownership,
     /// No library changes during the rollout of one of the project's schemas.
     Rollouts,

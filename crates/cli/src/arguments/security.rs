@@ -10,46 +10,48 @@ use crate::moments::{parse, parse_ttl};
 /// These are commands of `cirrus` itself.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SecurityCommand {
-    /// Create, issue and rotate certificates.
+    /// Create, issue and rotate TLS certificates.
     #[command(subcommand)]
     Cert(CertCommand),
-    /// Invite a node to a cluster with TLS.
+    /// Invite a new node to join a cluster that uses TLS.
     #[command(subcommand)]
     Node(NodeCommand),
-    /// Say what callers and libraries may do.
+    /// Manage roles, which grant permissions to accounts and libraries (RBAC).
     #[command(subcommand)]
     Role(RoleCommand),
-    /// Manage those who may call the cluster.
+    /// Manage accounts and their passwords.
     #[command(subcommand)]
     Account(AccountCommand),
-    /// Create and revoke tokens.
+    /// Create and revoke access tokens.
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Show who you are, and what would be decided by which rule.
+    /// Show your identity, and test permissions.
     #[command(subcommand)]
     Auth(AuthCommand),
-    /// Show who did what, and how it was decided.
+    /// Read the audit log of allowed and denied requests.
     #[command(subcommand)]
     Audit(AuditCommand),
-    /// Limit what single users may store and run.
+    /// Manage per-user quotas for storage, request rate and CPU.
     #[command(subcommand)]
     Quota(QuotaCommand),
-    /// Show what the largest and the busiest users take, and their quotas.
+    /// Show the resource usage and quotas of the largest and the busiest users.
     Usage {
         /// Show only this user.
         #[arg(value_parser = super::non_empty())]
         user: Option<OsString>,
     },
-    /// Show and rotate the keys that encrypt the data at rest.
+    /// Show and rotate the encryption keys for data at rest.
     #[command(subcommand)]
     Key(KeyCommand),
-    /// Destroy users' keys, and with them their data in every log, snapshot and backup. This cannot
-    /// be undone.
+    /// Erase users permanently, even from backups, by destroying their encryption keys.
+    ///
+    /// The users' data becomes unreadable in every log, snapshot and backup. This cannot be undone.
+    /// Requires encryption at rest.
     EraseUser {
-        /// The users, without braces.
+        /// The names of the users to erase, without braces.
         #[arg(required = true)]
         users: Vec<OsString>,
-        /// Do not ask. Scripts need this.
+        /// Do not ask for confirmation. Required in scripts.
         #[arg(long)]
         yes: bool,
     },
@@ -57,34 +59,37 @@ pub(crate) enum SecurityCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CertCommand {
-    /// Create a new cluster's authority, with certificates for its first nodes and for the account
-    /// `admin`.
+    /// Create a certificate authority (CA) for a new cluster, with certificates for the first nodes
+    /// and for the account `admin`.
     Init {
-        /// Gets a directory for each node, and one for `admin`.
+        /// The output directory, which gets a subdirectory for each node and for `admin`.
         #[arg(default_value = "cirrus-certs")]
         directory: PathBuf,
-        /// The number of nodes, whose ids count from 1. Further ones can be invited.
+        /// The number of nodes. Their ids start at 1. Use `cirrus node invite` for nodes that you
+        /// add later.
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=100))]
         nodes: u64,
         /// Succeed, and change nothing, if the directory has the certificates from an earlier run.
         #[arg(long, alias = "if-missing")]
         if_absent: bool,
     },
-    /// Get a client certificate for an account.
+    /// Issue a client certificate for an account.
     Issue {
+        /// The account's name.
         account: String,
-        /// The directory for it, which the client then names in CIRRUS_CREDENTIALS.
+        /// The output directory. Clients pass this directory in CIRRUS_CREDENTIALS.
         directory: PathBuf,
-        /// How long it is valid.
+        /// How long the certificate is valid.
         #[arg(long, value_name = "DURATION", default_value = "365d", value_parser = parse_ttl)]
         ttl: u64,
     },
     /// Show the nodes' certificates.
     Status,
-    /// Change to a new authority. Earlier certificates and tokens stay valid until you run this
-    /// with --finish.
+    /// Rotate the certificate authority (CA).
+    ///
+    /// Earlier certificates and tokens stay valid until you run this command again with --finish.
     Rotate {
-        /// Stop trusting the previous authority. Give all clients new certificates or tokens first.
+        /// Stop trusting the previous CA. Give all clients new certificates or tokens first.
         #[arg(long)]
         finish: bool,
     },
@@ -92,10 +97,12 @@ pub(crate) enum CertCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeCommand {
-    /// Print an invitation, with which one `cirrus serve --join … --invitation …` gets its
-    /// certificate.
+    /// Print an invitation (a join token), with which a node gets its certificate.
+    ///
+    /// Pass the invitation to `cirrus serve --join … --invitation …`. An invitation is for one
+    /// node.
     Invite {
-        /// The id of the new node, or of one that has lost its certificate.
+        /// The id of the new node, or of a node that has lost its certificate.
         #[arg(long, alias = "id", value_name = "ID")]
         node_id: u64,
         /// How long the invitation can be used.
@@ -109,18 +116,27 @@ pub(crate) enum RoleCommand {
     /// Create a role, or replace its rules.
     #[command(after_help = RULES)]
     Set {
+        /// The role's name.
         name: String,
-        /// Each in quotes, such as 'allow read,write prefix=orders/'.
+        /// The role's rules. Quote each rule, as in 'allow read,write prefix=orders/'.
         #[arg(required = true)]
         rules: Vec<String>,
     },
-    /// List the roles, and the libraries that have some.
+    /// List the roles, and the roles assigned to libraries.
     List,
-    /// Delete a role that nobody has.
-    Delete { name: String },
-    /// Set the roles with which a library's procedures run. Without roles, it returns to the
-    /// built-in role `procedure`.
-    Library { library: String, roles: Vec<String> },
+    /// Delete a role that is not in use.
+    Delete {
+        /// The role's name.
+        name: String,
+    },
+    /// Set the roles with which a library's procedures run.
+    Library {
+        /// The library's name.
+        library: String,
+        /// The roles to assign. If you pass no roles, the library gets the built-in role
+        /// `procedure` again.
+        roles: Vec<String>,
+    },
 }
 
 const RULES: &str = "\
@@ -136,27 +152,36 @@ user=$self stands for the caller's name. Deny beats allow, and no rule means no.
 pub(crate) enum AccountCommand {
     /// Create an account, or change its roles or its password.
     Set {
+        /// The account's name.
         name: String,
-        /// Replace its roles. '' removes all.
+        /// Replace the account's roles. '' removes all roles.
         #[arg(long, value_delimiter = ',', value_name = "ROLE,…")]
         roles: Option<Vec<String>>,
-        /// Read a password from standard input. An empty one removes the password.
+        /// Read a password from standard input. Empty input removes the password.
         #[arg(long)]
         password_stdin: bool,
     },
     /// List the accounts.
     List,
-    /// Delete an account, and with it all its credentials.
-    Delete { name: String },
-    /// Void all tokens and issued certificates of an account. Its password stays.
-    Revoke { name: String },
+    /// Delete an account and all its credentials.
+    Delete {
+        /// The account's name.
+        name: String,
+    },
+    /// Revoke all tokens and issued certificates of an account. The password stays valid.
+    Revoke {
+        /// The account's name.
+        name: String,
+    },
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenCommand {
-    /// Print a token with your rights, or with less. Clients read it from CIRRUS_TOKEN.
+    /// Create an access token with your permissions, or with fewer permissions.
+    ///
+    /// Clients read the token from CIRRUS_TOKEN.
     Create(TokenArgs),
-    /// Void a token, and all that were derived from it.
+    /// Revoke a token, and all tokens that were derived from it.
     Revoke {
         /// The token, or its id.
         token: String,
@@ -165,21 +190,21 @@ pub(crate) enum TokenCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct TokenArgs {
-    /// Create it for another account. This needs the right `access`.
+    /// Create the token for another account. Requires the permission `access`.
     #[arg(long)]
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub(crate) account: Option<String>,
-    /// How long it is valid, at most 30 days.
+    /// How long the token is valid, at most 30 days.
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_ttl)]
     pub(crate) ttl: u64,
-    /// Let it reach only this user's keys and databases.
+    /// Restrict the token to this user's keys and databases.
     #[arg(long, value_name = "USER")]
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub(crate) only_user: Option<String>,
-    /// Let it only read, and call read-only procedures.
+    /// Restrict the token to reads and to calls of read-only procedures.
     #[arg(long)]
     pub(crate) read_only: bool,
-    /// Let only these of the account's roles allow something.
+    /// Restrict the token to the permissions that these roles of the account grant.
     #[arg(long, value_delimiter = ',', value_name = "ROLE,…")]
     pub(crate) only_roles: Vec<String>,
 }
@@ -188,12 +213,14 @@ pub(crate) struct TokenArgs {
 pub(crate) enum AuthCommand {
     /// Show the name and the roles that the cluster sees for your credentials.
     Whoami,
-    /// Say what would be decided, and by which rule; exit 1 if it would be denied.
+    /// Test whether a request would be allowed, and show the rule that decides.
+    ///
+    /// The exit status is 1 if the request would be denied.
     Test {
         /// A token, or the name of an account.
         who: String,
-        /// get|put|delete|incr KEY, scan|watch PREFIX, query|exec|ddl USER/DBNAME, call PROCEDURE
-        /// KEY, or an action such as backup.
+        /// The request to test: get|put|delete|incr KEY, scan|watch PREFIX, query|exec|ddl
+        /// USER/DBNAME, call PROCEDURE KEY, or an action such as backup.
         #[arg(required = true, num_args = 1..=3)]
         request: Vec<OsString>,
     },
@@ -201,15 +228,15 @@ pub(crate) enum AuthCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AuditCommand {
-    /// Print the decisions of all nodes as they are made, until you press Ctrl-C.
+    /// Follow the audit log of all nodes, until you press Ctrl-C.
     Follow {
-        /// Print only what was denied.
+        /// Print only denied requests.
         #[arg(long)]
         denied: bool,
-        /// Begin with the kept decisions from this time on, such as '1 hour ago'.
+        /// Start with the retained audit records since this time, such as '1 hour ago'.
         #[arg(long, value_name = "TIME", value_parser = parse)]
         since: Option<u64>,
-        /// End after the kept decisions.
+        /// Exit after the retained audit records, instead of waiting for new records.
         #[arg(long, requires = "since")]
         until_now: bool,
     },
@@ -217,7 +244,7 @@ pub(crate) enum AuditCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum QuotaCommand {
-    /// Replace a quota. What you leave out is not limited.
+    /// Set or replace a quota. Any resource that you omit is unlimited.
     Set {
         #[command(flatten)]
         whose: QuotaUser,
@@ -233,10 +260,10 @@ pub(crate) enum QuotaCommand {
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
 pub(crate) struct QuotaUser {
-    /// The user, without braces.
+    /// The user's name, without braces.
     #[arg(value_parser = parse_user)]
     pub(crate) user: Option<String>,
-    /// Every user without a quota of its own.
+    /// Select the default quota, which applies to every user without an individual quota.
     #[arg(long)]
     pub(crate) every_user: bool,
 }
@@ -244,24 +271,30 @@ pub(crate) struct QuotaUser {
 #[derive(Debug, Args)]
 #[group(required = true, multiple = true)]
 pub(crate) struct QuotaLimits {
-    /// The size of the user's keys, values and databases, such as 500MB or 2GiB.
+    /// Maximum total size of the user's keys, values and databases, such as 500MB or 2GiB.
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub(crate) bytes: Option<u64>,
-    /// The number of requests that the user may make each second.
+    /// Maximum number of the user's requests per second.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) requests_per_second: Option<u32>,
-    /// The time for procedures and SQL, in percent of one processor.
+    /// Maximum CPU time for the user's procedures and SQL, in percent of one core.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) cpu_percent: Option<u32>,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum KeyCommand {
-    /// Show each node's key ring; exit 1 if one is not current, or a cluster key is abandoned.
+    /// Show the state of each node's encryption keys.
+    ///
+    /// The exit status is 1 if a node's key ring is out of date, or if a cluster key is abandoned.
+    /// An abandoned key is an old master key that you must destroy yourself, such as the key of a
+    /// removed node.
     Status,
-    /// Make every node wrap its key ring under a new cluster key, and destroy the old one.
+    /// Rotate the cluster keys (master keys).
+    ///
+    /// Every node encrypts its key ring with a new cluster key, and destroys its old cluster key.
     Rotate,
-    /// Stop listing an abandoned cluster key, after you have destroyed it.
+    /// Stop reporting an abandoned cluster key, after you have destroyed that key.
     Forget {
         /// The key's id, as `cirrus key status` shows it.
         id: String,
@@ -270,7 +303,7 @@ pub(crate) enum KeyCommand {
 
 fn parse_user(text: &str) -> Result<String, String> {
     if text.is_empty() || text.contains(['{', '}']) {
-        Err("write a user's name, without braces".to_owned())
+        Err("must be a user's name that is not empty and has no braces".to_owned())
     } else {
         Ok(text.to_owned())
     }
@@ -280,7 +313,7 @@ fn parse_user(text: &str) -> Result<String, String> {
 fn parse_size(text: &str) -> Result<u64, String> {
     match size_in_bytes(text) {
         Some(bytes) if bytes > 0 => Ok(bytes),
-        _ => Err("write a whole number above 0 and a unit, such as 500MB or 2GiB".to_owned()),
+        _ => Err("must be a whole number above 0 with a unit, such as 500MB or 2GiB".to_owned()),
     }
 }
 

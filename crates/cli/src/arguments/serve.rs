@@ -8,8 +8,8 @@ use clap::{Args, Subcommand, ValueEnum};
 #[derive(Debug, Args)]
 pub(crate) struct ServeArgs {
     /// This node's id: 1 or higher, and never reused in a cluster. With --join, the default is the
-    /// id in the node's certificate. Without both, a node that has no data becomes node 1 of a
-    /// new cluster, which others can join later.
+    /// id in the node's certificate. Without --node-id and --join, a node that has no data becomes
+    /// node 1 of a new cluster, which other nodes can join later.
     #[arg(long)]
     pub(crate) node_id: Option<u64>,
     /// The address on which the node listens for gRPC requests. [default: 127.0.0.1:7100]
@@ -19,8 +19,8 @@ pub(crate) struct ServeArgs {
     /// [default: 127.0.0.1:7180]
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) http_listen: Option<String>,
-    /// The gRPC address at which clients and other nodes reach this node.
-    /// [default: the address on which it listens]
+    /// The gRPC address at which clients and other nodes reach this node. [default: the listen
+    /// address]
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) advertise: Option<String>,
     /// The node's data directory. [default: ./cirrus-data]
@@ -30,29 +30,29 @@ pub(crate) struct ServeArgs {
     /// no data, it joins their cluster, or waits for `cirrus cluster init`.
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT,…")]
     pub(crate) join: Option<Vec<String>>,
-    /// For clusters that are thrown away: create one without `cirrus cluster init`, whenever this
-    /// many nodes without data have found each other through --join.
+    /// Create a cluster automatically, without `cirrus cluster init`, whenever this many empty
+    /// nodes have found each other through --join. Use this option only for disposable clusters.
     #[arg(long, value_name = "N")]
     pub(crate) expect: Option<u32>,
-    /// The directory with the node's certificate, from `cirrus cert init` or from your own
-    /// authority. [default: tls in the data directory]
+    /// The directory with the node's TLS certificate, from `cirrus cert init` or from your own
+    /// certificate authority. [default: tls in the data directory]
     #[arg(long, value_name = "DIR")]
     pub(crate) tls_dir: Option<PathBuf>,
-    /// What `cirrus node invite` has printed, or CIRRUS_INVITATION. With it, the node gets a
-    /// certificate from those of --join.
+    /// An invitation from `cirrus node invite`, with which this node gets its certificate from the
+    /// nodes in --join. You can also set CIRRUS_INVITATION.
     #[arg(long, value_name = "TEXT")]
     pub(crate) invitation: Option<String>,
-    /// For a cluster of one node: at its first start, create its certificate and, in `admin` in the
-    /// data directory, that of the administrator. Prints how to connect. Does nothing with
-    /// --insecure.
+    /// Set up TLS automatically for a single-node cluster. At its first start, the node creates its
+    /// own certificate, writes the administrator's credentials to `admin` in the data directory,
+    /// and prints how to connect. Has no effect with --insecure.
     #[arg(long, conflicts_with_all = ["join", "tls_dir", "invitation"])]
     pub(crate) auto_tls: bool,
-    /// Let anybody connect without TLS, even from other machines. Whoever reaches the node can then
-    /// read and change everything.
+    /// Allow connections without TLS, even from other machines. Anyone who can reach the node can
+    /// then read and change everything.
     #[arg(long)]
     pub(crate) insecure: bool,
-    /// Encrypt the data at rest, and keep the cluster key in this directory. All nodes of a cluster
-    /// need this from their first start on.
+    /// Enable encryption at rest, and keep the cluster key (the master key) in this directory.
+    /// Every node of the cluster needs this option from its first start.
     #[arg(long, value_name = "DIR")]
     pub(crate) key_dir: Option<PathBuf>,
     /// Number of data shards, if this node creates a cluster. [default: 1]
@@ -68,23 +68,23 @@ pub(crate) struct ServeArgs {
     /// For tests: create a cluster at the previous feature level, as if it had just been upgraded.
     #[arg(long, hide = true)]
     pub(crate) found_unfinalized: bool,
-    /// The memory that the node may use. The defaults of its caches follow it. [default: the limit
-    /// of its container or service, or else the machine's memory]
+    /// The node's memory limit, from which the default cache sizes are derived. [default: the limit
+    /// of the node's container or service, or else the machine's memory]
     #[arg(long, value_name = "MIB")]
     pub(crate) memory_mib: Option<u64>,
-    /// Number of threads that serve requests and replicate data. 0: one thread per processor, but
-    /// only one if there are two processors. [default: 0]
+    /// Number of threads that serve requests and replicate data. 0 means one thread per CPU, but a
+    /// single thread on a machine with two CPUs. [default: 0]
     #[arg(long, value_name = "N")]
     pub(crate) worker_threads: Option<usize>,
     /// Has no effect. It is accepted so that a node of version 0.3 can keep its command line.
     #[arg(long, value_enum, hide = true, value_name = "POLICY")]
     pub(crate) scheduling: Option<SchedulingPolicy>,
-    /// A TOML file with settings. CIRRUS_* environment variables override it, and flags override
-    /// both.
+    /// A TOML configuration file. CIRRUS_* environment variables override the file, and flags
+    /// override both.
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// Only check the configuration, and exit. This changes nothing, and also works while the node
-    /// runs.
+    /// Validate the configuration, and exit. The check changes nothing, and also works while the
+    /// node is running.
     #[arg(long)]
     pub(crate) check: bool,
     /// Stop when standard input ends, which happens when the parent process dies.
@@ -102,14 +102,15 @@ pub(crate) struct DevArgs {
     /// The directory for the nodes' data and logs. To resume a cluster, use its directory again.
     #[arg(long, value_name = "DIR", default_value = ".cirrus-dev")]
     pub(crate) data_dir: PathBuf,
-    /// The port from which the nodes' ports are counted: node 1 uses this port + 1 for gRPC and +
-    /// 81 for HTTP, node 2 uses + 2 and + 82.
+    /// The base for the nodes' ports. With 7100, node 1 uses 7101 for gRPC and 7181 for HTTP, and
+    /// node 2 uses 7102 and 7182.
     #[arg(long, default_value_t = 7100, value_parser = clap::value_parser!(u16).range(1..=65_300))]
     pub(crate) base_port: u16,
     /// Number of data shards of a new cluster. [default: 1]
     #[arg(long)]
     pub(crate) shards: Option<u32>,
-    /// Use TLS and roles. Your other commands use the credentials of the account `admin`.
+    /// Enable TLS and access control. Your other commands use the credentials of the account
+    /// `admin`.
     #[arg(long)]
     pub(crate) secure: bool,
     /// Encrypt the data at rest.
@@ -122,8 +123,8 @@ pub(crate) struct DevArgs {
     /// The old name of --wait, in milliseconds.
     #[arg(long, hide = true, value_name = "MS", conflicts_with = "wait")]
     pub(crate) ready_timeout_ms: Option<u64>,
-    /// Do not let other commands find this cluster by themselves. Scripts and tests should use
-    /// this.
+    /// Hide this cluster from automatic discovery by other `cirrus` commands. Recommended for
+    /// scripts and tests.
     #[arg(long)]
     pub(crate) unlisted: bool,
 }
@@ -137,27 +138,28 @@ impl DevArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DevCommand {
-    /// Make the running `cirrus dev` start a node again that has ended, and wait until it answers.
+    /// Restart a stopped node of the running `cirrus dev` cluster, and wait until the node
+    /// responds.
     StartNode {
         /// The node's id.
         node: u64,
-        /// The cluster's directory, if several run.
+        /// The cluster's data directory. Needed only if several local clusters are running.
         #[arg(long, value_name = "DIR")]
         data_dir: Option<PathBuf>,
     },
-    /// Make the running `cirrus dev` stop a node, and wait until it has ended.
+    /// Stop a node of the running `cirrus dev` cluster, and wait until the node has exited.
     StopNode {
         /// The node's id.
         node: u64,
-        /// Send SIGKILL instead of SIGTERM, to see what a crash does.
+        /// Send SIGKILL instead of SIGTERM, to simulate a crash.
         #[arg(long)]
         kill: bool,
-        /// The cluster's directory, if several run.
+        /// The cluster's data directory. Needed only if several local clusters are running.
         #[arg(long, value_name = "DIR")]
         data_dir: Option<PathBuf>,
     },
-    /// Print a JWT for an end user, as an identity provider would. Only this local cluster accepts
-    /// it.
+    /// Print a test JWT for an end user, as an identity provider would. Only this local cluster
+    /// accepts the JWT.
     Token(DevTokenArgs),
 }
 
@@ -165,17 +167,17 @@ pub(crate) enum DevCommand {
 pub(crate) struct DevTokenArgs {
     /// The end user's name, which becomes the claim `sub`.
     pub(crate) user: String,
-    /// The end user's roles. They only matter with `cirrus dev --secure`.
+    /// The end user's roles. Roles only matter with `cirrus dev --secure`.
     #[arg(long, value_delimiter = ',', value_name = "ROLE,…")]
     pub(crate) roles: Vec<String>,
-    /// Further claims, for `caller().claims`.
+    /// Additional claims, which procedures read from `caller().claims`.
     #[arg(long, value_name = "JSON", default_value = "{}")]
     pub(crate) claims: String,
     /// How long the token is valid.
     #[arg(long, value_name = "DURATION", default_value = "1day")]
     #[arg(value_parser = humantime::parse_duration)]
     pub(crate) ttl: Duration,
-    /// The cluster's directory, if several run.
+    /// The cluster's data directory. Needed only if several local clusters are running.
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
 }

@@ -11,30 +11,30 @@ use super::Consistency;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SqlCommand {
-    /// Run statements as one transaction, and print their results.
+    /// Execute SQL statements as one transaction, and print their results.
     Exec {
         #[command(flatten)]
         database: DatabaseArguments,
-        /// One statement per argument. They run in order, as one transaction.
+        /// The SQL statements, one per argument. The statements run in order, as one transaction.
         #[arg(required = true, value_name = "SQL")]
         statements: Vec<String>,
         #[command(flatten)]
         parameters: ParameterArguments,
     },
-    /// Run read-only statements.
+    /// Run read-only SQL queries.
     Query(QueryArguments),
     /// List databases.
     List {
-        /// List only those in this dbfile.
+        /// List only the databases with this dbfile number.
         #[arg(long, value_name = "N")]
         dbfile: Option<u32>,
-        /// List only those whose user's name begins with this.
+        /// List only the databases of users whose names have this prefix.
         #[arg(long, value_name = "PREFIX", default_value = "")]
         user_prefix: String,
-        /// List only those with this dbname.
+        /// List only the databases with this name.
         #[arg(long)]
         dbname: Option<String>,
-        /// List at most this many.
+        /// List at most this many databases.
         #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
         limit: Option<u64>,
     },
@@ -49,68 +49,75 @@ pub(crate) enum SqlCommand {
         #[command(flatten)]
         database: DatabaseArguments,
     },
-    /// Write a database to a file that SQLite's own tools can open.
+    /// Export a database to a standard SQLite file.
     Export {
         #[command(flatten)]
         database: DatabaseArguments,
         /// The file to write, which must not exist yet.
         file: PathBuf,
-        /// How fresh the exported data must be.
+        /// The read consistency level.
         #[arg(long, value_enum, default_value_t = Consistency::Linearizable)]
         consistency: Consistency,
     },
-    /// Store a SQLite file as a new database.
+    /// Import a SQLite file as a new database.
     Import {
         #[command(flatten)]
         database: DatabaseArguments,
+        /// The SQLite file to import.
         file: PathBuf,
-        /// The number of the last migration that the database has had, as `cirrus sql export`
-        /// prints it. Only the later ones run.
+        /// The number of the last migration that was applied to the database, as `cirrus sql
+        /// export` prints it. Only later migrations will run.
         #[arg(long, value_name = "N", default_value_t = 0)]
         last_migration: u64,
     },
-    /// Open an interactive SQL shell with a history. Commands: .tables, .schema, .dump, .bail,
-    /// .help, .quit.
+    /// Open an interactive SQL shell.
+    ///
+    /// The shell keeps a command history. Its commands are .tables, .schema, .dump, .bail, .help
+    /// and .quit.
     Shell {
         #[command(flatten)]
         database: DatabaseArguments,
-        /// If the database's upgrade fails, allow changes at its old version.
+        /// If the database's schema upgrade fails, allow writes at the old schema version, so that
+        /// you can repair the data.
         #[arg(long)]
         repair: bool,
     },
-    /// Manage the schemas that databases with the same dbname share.
+    /// Manage schemas and migrations, which all databases with the same dbname share.
     #[command(subcommand)]
     Schema(SchemaCommand),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct QueryArguments {
-    /// The user who owns the database, and the dbname. With --all-users, only the dbname.
+    /// The user who owns the database, and the database's name, as in ada/notes. With --all-users,
+    /// pass only the database's name.
     #[arg(value_name = "USER/DBNAME")]
     pub(crate) name: String,
-    /// The number of the dbfile that contains the database. By default 0, or with --all-users, all.
+    /// The database's dbfile number, which only SPHiveDB's clients need. Default: 0, or all dbfiles
+    /// with --all-users.
     #[arg(long, value_name = "N")]
     pub(crate) dbfile: Option<u32>,
-    /// One statement per argument.
+    /// The SQL statements, one per argument.
     #[arg(required = true, value_name = "SQL")]
     pub(crate) statements: Vec<String>,
     #[command(flatten)]
     pub(crate) parameters: ParameterArguments,
-    /// How fresh the database must be.
+    /// The read consistency level.
     #[arg(long, value_enum, default_value_t = Consistency::Linearizable)]
     pub(crate) consistency: Consistency,
-    /// Query the database as it was at this time, such as '10 minutes ago'. This needs an archive.
+    /// Query the database as it was at this time, such as '10 minutes ago'. Requires a backup
+    /// archive: see `cirrus backup create`.
     #[arg(long, value_name = "TIME", conflicts_with = "consistency")]
     #[arg(value_parser = crate::moments::parse)]
     pub(crate) at: Option<u64>,
     /// Run a live query: print the result again whenever it changes, until Ctrl-C.
     #[arg(long, alias = "live", conflicts_with_all = ["consistency", "at"])]
     pub(crate) watch: bool,
-    /// Run the statement on every user's database, and print the rows with their user. A second
-    /// statement sums them up, from the table `results`.
+    /// Run the statement on every user's database, and print each row with its user. An optional
+    /// second statement aggregates these rows, which it reads from the table `results`.
     #[arg(long, conflicts_with_all = ["watch", "at"])]
     pub(crate) all_users: bool,
-    /// Name the databases in which the statement fails, and go on. The exit status is then 1.
+    /// Report the databases in which the statement fails, and continue. The exit status is then 1.
     #[arg(long, alias = "skip-failures", requires = "all_users")]
     pub(crate) keep_going: bool,
     /// Read the databases even if they have different versions of their schema, as during a rollout
@@ -131,38 +138,48 @@ impl QueryArguments {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SchemaCommand {
-    /// Store the next version of a dbname's schema.
+    /// Create or change a schema, from DDL or from migration files.
     Set(SetSchemaArguments),
-    /// Watch or change the rollout of a schema.
+    /// Watch, pause, resume or finish the rollout of a schema version.
     Rollout {
+        /// What to do with the rollout.
         #[arg(value_enum)]
         action: RolloutAction,
+        /// The name of the databases that share the schema, such as notes for ada/notes.
         dbname: String,
         #[command(flatten)]
         options: RolloutArguments,
     },
-    /// Take back a version and all later ones, so that no further database runs them.
+    /// Withdraw a schema version and all later versions, so that no more databases apply them.
     Withdraw {
+        /// The name of the databases that share the schema, such as notes for ada/notes.
         dbname: String,
+        /// The first schema version to withdraw.
         #[arg(id = "number", value_name = "VERSION")]
         version: u64,
-        /// A file with statements that take the databases which have run this version back to the
-        /// version before it. Each runs them when it is next used.
+        /// A file with a down migration: SQL that reverts a database from this version to the
+        /// previous version. Each affected database runs the SQL when the database is next used.
         #[arg(long, value_name = "FILE")]
         undo: Option<PathBuf>,
     },
-    /// Return the databases that have run a withdrawn version to just before they did. This also
-    /// undoes their later changes.
+    /// Restore the databases that applied a withdrawn version to just before that migration.
+    ///
+    /// The restore also undoes all later writes to these databases.
     Restore {
+        /// The name of the databases that share the schema, such as notes for ada/notes.
         dbname: String,
+        /// The withdrawn schema version.
         #[arg(id = "number", value_name = "VERSION")]
         version: u64,
         /// Only show what would change.
         #[arg(long)]
         dry_run: bool,
     },
-    /// Print a dbname's DDL and migrations.
-    Show { dbname: String },
+    /// Print a schema's DDL and migrations.
+    Show {
+        /// The name of the databases that share the schema, such as notes for ada/notes.
+        dbname: String,
+    },
     /// List the dbnames that have a schema.
     List,
     /// Import the DDL of each dbname, and the range of dbfiles, from SPHiveDB's configuration.
@@ -171,11 +188,17 @@ pub(crate) enum SchemaCommand {
         #[arg(value_name = "INI")]
         file: PathBuf,
     },
-    /// Count databases by schema version, and list those that could not be upgraded, or have a
-    /// withdrawn version.
-    Status { dbname: String },
+    /// Show the migration status of a schema's databases.
+    ///
+    /// Counts the databases by schema version. Also lists the databases whose upgrade has failed,
+    /// or that have a withdrawn version.
+    Status {
+        /// The name of the databases that share the schema, such as notes for ada/notes.
+        dbname: String,
+    },
     /// Upgrade the databases that have an older schema version, at a limited rate.
     Migrate {
+        /// The name of the databases that share the schema, such as notes for ada/notes.
         dbname: String,
         /// Maximum number of databases to upgrade per second.
         #[arg(long, value_name = "N", default_value_t = 100)]
@@ -186,10 +209,11 @@ pub(crate) enum SchemaCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct SetSchemaArguments {
+    /// The name of the databases that share the schema, such as notes for ada/notes.
     pub(crate) dbname: String,
-    /// CREATE TABLE, INDEX, VIEW and TRIGGER statements, separated by semicolons, or a file that
-    /// contains them. Or a folder of migrations: plain files, or those of Drizzle Kit, Prisma,
-    /// sqlx, goose, dbmate, Diesel or golang-migrate.
+    /// The schema: CREATE TABLE, INDEX, VIEW and TRIGGER statements, separated by semicolons, or a
+    /// file with such statements. You can also pass a folder of migrations, as plain SQL files or
+    /// in the format of Drizzle Kit, Prisma, sqlx, goose, dbmate, Diesel or golang-migrate.
     #[arg(value_name = "SQL|FILE|FOLDER")]
     pub(crate) ddl: OsString,
     /// A file with a migration, for changes that DDL cannot express. The file's name begins with
@@ -200,25 +224,25 @@ pub(crate) struct SetSchemaArguments {
     #[arg(long = "migration-on-new", value_name = "FILE")]
     pub(crate) migrations_on_new: Vec<PathBuf>,
     /// Whether all databases enforce foreign keys. Default: on for a folder of Drizzle Kit, Prisma
-    /// or sqlx, and otherwise as before.
+    /// or sqlx migrations, and otherwise unchanged.
     #[arg(long, value_name = "on|off")]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "on")]
     #[arg(value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
     pub(crate) foreign_keys: Option<bool>,
-    /// Allow changes to earlier migrations, for the databases on which they have failed. Those of
-    /// an unfinished rollout may change in any way, which withdraws their versions. A migration
-    /// that no database has run may change without this flag.
+    /// Allow edits to earlier migrations, to fix the databases on which these migrations have
+    /// failed. The migrations of an unfinished rollout may change in any way, which withdraws their
+    /// versions. A migration that no database has run can be edited without this flag.
     #[arg(long)]
     pub(crate) amend: bool,
-    /// Store nothing, but try the upgrade on copies of real databases. The exit status is 1 if one
-    /// fails.
+    /// Test the upgrade on copies of real databases, and store nothing. The exit status is 1 if an
+    /// upgrade fails.
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Number of databases for the dry run.
+    /// Number of databases to test in the dry run.
     #[arg(long, value_name = "N", default_value_t = 100, requires = "dry_run")]
     pub(crate) sample: u32,
     /// Upgrade the databases in the background, and stop if upgrades fail. The options below imply
-    /// this.
+    /// --rollout.
     #[arg(long)]
     pub(crate) rollout: bool,
     #[command(flatten)]
@@ -227,16 +251,16 @@ pub(crate) struct SetSchemaArguments {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Args)]
 pub(crate) struct RolloutArguments {
-    /// Pause after this percentage of the users.
+    /// Pause the rollout after this percentage of the users.
     #[arg(long, value_name = "PERCENT")]
     pub(crate) canary: Option<u32>,
     /// Maximum number of databases to upgrade per second. Default: 100.
     #[arg(long, value_name = "N")]
     pub(crate) rate: Option<u32>,
-    /// Stop once more upgrades than this have failed. Default: 0.
+    /// Stop when more than this many upgrades have failed. Default: 0.
     #[arg(long, value_name = "N")]
     pub(crate) max_failures: Option<u64>,
-    /// Return at once, instead of showing the progress.
+    /// Return immediately, instead of showing the progress.
     #[arg(long)]
     pub(crate) no_wait: bool,
 }
@@ -245,11 +269,11 @@ pub(crate) struct RolloutArguments {
 pub(crate) enum RolloutAction {
     /// Show the progress until the rollout is done, paused or stopped.
     Watch,
-    /// Upgrade no more databases.
+    /// Pause the rollout.
     Pause,
-    /// Go on after a pause, or try again after a stop.
+    /// Resume a paused rollout, or retry a stopped rollout.
     Resume,
-    /// Go on from the canary to all users.
+    /// Extend a canary rollout to all users.
     Promote,
     /// End the rollout, so that each remaining database is upgraded by its next request.
     Finish,
@@ -258,9 +282,9 @@ pub(crate) enum RolloutAction {
 /// The parameters of a statement.
 #[derive(Debug, Args)]
 pub(crate) struct ParameterArguments {
-    /// The value of the statement's next `?`, as text. SQLite converts it to a number if the column
-    /// requires that. Repeat this option for each `?`. Parameters are allowed only if there is a
-    /// single statement.
+    /// The value of the statement's next `?` placeholder, as text. SQLite converts the text to a
+    /// number if the column requires a number. Repeat this option for each `?`. Parameters are not
+    /// allowed with multiple statements.
     #[arg(long = "param", value_name = "VALUE", allow_hyphen_values = true)]
     pub(crate) parameters: Vec<String>,
     /// Read the parameters as JSON: 7, 0.5, null, "7", or {"base64": "…"} for a blob. A parameter
@@ -271,10 +295,10 @@ pub(crate) struct ParameterArguments {
 
 #[derive(Debug, Args)]
 pub(crate) struct DatabaseArguments {
-    /// The user who owns the database, and the dbname.
+    /// The user who owns the database, and the database's name, as in ada/notes.
     #[arg(value_name = "USER/DBNAME")]
     name: DatabaseName,
-    /// The number of the dbfile that contains the database.
+    /// The database's dbfile number, which only SPHiveDB's clients need.
     #[arg(long, value_name = "N", default_value_t = 0)]
     dbfile: u32,
 }

@@ -232,8 +232,8 @@ impl Export {
         let version = exported.schema_version;
         if is_withdrawn {
             output::explain(format!(
-                "{} has the withdrawn version {version} of its schema, so an import refuses it: \
-                 see `cirrus sql schema status {}`",
+                "{} has the withdrawn version {version} of its schema, so an import will reject \
+                 this database; see `cirrus sql schema status {}`",
                 output::database_name(&database),
                 database.dbname
             ));
@@ -282,8 +282,8 @@ impl Export {
 
         if unreadable_count > 0 {
             output::explain(format!(
-                "{unreadable_count} timers and messages are left out, since you may not read their \
-                 users' data"
+                "{unreadable_count} timers and messages are left out, because you lack permission \
+                 to read their users' data"
             ));
         }
         if unpaused_count > 0 {
@@ -292,8 +292,9 @@ impl Export {
                 None => "--all".to_owned(),
             };
             output::explain(format!(
-                "timers and messages were not paused. If one has run during the export, both it \
-                 and its writes may be missing: see `cirrus proc timers pause {selection}`"
+                "timers and messages were not paused. If a timer or message ran during the \
+                 export, both it and its writes may be missing; to prevent this, first run \
+                 `cirrus proc timers pause {selection}`"
             ));
         }
         Ok(())
@@ -341,8 +342,8 @@ fn warn_of_unfinished_rollout(summary: &SqlSchema) {
     let rollout = summary.rollout.as_ref();
     if rollout.is_some_and(|rollout| rollout.state() != SqlRolloutState::Done) {
         output::explain(format!(
-            "the rollout of {} version {} is unfinished. After an import, all databases run this \
-             version at once: if they should not, withdraw it, and export again.",
+            "the rollout of {} version {} is unfinished. After an import, all databases get this \
+             version immediately; to prevent this, withdraw the version, and export again.",
             summary.dbname, summary.version
         ));
     }
@@ -401,8 +402,9 @@ async fn version_line(client: &Client, library: Library) -> Result<Line, Command
     // A library may be required both by its name and by its path.
     pins.sort_by(|one, other| one.name.cmp(&other.name));
     pins.dedup();
-    let version = u32::try_from(library.version)
-        .map_err(|_| CommandError::local("a library's version is too high"))?;
+    let version = u32::try_from(library.version).map_err(|_| {
+        CommandError::local("a library's version number is too high for the export format")
+    })?;
 
     Ok(Line::LibraryVersion {
         name: library.name,

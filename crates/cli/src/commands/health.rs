@@ -83,8 +83,8 @@ fn report_unchecked_endpoints(global: &Global) -> Result<(), CommandError> {
 
     if global.output == Format::Table {
         output::explain(format!(
-            "checking the node at {DEFAULT_ADDRESS}, not the endpoints; name another node with \
-             --address"
+            "checking the node at {DEFAULT_ADDRESS}, not the endpoints; use --address to check \
+             another node"
         ));
     }
     Ok(())

@@ -363,8 +363,9 @@ async fn cancel(global: &Global, client: &Client, name: &str) -> Outcome {
         }
         Kind::Backup(target) if target.is_archive => {
             return Err(CommandError::local(
-                "the archive needs this backup. Lower the setting backup_mib_per_second to slow \
-                 it down, or end all archiving with `cirrus backup stop`",
+                "this backup cannot be cancelled, because the archive needs it. Lower the setting \
+                 backup_mib_per_second to slow the backup down, or stop all archiving with \
+                 `cirrus backup stop`",
             ));
         }
         Kind::Backup(target) => {

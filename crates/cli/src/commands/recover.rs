@@ -59,7 +59,7 @@ pub(super) async fn run(
     let is_list_complete = answer.torn.as_ref().is_none_or(names_all_users);
     if !is_list_complete {
         output::explain(
-            "warning: the cluster is recovered, but the list of harmed users may be incomplete",
+            "warning: the cluster is recovered, but the list of affected users may be incomplete",
         );
     }
     Ok(ExitCode::SUCCESS)
@@ -103,7 +103,10 @@ async fn fetch_page(
     };
     let answer = client.admin().recover_cluster(request).await?;
     answer.torn.ok_or_else(|| {
-        CommandError::local("the node has not searched the logs: it runs an older version")
+        CommandError::local(
+            "the node runs an older version, which cannot search the logs for partly lost \
+             transactions",
+        )
     })
 }
 
@@ -222,8 +225,8 @@ fn warnings(answer: &RecoverResponse) -> Vec<String> {
     }
     if answer.rights_are_behind {
         lines.push(
-            "SOME OF THEM CONCERNED RIGHTS OR KEYS. Revoked roles, accounts and tokens may work \
-             again: repeat your latest changes."
+            "SOME OF THESE CHANGES CONCERNED PERMISSIONS OR ENCRYPTION KEYS. Revoked roles, \
+             accounts and tokens may work again: repeat your latest changes."
                 .to_owned(),
         );
     }

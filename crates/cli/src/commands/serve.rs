@@ -84,7 +84,10 @@ fn give_up_stop_after(timeout: Duration) {
     let _ = std::thread::Builder::new().spawn(move || {
         std::thread::sleep(timeout);
         exit_after(LAST_LINE_TIMEOUT, EXIT_ERROR.into());
-        tracing::error!("the stop is stuck after {} s; exiting", timeout.as_secs());
+        tracing::error!(
+            "graceful shutdown did not finish within {} s; exiting",
+            timeout.as_secs()
+        );
     });
 }
 
@@ -131,7 +134,8 @@ fn create_certificates(config: &ServerConfig) -> Result<(), CommandError> {
     }
     if !config.join.is_empty() {
         return Err(CommandError::local(
-            "--auto-tls is for one node, but `join` is set: use `cirrus cert init`",
+            "--auto-tls is only for single-node clusters, but `join` is set; create certificates \
+             with `cirrus cert init` instead",
         ));
     }
 
@@ -141,8 +145,8 @@ fn create_certificates(config: &ServerConfig) -> Result<(), CommandError> {
         .map_err(|error| {
             let directory = config.data_dir.display();
             CommandError::local(format!(
-                "{error}. The node's user (65532 in the image) must be able to write to \
-                 {directory}"
+                "{error}. The node's operating system user (65532 in the container image) must be \
+                 able to write to {directory}"
             ))
         })?;
     // The node's certificate comes last, since the next start takes it to mean that all is set up.

@@ -64,7 +64,7 @@ fn watchdog() -> anyhow::Result<()> {
         );
         std::thread::sleep(WATCH_INTERVAL);
     }
-    anyhow::bail!("the node has ended")
+    anyhow::bail!("the parent process has exited")
 }
 
 fn resident_kib() -> anyhow::Result<u64> {

@@ -118,7 +118,11 @@ impl Operation {
     pub(crate) fn to_write(&self) -> PyResult<v1::WriteOperation> {
         use write_operation::Operation as Write;
         let write = match self.0.clone() {
-            Step::Get(_) => return Err(PyTypeError::new_err("a batch cannot get; use transact")),
+            Step::Get(_) => {
+                return Err(PyTypeError::new_err(
+                    "a batch cannot contain a get operation; use transact() instead",
+                ));
+            }
             Step::Put(put) => Write::Put(put),
             Step::Delete(delete) => Write::Delete(delete),
             Step::Increment(increment) => Write::Increment(increment),
@@ -169,8 +173,10 @@ pub(crate) struct Compare {
 
 impl Compare {
     pub(crate) fn into_message(self) -> PyResult<v1::Compare> {
-        let operator = Operator::from_str_name(&format!("OPERATOR_{}", self.operator))
-            .ok_or_else(|| PyValueError::new_err(format!("{:?} is no operator", self.operator)))?;
+        let operator =
+            Operator::from_str_name(&format!("OPERATOR_{}", self.operator)).ok_or_else(|| {
+                PyValueError::new_err(format!("{:?} is not a comparison operator", self.operator))
+            })?;
         let target = match (self.version, self.value, self.number) {
             (Some(version), None, None) => Target::Version(version),
             (None, Some(value), None) => Target::Value(value.0),
@@ -247,7 +253,7 @@ pub(crate) fn result_list(
     for operation in operations {
         let Some(answer) = answers.next().flatten() else {
             return Err(PyValueError::new_err(
-                "the answer lacks the result of an operation",
+                "the response lacks the result of an operation",
             ));
         };
         results.push(result(py, operation, answer)?);

@@ -53,7 +53,8 @@ impl<T> OfProcess<T> {
             return Ok(());
         }
         let problem = format!(
-            "this client belongs to process {}, which forked; connect again in this one",
+            "this client was created in process {} and cannot be used after a fork; connect again \
+             in the child process",
             self.owner
         );
         Err(PyRuntimeError::new_err(problem))

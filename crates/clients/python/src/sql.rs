@@ -82,7 +82,8 @@ fn cell(value: &Bound<'_, PyAny>, name: &str) -> PyResult<SqlCell> {
 fn value(py: Python<'_>, cell: SqlCell) -> PyResult<Py<PyAny>> {
     match cell.kind {
         None => Err(PyValueError::new_err(
-            "a cell has a type that this version of the package does not know",
+            "a cell has a type that this version of the package does not support; upgrade the \
+             package",
         )),
         Some(Kind::Null(_)) => Ok(py.None()),
         Some(Kind::Int64(number)) => number.into_py_any(py),

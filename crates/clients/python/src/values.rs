@@ -186,7 +186,8 @@ fn text(py: Python<'_>, bytes: &[u8], as_bytes: bool) -> PyResult<Py<PyAny>> {
 pub(crate) fn from_lua(py: Python<'_>, value: LuaValue, as_bytes: bool) -> PyResult<Py<PyAny>> {
     match value.kind {
         None => Err(PyValueError::new_err(
-            "the result has a type that this version of the package does not know",
+            "the result has a type that this version of the package does not support; upgrade the \
+             package",
         )),
         Some(Kind::Nil(_)) => Ok(py.None()),
         Some(Kind::Boolean(truth)) => truth.into_py_any(py),

@@ -36,14 +36,14 @@ impl ClientError {
     pub(crate) fn malformed_answer(problem: &str) -> Self {
         ClientError {
             outcome_unknown: true,
-            ..ClientError::new(Code::Internal, format!("the answer {problem}"))
+            ..ClientError::new(Code::Internal, format!("the response {problem}"))
         }
     }
 
     /// Creates the error for a kill that found nothing, after an attempt with an unknown outcome.
     pub(crate) fn uncertain_kill() -> Self {
-        let problem = "an earlier attempt of this kill got no answer, and may have ended the work; \
-                       look again at what runs and waits";
+        let problem = "an earlier attempt of this kill request got no response, and may have \
+                       succeeded; check whether the work is still running";
         ClientError {
             outcome_unknown: true,
             ..ClientError::from(Failure::new(Reason::KillUncertain, problem))

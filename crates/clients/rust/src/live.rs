@@ -28,7 +28,9 @@ impl<T> Live<T> {
         let result = self.results.next().await?;
         match (self.convert)(result) {
             Some(converted) => converted,
-            None => Err(ClientError::malformed_answer("does not fit the query")),
+            None => Err(ClientError::malformed_answer(
+                "does not match the type of the live query",
+            )),
         }
     }
 

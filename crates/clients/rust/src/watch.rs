@@ -67,7 +67,7 @@ impl Watch {
             .changes
             .next()
             .await?
-            .ok_or_else(|| ClientError::malformed_answer("ends a watch"))?;
+            .ok_or_else(|| ClientError::malformed_answer("ended the watch unexpectedly"))?;
         self.position = message.position;
 
         let mut events = Vec::new();

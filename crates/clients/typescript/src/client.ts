@@ -304,7 +304,7 @@ export class Cirrus<Procedures extends Record<keyof Procedures, Signature> = Any
     this.#featureLevel = (await this.raw.send(Cluster.method.status, {}, options)).featureLevel;
     // Version 0.3 always reports a level.
     if (this.#featureLevel > 0 && this.#featureLevel < NEW_FIELDS_LEVEL) {
-      throw new CirrusError("FAILED_PRECONDITION", "this needs version 0.4: see `cirrus upgrade status`", { reason: "CHANGE_REFUSED" });
+      throw new CirrusError("FAILED_PRECONDITION", "this operation requires Cirrus 0.4; see `cirrus upgrade status`", { reason: "CHANGE_REFUSED" });
     }
   }
 }

@@ -84,9 +84,9 @@ export function conditionFailed(foundVersion: bigint): CirrusError {
 
 export function uncertainKill(): CirrusError {
   const details = { reason: "KILL_UNCERTAIN", outcomeUnknown: true };
-  return new CirrusError("ABORTED", "an earlier attempt of this kill got no answer, and may have ended the work", details);
+  return new CirrusError("ABORTED", "an earlier attempt of this kill request got no response, and may have succeeded", details);
 }
 
 export function malformedAnswer(problem: string): CirrusError {
-  return new CirrusError("INTERNAL", `the node's answer ${problem}`, { outcomeUnknown: true });
+  return new CirrusError("INTERNAL", `the node's response ${problem}`, { outcomeUnknown: true });
 }

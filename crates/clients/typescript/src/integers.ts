@@ -13,6 +13,6 @@ export function encodeNumber(value: number | bigint): { case: "int64"; value: bi
 /** Throws a `RangeError` for a number that may have been rounded, or that does not fit. */
 export function toInt64(value: number | bigint): bigint {
   const fits = typeof value === "bigint" ? BigInt.asIntN(64, value) === value : Number.isSafeInteger(value);
-  if (!fits) throw new RangeError(`${value} is not an exact integer of 64 bits`);
+  if (!fits) throw new RangeError(`${value} is not an exact 64-bit integer`);
   return BigInt(value);
 }

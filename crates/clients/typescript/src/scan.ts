@@ -80,7 +80,7 @@ export async function count(nodes: Nodes, options: KeyRange & ReadOptions): Prom
     for await (const response of resume(nodes, { method: KeyValue.method.scan, rest: () => request }, options)) last = response;
     // A node that ignores `countOnly` sends pairs, or no response at all.
     if (last === undefined || last.pairs.length > 0) {
-      const problem = "a node of version 0.3 cannot count: see `cirrus upgrade status`";
+      const problem = "counting keys requires Cirrus 0.4, but the node runs 0.3; see `cirrus upgrade status`";
       throw new CirrusError("FAILED_PRECONDITION", problem, { reason: "CHANGE_REFUSED" });
     }
     total += Number(last.count);

@@ -21,7 +21,7 @@ export function encodeValue(value: Value | undefined): LuaValue {
   if (Array.isArray(value)) return create(LuaValueSchema, { kind: { case: "list", value: { values: Array.from(value, encodeValue) } } });
   // A Date or a Map has no properties, and would arrive as an empty table.
   const type = Object.prototype.toString.call(value);
-  if (type !== "[object Object]") throw new TypeError(`a procedure cannot take ${type}`);
+  if (type !== "[object Object]") throw new TypeError(`unsupported type for a procedure argument: ${type}`);
   const present = Object.entries(value).filter(([, item]) => item !== undefined);
   const entries = present.map(([name, item]) => ({ key: toBytes(name), value: encodeValue(item) }));
   return create(LuaValueSchema, { kind: { case: "map", value: { entries } } });

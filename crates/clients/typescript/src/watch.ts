@@ -76,7 +76,7 @@ export class Watch implements AsyncIterable<WatchEvent[]> {
 
   async #receive(): Promise<WatchEvent[]> {
     const { value: message } = await this.#messages.next();
-    if (!message) throw malformedAnswer("ends a watch");
+    if (!message) throw malformedAnswer("ended the watch unexpectedly");
     this.#position = message.position;
     return message.changes.flatMap((change) => change.keys.map(decodeEvent));
   }

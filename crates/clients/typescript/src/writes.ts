@@ -77,7 +77,7 @@ export function expireResult({ applied, version }: v1.ExpireResponse, { conditio
 }
 
 export function previousEntry(key: Uint8Array, { previous }: v1.PutResponse | v1.DeleteResponse): Entry | undefined {
-  if (previous === undefined) throw malformedAnswer("lacks the previous value, which needs version 0.4: see `cirrus upgrade status`");
+  if (previous === undefined) throw malformedAnswer("lacks the previous value, which requires Cirrus 0.4; see `cirrus upgrade status`");
   return entryOf(key, previous);
 }
 

@@ -164,7 +164,8 @@ impl Archive {
                 let asked = cirrus_proto::time_with_ms(at_ms);
                 let first = cirrus_proto::time_with_ms(usable_from_ms(&oldest));
                 format!(
-                    "{asked} is before the oldest backup at {}, which is of {first}",
+                    "{asked} is before the oldest backup at {}, which dates from {first}; choose \
+                     a later time",
                     self.url()
                 )
             }
@@ -195,7 +196,10 @@ impl Archive {
             Swap::Done => Ok(()),
             Swap::Conflict => Err(Failure::new(
                 Reason::NotLeader,
-                format!("another leader writes {}/{name}", self.url()),
+                format!(
+                    "the leader has changed, and another node now writes the backup file {}/{name}",
+                    self.url()
+                ),
             )),
         }
     }

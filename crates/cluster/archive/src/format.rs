@@ -55,10 +55,11 @@ pub(crate) fn decompress(name: &str, file: &[u8]) -> Result<Vec<u8>, String> {
     let (version, sized_and_compressed) = checked_body(name, file)?
         .strip_prefix(MAGIC)
         .and_then(<[u8]>::split_first)
-        .ok_or("is no file of Cirrus")?;
+        .ok_or("is not a Cirrus backup file")?;
     if *version != VERSION {
         return Err(format!(
-            "has format version {version}, and this program knows up to {}: install a newer one",
+            "has format version {version}, but this version of Cirrus only supports formats up to \
+             {}; install a newer version",
             blocks::VERSION
         ));
     }

@@ -44,7 +44,7 @@ pub fn normal_url(url: &str) -> Result<String, Failure> {
                 // This failure does not quote the URL, which may contain a secret.
                 return Err(Failure::invalid_field(
                     "url",
-                    "must not contain @, ? or #: put credentials into the environment",
+                    "must not contain @, ? or #; pass credentials in environment variables instead",
                 ));
             }
             bucket_and_path

@@ -348,7 +348,8 @@ impl ArchivedLog {
             format!(", after {time}")
         };
         let text = format!(
-            "{url} lacks entry {} of shard {shard_id}{after}: it was pruned, or never archived",
+            "the archive at {url} lacks entry {} of shard {shard_id}{after}: the entry was \
+             pruned, or never archived",
             cursor.index + 1
         );
         Failure::new(Reason::HistoryPurged, text)

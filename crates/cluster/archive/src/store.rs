@@ -189,7 +189,8 @@ impl Archive {
         match self.fetch_once(MARKER).await? {
             Some(_) => Ok(()),
             None => Err(self.unavailable(&format!(
-                "the file {MARKER} has vanished. Check the store, or check its mount"
+                "the file {MARKER} has vanished from the backup location. Check the object store \
+                 or, for a directory, check its mount"
             ))),
         }
     }
@@ -199,7 +200,10 @@ impl Archive {
         let missing = || {
             Failure::invalid_field(
                 "url",
-                format!("{} has no file {MARKER}, and so no backups", self.url),
+                format!(
+                    "{} has no file {MARKER}, and so no backups; check the path or URL",
+                    self.url
+                ),
             )
         };
         self.marker().await?.ok_or_else(missing)
@@ -210,7 +214,8 @@ impl Archive {
         let mut files = self.store.list(Some(&self.root));
         if let Some(file) = self.bounded(async move { files.try_next().await }).await? {
             let problem = format!(
-                "{} is neither empty nor an archive: it contains {}",
+                "{} is neither empty nor an archive: it contains {}; choose an empty location for \
+                 backups",
                 self.url, file.location
             );
             return Err(Failure::invalid_field("url", problem));
@@ -231,8 +236,9 @@ impl Archive {
     /// Returns the failure for a place that should be this cluster's archive, and is not.
     pub fn not_found(&self) -> Failure {
         let text = format!(
-            "{} lacks this cluster's file {MARKER}. All nodes must share the directory: check its \
-             mount. Only if it was really emptied, use `cirrus backup create --full`",
+            "{} lacks this cluster's file {MARKER}. All nodes must share the backup directory: \
+             check its mount. If the backups were really deleted, run `cirrus backup create \
+             --full`",
             self.url
         );
         Failure::new(Reason::ArchiveUnavailable, text)

@@ -156,7 +156,7 @@ impl Archive {
         } else if backup_of_chunk(&name).is_some() {
             self.read_if_present::<StatePage>(&name).await.map(drop)
         } else {
-            Err(self.damaged(&name, "is no file of a backup"))
+            Err(self.damaged(&name, "is not a backup file"))
         };
         CheckedFile { bytes, outcome }
     }

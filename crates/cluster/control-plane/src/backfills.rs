@@ -208,7 +208,7 @@ impl BackfillRunner {
                     message: outcome.message,
                 }),
                 BackfillEffect::Unspecified => {
-                    let text = "the backfill was changed during a page";
+                    let text = "the backfill was changed while a batch of users was running";
                     return Err(Failure::new(Reason::NotReady, text));
                 }
             }
@@ -227,7 +227,9 @@ impl BackfillRunner {
             return Ok(BackfillOutcome {
                 effect: BackfillEffect::Failed.into(),
                 reason: Reason::InvalidField.as_str().to_owned(),
-                message: "the user's name contains \"}\", and so cannot be a call's key".to_owned(),
+                message: "the user's name contains \"}\", so the name cannot be used as the hash \
+                          tag of a procedure call"
+                    .to_owned(),
                 ..BackfillOutcome::default()
             });
         }

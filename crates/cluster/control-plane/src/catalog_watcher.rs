@@ -65,7 +65,8 @@ impl CatalogWatcher {
         if !replica.is_some_and(|replica| replica.state().is_damaged()) {
             return Err(failure);
         }
-        tracing::warn!(%failure, "the node starts without its catalog, which must be rebuilt");
+        tracing::warn!(%failure, "the node starts without its replica of the catalog (the \
+                                  cluster's metadata), which must be rebuilt");
         Ok(())
     }
 

@@ -13,9 +13,9 @@ use cirrus_storage::{
 use crate::backstop::QuarantineFile;
 use crate::identity;
 
-const REFILL: &str = "If the other nodes have a majority, move the directory aside, and start the \
-                      node with --join: they fill it again. If they have none, keep the \
-                      directory, and see `cirrus recover` and `cirrus restore`.";
+const REFILL: &str = "If the other nodes have a quorum, move the data directory aside, and start \
+                      the node with --join to copy their data. Otherwise keep the directory, and \
+                      see `cirrus recover` and `cirrus restore`.";
 
 /// The size of the cache with which the replicas' states are read.
 const BLOCK_CACHE_BYTES: usize = 32 << 20;
@@ -71,13 +71,14 @@ pub fn examine(directory: &Path, mut report: impl FnMut(Finding)) -> Result<Stri
         format!("The node cannot start on this directory. {REFILL}")
     } else if !damaged_paths.is_empty() {
         format!(
-            "Move what is left of {} out of the data directory, and start the node. It rebuilds \
-             each of these shards from its log, or gets it from the other nodes if they have a \
-             majority. If neither works, see `cirrus recover` and `cirrus restore`.",
+            "Move what is left of {} out of the data directory, and start the node. The node \
+             rebuilds each of these shards from its log, or copies the shard from the other nodes \
+             if they have a quorum. If neither works, see `cirrus recover` and `cirrus restore`.",
             damaged_paths.join(", ")
         )
     } else if is_quarantine_damaged {
-        "The node can be started. It then knows only the incidents of which other nodes tell it."
+        "The node can be started. The node loses its own list of incidents, and learns of \
+         incidents from the other nodes."
             .to_owned()
     } else {
         "Nothing is wrong. The node can be started.".to_owned()
@@ -87,12 +88,12 @@ pub fn examine(directory: &Path, mut report: impl FnMut(Finding)) -> Result<Stri
 
 fn not_a_data_directory(directory: &Path) -> Failure {
     let hint = if SystemDisk.exists(&directory.join("data/IDENTITY")) {
-        ". Its subdirectory `data` is one"
+        ". Its subdirectory `data` is a data directory"
     } else {
         ""
     };
     let problem = format!(
-        "{} has no file IDENTITY, so it is no data directory{hint}",
+        "{} has no file IDENTITY, so it is not a Cirrus data directory{hint}",
         directory.display()
     );
     Failure::invalid_field("directory", problem)

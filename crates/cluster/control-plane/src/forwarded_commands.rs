@@ -34,7 +34,7 @@ impl ForwardedCommands {
         if properties.is_leaders_own {
             return Err(Failure::invalid_field(
                 "command",
-                "is proposed by a shard's own leader only",
+                "is internal to a shard's leader, and cannot be forwarded by another node",
             ));
         }
 
@@ -47,7 +47,7 @@ impl ForwardedCommands {
         }
 
         if !properties.shards.include(shard_id) {
-            let problem = format!("shard {shard_id} takes no such command");
+            let problem = format!("shard {shard_id} does not accept this kind of command");
             return Err(Failure::invalid_field("shard_id", problem));
         }
         Ok(())

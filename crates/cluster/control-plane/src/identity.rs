@@ -151,8 +151,8 @@ fn check_has_no_shards(disk: &dyn Disk, data_dir: &Path) -> Result<(), Failure> 
         return Ok(());
     }
     let text = format!(
-        "{} holds a node's data, but {FILE_NAME} is missing. Bring the file back, or remove the \
-         whole directory and start the node with --join: the other nodes fill it again",
+        "{} holds a node's data, but {FILE_NAME} is missing. Restore the file, or remove the \
+         whole directory and start the node with --join to copy the data from the other nodes",
         data_dir.display()
     );
     Err(Failure::new(Reason::NodeConflict, text))
@@ -167,8 +167,8 @@ fn check_is_supported(identity: &NodeIdentity, path: &Path) -> Result<(), Failur
             "an earlier, unreleased"
         };
         return Err(Failure::internal(format!(
-            "{} has format version {}, this program knows {FORMAT_VERSION}: it was written by \
-             {age} version",
+            "{} has format version {}, but this program supports format {FORMAT_VERSION}: the \
+             file was written by {age} version",
             path.display(),
             identity.format_version
         )));

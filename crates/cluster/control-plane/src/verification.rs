@@ -110,7 +110,7 @@ impl Verifier {
         let _only_one = self.hashing.try_acquire().map_err(|_| {
             Failure::new(
                 Reason::TooManyRequests,
-                "the node hashes another replica, one at a time",
+                "the node is already verifying another replica; retry later",
             )
             .retry_after(BUSY_RETRY_AFTER)
         })?;
@@ -206,7 +206,8 @@ impl Verifier {
 
         let Ok(hashed) = tokio::time::timeout(HASH_TIMEOUT, hashing).await else {
             let seconds = HASH_TIMEOUT.as_secs();
-            let text = format!("it took longer than {seconds} s; allow more bytes a second");
+            let text =
+                format!("verifying the replica took longer than {seconds} s; raise --rate-mib");
             return Err(Failure::new(Reason::OutcomeUnknown, text));
         };
         hashed
@@ -238,7 +239,7 @@ impl Verifier {
                 Some(Some(status)) => Ok(status.clone()),
                 Some(None) => Err(Failure::new(
                     Reason::NotReady,
-                    "the node has no replica yet",
+                    "the node has no replica of this shard yet",
                 )),
                 None => match descriptions.failures.get(&node_id) {
                     Some(failure) => Err(failure.clone()),
@@ -377,7 +378,11 @@ fn verified_replica(
                 problem: String::new(),
             };
         }
-        Ok(other) => format!("hashed at entry {} instead of {log_index}", other.log_index),
+        Ok(other) => format!(
+            "the replica's checksum was computed at log entry {} instead of {log_index}, and \
+             cannot be compared",
+            other.log_index
+        ),
         Err(failure) => format!("{}: {}", failure.reason.as_str(), failure.message),
     };
     VerifiedReplica {

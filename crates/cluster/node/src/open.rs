@@ -119,8 +119,8 @@ fn check_owns_directory(
     let directory = config.data_dir.display();
     let stored_id = stored.node_id;
     let text = format!(
-        "{directory} belongs to node {stored_id}, not to node {}. To go on with its data, start \
-         node {stored_id}. A node that joins another cluster needs an empty data directory",
+        "{directory} belongs to node {stored_id}, not to node {}. To keep using the data, start \
+         the node with --node-id {stored_id}. To join another cluster, use an empty data directory",
         config.node_id
     );
     Err(Failure::new(Reason::NodeConflict, text))
@@ -138,8 +138,9 @@ fn check_can_find_cluster(
     }
 
     let problem = format!(
-        "{} holds no data yet. To join a cluster, name some of its nodes with --join. To create \
-         one, name all its first nodes, including this one, and then run `cirrus cluster init`",
+        "{} holds no data yet. To join a cluster, list some of its nodes in --join. To create a \
+         cluster, list all initial nodes in --join, including this node, and then run `cirrus \
+         cluster init`",
         config.data_dir.display()
     );
     Err(Failure::invalid_field("join", problem))

@@ -46,8 +46,9 @@ pub(crate) async fn check_migrations(
     ));
     if tried < total {
         findings.warn(format!(
-            "schema {dbname} was not tried on all its databases, and one that cannot be upgraded \
-             takes no writes. `cirrus sql schema set --rollout` upgrades all before a deploy"
+            "schema {dbname} was not tried on all its databases, and a database that cannot be \
+             upgraded rejects writes. To upgrade all databases before a deploy, use `cirrus sql \
+             schema set --rollout`"
         ));
     }
 
@@ -71,8 +72,8 @@ pub(crate) async fn check_timers(
     for library in libraries_of(removed) {
         for procedure in find_awaited(timers, library, removed, deadline).await? {
             let message = format!(
-                "it goes, but timers or messages wait for it: see `cirrus proc timers --procedure \
-                 {procedure}`"
+                "the release removes this procedure, but timers or messages still wait for it: \
+                 see `cirrus proc timers --procedure {procedure}`"
             );
             findings.refuse(ReleaseCheck::References, procedure, message);
         }

@@ -25,8 +25,8 @@ pub(crate) fn check_rollback(
         let current = schemas::current(transition.after, dbname)?.unwrap_or_default();
         if current.find_withdrawn(earlier.version).is_some() {
             findings.warn(format!(
-                "version {} of schema {dbname} stays withdrawn, so the earlier libraries may miss \
-                 what that version has brought",
+                "version {} of schema {dbname} stays withdrawn, so the earlier libraries may need \
+                 tables or columns that are missing",
                 earlier.version
             ));
         }
@@ -34,7 +34,7 @@ pub(crate) fn check_rollback(
             continue;
         }
         findings.warn(format!(
-            "schema {dbname} stays at version {}: a rollback changes no database",
+            "schema {dbname} stays at version {}: a rollback does not undo migrations",
             current.version
         ));
 

@@ -148,7 +148,9 @@ impl Previewer<'_> {
             .any(|change| change.version_before != 0);
         if self.request.is_shadow() && !plan.changes_nothing() && !has_live_calls {
             return Some(
-                "it concerns no active library, so a shadow would see no calls".to_owned(),
+                "the release changes no active library, so a shadow would have no calls to \
+                 compare; deploy without a shadow"
+                    .to_owned(),
             );
         }
         None
@@ -371,8 +373,8 @@ fn check_rollouts(transition: &Transition<'_>, findings: &mut Findings) -> Resul
             .is_some_and(|rollout| rollout.state() != SqlRolloutState::Done);
         if is_listed && is_unfinished {
             let message = format!(
-                "its rollout is not done, so databases may lack what the libraries need: see \
-                 `cirrus sql schema status {dbname}`"
+                "the schema's rollout is not done, so databases may lack what the libraries need: \
+                 see `cirrus sql schema status {dbname}`"
             );
             findings.refuse(ReleaseCheck::Rollouts, format!("schema {dbname}"), message);
         }

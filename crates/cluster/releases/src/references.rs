@@ -82,7 +82,8 @@ pub(crate) fn check(
         for text in &role.rules {
             let rule = Rule::parse(text).map_err(Failure::internal)?;
             if let Some(function) = rule.named_function().filter(|name| removed.contains(name)) {
-                let message = format!("the rule \"{text}\" names {function}, which goes");
+                let message =
+                    format!("the rule \"{text}\" names {function}, which this release removes");
                 findings.refuse(
                     ReleaseCheck::References,
                     format!("role {}", role.name),
@@ -113,7 +114,7 @@ fn check_code(
         let is_refused = dangling.iter().any(|mention| mention.name == call.name);
         if code.is_activated && !is_refused {
             findings.warn(format!(
-                "{}:{}: it calls {}, which that module does not have",
+                "{}:{}: the code calls {}, which that module does not define",
                 code.path, call.line, call.name
             ));
         }
@@ -121,7 +122,7 @@ fn check_code(
 
     for mention in dangling {
         let place = format!("{}:{}", code.path, mention.line);
-        let message = format!("it uses {}, which goes", mention.name);
+        let message = format!("the code uses {}, which this release removes", mention.name);
         findings.refuse(ReleaseCheck::References, place, message);
     }
     Ok(())

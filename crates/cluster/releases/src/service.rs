@@ -122,7 +122,7 @@ impl ReleaseRequest {
 fn parse_checks(numbers: &[i32]) -> Result<Vec<ReleaseCheck>, Failure> {
     let parse = |&number| match ReleaseCheck::try_from(number) {
         Ok(ReleaseCheck::Unspecified | ReleaseCheck::Definitions) | Err(_) => {
-            let problem = format!("{number} is no check that can be skipped");
+            let problem = format!("{number} is not a check that can be skipped");
             Err(Failure::invalid_field("skip_checks", problem))
         }
         Ok(check) => Ok(check),
@@ -266,7 +266,7 @@ impl Releases {
             Ok(ended) => ended.map_err(Failure::internal)?,
             Err(_) => Err(Failure::new(
                 Reason::DeadlineExceeded,
-                "the release was not checked before the deadline",
+                "the request timed out before the release was checked",
             )),
         }
     }
@@ -429,7 +429,10 @@ impl Releases {
 /// found is about another state of the cluster.
 fn report_of_earlier_attempt(verdict: &ReleaseVerdict) -> ReleaseReport {
     let mut findings = Findings::default();
-    findings.warn("the first reply to this request was lost, and so are the details of its checks");
+    findings.warn(
+        "the first response to this request was lost, so the details of the release's checks are \
+         unavailable",
+    );
     for check in verdict.failed_checks() {
         findings.refuse(
             check,

@@ -295,7 +295,7 @@ impl PeerClient {
             Failure::new(Reason::NoLeader, format!("node {} {problem}", to.node_id))
         };
         if !self.replication.can_call(to.node_id) {
-            return Err(unreached("is not reached"));
+            return Err(unreached("is unreachable"));
         }
 
         let mut client = self.client(to);
@@ -405,7 +405,7 @@ fn too_late(node: &impl Display) -> Failure {
 }
 
 fn broke_off(node: &impl Display, problem: impl Display) -> Failure {
-    let text = format!("{node} broke off: {problem}");
+    let text = format!("the connection to {node} broke during the request: {problem}");
     Failure::new(Reason::OutcomeUnknown, text)
 }
 
@@ -416,7 +416,10 @@ fn failure_at(node: &impl Display, failure: Failure) -> Failure {
         // leader.
         Reason::ShuttingDown => Failure::new(Reason::NoLeader, format!("{node} is stopping")),
         Reason::InvalidField if is_about_kind(&failure) => Failure {
-            message: format!("{node} runs an older version, which does not know this request"),
+            message: format!(
+                "{node} runs an older version, which does not support this request; finish the \
+                 upgrade first"
+            ),
             ..failure
         },
         _ => failure,
@@ -440,7 +443,7 @@ fn failure_of(node: &impl Display, status: &Status) -> Failure {
     if was_never_sent(status) || status.code() == Code::Unimplemented {
         return Failure::new(
             Reason::NoLeader,
-            format!("{node} is not reached: {}", status.message()),
+            format!("{node} is unreachable: {}", status.message()),
         )
         .retry_after(Duration::from_millis(100));
     }
@@ -464,7 +467,8 @@ mod tests {
             let refusal = Failure::invalid_field("kind", problem).into();
             assert_eq!(
                 failure_of(&"node 2", &refusal).message,
-                "node 2 runs an older version, which does not know this request"
+                "node 2 runs an older version, which does not support this request; finish the \
+                 upgrade first"
             );
         }
 

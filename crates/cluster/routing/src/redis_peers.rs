@@ -124,7 +124,7 @@ impl RedisPeers {
 
         // This node's copy of the catalog may lag.
         let Some(holder) = self.cluster.members().get(&node_id).map(Recipient::from) else {
-            let message = format!("node {node_id}, which holds the reply, is not known here");
+            let message = format!("node {node_id}, which holds the reply, is unknown to this node");
             return Err(Failure::new(Reason::NotReady, message));
         };
         let kind = execute_request::Kind::RedisReply(Box::new(request));
@@ -150,7 +150,7 @@ impl RedisPeers {
         };
         let own_node = others.remove(&self.cluster.node_id());
         if own_node.is_none() {
-            return RedisAnswers::none("this node does not know its cluster yet");
+            return RedisAnswers::none("this node has not joined its cluster yet");
         }
 
         let answers = ask_all(others, |node| self.ask(node, request, absent)).await;
@@ -182,7 +182,7 @@ impl RedisPeers {
         let node_id = node.node_id;
         let is_absent = self.absent.lock().contains(&node_id);
         if absent == AbsentNodes::Skip && (is_absent || !self.has_link(node_id)) {
-            return Err(Failure::new(Reason::NoLeader, "the node is absent"));
+            return Err(Failure::new(Reason::NoLeader, "the node is unreachable"));
         }
 
         let response = match self.send(&node, request.clone()).await {

@@ -441,7 +441,7 @@ impl ReplicaReader {
         }
         Err(Failure::new(
             Reason::NotReady,
-            "this node has not learned of a split yet",
+            "this node has not learned of a recent shard split yet; retry shortly",
         ))
     }
 }
@@ -585,6 +585,6 @@ pub fn check_cursor(cursor: &LogCursor) -> Result<(), Failure> {
     }
     Err(Failure::invalid_field(
         "position",
-        "names a shard, slots or an entry that cannot exist",
+        "is invalid: the position refers to a shard, slots or a log entry that cannot exist",
     ))
 }

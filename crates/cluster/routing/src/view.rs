@@ -139,10 +139,11 @@ impl ClusterView {
         let requested = requested_id.escape_ascii();
         let actual = match cluster_id {
             Some(id) => format!("cluster {id}"),
-            None => "none yet".to_owned(),
+            None => "no cluster yet".to_owned(),
         };
         let text = format!(
-            "the request is for cluster {requested}, but node {node_id} belongs to {actual}"
+            "the request is for cluster {requested}, but node {node_id} belongs to {actual}; \
+             check the client's addresses"
         );
         let failure = Failure::new(Reason::WrongCluster, text);
         Err(failure.with("cluster", cluster_id.unwrap_or_default()))
@@ -163,7 +164,7 @@ impl ClusterView {
         let requested = node_id.escape_ascii();
         Err(Failure::new(
             Reason::WrongNode,
-            format!("the address does not lead to node {requested} of the caller's cluster"),
+            format!("the node at this address is not node {requested} of the caller's cluster"),
         ))
     }
 
@@ -288,7 +289,8 @@ impl ClusterView {
         if !self.has_read_catalog() {
             return Err(Failure::new(
                 Reason::NotReady,
-                "this node does not have the catalog yet",
+                "this node has not received the cluster's metadata yet; retry shortly, or use \
+                 another node",
             ));
         }
         let snapshot = self.snapshot.read();
@@ -477,7 +479,8 @@ impl ClusterView {
             if !is_expected {
                 return Err(Failure::new(
                     Reason::NotReady,
-                    "the cluster does not expect this restore; another one may have replaced it",
+                    "this restore is no longer the cluster's current restore; another restore may \
+                     have replaced it",
                 ));
             }
         }
@@ -491,7 +494,10 @@ impl ClusterView {
                 return Ok(());
             }
         }
-        let failure = Failure::new(Reason::NotReady, "the cluster is being restored");
+        let failure = Failure::new(
+            Reason::NotReady,
+            "the cluster is being restored from a backup; retry when the restore is complete",
+        );
         Err(failure.retry_after(RESTORING_RETRY_DELAY))
     }
 }

@@ -61,8 +61,8 @@ fn refused(text: impl Into<String>) -> Failure {
 fn authority_in(secrets: &StoredSecrets) -> Result<Authority, Failure> {
     let none = || {
         refused(
-            "this cluster has no authority of its own: it runs without TLS, or with other \
-             certificates (docs/security/tls.md)",
+            "this cluster has no built-in certificate authority, because it runs without TLS or \
+             with externally issued certificates (docs/security/tls.md)",
         )
     };
     Authority::from_stored(secrets.authority.clone().ok_or_else(none)?).map_err(Failure::internal)
@@ -165,7 +165,7 @@ impl Certificates {
         if node_id == 0 || self.cluster.was_removed(node_id) {
             return Err(Failure::invalid_field(
                 "node_id",
-                format!("{node_id} cannot be used: ids count from 1, and are never reused"),
+                format!("{node_id} cannot be used: node ids start at 1, and are never reused"),
             ));
         }
         self.records.secrets()?;
@@ -180,7 +180,8 @@ impl Certificates {
                 .retain(|other| other.expires_at_ms > now_ms && other.node_id != node_id);
             if secrets.invitations.len() >= INVITATIONS_MAX {
                 return Err(refused(format!(
-                    "{INVITATIONS_MAX} invitations are open, which is the limit"
+                    "{INVITATIONS_MAX} node invitations are open, which is the limit; wait until \
+                     an invitation expires"
                 )));
             }
             let secret_sha256 = sha256(&secret).to_vec().into();
@@ -220,16 +221,23 @@ impl Certificates {
                 .iter_mut()
                 .find(|open| open.secret_sha256 == hash[..]);
             let open = found.ok_or_else(|| {
-                unauthenticated("the invitation is unknown, or was replaced by a later one")
+                unauthenticated(
+                    "the invitation is unknown, or was replaced by a later one; create a new \
+                     invitation with `cirrus node invite`",
+                )
             })?;
             if open.expires_at_ms <= now_ms {
                 return Err(unauthenticated(format!(
-                    "the invitation expired at {}",
+                    "the invitation expired at {}; create a new invitation with `cirrus node \
+                     invite`",
                     time(open.expires_at_ms)
                 )));
             }
             if !open.used_by.is_empty() && open.used_by != request.public_key {
-                return Err(unauthenticated("the invitation has been used"));
+                return Err(unauthenticated(
+                    "the invitation has been used; create a new invitation with `cirrus node \
+                     invite`",
+                ));
             }
             open.used_by.clone_from(&request.public_key);
             let node_id = open.node_id;
@@ -331,8 +339,8 @@ impl Certificates {
         for node in self.nodes.describe_nodes(0, deadline).await {
             if node.authority != number {
                 return Err(refused(format!(
-                    "node {} has no certificate from authority {number} yet, and would be shut \
-                     out. {}",
+                    "node {} has no certificate from the new certificate authority (number \
+                     {number}) yet, and would be shut out of the cluster. {}",
                     node.node_id, node.problem
                 )));
             }

@@ -156,7 +156,8 @@ impl ClusterKeys {
                 let failure = match self.get(disk, id).await {
                     Ok(stored) if stored == key => return Ok((id.to_owned(), key)),
                     Ok(_) => Failure::internal(format!(
-                        "the key service answers `get {id}` with another key"
+                        "the key service answers `get {id}` with another key than the one that \
+                         was requested"
                     )),
                     Err(failure) => failure,
                 };

@@ -101,7 +101,8 @@ fn check_certificate_fits(
         let stored_id = &identity.cluster_id;
         return conflict(format!(
             "{path} has a certificate for cluster {cluster_id}, but {directory} belongs to \
-             {stored_id}: `cirrus cert init --cluster {stored_id}`"
+             {stored_id}; create matching certificates with `cirrus cert init --cluster \
+             {stored_id}`"
         ));
     }
     Ok(())
@@ -124,8 +125,9 @@ impl CertifiedCluster for SecurityConfig {
                 .is_none()
         {
             let text = "this node's certificate belongs to a cluster that was created before. To \
-                        return to it, name its nodes with --join, and wait until one of them is \
-                        back. A new cluster needs new certificates: `cirrus cert init`";
+                        rejoin that cluster, list its nodes in --join, and wait until one of them \
+                        is running. For a new cluster, create new certificates with `cirrus cert \
+                        init`";
             return Err(Failure::new(Reason::NodeConflict, text));
         }
         Ok(own.cluster_id().map(str::to_owned))

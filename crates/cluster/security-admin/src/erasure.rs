@@ -100,7 +100,8 @@ impl Erasure {
             abandoned_keys: status.abandoned_keys,
             ..Default::default()
         };
-        let done = "the keys are destroyed, but not all names are deleted";
+        let done = "the users' encryption keys are destroyed, but not all names of their keys and \
+                    databases are deleted yet";
         self.remove_names(&users, &mut response)
             .await
             .map_err(|failure| after_change(done, failure))?;
@@ -116,7 +117,7 @@ impl Erasure {
         if !(1..=USERS_MAX).contains(&users.len()) {
             return Err(Failure::invalid_field(
                 "users",
-                format!("must be 1 to {USERS_MAX}, not {}", users.len()),
+                format!("must list 1 to {USERS_MAX} users, not {}", users.len()),
             ));
         }
 

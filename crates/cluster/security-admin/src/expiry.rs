@@ -96,7 +96,7 @@ pub(crate) fn client_findings(in_use: &[ClientCertificate], now_ms: u64) -> Vec<
 fn client_finding(used: &ClientCertificate, now_ms: u64) -> Option<HealthFinding> {
     let end_ms = used.expires_at_ms;
     let account = used.account.escape_debug();
-    let advice = "give it a new one from `cirrus cert issue`";
+    let advice = "give the client a new certificate from `cirrus cert issue`";
 
     if now_ms < end_ms {
         let is_soon = end_ms - now_ms < WARNED_BEFORE_MS;

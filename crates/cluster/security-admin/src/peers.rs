@@ -95,8 +95,10 @@ impl SecurityPeers {
             )
             .await
             .map_err(|failure| {
-                failure
-                    .unfinished("the catalog has the change, but not every shard requires it yet")
+                failure.unfinished(
+                    "the change is stored, but not every shard has confirmed that the change is \
+                     in effect",
+                )
             })?;
 
         // Asking makes each node put the change into force. The answers do not matter.

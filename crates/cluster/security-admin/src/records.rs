@@ -95,7 +95,8 @@ impl Records {
         let late = |_| {
             Failure::new(
                 Reason::NoLeader,
-                "the catalog does not answer, so the caller's rights are not known",
+                "the caller's permissions cannot be checked, because the catalog (the cluster's \
+                 metadata) is unavailable; retry shortly",
             )
         };
         let index = tokio::time::timeout_at(deadline, self.reader.log_end(CATALOG_SHARD))
@@ -113,8 +114,13 @@ impl Records {
         index: u64,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        let no_catalog =
-            || Failure::new(Reason::NotReady, "this node does not have the catalog yet");
+        let no_catalog = || {
+            Failure::new(
+                Reason::NotReady,
+                "this node has not received the cluster's metadata yet; retry shortly, or use \
+                 another node",
+            )
+        };
         self.replication
             .shard(CATALOG_SHARD)
             .ok_or_else(no_catalog)?

@@ -129,8 +129,9 @@ impl Place {
 
 fn not_stored(url: &str, problem: &str) -> Failure {
     let text = format!(
-        "cannot store the key ring with the backups at {url}, and destroys no cluster key until \
-         then. If those backups are gone, run `cirrus backup stop {url}`. The cause: {problem}"
+        "cannot store the key ring with the backups at {url}, so old encryption keys are not \
+         destroyed yet. If those backups are gone, run `cirrus backup stop {url}`. The cause: \
+         {problem}"
     );
     Failure::new(Reason::ArchiveUnavailable, text)
 }

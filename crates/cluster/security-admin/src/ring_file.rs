@@ -59,7 +59,8 @@ pub(crate) async fn unwrapped(
 ) -> Result<(Arc<KeyRing>, SecretKey), Failure> {
     let key = keys.get(disk, &wrapping.cluster_key_id).await?;
     let plain = unwrap(&key, CONTEXT, &wrapping.wrapped);
-    let plain = plain.ok_or_else(|| Failure::internal("its cluster key does not fit"))?;
+    let plain =
+        plain.ok_or_else(|| Failure::internal("the cluster key does not decrypt the key ring"))?;
     let stored = StoredKeyRing::decode(&plain[..]).map_err(Failure::internal)?;
     Ok((Arc::new(KeyRing::from_stored(&stored)?), key))
 }
@@ -110,8 +111,9 @@ impl RingFile {
     pub(crate) fn warning(&self) -> Option<String> {
         let id = self.unreached.first()?;
         Some(format!(
-            "cluster key {id} cannot be reached, so a copy of the key ring that needs it may open \
-             no backup. The node has made a new key: run `cirrus key rotate`"
+            "cluster key {id} cannot be reached, so copies of the key ring that depend on this \
+             key may be unable to decrypt backups. The node has created a new key: run `cirrus \
+             key rotate`"
         ))
     }
 
@@ -241,7 +243,8 @@ impl RingFile {
             let id = &foreign.cluster_key_id;
             tracing::warn!(
                 id,
-                "another node made the key ring's cluster key: destroy it when that node is gone"
+                "another node created the cluster key that encrypts this key ring; destroy that \
+                 key once the other node is gone"
             );
         }
 
@@ -380,7 +383,7 @@ impl RingFile {
         }
         tracing::warn!(
             %failure,
-            "cannot get the cluster key, and adds another one"
+            "cannot get the cluster key; creating an additional key"
         );
         let with_spares = KeyRingFile {
             spares: wrappings(&file),

@@ -125,7 +125,8 @@ impl KeyRings {
         };
         self.nodes.require_everywhere(requirement, deadline).await?;
 
-        let done = "the old keys are being destroyed, but it is not known which nodes have done so";
+        let done = "the old encryption keys are being destroyed, but it is not known which nodes \
+                    have finished";
         self.await_key_rings(version, index)
             .await
             .map_err(|failure| after_change(done, failure))
@@ -165,8 +166,8 @@ impl KeyRings {
         let lacks_erasure = |(leaf, generation)| ring.generation(leaf) < generation;
         if theirs.key_ring_id == ring.id() && generations().any(lacks_erasure) {
             tracing::warn!(
-                "the key ring is older than an erasure in the archive: repeats the erasure. \
-                 Destroy the copy of this key ring"
+                "the key ring predates a user's erasure in the archive, so the erasure is \
+                 repeated. Destroy your copy of this key ring"
             );
             self.next_key_ring(|record| add_erasures(record, generations()))
                 .await?;
@@ -186,7 +187,9 @@ impl KeyRings {
             .iter()
             .any(|(leaf, generation)| known.get(leaf) < Some(generation))
         {
-            tracing::warn!("the catalog has lost an erasure, and repeats it");
+            tracing::warn!(
+                "the catalog has lost the record of a user's erasure; repeating the erasure"
+            );
             self.next_key_ring(|record| add_erasures(record, generations.iter().copied()))
                 .await?;
         }
@@ -240,7 +243,9 @@ impl KeyRings {
                 Some(StoredClusterKey { node_id, .. }) if !is_abandoned => {
                     Err(Failure::invalid_field(
                         "cluster_key_id",
-                        format!("{id} belongs to node {node_id}, and is not abandoned"),
+                        format!(
+                            "the key {id} is still used by node {node_id}, and is not abandoned"
+                        ),
                     ))
                 }
                 _ => Ok(()),

@@ -105,7 +105,7 @@ impl SecurityState {
         match keys.held() {
             None if keys.encrypts() && !has_read => {
                 let text = format!(
-                    "waits for node {} to open its key ring. {}",
+                    "waiting for node {} to open its key ring. {}",
                     self.cluster.node_id(),
                     self.security_problem()
                 );
@@ -123,7 +123,7 @@ impl SecurityState {
         let Some((keys, _)) = &self.config.encryption else {
             return Err(Failure::new(
                 Reason::ChangeRefused,
-                "this node does not encrypt",
+                "encryption at rest is disabled on this node",
             ));
         };
         let (ring, _key) = unwrapped(keys, &self.disk, wrapped).await?;
@@ -189,7 +189,7 @@ impl SecurityState {
             });
         }
         if self.config.needs_tls && !rights.policy().is_enforced() {
-            return Some("waits for the cluster's roles".to_owned());
+            return Some("waiting for the cluster's roles".to_owned());
         }
         None
     }
@@ -214,7 +214,8 @@ impl HealthSource for SecurityState {
         let id = self.cluster.node_id();
         if let Some(problem) = self.jwt_keys_problem.lock().as_ref() {
             found.push(Condition::JwtKeysUnavailable.finding(format!(
-                "node {id} cannot read the identity provider's keys, and fails all JWTs: {problem}"
+                "node {id} cannot read the identity provider's keys, and rejects all JWTs: \
+                 {problem}"
             )));
         }
         if let Some(problem) = self.expiring_certificate_problem() {

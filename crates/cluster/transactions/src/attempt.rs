@@ -188,7 +188,8 @@ impl<'a> Attempt<'a> {
             RunOutcome::Incomplete(needs) => Ok(needs),
             RunOutcome::Conflict => Err(Ending::Conflict(None)),
             RunOutcome::Closed => {
-                let text = "the home shard has lost its leader, or a locked user is being erased";
+                let text = "the transaction's shard has lost its leader, or a user in the \
+                            transaction is being erased";
                 Err(Ending::Unavailable(Failure::new(Reason::NotReady, text)))
             }
             RunOutcome::Ended(result, commit) => {
@@ -201,7 +202,7 @@ impl<'a> Attempt<'a> {
     /// Checks whether the run with this number may begin, after the earlier ones have taken this
     /// much processor time.
     fn check_runs(&mut self, number: usize, cpu: Duration) -> Result<(), Ending> {
-        const ADVICE: &str = "a loop needs fewer if it reads all keys before it uses a value";
+        const ADVICE: &str = "to need fewer runs, read all keys before using any of their values";
 
         let runs_max = self.limits.transaction_runs;
         if number > runs_max {
@@ -210,8 +211,8 @@ impl<'a> Attempt<'a> {
                 actual: number,
                 limit: runs_max,
                 text: format!(
-                    "the request still found new keys in other shards after the limit of \
-                     {runs_max} runs ({ADVICE})"
+                    "the procedure is rerun whenever it accesses new keys in other shards, and \
+                     has reached the limit of {runs_max} runs ({ADVICE})"
                 ),
             });
         }
@@ -225,8 +226,9 @@ impl<'a> Attempt<'a> {
                 actual: cpu_ms,
                 limit: cpu_max_ms,
                 text: format!(
-                    "{earlier_runs} runs took {cpu_ms} ms and still found new keys in other \
-                     shards, above the limit of {cpu_max_ms} ms ({ADVICE})"
+                    "the procedure is rerun whenever it accesses new keys in other shards, and \
+                     {earlier_runs} runs took {cpu_ms} ms, above the limit of {cpu_max_ms} ms \
+                     ({ADVICE})"
                 ),
             });
         }
@@ -431,9 +433,9 @@ fn clocks_apart(gap: Duration) -> Failure {
 
     let gap_ms = gap.as_millis() as u64;
     let text = format!(
-        "the request reads the time, but the clocks of its shards are {gap_ms} ms apart, and a \
-         shard only follows one within {FOLLOWED_GAP_MAX_MS} ms; nothing was changed. Wait, or \
-         accept times that go backwards with `cirrus cluster settings set {} 0`",
+        "the request reads the time, but the clocks of its shards are {gap_ms} ms apart, above \
+         the limit of {FOLLOWED_GAP_MAX_MS} ms; nothing was changed. Retry later, or accept times \
+         that go backwards with `cirrus cluster settings set {} 0`",
         WAIT_FOR_CLOCKS.name
     );
     Failure::new(Reason::ClocksApart, text)

@@ -215,7 +215,7 @@ impl Coordinator {
             if handover.is_abandoned() {
                 return Err(Failure::new(
                     Reason::DeadlineExceeded,
-                    "the client has given up",
+                    "the client has cancelled the request",
                 ));
             }
         }

@@ -41,7 +41,7 @@ fn decode<M: Message + Default>(stored: Option<Bytes>) -> Result<Option<M>, Fail
     match M::decode(stored) {
         Ok(message) => Ok(Some(message)),
         Err(error) => Err(Failure::internal(format!(
-            "the progress of an archive: {error}"
+            "cannot decode the stored progress of an archive: {error}"
         ))),
     }
 }
@@ -219,7 +219,7 @@ fn check_not_behind(
     }
 
     let problem = format!(
-        "the log is already archived up to entry {}, and not only {}",
+        "the log is already archived up to entry {}, which is later than the reported entry {}",
         stored_end.index, noted_end.index
     );
     Err(Failure::new(Reason::NotReady, problem))

@@ -21,7 +21,7 @@ pub fn evaluate(command: &Command, transaction: &mut Transaction<'_>) -> Result<
     match try_evaluate(command, transaction)? {
         Some(kind) => Ok(Reply { kind: Some(kind) }),
         None => Err(Failure::internal(
-            "the command is not the engine's to evaluate",
+            "the key-value engine cannot run this type of command",
         )),
     }
 }
@@ -40,7 +40,7 @@ pub fn try_evaluate(
 }
 
 fn no_sql(_: &SqlExecuteRequest, _: &mut Transaction<'_>) -> Result<SqlExecuteResponse, Failure> {
-    Err(Failure::internal("SQL is not the engine's to evaluate"))
+    Err(Failure::internal("the key-value engine cannot run SQL"))
 }
 
 fn run(

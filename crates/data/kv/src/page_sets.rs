@@ -247,8 +247,11 @@ fn delete_unused_pages<S: Stageable>(
 }
 
 fn decode_record(stored: &[u8]) -> Result<StoredPageSet, Failure> {
-    StoredPageSet::decode(stored)
-        .map_err(|error| Failure::internal(format!("the record of a set of pages: {error}")))
+    StoredPageSet::decode(stored).map_err(|error| {
+        Failure::internal(format!(
+            "cannot decode the stored record of a set of pages: {error}"
+        ))
+    })
 }
 
 fn is_retired(record: &StoredPageSet) -> bool {

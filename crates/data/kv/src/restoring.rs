@@ -138,7 +138,7 @@ pub fn continue_above(version: u64, transaction: &mut Transaction<'_>) -> Result
     if version >= VERSIONS_END {
         return Err(Failure::invalid_field(
             "version",
-            format!("{version} is higher than any cluster has counted"),
+            format!("{version} is too high to be a valid key version"),
         ));
     }
     let head = transaction.head_mut();
@@ -171,7 +171,7 @@ pub fn publish(
     if !is_still_guarded {
         return Err(Failure::new(
             Reason::ConditionFailed,
-            "the user's data has changed in the meantime",
+            "the user's data changed concurrently during the restore",
         ));
     }
 
@@ -181,7 +181,7 @@ pub fn publish(
         if routing_key(&effect.key) != user {
             return Err(Failure::invalid_field(
                 "keys",
-                "must all have the user as their routing key",
+                "must all belong to the user that is being restored",
             ));
         }
         restore_key(user, token, effect, transaction)?;

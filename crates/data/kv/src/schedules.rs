@@ -294,8 +294,11 @@ fn read_record(
 }
 
 fn decode(stored: Bytes) -> Result<StoredScheduleProgress, Failure> {
-    StoredScheduleProgress::decode(stored)
-        .map_err(|error| Failure::internal(format!("a schedule's stored progress: {error}")))
+    StoredScheduleProgress::decode(stored).map_err(|error| {
+        Failure::internal(format!(
+            "cannot decode a schedule's stored progress: {error}"
+        ))
+    })
 }
 
 /// Bounds the size of a run's record: removes a result that is too large, shortens a failure's

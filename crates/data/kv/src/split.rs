@@ -132,7 +132,10 @@ pub(crate) fn split(
             return Ok(Done {});
         }
         if Some(own_slots.range()) != request.slots {
-            let problem = format!("must be the shard's own, {}", own_slots.range());
+            let problem = format!(
+                "must equal the shard's current slots, {}",
+                own_slots.range()
+            );
             return Err(Failure::invalid_field("slots", problem));
         }
     }
@@ -262,8 +265,11 @@ pub fn sweep_leftovers(transaction: &mut Transaction<'_>) -> Result<SweepOutcome
 /// Returns where the next step of the sweep begins. If nothing is stored, that is the first key.
 fn sweep_position(transaction: &Transaction<'_>) -> Result<StatePosition, Failure> {
     let stored = transaction.read(Table::Meta, &SWEPT_KEY)?;
-    StatePosition::decode(stored.unwrap_or_default())
-        .map_err(|error| Failure::internal(format!("the position of the last sweep: {error}")))
+    StatePosition::decode(stored.unwrap_or_default()).map_err(|error| {
+        Failure::internal(format!(
+            "cannot decode the stored position of the last cleanup after a split: {error}"
+        ))
+    })
 }
 
 /// Restarts the sweep of leftovers if its stored position is this key. The key belongs to an erased

@@ -393,6 +393,7 @@ fn check_unchanged(read: &KeyVersion, transaction: &Transaction<'_>) -> Result<(
 }
 
 fn outdated() -> Failure {
-    let message = "the keys of a large command have changed while it ran, so it has had no effect";
+    let message = "the keys of a large command changed concurrently, so the command had no effect; \
+                   retry the command";
     Failure::new(Reason::ConditionFailed, message)
 }

@@ -68,7 +68,9 @@ pub fn constants(
     let bytecode = compile("", source)?;
     let mut found = Chunk::read(&bytecode)
         .and_then(|chunk| search(&chunk, path, modules))
-        .map_err(|Unreadable| Failure::internal("this version of Luau is not known to lint"))?;
+        .map_err(|Unreadable| {
+            Failure::internal("the linter does not support this version of Luau")
+        })?;
     found.statements.sort_by_key(|statement| statement.line);
     found.procedures.sort_by_key(|mention| mention.line);
     found.imports.sort_by_key(|mention| mention.line);

@@ -68,7 +68,7 @@ pub fn lint_test(source: &[u8]) -> Vec<Warning> {
 fn lint_in(source: &[u8], sandbox: fn() -> mlua::Result<&'static Sandbox>) -> Vec<Warning> {
     // A panic while reading bytecode must not make an upload fail.
     catch_unwind(|| cirrus_guarded_stack::run(|| warnings(source, sandbox)))
-        .unwrap_or_else(|_| vec![not_linted("lint hit a fault")])
+        .unwrap_or_else(|_| vec![not_linted("the linter had an internal error")])
 }
 
 fn warnings(source: &[u8], sandbox: fn() -> mlua::Result<&'static Sandbox>) -> Vec<Warning> {
@@ -77,7 +77,8 @@ fn warnings(source: &[u8], sandbox: fn() -> mlua::Result<&'static Sandbox>) -> V
     }
     let Ok(bytecode) = compile_unoptimized(source) else {
         return vec![not_linted(
-            "it uses up Luau's registers without optimisation",
+            "a function needs too many Luau registers when compiled without optimisation; use \
+             fewer local variables",
         )];
     };
     let sandbox = match sandbox() {
@@ -88,7 +89,9 @@ fn warnings(source: &[u8], sandbox: fn() -> mlua::Result<&'static Sandbox>) -> V
     let findings = Chunk::read(&bytecode).and_then(|chunk| scan::scan(&chunk, sandbox));
     match findings {
         Ok(findings) => wording::warnings(findings, source, sandbox),
-        Err(Unreadable) => vec![not_linted("this version of Luau is not known to lint")],
+        Err(Unreadable) => vec![not_linted(
+            "the linter does not support this version of Luau",
+        )],
     }
 }
 

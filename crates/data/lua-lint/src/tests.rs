@@ -130,28 +130,27 @@ fn each_kind_of_mistake_is_found_where_it_is() {
         ),
         (
             "function f()\n  local used, spare = 1, 2\n  return used\nend",
-            "2:15 unused-local local spare is never read; where that is meant, let its name begin \
+            "2:15 unused-local local spare is never read; if that is intended, prefix the name \
              with _",
         ),
         (
             "local function helper()\n  return 1\nend\nfunction f() return 2 end",
-            "1:16 unused-local local helper is never read; where that is meant, let its name \
-             begin with _",
+            "1:16 unused-local local helper is never read; if that is intended, prefix the name \
+             with _",
         ),
         (
             "function f()\n  local options = {\n    a = 1,\n  }\n  return 2\nend",
-            "2:9 unused-local local options is never read; where that is meant, let its name \
-             begin with _",
+            "2:9 unused-local local options is never read; if that is intended, prefix the name \
+             with _",
         ),
         (
             "local function recurse(n)\n  return recurse(n)\nend\nfunction f() return 2 end",
-            "1:16 unused-local local recurse is never read; where that is meant, let its name \
-             begin with _",
+            "1:16 unused-local local recurse is never read; if that is intended, prefix the name \
+             with _",
         ),
         (
             "function f()\n  local set\n  set = 1\nend",
-            "2:9 unused-local local set is never read; where that is meant, let its name begin \
-             with _",
+            "2:9 unused-local local set is never read; if that is intended, prefix the name with _",
         ),
     ] {
         assert_eq!(warned(source), [expected], "{source}");

@@ -115,7 +115,7 @@ fn message(kind: FindingKind<'_>, sandbox: &Sandbox) -> String {
             format!("{} takes {expected}, not {count}", full_name(path))
         }
         FindingKind::UnusedLocal { name } => format!(
-            "local {} is never read; where that is meant, let its name begin with _",
+            "local {} is never read; if that is intended, prefix the name with _",
             shortened(name)
         ),
     }

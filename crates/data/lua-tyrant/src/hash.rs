@@ -59,7 +59,8 @@ fn bit(_access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
         b"right" => number.checked_shr(other).unwrap_or(0),
         _ => {
             return Err(Raised::Misuse(
-                "the mode must be and, or, xor, not, left or right".to_owned(),
+                "the mode must be \"and\", \"or\", \"xor\", \"not\", \"left\" or \"right\""
+                    .to_owned(),
             ));
         }
     };

@@ -214,7 +214,7 @@ fn translated(mut posix: &[u8]) -> Result<String, Raised> {
         posix = match posix {
             [] => return Ok(output),
             [b'\\', b'1'..=b'9', ..] => {
-                let problem = "a pattern cannot refer back to a group";
+                let problem = "backreferences are not supported in patterns";
                 return Err(Raised::Misuse(problem.to_owned()));
             }
             [b'\\', byte, tail @ ..] if ESCAPES.contains(byte) => {
@@ -228,7 +228,7 @@ fn translated(mut posix: &[u8]) -> Result<String, Raised> {
                 tail
             }
             // The crate `regex` would take this for flags, which POSIX does not have.
-            [b'(', b'?', ..] => return Err(invalid_pattern("( is followed by ?")),
+            [b'(', b'?', ..] => return Err(invalid_pattern("\"(?\" is not POSIX syntax")),
             [b'[', tail @ ..] => translate_set(&mut output, tail)?,
             [byte, tail @ ..] if OPERATORS.contains(byte) => {
                 output.push(char::from(*byte));
@@ -255,7 +255,7 @@ fn translate_set<'a>(output: &mut String, mut posix: &'a [u8]) -> Result<&'a [u8
     let mut is_first = true;
     loop {
         posix = match posix {
-            [] => return Err(invalid_pattern("a set is not closed")),
+            [] => return Err(invalid_pattern("a \"[\" has no closing \"]\"")),
             [b']', tail @ ..] if !is_first => {
                 output.push(']');
                 return Ok(tail);
@@ -288,7 +288,7 @@ fn translate_class<'a>(output: &mut String, posix: &'a [u8]) -> Result<&'a [u8],
         .count();
     let (name, after_name) = posix.split_at(name_length);
     let Some(tail) = after_name.strip_prefix(b":]") else {
-        return Err(invalid_pattern("a class has no end"));
+        return Err(invalid_pattern("a character class has no closing \":]\""));
     };
 
     output.push_str(&format!("[:{}:]", String::from_utf8_lossy(name)));

@@ -118,7 +118,9 @@ fn load(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
         return Err(Raised::Misuse(problem));
     }
     let Some(environment) = access.expose_environment() else {
-        return Err(Raised::Misuse("there is no environment yet".to_owned()));
+        return Err(Raised::Misuse(
+            "the library's global environment is not available yet".to_owned(),
+        ));
     };
 
     // Do not optimise. Otherwise, Luau would look up some global variables when it loads the chunk,

@@ -196,7 +196,10 @@ fn parse_block(
 
     declaration.description = description.join("\n").trim().to_owned();
     if declaration.description.len() > DESCRIPTION_BYTES_MAX {
-        let problem = format!("a description of more than {DESCRIPTION_BYTES_MAX} bytes");
+        let problem = format!(
+            "the procedure's description has more than {DESCRIPTION_BYTES_MAX} bytes; shorten the \
+             comment"
+        );
         return Err(invalid(library, block[0].number, &problem));
     }
     Ok(Some(declaration))
@@ -261,15 +264,18 @@ fn apply_tag(
         ("return", text) => declaration.returns = text.to_owned(),
         ("limit", text) => set_limit(declaration, text)?,
         _ => {
-            let problem = "unknown tag; there are @procedure NAME, @read_only, @shared, \
-                           @reach cluster, @reach shard, @on timer, @on message, @key NAME, \
-                           @param NAME TYPE, @return TYPE, @limit NAME VALUE";
+            let problem = "unknown tag; the valid tags are @procedure NAME, @read_only, @shared, \
+                           @reach cluster, @reach shard, @on timer, @on message, @key NAME, @param \
+                           NAME TYPE, @return TYPE, @limit NAME VALUE";
             return Err(problem.to_owned());
         }
     }
 
     if declaration.parameters.len() > PARAMETERS_MAX || declaration.keys.len() > PARAMETERS_MAX {
-        return Err(format!("more than {PARAMETERS_MAX} parameters or keys"));
+        return Err(format!(
+            "the procedure declares more than {PARAMETERS_MAX} parameters or keys, which is the \
+             limit"
+        ));
     }
     Ok(())
 }
@@ -281,7 +287,10 @@ fn set_name(
     exports: &[String],
 ) -> Result<(), String> {
     if !declaration.name.is_empty() {
-        return Err("a second @procedure in one comment".to_owned());
+        return Err(
+            "a second @procedure in one comment is not allowed; give each procedure its own comment"
+                .to_owned(),
+        );
     }
 
     let found = exports.binary_search_by(|export| export.as_str().cmp(name));
@@ -304,7 +313,7 @@ fn split_word(text: &str) -> (&str, &str) {
 
 fn parse_name(name: &str) -> Result<String, &'static str> {
     if !is_export_name(name) {
-        return Err("a name is letters, digits and _, and begins with a letter");
+        return Err("a name must begin with a letter, and contain only letters, digits and _");
     }
     Ok(name.to_owned())
 }
@@ -338,7 +347,7 @@ fn parse_type(word: &str) -> Result<ParameterType, String> {
     let names = TYPES.map(|(name, _)| name).join(", ");
     let shown: String = word.chars().take(QUOTED_TYPE_CHARS_MAX).collect();
     Err(format!(
-        "@param NAME TYPE: the type is one of {names}, not {shown:?}"
+        "@param NAME TYPE: the type must be one of {names}, not {shown:?}"
     ))
 }
 
@@ -360,7 +369,7 @@ fn check_order(
 
     let is_required = !next.optional && next.name != VARIADIC;
     if previous.optional && is_required {
-        return Err("a parameter that must be given cannot follow one that may be left out");
+        return Err("a required parameter cannot follow an optional parameter");
     }
     Ok(())
 }
@@ -370,14 +379,16 @@ fn set_limit(declaration: &mut ProcedureDeclaration, text: &str) -> Result<(), &
     let (name, digits) = split_word(text);
     let value = match digits.parse::<u64>() {
         Ok(value) if value > 0 => value,
-        _ => return Err("a limit is a whole number from 1"),
+        _ => return Err("@limit NAME VALUE: the value must be a positive integer"),
     };
 
     match name {
         "cpu_ms" => declaration.cpu_ms = value,
         "memory_bytes" => declaration.memory_bytes = value,
         "result_bytes" => declaration.result_bytes = value,
-        _ => return Err("the limits are cpu_ms, memory_bytes and result_bytes"),
+        _ => {
+            return Err("@limit NAME VALUE: the name must be cpu_ms, memory_bytes or result_bytes");
+        }
     }
     Ok(())
 }
@@ -482,29 +493,32 @@ function read() end
             ("---@procedure read\n---@readonly", "lib:2: unknown tag"),
             (
                 "---@procedure read\n---@param x int",
-                "lib:2: @param NAME TYPE: the type is one of any, boolean,",
+                "lib:2: @param NAME TYPE: the type must be one of any, boolean,",
             ),
             ("---@procedure read\n---@param", "lib:2: @param NAME TYPE"),
             (
                 "---@procedure read\n---@param 1 any",
-                "lib:2: a name is letters",
+                "lib:2: a name must begin with a letter",
             ),
-            ("---@procedure read\n---@key", "lib:2: a name is letters"),
+            (
+                "---@procedure read\n---@key",
+                "lib:2: a name must begin with a letter",
+            ),
             (
                 "---@procedure read\n---@param ... any\n---@param x any",
                 "lib:3: ... must be the last",
             ),
             (
                 "---@procedure read\n---@param x any?\n---@param y any",
-                "lib:3: a parameter that must be given",
+                "lib:3: a required parameter cannot follow",
             ),
             (
                 "---@procedure read\n---@limit cpu_ms 0",
-                "lib:2: a limit is a whole number from 1",
+                "lib:2: @limit NAME VALUE: the value must be a positive integer",
             ),
             (
                 "---@procedure read\n---@limit writes 1",
-                "lib:2: the limits are",
+                "lib:2: @limit NAME VALUE: the name must be",
             ),
         ] {
             let problem = declared(source).unwrap_err();
@@ -526,7 +540,7 @@ function read() end
         assert!(
             declared(&long)
                 .unwrap_err()
-                .contains("a description of more than")
+                .contains("description has more than")
         );
     }
 }

@@ -38,7 +38,8 @@ pub fn check_trigger(
 
     let problem = match declared {
         Trigger::Unspecified => {
-            "takes no messages: declare it with \"---@procedure NAME\" and \"---@on message\""
+            "is not a message handler; declare the function with \"---@procedure NAME\" and \
+             \"---@on message\""
         }
         Trigger::Timer => "is declared \"@on timer\", so only timers can call it",
         Trigger::Message => "is declared \"@on message\", so only messages can call it",

@@ -305,8 +305,8 @@ impl Loader<'_> {
         }
         if let Some(line) = first_declaration_line(source) {
             let message = format!(
-                "{path}:{line}: a module cannot declare procedures; declare this one in a file at \
-                 the project's top"
+                "{path}:{line}: a module cannot declare procedures; move the procedure to a file \
+                 in the project's top-level directory"
             );
             return Err(library_invalid(self.name, message, None));
         }
@@ -343,7 +343,10 @@ fn run_once(
 fn lua_failure(name: &str, error: &mlua::Error) -> Failure {
     match classify(error, name) {
         LuaErrorKind::OutOfMemory => {
-            let message = format!("{name} uses up a call's memory as it loads");
+            let message = format!(
+                "{name} exceeds the memory limit of a call while loading; create less data in \
+                 top-level code"
+            );
             library_invalid(name, message, None)
         }
         LuaErrorKind::Raised { message, line } => library_invalid(name, message, line),

@@ -50,7 +50,7 @@ fn parse_version(text: &str) -> Result<u64, Failure> {
     match text.parse::<u64>() {
         Ok(version) if version > 0 => Ok(version),
         _ => {
-            let problem = format!("a version is a number from 1, not {text:?}");
+            let problem = format!("must be a positive integer, not {text:?}");
             Err(Failure::invalid_field("version", problem))
         }
     }
@@ -65,8 +65,8 @@ pub fn check_library_name(name: &str) -> Result<(), Failure> {
     // One character more than allowed is enough to show that a name is too long.
     let shown: String = name.chars().take(NAME_CHARACTERS_MAX + 1).collect();
     let problem = format!(
-        "a library's name is 1 to {NAME_CHARACTERS_MAX} characters, letters, digits, '_' and '-'; \
-         got {shown:?}"
+        "a library's name must be 1 to {NAME_CHARACTERS_MAX} letters, digits, '_' or '-'; got \
+         {shown:?}"
     );
     Err(Failure::invalid_field("name", problem))
 }

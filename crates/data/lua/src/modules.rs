@@ -113,7 +113,7 @@ pub(crate) fn from_top(path: &str) -> String {
 pub(crate) fn locate(from: &str, written: &str) -> Result<String, Failure> {
     let invalid = |problem: &str| Failure::new(Reason::LibraryInvalid, problem);
     if !written.starts_with("./") && !written.starts_with("../") {
-        return Err(invalid("a path begins with \"./\" or \"../\""));
+        return Err(invalid("a module's path must begin with \"./\" or \"../\""));
     }
     check_length(written)?;
 
@@ -126,13 +126,13 @@ pub(crate) fn locate(from: &str, written: &str) -> Result<String, Failure> {
             ".." => {
                 parts
                     .pop()
-                    .ok_or_else(|| invalid("the path leaves the project"))?;
+                    .ok_or_else(|| invalid("the path leads outside the project's directory"))?;
             }
             name if is_name(name) => parts.push(name),
             _ => {
                 return Err(invalid(
-                    "each part of a path is 1 to 64 letters, digits, '_' and '-'; leave out the \
-                     file's extension",
+                    "each part of a path must be 1 to 64 letters, digits, '_' or '-'; leave out \
+                     the file's extension",
                 ));
             }
         }

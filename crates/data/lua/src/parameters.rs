@@ -190,7 +190,7 @@ fn check_argument_count(
         .map(|parameter| parameter.name.as_str())
         .collect();
     let problem = format!(
-        "{name} takes {expected} behind its keys ({}), got {count}",
+        "{name} takes {expected} after its keys ({}), got {count}",
         names.join(", ")
     );
     Err(Failure::invalid_field(field, problem).with("actual", count))
@@ -250,8 +250,8 @@ fn mismatch(
         ParameterType::Number => "a number",
         ParameterType::Boolean => "true or false",
         ParameterType::String => "a string",
-        ParameterType::List => "a list, given as a value with a type",
-        ParameterType::Map => "a map, given as a value with a type",
+        ParameterType::List => "a list (a typed value, not text)",
+        ParameterType::Map => "a map (a typed value, not text)",
         ParameterType::Any | ParameterType::Unspecified => "a value",
     };
     let function = &declaration.name;

@@ -293,7 +293,7 @@ impl Runtime {
         self.cache_library(library)?;
         self.warm_up()?;
         let Some(machine) = &self.machine else {
-            return Err(Failure::internal("the runtime has no machine"));
+            return Err(Failure::internal("the Lua runtime has no virtual machine"));
         };
 
         if let Some(seed) = self.platform.simulated_seed() {
@@ -677,7 +677,7 @@ fn position(libraries: &[Compiled], library: &LibrarySource) -> Result<usize, Fa
     // The call has just cached all its libraries, so one of them must have evicted this one.
     position.ok_or_else(|| {
         Failure::internal(format!(
-            "{} and what it requires are too large to be kept compiled",
+            "{} and its dependencies are too large for the cache of compiled libraries",
             library.name
         ))
     })
@@ -698,7 +698,7 @@ fn report_panic(invocation: &Invocation<'_>) -> Failure {
     let function = invocation.function;
     tracing::error!(library, function, "a call panicked");
     Failure::internal(format!(
-        "{library}.{function} hit a fault in the Lua runtime"
+        "{library}.{function} failed because of an internal error in the Lua runtime"
     ))
 }
 

@@ -166,7 +166,10 @@ impl<'a> Walk<'a> {
         })?;
 
         if key_count != length {
-            let problem = format!("{} has a hole: json.null can fill it", self.format.the_list);
+            let problem = format!(
+                "{} contains nil; use json.null instead of nil",
+                self.format.the_list
+            );
             return Err(WalkError::refused(problem));
         }
         Ok(())

@@ -510,7 +510,10 @@ impl UnitRun<'_> {
 
         let spec = table::find(words)?;
         if spec.kind == Kind::Write && self.run.request.needs_no_space {
-            let problem = format!("{} needs space", spec.name);
+            let problem = format!(
+                "must not be set for {}, which may need disk space",
+                spec.name
+            );
             return Err(Failure::invalid_field("needs_no_space", problem).into());
         }
 
@@ -522,7 +525,7 @@ impl UnitRun<'_> {
                 context.flush_scripts();
             }
             fail(format!(
-                "'{}' needs a connection to the port for Redis's clients",
+                "'{}' is available only on a client connection to the Redis port",
                 spec.name
             ))
         } else if spec.name == "watch" {

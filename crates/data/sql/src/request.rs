@@ -120,13 +120,13 @@ impl<'a> Request<'a> {
         if count == 0 {
             return Err(Failure::invalid_field(
                 "statements",
-                "a request needs at least one",
+                "must contain at least one statement",
             ));
         }
         if count > limit {
             let failure = Failure::new(
                 Reason::TooManyOperations,
-                format!("{count} statements, above the limit of {limit}"),
+                format!("the request has {count} statements, above the limit of {limit}"),
             );
             return Err(failure
                 .with("field", "statements")
@@ -161,7 +161,7 @@ fn check_statement(index: usize, statement: &Statement, limits: &SqlLimits) -> R
         let field = format!("statements[{index}].parameters");
         return Err(Failure::invalid_field(
             &field,
-            "several statements in one text take none",
+            "parameters are not allowed with multiple statements; send each statement separately",
         ));
     }
     Ok(())

@@ -97,7 +97,10 @@ impl Parser {
             && !dbname.is_empty()
         {
             if self.ddl.contains_key(dbname) {
-                return Err(Failure::invalid_field(&self.section, "stands twice"));
+                return Err(Failure::invalid_field(
+                    &self.section,
+                    "the section appears twice",
+                ));
             }
             self.ddl.insert(dbname.to_owned(), String::new());
         }
@@ -139,7 +142,7 @@ impl Parser {
             return Err(Failure::invalid_field("Database.DBFileEnd", "is missing"));
         };
         if first > last {
-            let problem = format!("{last} is below the first, {first}");
+            let problem = format!("{last} must not be below DBFileBegin, which is {first}");
             return Err(Failure::invalid_field("Database.DBFileEnd", problem));
         }
         Ok(Some(first..=last))
@@ -191,7 +194,7 @@ fn number(field: &str, value: &str) -> Result<u32, Failure> {
     value.parse().map_err(|_| {
         Failure::invalid_field(
             field,
-            format!("{value:?} is no number from 0 to {}", u32::MAX),
+            format!("must be a number from 0 to {}, not {value:?}", u32::MAX),
         )
     })
 }
@@ -277,16 +280,16 @@ create table addrbook ( id INTEGER PRIMARY KEY AUTOINCREMENT, gid int, addr varc
             ),
             (
                 "[Database]\nDBFileBegin = -1\n".to_owned(),
-                "Database.DBFileBegin: \"-1\" is no number from 0 to 4294967295",
+                "Database.DBFileBegin: must be a number from 0 to 4294967295, not \"-1\"",
             ),
             (
                 "[Database]\nDBFileBegin = 5\nDBFileEnd = 4".to_owned(),
-                "Database.DBFileEnd: 4 is below the first, 5",
+                "Database.DBFileEnd: 4 must not be below DBFileBegin, which is 5",
             ),
             (with("[ddl.a]\n\n# nothing\n"), "ddl.a: is empty"),
             (
                 with("[ddl.a]\ncreate table t(x)\n[DDL.A]\ncreate table u(x)"),
-                "ddl.a: stands twice",
+                "ddl.a: the section appears twice",
             ),
         ] {
             assert_eq!(SphivedbConfig::parse(&text).unwrap_err().message, message);

@@ -535,8 +535,8 @@ impl Gateway {
             .try_acquire_many(client.tenant, kibibytes)
             .map_err(|refusal| {
                 let message = format!(
-                    "the answer of about {bytes} bytes was dropped, since {}; what the request \
-                     changed is done",
+                    "the request was executed, and any changes are applied, but its response of \
+                     about {bytes} bytes was dropped: {}",
                     refusal.message
                 );
                 Failure::new(Reason::OutcomeUnknown, message)

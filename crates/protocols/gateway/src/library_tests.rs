@@ -77,7 +77,7 @@ pub(crate) async fn run_job(
     let testing = worker.run(job, definitions, deadline, &mut results);
     let problem = match tokio::time::timeout(timeout, testing).await {
         Ok(problem) => problem?,
-        Err(_) => format!("the tests took more than {} ms", timeout.as_millis()),
+        Err(_) => format!("the tests timed out after {} ms", timeout.as_millis()),
     };
     Ok(TestLibraryResponse { results, problem })
 }
@@ -159,10 +159,10 @@ impl Worker {
         }
 
         let status = self.process.wait().await.map_err(broken)?;
-        Ok(format!("the tests' process ended with {status}"))
+        Ok(format!("the test process ended unexpectedly with {status}"))
     }
 }
 
 fn broken(error: impl std::fmt::Display) -> Failure {
-    Failure::internal(format!("the process for the tests failed: {error}"))
+    Failure::internal(format!("the test process failed: {error}"))
 }

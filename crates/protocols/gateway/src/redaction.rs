@@ -81,8 +81,12 @@ fn public_message(failure: &Failure) -> Option<&'static str> {
         // With `error(code, message)`, a procedure addresses its caller.
         Reason::ProcedureFailed if has("code") => None,
         Reason::ProcedureFailed => Some(IN_PROCEDURE),
-        Reason::CallTimeout => Some("the request has exceeded its time limit; ask for less work"),
-        Reason::CallMemory => Some("the request has exceeded its memory limit; ask for less data"),
+        Reason::CallTimeout => {
+            Some("the request has exceeded its time limit; do less work in each request")
+        }
+        Reason::CallMemory => {
+            Some("the request has exceeded its memory limit; process less data in each request")
+        }
         Reason::CallKilled => Some("the service's operator has stopped the request"),
         Reason::OutcomeUnknown => Some("the request may or may not have taken effect"),
         Reason::NoLeader
@@ -95,7 +99,10 @@ fn public_message(failure: &Failure) -> Option<&'static str> {
         Reason::SchemaUpgradeFailed => {
             Some("the database cannot be upgraded; report this to the service's operator")
         }
-        Reason::Quarantined => Some("this request is blocked, since such a request did harm"),
+        Reason::Quarantined => Some(
+            "this request is blocked, because a similar request crashed or stalled a server; \
+             report this to the service's operator",
+        ),
         _ if failure.advice() == Advice::Report => {
             Some("an internal error has occurred; report this to the service's operator")
         }

@@ -86,7 +86,8 @@ impl ResultFormat {
     pub(crate) fn check_response(self, response: &CallResponse) -> Result<(), Failure> {
         let has_committed = response.failure.is_none() && response.dry_run.is_none();
         if self == ResultFormat::Typed && has_committed && response.value.is_none() {
-            let problem = "the request id was used before, for the same call without typed_result";
+            let problem = "the request id was already used for the same call without typed_result; \
+                           retry with the original options, or use a new id for a new call";
             return Err(Failure::new(Reason::RequestIdReused, problem));
         }
         Ok(())

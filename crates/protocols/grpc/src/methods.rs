@@ -280,7 +280,9 @@ fn decode_stream<M: Message + Default + Shaped + 'static>(
         }
         CallBody::Decompressed(messages) => Either::Right(messages),
         CallBody::Whole(_) => {
-            return Err(Status::unimplemented("a stream of requests needs HTTP/2"));
+            return Err(Status::unimplemented(
+                "client-streaming methods require gRPC over HTTP/2",
+            ));
         }
     };
 

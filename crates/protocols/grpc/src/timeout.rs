@@ -17,7 +17,10 @@ pub fn of(headers: &HeaderMap) -> Result<Option<Duration>, Failure> {
         return Ok(None);
     };
     let Some(timeout) = value.to_str().ok().and_then(parse_timeout) else {
-        let problem = format!("{value:?} is not 1 to 8 digits and one of H, M, S, m, u, n");
+        let problem = format!(
+            "{value:?} is not a valid timeout; use 1 to 8 digits, followed by one of the units H, \
+             M, S, m, u, n"
+        );
         return Err(Failure::invalid_field(HEADER, problem));
     };
     Ok(Some(timeout))

@@ -40,23 +40,32 @@ use super::{calls, events, key_ranges, keys, live, sql, transactions, users};
 const CONSISTENCY: Parameter = (
     "consistency",
     "string",
-    "How recent the answer must be: linearizable (the default), lease or stale.",
+    "Read consistency: `linearizable` (the default), `lease` or `stale`.",
 );
 const RANGE: [Parameter; 3] = [
-    ("prefix", "string", "Only keys that begin with this."),
-    ("start", "string", "The first key of the range."),
-    ("end", "string", "The first key after the range."),
+    (
+        "prefix",
+        "string",
+        "Watches only the keys with this prefix.",
+    ),
+    ("start", "string", "The start of the range (inclusive)."),
+    ("end", "string", "The end of the range (exclusive)."),
 ];
-const LIMIT: Parameter = ("limit", "integer", "At most this many keys. 0: all.");
+const LIMIT: Parameter = (
+    "limit",
+    "integer",
+    "The maximum number of keys. 0 means no limit.",
+);
 const CURSOR: Parameter = (
     "cursor",
     "string",
-    "Continues from the `cursor` of the previous response. Empty in the first request.",
+    "The `cursor` from the previous response, for pagination. Send an empty cursor in the first \
+     request.",
 );
 const TTL: Parameter = (
     "ttl_ms",
     "integer",
-    "The value expires after this many milliseconds.",
+    "The TTL: the key expires after this many milliseconds.",
 );
 const RETURN_PREVIOUS: Parameter = (
     "return_previous",
@@ -66,39 +75,42 @@ const RETURN_PREVIOUS: Parameter = (
 const DBFILE: Parameter = (
     "dbfile",
     "integer",
-    "Separates databases with the same user and dbname. Default: 0.",
+    "A number that distinguishes databases with the same user and dbname. Default: 0.",
 );
 const CALL_KEYS: Parameter = (
     "key",
     "array",
-    "The first argument, which picks the shard. May be repeated: further keys follow it.",
+    "The procedure's first argument, which determines the shard that runs the call. Repeat the \
+     parameter to pass more keys.",
 );
 const IDEMPOTENCY_KEY: Parameter = (
     "Idempotency-Key",
     "string",
-    "1 to 64 bytes, unique to this change. Retries within 10 minutes then get the first answer.",
+    "A unique request id of 1 to 64 bytes. A retry with the same id within 10 minutes returns the \
+     original response, and does not repeat the write.",
 );
 const CONDITIONS: [Parameter; 2] = [
     (
         "If-Match",
         "string",
-        "Versions such as \"7\": only while the key has one of them. *: only while it has a value.",
+        "A list of versions, such as `\"7\"`. The key must have one of these versions. With `*`, \
+         the key must exist.",
     ),
     (
         "If-None-Match",
         "string",
-        "Versions: only while the key has none of them. *: only while it has no value.",
+        "A list of versions that the key must not have. With `*`, the key must not exist.",
     ),
 ];
 const BYTES: Content = Content::Media("application/octet-stream");
 const CONDITION_FAILED: (Content, &str) = (
     Content::Media("application/problem+json"),
-    "A condition does not hold. Nothing was changed.",
+    "A condition failed, so nothing was changed.",
 );
 const SQL_RESULTS: &str = "`results` has the `columns`, `rows`, `affected_rows` and \
                            `last_insert_rowid` of each statement.";
-const LIVE_EVENTS: &str = "Each event's data is a whole result. An event named `failure` has a \
-                           problem, and a result may follow it.";
+const LIVE_EVENTS: &str = "The data of each event is the complete current result. An event named \
+                           `failure` reports an error, and more results may follow.";
 
 /// Returns the routes of the public API.
 pub fn routes() -> Routes<Arc<Ingress>> {
@@ -109,13 +121,28 @@ pub fn routes() -> Routes<Arc<Ingress>> {
         .is(
             Operation::new("watch", "Streams the changes of keys and databases")
                 .query(&[
-                    ("prefix", "string", "Only keys that begin with this."),
-                    ("key", "string", "Only exactly this key."),
-                    ("user", "string", "Only this user's keys and databases."),
-                    ("position", "string", "The id of an earlier event."),
+                    (
+                        "prefix",
+                        "string",
+                        "Watches only the keys with this prefix.",
+                    ),
+                    ("key", "string", "Watches only this key."),
+                    (
+                        "user",
+                        "string",
+                        "Watches only this user's keys and databases.",
+                    ),
+                    (
+                        "position",
+                        "string",
+                        "The id of an earlier event. The stream resumes after that event.",
+                    ),
                 ])
                 .headers(&[("Last-Event-ID", "string", "Overrides `position`.")])
-                .events("Each event's data is a change. An event named `failure` ends the stream."),
+                .events(
+                    "The data of each event is one change. An event named `failure` ends the \
+                     stream.",
+                ),
         )
         .get_untagged("/v1/status", status)
         .is(Operation::new(
@@ -125,12 +152,14 @@ pub fn routes() -> Routes<Arc<Ingress>> {
         .answer(
             200,
             Content::JSON,
-            "The same object as from `cirrus status -o json`.",
+            "The same object that `cirrus status -o json` prints.",
         ))
         .get_untagged("/v1/openapi.json", describe)
-        .is(Operation::new("describe", "Returns this description")
-            .answer(200, Content::JSON, "OpenAPI 3.1.")
-            .open())
+        .is(
+            Operation::new("describe", "Returns the OpenAPI description of this API")
+                .answer(200, Content::JSON, "OpenAPI 3.1.")
+                .open(),
+        )
 }
 
 fn with_keys(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
@@ -145,17 +174,23 @@ fn with_keys(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
                 (
                     "If-Range",
                     "string",
-                    "A version: Range counts only while the value has it.",
+                    "A version. If the key has another version, `Range` is ignored and the whole \
+                     value is returned.",
                 ),
             ])
             .answer(
                 200,
                 BYTES,
-                "The value. ETag has its version; see also Cirrus-Expires-At-Ms and Cirrus-Flags.",
+                "The value. The headers `ETag`, `Cirrus-Expires-At-Ms` and `Cirrus-Flags` have the \
+                 key's version, expiry time and flags.",
             )
-            .answer(206, BYTES, "The range of the value.")
-            .answer(304, Content::Nothing, "The client has the current version.")
-            .answer(404, problem, "The key has no value.")
+            .answer(206, BYTES, "The requested bytes of the value.")
+            .answer(
+                304,
+                Content::Nothing,
+                "Not modified: the client already has the current version.",
+            )
+            .answer(404, problem, "The key does not exist.")
             .answer(412, problem, failed))
         .put("/v1/keys/{key}", keys::write)
         .is(Operation::new("putKey", "Stores a value")
@@ -164,13 +199,13 @@ fn with_keys(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
                 (
                     "keep_ttl",
                     "boolean",
-                    "Keeps the old value's expiry. `ttl_ms` then applies only to a new key.",
+                    "Keeps the key's current TTL. `ttl_ms` then applies only to a new key.",
                 ),
                 RETURN_PREVIOUS,
                 (
                     "flags",
                     "integer",
-                    "A number of 32 bits that is stored with the value.",
+                    "A 32-bit number that is stored with the value.",
                 ),
             ])
             .headers(&CONDITIONS)
@@ -179,36 +214,40 @@ fn with_keys(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
             .answer(
                 200,
                 Content::JSON,
-                "A majority of the replicas has it. `version` is its version.",
+                "A quorum of replicas has stored the value. `version` is the key's new version.",
             )
             .answer(412, problem, failed))
         .delete("/v1/keys/{key}", keys::remove)
-        .is(Operation::new("deleteKey", "Deletes a value")
+        .is(Operation::new("deleteKey", "Deletes a key")
             .query(&[RETURN_PREVIOUS])
             .headers(&CONDITIONS)
             .headers(&[IDEMPOTENCY_KEY])
-            .answer(200, Content::JSON, "With `return_previous`: it is deleted.")
-            .answer(204, Content::Nothing, "It is deleted.")
-            .answer(404, problem, "The key has no value.")
+            .answer(
+                200,
+                Content::JSON,
+                "The key was deleted, and the request had `return_previous`.",
+            )
+            .answer(204, Content::Nothing, "The key was deleted.")
+            .answer(404, problem, "The key does not exist.")
             .answer(412, problem, failed))
         .post("/v1/keys/{key}/increment", keys::increment)
         .is(Operation::new(
             "incrementKey",
-            "Adds to a decimal number. A key without a value counts as 0",
+            "Increments a counter, which is stored as a decimal number. A missing key counts as 0",
         )
         .query(&[
-            ("by", "integer", "What to add. Default: 1."),
+            ("by", "integer", "The amount to add. Default: 1."),
             (
                 "ttl_ms",
                 "integer",
-                "If this creates the key, it expires after this many milliseconds.",
+                "The TTL in milliseconds, which applies only if the increment creates the key.",
             ),
         ])
         .headers(&[IDEMPOTENCY_KEY])
         .answer(
             200,
             Content::JSON,
-            "`value` is the sum, and `version` its version.",
+            "`value` is the counter's new value, and `version` is the key's new version.",
         ))
 }
 
@@ -219,11 +258,11 @@ fn with_expiry(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
             .query(&[(
                 "if_version",
                 "integer",
-                "Only if the value has this version.",
+                "The request fails unless the key has this version.",
             )])
             .headers(&[IDEMPOTENCY_KEY])
-            .answer(200, Content::JSON, "`version` is the value's new version.")
-            .answer(404, problem, "The key has no value.")
+            .answer(200, Content::JSON, "`version` is the key's new version.")
+            .answer(404, problem, "The key does not exist.")
             .answer(412, problem, failed)
     };
     routes
@@ -246,14 +285,19 @@ fn with_key_ranges(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
                 LIMIT,
                 CURSOR,
                 ("reverse", "boolean", "Lists the keys in descending order."),
-                ("keys_only", "boolean", "Leaves the values out."),
+                (
+                    "keys_only",
+                    "boolean",
+                    "Returns the keys without their values.",
+                ),
                 CONSISTENCY,
             ])
             .answer(
                 200,
                 Content::Media("application/x-ndjson"),
-                "An object a line. After a failure, the last has `error`. If the request has \
-                 `cursor` and more keys follow, the last has `cursor` or `cursor_base64`.",
+                "One JSON object per line. After a failure, the last line has `error`. If the \
+                 request has `cursor` and more keys follow, the last line has `cursor` or \
+                 `cursor_base64`.",
             ))
         .get_untagged("/v1/count", key_ranges::count)
         .is(Operation::new("count", "Counts keys")
@@ -262,23 +306,30 @@ fn with_key_ranges(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
             .answer(
                 200,
                 Content::JSON,
-                "`count`, with `cursor` or `cursor_base64` if more keys follow the limit.",
+                "`count` is the number of keys. If the count stopped at `limit` and more keys \
+                 follow, the response also has `cursor` or `cursor_base64`.",
             ))
         .post("/v1/delete_range", key_ranges::delete)
-        .is(
-            Operation::new("deleteRange", "Deletes the next keys of a range")
-                .query(&RANGE)
-                .query(&[
-                    ("all", "boolean", "Confirms a range that lacks a bound."),
-                    CURSOR,
-                ])
-                .headers(&[IDEMPOTENCY_KEY])
-                .answer(
-                    200,
-                    Content::JSON,
-                    "`deleted` counts this step's keys. Repeat while there is a `cursor`.",
-                ),
+        .is(Operation::new(
+            "deleteRange",
+            "Deletes a range of keys, one batch per request",
         )
+        .query(&RANGE)
+        .query(&[
+            (
+                "all",
+                "boolean",
+                "Confirms that you want to delete a range without a start or without an end.",
+            ),
+            CURSOR,
+        ])
+        .headers(&[IDEMPOTENCY_KEY])
+        .answer(
+            200,
+            Content::JSON,
+            "`deleted` is the number of keys that this request deleted. If the response has a \
+             `cursor`, repeat the request with that cursor.",
+        ))
 }
 
 fn with_transactions(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
@@ -289,7 +340,7 @@ fn with_transactions(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
         .post("/v1/batch", transactions::batch)
         .is(Operation::new(
             "batch",
-            "Changes keys and databases of any users, all or none",
+            "Writes to keys and databases atomically, even across users",
         )
         .headers(&[IDEMPOTENCY_KEY])
         .body(Content::one_or_list::<Write>(), "The writes, in order.")
@@ -309,17 +360,18 @@ fn with_transactions(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
         .answer(
             200,
             Content::JSON,
-            "`succeeded` says which list has run, and `results` has its results.",
+            "`succeeded` is true if all comparisons held. `results` has the results of the \
+             operations that ran.",
         )
         .answer(412, problem, failed))
         .post("/v1/get_many", transactions::get_many)
         .is(
-            Operation::new("getMany", "Reads several keys at one moment")
+            Operation::new("getMany", "Reads several keys from one consistent snapshot")
                 .body(keys, "The keys.")
                 .answer(
                     200,
                     Content::JSON,
-                    "`results` has an object for each key, or null if the key has no value.",
+                    "`results` has an object for each key, or null if the key does not exist.",
                 ),
         )
 }
@@ -329,22 +381,28 @@ fn with_users(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
         .get_untagged("/v1/users", users::list)
         .is(Operation::new("listUsers", "Returns a page of users")
             .query(&[
-                ("limit", "integer", "At most this many users. 0: 1,000."),
+                (
+                    "limit",
+                    "integer",
+                    "The maximum number of users. 0 means the default of 1,000.",
+                ),
                 CURSOR,
             ])
             .answer(
                 200,
                 Content::JSON,
-                "`users`, with `cursor` or `cursor_base64` if more may follow.",
+                "`users` lists the users. If more users may follow, the response also has `cursor` \
+                 or `cursor_base64`.",
             ))
         .delete("/v1/users/{user}", users::delete)
         .is(
-            Operation::new("deleteUser", "Deletes the next data of a user")
+            Operation::new("deleteUser", "Deletes a user's data, one batch per request")
                 .headers(&[IDEMPOTENCY_KEY])
                 .answer(
                     200,
                     Content::JSON,
-                    "This step's `keys`, `databases` and `timers`. Repeat while `more` is true.",
+                    "`keys`, `databases` and `timers` count what this request deleted. Repeat the \
+                     request while `more` is true.",
                 ),
         )
 }
@@ -357,23 +415,26 @@ fn with_sql(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
             Operation::new("executeSql", "Runs statements as one transaction")
                 .query(&[DBFILE])
                 .headers(&[IDEMPOTENCY_KEY])
-                .body(statements, "A statement, or a list of them.")
+                .body(statements, "One statement, or a list of statements.")
                 .answer(200, Content::JSON, SQL_RESULTS),
         )
         .post("/v1/sql/{user}/{dbname}/query", sql::query)
-        .is(Operation::new(
-            "querySql",
-            "Runs statements that only read, on one snapshot",
+        .is(
+            Operation::new("querySql", "Runs read-only statements on one snapshot")
+                .query(&[DBFILE, CONSISTENCY])
+                .body(statements, "One statement, or a list of statements.")
+                .answer(200, Content::JSON, SQL_RESULTS),
         )
-        .query(&[DBFILE, CONSISTENCY])
-        .body(statements, "A statement, or a list of them.")
-        .answer(200, Content::JSON, SQL_RESULTS))
         .get_untagged("/v1/sql/{user}/{dbname}/live", live::sql)
         .is(
             Operation::new("liveSql", "Streams a query's result whenever it changes")
                 .query(&[
                     ("sql", "string", "The statement."),
-                    ("parameters", "string", "Its parameters, as JSON."),
+                    (
+                        "parameters",
+                        "string",
+                        "The statement's parameters, as JSON.",
+                    ),
                     DBFILE,
                 ])
                 .events(LIVE_EVENTS),
@@ -398,7 +459,8 @@ fn with_procedures(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
         .answer(
             200,
             Content::JSON,
-            "What the function has returned. Cirrus-Library-Version has the version that ran.",
+            "The procedure's return value. The header `Cirrus-Library-Version` has the version of \
+             the library that ran.",
         ))
         .get_untagged("/v1/call/{procedure}/live", live::call)
         .is(Operation::new(
@@ -441,7 +503,7 @@ async fn describe() -> impl IntoResponse {
 
 async fn unknown_path(uri: Uri) -> Problem {
     let problem = format!(
-        "{} is no path of this API; GET /v1/openapi.json lists them",
+        "the API has no path {}; GET /v1/openapi.json lists all paths",
         uri.path()
     );
     Failure::new(Reason::PathNotFound, problem).into()

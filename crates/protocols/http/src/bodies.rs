@@ -39,7 +39,7 @@ pub(super) fn parse<T: DeserializeOwned>(field: &str, json: &[u8]) -> Result<T, 
         if error.is_data() {
             error.to_string()
         } else {
-            format!("no JSON: {error}")
+            format!("invalid JSON: {error}")
         }
     };
     serde_json::from_slice(json).map_err(|error| Failure::invalid_field(field, problem(error)))
@@ -119,11 +119,11 @@ impl Statement {
     }
 }
 
-/// A text, or {"base64": "…"} for any bytes.
+/// A string, or {"base64": "…"} for any bytes.
 #[derive(Deserialize, JsonSchema)]
 #[serde(
     untagged,
-    expecting = "a key, a value or a user must be a text, or {\"base64\": \"…\"}"
+    expecting = "a key, a value or a user must be a string, or {\"base64\": \"…\"}"
 )]
 pub(super) enum Text {
     Plain(String),
@@ -153,18 +153,18 @@ pub(super) fn condition(if_version: Option<u64>) -> Option<v1::WriteCondition> {
 pub(super) struct Put {
     key: Text,
     value: Text,
-    /// The value expires after this many milliseconds.
+    /// The TTL: the key expires after this many milliseconds.
     #[serde(default)]
     ttl_ms: u64,
-    /// Keeps the old value's expiry. `ttl_ms` then applies only if the key has no value.
+    /// Keeps the key's current TTL. `ttl_ms` then applies only to a new key.
     #[serde(default)]
     keep_ttl: bool,
     /// A number that is stored with the value.
     #[serde(default)]
     flags: u32,
-    /// The request fails unless the value has this version. 0: unless the key has no value.
+    /// The request fails unless the key has this version. With 0, the key must not exist.
     if_version: Option<u64>,
-    /// Adds `previous` to the result.
+    /// Adds `previous` to the result: the old value with its version, or null.
     #[serde(default)]
     return_previous: bool,
 }
@@ -189,9 +189,9 @@ impl Put {
 #[serde(deny_unknown_fields)]
 pub(super) struct Delete {
     key: Text,
-    /// The request fails unless the value has this version.
+    /// The request fails unless the key has this version.
     if_version: Option<u64>,
-    /// Adds `previous` to the result.
+    /// Adds `previous` to the result: the old value with its version, or null.
     #[serde(default)]
     return_previous: bool,
 }
@@ -212,9 +212,9 @@ impl Delete {
 #[serde(deny_unknown_fields)]
 pub(super) struct Increment {
     key: Text,
-    /// Default: 1.
+    /// The amount to add. Default: 1.
     by: Option<i64>,
-    /// If this creates the key, it expires after this many milliseconds.
+    /// The TTL in milliseconds, which applies only if the increment creates the key.
     #[serde(default)]
     ttl_ms: u64,
 }
@@ -235,9 +235,9 @@ impl Increment {
 #[serde(deny_unknown_fields)]
 pub(super) struct Expire {
     key: Text,
-    /// The value expires after this many milliseconds.
+    /// The TTL: the key expires after this many milliseconds.
     ttl_ms: u64,
-    /// The request fails unless the value has this version.
+    /// The request fails unless the key has this version.
     if_version: Option<u64>,
 }
 
@@ -257,7 +257,7 @@ impl Expire {
 #[serde(deny_unknown_fields)]
 pub(super) struct Persist {
     key: Text,
-    /// The request fails unless the value has this version.
+    /// The request fails unless the key has this version.
     if_version: Option<u64>,
 }
 
@@ -365,11 +365,11 @@ impl Step {
 struct Compare {
     key: Text,
     operator: CompareOperator,
-    /// 0 stands for no value.
+    /// Compared with the key's version. A missing key has the version 0.
     version: Option<u64>,
     /// Compared byte by byte, so "9" is greater than "50".
     value: Option<Text>,
-    /// Compared as a counter. A key without a value counts as 0.
+    /// Compared as a counter. A missing key counts as 0.
     number: Option<i64>,
 }
 

@@ -44,7 +44,11 @@ pub(super) fn call_request(
     Ok(CallRequest {
         procedure: String::from_utf8_lossy(&request.name()?).into_owned(),
         key: keys.next().ok_or_else(|| {
-            Failure::invalid_field("key", "missing: it picks the shard that runs the call")
+            Failure::invalid_field(
+                "key",
+                "is required, because the key determines the shard that runs the call; add \
+                 ?key=KEY to the URL",
+            )
         })?,
         more_keys: keys.collect(),
         values,

@@ -205,8 +205,8 @@ impl Conditions {
         }
 
         let problem = format!(
-            "the key changed {ATTEMPTS_MAX} times while its conditions were checked; nothing was \
-             written"
+            "the key changed concurrently {ATTEMPTS_MAX} times while its conditions were checked; \
+             nothing was written, so retry the request"
         );
         Err(Failure::new(Reason::ConditionFailed, problem).into())
     }
@@ -263,7 +263,7 @@ pub(super) async fn untagged(request: Request, next: Next) -> Result<Response, P
     if !conditions.if_match_allows(UNTAGGED) {
         return Err(Failure::new(
             Reason::ConditionFailed,
-            "only the values of keys have versions",
+            "this resource has no version, so If-Match cannot match; remove the header",
         )
         .into());
     }
@@ -279,7 +279,7 @@ pub(super) async fn untagged(request: Request, next: Next) -> Result<Response, P
 pub(super) fn refuse_conditions(headers: &HeaderMap) -> Result<(), Failure> {
     for name in [IF_MATCH, IF_NONE_MATCH] {
         if headers.contains_key(&name) {
-            let problem = "POST takes no conditions";
+            let problem = "is not supported for POST requests; remove the header";
             return Err(Failure::invalid_field(name.as_str(), problem));
         }
     }

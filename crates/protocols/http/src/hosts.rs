@@ -64,7 +64,8 @@ impl HttpHosts {
         // preflight. So a page from another origin must not be authenticated by one.
         let relies_on_certificate = certificate.is_some() && !headers.contains_key(AUTHORIZATION);
         if relies_on_certificate && self.is_listed(headers) {
-            let problem = "a page from another server needs a token, and cannot use a certificate";
+            let problem = "a cross-origin request cannot authenticate with a client certificate; \
+                           send a token in the Authorization header";
             return Err(Failure::new(Reason::OriginNotAllowed, problem));
         }
         Ok(())
@@ -75,8 +76,8 @@ impl HttpHosts {
         for host in headers.get_all(HOST).iter().map(trimmed_text) {
             if !self.accepts(host_of(&host)) {
                 return Err(format!(
-                    "this node is not known as {host:?}: list the name in http_hosts, or ask by \
-                     address"
+                    "the host name {host:?} is not allowed; add the name to the setting \
+                     http_hosts, or use the node's IP address"
                 ));
             }
         }
@@ -85,7 +86,8 @@ impl HttpHosts {
         for origin in headers.get_all(ORIGIN).iter().map(trimmed_text) {
             if !is_same_origin(&origin, host.as_deref()) && !self.origins.contains(&origin) {
                 return Err(format!(
-                    "pages of {origin:?} may not use this node, unless http_origins lists them"
+                    "requests from the origin {origin:?} are not allowed; add the origin to the \
+                     setting http_origins"
                 ));
             }
         }
@@ -102,7 +104,8 @@ impl HttpHosts {
             .find(|site| *site != "same-origin" && *site != "none");
         match foreign {
             Some(site) if !self.is_listed(headers) => Err(format!(
-                "Sec-Fetch-Site is {site:?}, and the request has no Origin that http_origins lists"
+                "cross-site request refused: Sec-Fetch-Site is {site:?}, and the request has no \
+                 Origin that the setting http_origins lists"
             )),
             _ => Ok(()),
         }

@@ -85,8 +85,12 @@ pub(super) async fn delete(mut request: ApiRequest) -> Result<Response, Problem>
     let request_id = request.request_id()?;
     let parameters = &mut request.parameters;
     let cursor: String = parameters.parsed("cursor", "text")?.unwrap_or_default();
-    let cursor = from_hex(&cursor)
-        .ok_or_else(|| Failure::invalid_field("cursor", "must come from the previous response"))?;
+    let cursor = from_hex(&cursor).ok_or_else(|| {
+        Failure::invalid_field(
+            "cursor",
+            "is invalid; pass the cursor from the previous response unchanged",
+        )
+    })?;
 
     // The shard cannot tell an empty bound from a missing one, and would delete the whole prefix.
     let start = parameters.bytes("start")?;

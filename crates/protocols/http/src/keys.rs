@@ -76,7 +76,7 @@ pub(super) async fn write(mut request: ApiRequest) -> Result<Response, Problem> 
         .unwrap_or(0);
     let flags = request
         .parameters
-        .parsed("flags", "a number of 32 bits")?
+        .parsed("flags", "an unsigned 32-bit integer")?
         .unwrap_or(0);
     let keep_ttl = request.parameters.flag("keep_ttl")?;
     let return_previous = request.parameters.flag("return_previous")?;
@@ -188,7 +188,7 @@ pub(super) async fn increment(mut request: ApiRequest) -> Result<Response, Probl
     refuse_conditions(&request.headers)?;
     let delta = request
         .parameters
-        .parsed("by", "a number of 64 bits")?
+        .parsed("by", "a 64-bit integer")?
         .unwrap_or(1);
     let ttl_ms = request
         .parameters
@@ -211,7 +211,12 @@ pub(super) async fn expire(mut request: ApiRequest) -> Result<Response, Problem>
     let ttl_ms = request
         .parameters
         .parsed("ttl_ms", "a number of milliseconds")?
-        .ok_or_else(|| Failure::invalid_field("ttl_ms", "is required; /persist removes a TTL"))?;
+        .ok_or_else(|| {
+            Failure::invalid_field(
+                "ttl_ms",
+                "is required; to remove a TTL, use POST /v1/keys/KEY/persist",
+            )
+        })?;
     set_expiry(request, Expiry::TtlMs(ttl_ms)).await
 }
 

@@ -217,7 +217,8 @@ fn refuse_http2(headers: &HeaderMap) -> Response {
         .is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
     if is_grpc {
         // Without gRPC's own headers, a client would report that it does not understand the answer.
-        let problem = "this is the node's port for HTTP; gRPC has another one, by default 7100";
+        let problem =
+            "this is the node's HTTP port; connect gRPC clients to the gRPC port, by default 7100";
         return Status::unimplemented(problem).into_http::<Body>();
     }
 

@@ -154,7 +154,7 @@ impl Operation {
                 "name": name,
                 "in": "path",
                 "required": true,
-                "description": "Percent-encoded: a/b is a%2Fb.",
+                "description": "Must be percent-encoded. For example, write `a/b` as `a%2Fb`.",
                 "schema": { "type": "string" },
             }));
         }
@@ -198,8 +198,9 @@ pub(super) fn describe<'o>(
         "info": {
             "title": "Cirrus",
             "version": "1",
-            "description": "Keys, SQL and procedures over HTTP. Any node answers any request. \
-                            gRPC-Web, on the same port, offers the rest.",
+            "description": "Keys, SQL and procedures over HTTP. You can send any request to any \
+                            node. The rest of the API is available through gRPC-Web on the same \
+                            port.",
             "license": { "name": "Apache-2.0", "identifier": "Apache-2.0" },
         },
         "servers": [{ "url": "/" }],
@@ -213,7 +214,8 @@ pub(super) fn describe<'o>(
                 "token": {
                     "type": "http",
                     "scheme": "bearer",
-                    "description": "From `cirrus token create`, or an identity provider's JWT.",
+                    "description": "A token from `cirrus token create`, or a JWT from an identity \
+                                    provider.",
                 },
                 "tokenInQuery": { "type": "apiKey", "in": "query", "name": "access_token" },
                 "password": { "type": "http", "scheme": "basic" },

@@ -69,7 +69,7 @@ impl Parameters {
             0 | 1 => Ok(values.pop()),
             given => Err(Failure::invalid_field(
                 name,
-                format!("given {given} times, may be given once"),
+                format!("may be given only once, but was given {given} times"),
             )),
         }
     }
@@ -113,7 +113,10 @@ impl Parameters {
     pub(super) fn end(&self) -> Result<(), Failure> {
         match self.remaining.first() {
             None => Ok(()),
-            Some((name, _)) => Err(Failure::invalid_field(name, "there is no such parameter")),
+            Some((name, _)) => Err(Failure::invalid_field(
+                name,
+                "unknown query parameter; GET /v1/openapi.json lists the parameters",
+            )),
         }
     }
 }
@@ -177,7 +180,7 @@ mod tests {
                 .end()
                 .unwrap_err()
                 .message
-                .contains("ttl: there is no such parameter")
+                .contains("ttl: unknown query parameter")
         );
         let mut twice = Parameters::of(Some("limit=1&limit=x&by=x")).unwrap();
         assert!(Parameters::of(Some("prefix=%")).is_err());

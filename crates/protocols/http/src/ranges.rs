@@ -18,7 +18,7 @@ pub(super) fn answer(headers: &HeaderMap, etag: &HeaderValue, value: Bytes) -> R
         Some(part) if part.is_empty() => {
             let problem = Problem(Failure::invalid_field(
                 RANGE.as_str(),
-                format!("is outside the value's {length} bytes"),
+                format!("is outside the value, which has {length} bytes"),
             ));
             ([(CONTENT_RANGE, format!("bytes */{length}"))], problem).into_response()
         }
@@ -90,7 +90,7 @@ pub(super) fn refuse_part(headers: &HeaderMap) -> Result<(), Failure> {
     if headers.contains_key(CONTENT_RANGE) {
         return Err(Failure::invalid_field(
             CONTENT_RANGE.as_str(),
-            "a PUT stores a whole value, not a part",
+            "partial writes are not supported; remove the header, and send the whole value",
         ));
     }
     Ok(())

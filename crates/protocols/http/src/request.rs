@@ -78,12 +78,12 @@ fn take_token(mut parameters: Parameters, request: &mut Request) -> Result<Param
     };
 
     let header = HeaderValue::from_bytes(&[b"Bearer ", &token[..]].concat())
-        .map_err(|_| Failure::invalid_field(ACCESS_TOKEN, "is no token"))?;
+        .map_err(|_| Failure::invalid_field(ACCESS_TOKEN, "is not a valid token"))?;
     let replaced = request.headers_mut().insert(AUTHORIZATION, header);
     if replaced.is_some() {
         return Err(Failure::invalid_field(
             ACCESS_TOKEN,
-            "must not be combined with the header Authorization",
+            "must not be combined with an Authorization header",
         ));
     }
     Ok(parameters)
@@ -173,7 +173,7 @@ impl ApiRequest {
         if !(1..=64).contains(&text.len()) {
             return Err(Failure::invalid_field(
                 IDEMPOTENCY_KEY.as_str(),
-                format!("{} bytes, must be 1 to 64", text.len()),
+                format!("must have 1 to 64 bytes, but has {} bytes", text.len()),
             ));
         }
         let client_id = Bytes::copy_from_slice(text);
@@ -199,7 +199,10 @@ pub(super) fn single<'a>(
     let first = values.next();
     let repetitions = values.count();
     if repetitions > 0 {
-        let problem = format!("given {} times, may be given once", repetitions + 1);
+        let problem = format!(
+            "may be given only once, but was given {} times",
+            repetitions + 1
+        );
         return Err(Failure::invalid_field(name.as_str(), problem));
     }
     Ok(first)

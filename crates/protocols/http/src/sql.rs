@@ -18,7 +18,7 @@ pub(super) fn database(request: &mut ApiRequest) -> Result<SqlDatabase, Failure>
         .map_err(|_| Failure::invalid_field("dbname", "must be UTF-8"))?;
     let dbfile = request
         .parameters
-        .parsed("dbfile", "a number of 32 bits")?
+        .parsed("dbfile", "an unsigned 32-bit integer")?
         .unwrap_or(0);
     Ok(SqlDatabase {
         dbfile,

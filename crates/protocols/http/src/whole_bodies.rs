@@ -81,6 +81,6 @@ fn append(buffers: &mut Vec<Vec<u8>>, part: &[u8]) {
 }
 
 fn too_long(bytes_max: usize) -> Failure {
-    let problem = format!("the body has more than {bytes_max} bytes, the limit");
+    let problem = format!("the request body exceeds the limit of {bytes_max} bytes");
     Failure::new(Reason::ValueTooLarge, problem).with("limit", bytes_max)
 }

@@ -403,7 +403,10 @@ impl ConnectionTable {
 
     fn full(&self) -> Failure {
         let limit = self.connections_max();
-        let message = format!("the node has {limit} connections of clients, its limit");
+        let message = format!(
+            "the node has reached its limit of {limit} client connections; close unused \
+             connections, or connect to another node"
+        );
         Failure::new(Reason::NotReady, message).with("limit", limit)
     }
 

@@ -153,7 +153,7 @@ impl AsyncRead for Opened {
             && !tls.still_trusts(certified)
         {
             return Poll::Ready(Err(io::Error::other(
-                "the authority of the client's certificate is no longer trusted",
+                "the CA that signed the client's certificate is no longer trusted",
             )));
         }
 

@@ -148,7 +148,7 @@ impl<'s> Socket<'s> {
         let Some(session) = &self.session else {
             return Err(Failure::too_large(
                 Reason::Unauthenticated,
-                "a request before the login",
+                "a request before authentication",
                 bytes,
                 SMALL_BYTES,
             ));

@@ -740,7 +740,10 @@ impl<'c> Connection<'c> {
     /// Moves the connection to another caller's tenant.
     fn change_caller(&mut self, backend: Arc<dyn Backend>) -> Result<(), Error> {
         if !self.subscriptions.is_empty() {
-            return fail("a subscriber cannot change its credentials");
+            return fail(
+                "cannot change credentials while the connection has subscriptions; unsubscribe \
+                 first",
+            );
         }
 
         self.socket.payer = Some(backend.clone());

@@ -247,7 +247,7 @@ fn command_info(names: &[Bytes]) -> Result<Reply, Error> {
     }
     if names.len() > table::COMMANDS.len() {
         return fail(format!(
-            "{} names, but there are only {} commands",
+            "{} command names were given, but there are only {} commands",
             names.len(),
             table::COMMANDS.len()
         ));

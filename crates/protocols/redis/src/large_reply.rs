@@ -79,7 +79,8 @@ impl LargeReply {
         let request = self.request(Some(part.index));
         let fetched = self.backend.ask_reply_holder(request).await;
         fetched.map_err(|failure| {
-            tracing::info!(%failure, "a Redis connection ends within a large reply");
+            tracing::info!(%failure, "closing a Redis connection, because the rest of a large \
+                                      reply could not be fetched");
             Closed
         })
     }

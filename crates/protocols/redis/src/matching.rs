@@ -60,8 +60,10 @@ impl MatchCost {
 
 pub(crate) fn check_steps(subject: &str, steps: usize, limit: usize) -> Result<(), Failure> {
     if steps > limit {
-        let problem =
-            format!("{subject} may need {steps} steps to match, above the limit of {limit}");
+        let problem = format!(
+            "{subject} may need {steps} steps to match, above the limit of {limit}; use fewer or \
+             simpler patterns"
+        );
         return Err(Failure::new(Reason::TooManyOperations, problem));
     }
     Ok(())

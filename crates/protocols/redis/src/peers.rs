@@ -93,7 +93,7 @@ impl Service {
         let outcome = match tokio::time::timeout(WORK_TIMEOUT, work).await {
             Ok(outcome) => outcome,
             Err(_) => fail(format!(
-                "a node needs more than the limit of {WORK_TIMEOUT:?} for this command"
+                "this command exceeded the time limit of {WORK_TIMEOUT:?} on a node"
             )),
         };
         outcome.unwrap_or_else(|error| RedisPeerResponse {

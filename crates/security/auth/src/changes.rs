@@ -67,7 +67,10 @@ pub fn edit(access: &mut StoredAccess, change: &Change, now_ms: u64) -> Result<(
             access.revoked_tokens.insert(*id, expired_by_ms);
         }
         Change::SetLibrary(library) if !is_name(&library.library) => {
-            return Err(Failure::invalid_field("library", "is no library's name"));
+            return Err(Failure::invalid_field(
+                "library",
+                "is not a valid library name",
+            ));
         }
         Change::SetLibrary(library) if library.roles.is_empty() => {
             access.libraries.remove(&library.library);
@@ -91,15 +94,15 @@ pub fn check_result(before: &Policy, access: &StoredAccess) -> Result<(), Failur
     if bytes > RECORD_BYTES_MAX && bytes > before.stored().encoded_len() + 1 {
         return Err(Failure::too_large(
             Reason::ChangeRefused,
-            "the record of roles and accounts",
+            "the total size of all roles and accounts",
             bytes,
             RECORD_BYTES_MAX,
         ));
     }
     if before.is_enforced() && !Policy::new(access.clone())?.is_enforced() {
         return Err(refused(
-            "this would leave the cluster without an administrator, an account with the right \
-             \"access\"",
+            "this change would leave the cluster without an administrator; first give another \
+             account the permission \"access\"",
         ));
     }
     Ok(())
@@ -237,7 +240,9 @@ fn delete_role(access: &mut StoredAccess, name: &String) -> Result<(), Failure> 
     check_roles(access, std::slice::from_ref(name))?;
 
     let still_held = |kind: &str, holder: &str| {
-        refused(format!("the {kind} {holder} still has the role {name}"))
+        refused(format!(
+            "the {kind} {holder} still has the role {name}; remove the role from the {kind} first"
+        ))
     };
     for (holder, account) in &access.accounts {
         if account.roles.contains(name) {

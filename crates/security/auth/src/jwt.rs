@@ -44,7 +44,7 @@ impl PublicKeys {
     /// If there is no usable key.
     pub fn parse(json: &[u8]) -> Result<PublicKeys, String> {
         let set: Value =
-            serde_json::from_slice(json).map_err(|error| format!("no JSON: {error}"))?;
+            serde_json::from_slice(json).map_err(|error| format!("invalid JSON: {error}"))?;
         let keys: Vec<PublicKey> = match set["keys"].as_array() {
             Some(listed) => listed.iter().filter_map(PublicKey::parse).collect(),
             None => Vec::new(),
@@ -75,19 +75,20 @@ impl Provider {
     /// # Errors
     /// If it names none, or is that of another issuer (section 4.3).
     pub fn keys_url(&self, configuration: &[u8]) -> Result<String, String> {
-        let configuration: Value =
-            serde_json::from_slice(configuration).map_err(|error| format!("no JSON: {error}"))?;
+        let configuration: Value = serde_json::from_slice(configuration)
+            .map_err(|error| format!("invalid JSON: {error}"))?;
         let issuer = configuration["issuer"].as_str().unwrap_or_default();
         if issuer != self.issuer {
             return Err(format!(
-                "its issuer is \"{issuer:.200}\", but jwt.issuer is {:?}",
+                "the provider's OpenID configuration has the issuer \"{issuer:.200}\", but \
+                 jwt.issuer is {:?}",
                 self.issuer
             ));
         }
 
         let url = configuration["jwks_uri"].as_str();
         url.map(str::to_owned)
-            .ok_or_else(|| "it has no \"jwks_uri\"".to_owned())
+            .ok_or_else(|| "the provider's OpenID configuration has no \"jwks_uri\"".to_owned())
     }
 
     /// Returns the caller of a JWT. It may have expired.
@@ -98,7 +99,7 @@ impl Provider {
         let refused = |problem: &dyn std::fmt::Display| {
             unauthenticated(format!("the JWT is refused: {problem}"))
         };
-        let token = SignedToken::parse(jwt).ok_or_else(|| refused(&"it is unreadable"))?;
+        let token = SignedToken::parse(jwt).ok_or_else(|| refused(&"it is malformed"))?;
         let claims = token.verify(&keys.0).map_err(|problem| refused(&problem))?;
         check_claim(&claims, "iss", &self.issuer).map_err(|problem| refused(&problem))?;
         self.check_audience(&claims)
@@ -117,14 +118,14 @@ impl Provider {
             .filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()));
         let name = name.ok_or_else(|| {
             refused(&format!(
-                "{:?} must have 1 to {NAME_BYTES_MAX} bytes",
+                "its claim {:?} must be a string of 1 to {NAME_BYTES_MAX} bytes",
                 self.name_claim
             ))
         })?;
         // Such a subject's databases would share the lock of another user.
         if name.contains('}') {
             return Err(refused(&format!(
-                "{:?} must have no closing brace",
+                "its claim {:?} must not contain a closing brace",
                 self.name_claim
             )));
         }
@@ -133,7 +134,7 @@ impl Provider {
         // Refuse the JWT instead of truncating its roles, which could drop one that denies.
         if roles.len() > 4 * ROLES_MAX {
             return Err(refused(&format!(
-                "{} roles, above the limit of {}",
+                "it has {} roles, above the limit of {}",
                 roles.len(),
                 4 * ROLES_MAX
             )));
@@ -189,7 +190,7 @@ fn check_claim(claims: &Value, name: &str, expected: &str) -> Result<(), String>
         return Ok(());
     }
     Err(format!(
-        "its claim {name:?} must have {expected:?}, and is {:.200}",
+        "its claim {name:?} must contain {expected:?}, but is {:.200}",
         stated.to_string()
     ))
 }

@@ -24,8 +24,8 @@ pub(crate) const BUILT_IN: [(&str, &str); 2] = [
     (PROCEDURE, "allow read,write user=$call"),
 ];
 
-const CONFINED: &str = "a role in jwt.roles reaches only the caller's own data, unless its rule \
-                        has user= or prefix=";
+const CONFINED: &str = "a role in jwt.roles gives access only to the caller's own data, unless the \
+                        rule has user= or prefix=";
 
 /// Whether something is allowed, and why.
 #[derive(Clone, Copy, Debug)]
@@ -61,7 +61,9 @@ impl<'p> Decision<'p> {
         let what = match action {
             Action::Sql => "may not send SQL to".to_owned(),
             Action::Ddl => "may not change the schema of".to_owned(),
-            _ if action.is_administration() => format!("lacks the right \"{}\" for", action.name()),
+            _ if action.is_administration() => {
+                format!("lacks the permission \"{}\" for", action.name())
+            }
             _ => format!("may not {}", action.name()),
         };
         Failure::new(
@@ -207,11 +209,15 @@ impl Policy {
         // The ids include those of the token's ancestors.
         let is_revoked = |id: &u64| self.stored.revoked_tokens.contains_key(id);
         if caller.token_ids.iter().any(is_revoked) {
-            return Err(refuse_caller(caller, "the token was revoked"));
+            return Err(refuse_caller(
+                caller,
+                "the token was revoked; get a new token",
+            ));
         }
         let has_token = !caller.token_ids.is_empty();
         if has_token && caller.token_key_number < self.stored.oldest_token_key_number {
-            let problem = "the token is from before a rotation of the authority";
+            let problem =
+                "the token was issued before a rotation of the cluster's CA; get a new token";
             return Err(refuse_caller(caller, problem));
         }
 
@@ -234,7 +240,8 @@ impl Policy {
         let is_epoch_known = account.is_some_and(|account| account.epoch == caller.epoch);
         if caller.epoch > self.stored.version && !is_epoch_known {
             let text = format!(
-                "{}: the credentials are newer than this node's copy of the catalog",
+                "{}: this node has not caught up with the change that created these credentials; \
+                 retry shortly",
                 caller.label()
             );
             let failure = Failure::new(Reason::NotReady, text);
@@ -246,11 +253,17 @@ impl Policy {
         };
         // The epoch is 0 in certificates from another authority.
         if caller.epoch != 0 && caller.epoch != account.epoch {
-            return Err(refuse_caller(caller, "the credentials were revoked"));
+            return Err(refuse_caller(
+                caller,
+                "the credentials were revoked; ask an administrator for new credentials",
+            ));
         }
         let used_password = caller.password_epoch != 0;
         if used_password && caller.password_epoch != account.password_epoch {
-            return Err(refuse_caller(caller, "the password has changed"));
+            return Err(refuse_caller(
+                caller,
+                "the password has changed; sign in with the new password",
+            ));
         }
         Ok(())
     }
@@ -394,20 +407,23 @@ impl Policy {
                 } | Resource::Script(_)
             );
         if !self.is_enforced {
-            let reason = "the cluster has no administrator, and checks no rights";
+            let reason = "access control is disabled, because the cluster has no administrator";
             return Decision::because(true, reason);
         }
         if caller.kind() == CallerKind::Node {
             return Decision::because(true, "a node may do everything");
         }
         if matches!(resource, Resource::Eval { .. }) && caller.end_user().is_some() {
-            return Decision::because(false, "an end user may never evaluate code; use an account");
+            return Decision::because(
+                false,
+                "an end user may never run Lua code with eval; use an account",
+            );
         }
         if caller.read_only && !only_reads {
-            return Decision::because(false, "the token may only read");
+            return Decision::because(false, "the token is read-only");
         }
         if !caller.only_user.is_empty() && resource.user() != Some(&caller.only_user) {
-            return Decision::because(false, "the token reaches only one user's data");
+            return Decision::because(false, "the token is limited to one user's data");
         }
 
         let variables = Variables {
@@ -422,7 +438,10 @@ impl Policy {
         }
 
         if action.is_implied() {
-            return Decision::because(true, "it comes with read and write, and no rule denies it");
+            return Decision::because(
+                true,
+                "read and write include this permission, and no rule denies it",
+            );
         }
         match resource {
             Resource::Script(_) => self.decide_script_without_rule(caller),
@@ -459,7 +478,7 @@ impl Policy {
         static DEFAULT: std::sync::LazyLock<[String; 1]> =
             std::sync::LazyLock::new(|| [PROCEDURE.to_owned()]);
         if stored_code(action, resource).is_some() {
-            return Decision::because(false, "a procedure may not change Redis's functions");
+            return Decision::because(false, "a procedure may not change Redis functions");
         }
         if !is_reached && !resource.user().is_some_and(|user| users.contains(&user)) {
             let reason = "a call reaches only the users of its keys, unless the function declares \
@@ -522,12 +541,13 @@ impl Policy {
             decision if !decision.role.is_empty() => decision,
             _ if is_own => Decision::because(
                 true,
-                "the handler is the library's own, for a user of the call",
+                "the handler belongs to the same library, and runs for one of the call's users",
             ),
             _ => Decision::because(
                 false,
-                "for another user or library, it needs a role with \"allow call procedure=…\", \
-                 under [library_roles] in cirrus-project.toml or from `cirrus role library`",
+                "a handler for another user or library requires a role with \"allow call \
+                 procedure=…\"; set the role under [library_roles] in cirrus-project.toml, or with \
+                 `cirrus role library`",
             ),
         }
     }
@@ -589,8 +609,8 @@ impl Policy {
             let rules = self.roles.get(role).into_iter().flatten();
             for rule in rules.filter(|rule| rule.is_unscoped_grant()) {
                 warnings.push(format!(
-                    "everybody with a JWT has the role {role}, whose rule {:?} reaches beyond the \
-                     caller's own data: add user=$self, or remove the role from jwt.roles",
+                    "everybody with a JWT has the role {role}, whose rule {:?} gives access beyond \
+                     the caller's own data; add user=$self, or remove the role from jwt.roles",
                     rule.text
                 ));
             }

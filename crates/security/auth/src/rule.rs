@@ -73,7 +73,7 @@ impl Action {
             .map(|(_, action)| *action)
             .ok_or_else(|| {
                 format!(
-                    "{:?} is no action; there are {}",
+                    "{:?} is not a permission; the permissions are {}",
                     format!("{name:.40}"),
                     ACTIONS.map(|(name, _)| name).join(", ")
                 )
@@ -260,7 +260,7 @@ impl Procedures {
             None => (value, None),
         };
         if !is_name(library) {
-            return Err(format!("{library:?} is no library's name"));
+            return Err(format!("{library:?} is not a valid library name"));
         }
         Ok(Procedures {
             library: library.to_owned(),
@@ -300,13 +300,13 @@ impl Rule {
         let words: Vec<&str> = text.split_whitespace().collect();
         let [effect @ ("allow" | "deny"), actions, conditions @ ..] = &words[..] else {
             return Err(
-                "write allow or deny, the actions, and perhaps conditions: \"allow read,write \
-                 prefix=orders/\""
+                "a rule must have allow or deny, a list of permissions, and optional conditions, \
+                 such as \"allow read,write prefix=orders/\""
                     .into(),
             );
         };
         if text.contains(|letter: char| letter.is_control() && !letter.is_whitespace()) {
-            return Err("write a control character as %XX".to_owned());
+            return Err("control characters must be percent-encoded, as %XX".to_owned());
         }
         let is_all = *actions == "all";
         let mut actions = match *actions {
@@ -337,7 +337,10 @@ impl Rule {
             rule.add(condition)?;
         }
         if !conditions.is_empty() && actions & !ON_DATA != 0 {
-            return Err("only read, write, call, sql and ddl have conditions".to_owned());
+            return Err(
+                "conditions are allowed only for the permissions read, write, call, sql and ddl"
+                    .to_owned(),
+            );
         }
         rule.check_consistent(names_implied)?;
         Ok(rule)
@@ -348,19 +351,28 @@ impl Rule {
     fn check_consistent(&self, names_implied: bool) -> Result<(), &'static str> {
         // "allow sql" would look as if it left out DDL.
         if names_implied && !self.denies {
-            return Err("sql and ddl come with read and write, and can only be denied");
+            return Err(
+                "sql and ddl can only be denied, because read and write already include both \
+                 permissions",
+            );
         }
         if names_implied && self.prefix.is_some() {
-            return Err("sql and ddl are for databases, and prefix= is for keys");
+            return Err(
+                "prefix= applies to keys, so it cannot be combined with sql or ddl, which apply to \
+                 databases",
+            );
         }
 
         let is_only_call = self.actions == Action::Call.bit();
         if self.procedure.is_some() && !is_only_call {
-            return Err("procedure= is only for call");
+            return Err("procedure= is allowed only in a rule whose only permission is call");
         }
         let is_for_keys = self.prefix.is_some() || is_only_call;
         if self.dbname.is_some() && is_for_keys {
-            return Err("dbname= is for databases, and prefix= and call are for keys");
+            return Err(
+                "dbname= applies to databases, so it cannot be combined with prefix= or call, \
+                 which apply to keys",
+            );
         }
         Ok(())
     }
@@ -369,7 +381,8 @@ impl Rule {
     fn add(&mut self, condition: &str) -> Result<(), String> {
         let unknown = || {
             format!(
-                "{condition:?} is no condition; there are prefix=, user=, dbname= and procedure="
+                "{condition:?} is not a valid condition; use prefix=, user=, dbname= or \
+                 procedure="
             )
         };
         let (name, value) = condition
@@ -381,8 +394,8 @@ impl Rule {
         // Such a rule would silently match nothing, which is dangerous if it denies.
         if !is_variable && value.contains(['*', '$']) {
             return Err(
-                "there are no wildcards, and only user= takes $self or $call; %2A is a * and \
-                 %24 a $"
+                "wildcards are not supported, and only user= accepts $self or $call; write a \
+                 literal * as %2A, and a literal $ as %24"
                     .into(),
             );
         }

@@ -64,14 +64,14 @@ pub fn derive(
     if let Some(user) = &request.only_user {
         check_user_name(user)?;
         if !parent.only_user.is_empty() && parent.only_user != *user {
-            return wider("another user than its parent");
+            return wider("a different user than its parent token");
         }
         caller.only_user = user.clone();
     }
     if !request.only_roles.is_empty() {
         let parent_has = |role: &String| parent.only_roles.contains(role);
         if !parent.only_roles.is_empty() && !request.only_roles.iter().all(parent_has) {
-            return wider("more roles than its parent");
+            return wider("more roles than its parent token");
         }
         caller.only_roles.clone_from(&request.only_roles);
     }
@@ -134,8 +134,8 @@ pub fn verify(secrets: &StoredSecrets, token: &str) -> Result<Caller, Failure> {
         return Ok(caller);
     }
     Err(unauthenticated(
-        "the token is incomplete, from another cluster, or from before a rotation of the \
-         authority",
+        "the token is incomplete, from another cluster, or older than a rotation of the cluster's \
+         CA; get a new token",
     ))
 }
 

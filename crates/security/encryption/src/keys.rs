@@ -140,7 +140,7 @@ impl Keys {
 
         let in_force = shared.in_force.load_full();
         if in_force.is_none() {
-            let text = "this node does not have the cluster's key ring yet";
+            let text = "this node has not loaded the cluster's encryption keys yet; retry shortly";
             let failure = Failure::new(Reason::NotReady, text);
             return Err(failure.retry_after(Duration::from_millis(100)));
         }

@@ -104,7 +104,7 @@ impl KeyRing {
         let leaf = self.leaf(user);
         let secret = self
             .prepared_key(leaf)
-            .ok_or_else(|| Failure::internal("the key ring lacks a user's key"))?;
+            .ok_or_else(|| Failure::internal("the key ring lacks a user's encryption key"))?;
         let header = [
             SEALED_MARK,
             &leaf.to_be_bytes(),
@@ -133,7 +133,8 @@ impl KeyRing {
             std::cmp::Ordering::Less => Ok(None),
             std::cmp::Ordering::Greater => Err(Failure::new(
                 Reason::NotReady,
-                "a value was written after an erasure that this key ring lacks",
+                "this node does not have the value's encryption key yet, which changed when a user \
+                 was erased; retry shortly",
             )),
             std::cmp::Ordering::Equal => {
                 let secret = self.prepared_key(leaf).ok_or_else(unreadable)?;

@@ -89,7 +89,7 @@ impl Authority {
     pub fn create(cluster_id: &str, now_ms: u64) -> io::Result<Authority> {
         if !is_cluster_id(cluster_id) {
             return Err(invalid(format!(
-                "{cluster_id:?} is no cluster id: use 1 to 64 letters, digits and hyphens"
+                "{cluster_id:?} is not a valid cluster id; use 1 to 64 letters, digits and hyphens"
             )));
         }
         Authority::with_key(cluster_id, now_ms, &generate_key_pair()?)
@@ -118,7 +118,7 @@ impl Authority {
                 number,
             }),
             _ => Err(invalid(
-                "the certificate does not name an authority of Cirrus",
+                "the certificate is not the CA certificate of a Cirrus cluster",
             )),
         }
     }
@@ -213,7 +213,7 @@ fn alternative_name(host: &str) -> io::Result<SanType> {
     }
     if !is_host_name(host) {
         let shortened = format!("{host:.80}");
-        let problem = format!("{shortened:?} is no host name or IP address");
+        let problem = format!("{shortened:?} is not a valid host name or IP address");
         return Err(invalid(problem));
     }
     Ok(SanType::DnsName(host.try_into().map_err(invalid)?))

@@ -116,7 +116,9 @@ impl Certificate {
                         continue;
                     };
                     if names.is_some() {
-                        return Err(invalid("the certificate names several holders"));
+                        return Err(invalid(
+                            "the certificate names more than one node or account",
+                        ));
                     }
                     names = Some(named);
                 }

@@ -41,8 +41,8 @@ pub fn encode(authority: &Authority, node_id: u64, secret: &[u8]) -> io::Result<
 pub fn decode(text: &str) -> io::Result<Invitation> {
     let incomplete = || {
         invalid(format!(
-            "this is not a whole invitation: `cirrus node invite` prints one, which begins \
-             with {PREFIX}"
+            "the invitation is incomplete or invalid; copy the whole invitation that `cirrus node \
+             invite` prints, which begins with {PREFIX}"
         ))
     };
 

@@ -145,7 +145,7 @@ fn files_that_do_not_fit_never_replace_those_in_use() {
         node.reload()
             .unwrap_err()
             .to_string()
-            .contains("does not contain the key")
+            .contains("does not contain the private key")
     );
     assert_eq!(node.certificate(), before);
 }

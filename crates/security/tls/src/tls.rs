@@ -378,7 +378,7 @@ impl Loaded {
             if reached != Some(expected) {
                 let reached = reached.unwrap_or_default();
                 return Err(invalid(format!(
-                    "the other side has the certificate of node {reached}, not of node {expected}"
+                    "the peer has the certificate of node {reached}, not of node {expected}"
                 )));
             }
         }
@@ -461,5 +461,5 @@ pub(crate) fn certified_key(
     }
     let mut keys = PrivateKeyDer::pem_slice_iter(contents.keys.as_bytes()).flatten();
     keys.find_map(|key| CertifiedKey::from_der(chain.clone(), key, provider).ok())
-        .ok_or_else(|| invalid("tls.key does not contain the key of tls.crt"))
+        .ok_or_else(|| invalid("tls.key does not contain the private key for tls.crt"))
 }

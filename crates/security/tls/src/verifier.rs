@@ -52,7 +52,9 @@ impl ServerCertVerifier for NodeVerifier {
         let certificate =
             Certificate::from_der(end_entity).map_err(|error| Error::General(error.to_string()))?;
         if certificate.node_id().is_none() {
-            return Err(Error::General("the certificate names no node".to_owned()));
+            return Err(Error::General(
+                "the server's certificate is not the certificate of a Cirrus node".to_owned(),
+            ));
         }
 
         match self.cluster_id.as_deref() {

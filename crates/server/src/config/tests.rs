@@ -239,7 +239,7 @@ fn a_mistake_is_told_with_its_key() {
         ),
         ("node_id = \"two\"", &[], &["node_id", "expected u64"]),
         ("", &[("CIRRUS_SHARDS", "many")], &["CIRRUS_SHARDS"]),
-        ("node_id = 0", &[], &["node_id", "from 1"]),
+        ("node_id = 0", &[], &["node_id", "at least 1"]),
         ("scheduling = \"fast\"", &[], &["fast", "normal", "batch"]),
         (
             "",
@@ -279,7 +279,7 @@ fn a_mistake_is_told_with_its_key() {
         (
             "node_id = 1\nexpect = 3\njoin = [\"a:7100\"]",
             &[],
-            &["expect", "3 nodes", "join names 1"],
+            &["expect", "is 3,", "join lists only 1"],
         ),
         (
             "node_id = 1\njoin = [\"here\"]",
@@ -304,7 +304,11 @@ fn a_mistake_is_told_with_its_key() {
         (
             "[replication]\ncatch_up_log_mib = 100",
             &[],
-            &["replication.catch_up_log_mib", "100 is below", "(128)"],
+            &[
+                "replication.catch_up_log_mib",
+                "is 100, but must be at least",
+                "(128)",
+            ],
         ),
         ("[limits]\nconnections = 0", &[], &["limits.connections"]),
         (
@@ -345,7 +349,7 @@ fn a_mistake_is_told_with_its_key() {
         (
             "[procedures]\nsuspend_max_ms = 86400001",
             &[],
-            &["procedures.suspend_max_ms", "a day"],
+            &["procedures.suspend_max_ms", "one day"],
         ),
         ("[sql]\npage_bytes = 1000", &[], &["sql.page_bytes"]),
         ("[sql]\ncpu_ms = 0", &[], &["sql.cpu_ms", "at least 1"]),

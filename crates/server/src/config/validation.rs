@@ -42,11 +42,7 @@ const YEAR_MS: u64 = 365 * DAY_MS;
 
 /// Checks everything that the types of the fields do not guarantee.
 pub(crate) fn validate(config: &ServerConfig) -> Result<(), ConfigError> {
-    require(
-        config.node_id != Some(0),
-        "node_id",
-        "node ids count from 1",
-    )?;
+    require(config.node_id != Some(0), "node_id", "must be at least 1")?;
     founding(config)?;
     require(
         (1..=SHARDS_MAX).contains(&config.shards),
@@ -144,7 +140,7 @@ fn addresses(config: &ServerConfig) -> Result<(), ConfigError> {
     require(
         !config.memcached.user.contains('}'),
         "memcached.user",
-        "has a }, which no hash tag can have",
+        "must not contain }, because the name is used as a hash tag",
     )?;
     for address in &config.join {
         reachable("join", address)?;
@@ -158,13 +154,15 @@ fn addresses(config: &ServerConfig) -> Result<(), ConfigError> {
 /// Checks the settings that decide which web pages may call the node.
 fn web_pages(config: &ServerConfig) -> Result<(), ConfigError> {
     for host in &config.http_hosts {
-        let problem = format!("{host:?} is not the name of a host; leave out the port");
+        let problem = format!(
+            "{host:?} is not a plain host name; leave out the scheme, the port and the path"
+        );
         require(!host.contains([':', '/']), "http_hosts", problem)?;
     }
     for origin in &config.http_origins {
         let problem = format!(
-            "{origin:?} is no origin such as https://app.example: in lower case, without *, a \
-             path or a default port"
+            "{origin:?} is not a valid origin such as https://app.example; use lower case, without \
+             *, a path or a default port"
         );
         require(is_exact_origin(origin), "http_origins", problem)?;
     }
@@ -192,7 +190,8 @@ fn advertised_addresses(config: &ServerConfig) -> Result<(), ConfigError> {
         Some(address) => reachable("advertise", address)?,
         None if is_unspecified(listen_host) => {
             let problem = format!(
-                "must be set: others cannot reach this node at {}",
+                "must be set, because other nodes and clients cannot reach this node at the listen \
+                 address {}",
                 config.listen
             );
             return Err(invalid("advertise", problem));
@@ -213,21 +212,24 @@ fn founding(config: &ServerConfig) -> Result<(), ConfigError> {
     require(
         config.node_id.is_some() || (expected == 0 && named == 0),
         "node_id",
-        "must be set if the node creates a cluster with others, or joins one. A node that was \
-         first started without an id is node 1, and `cirrus cluster add` prints the id for a new \
-         node",
+        "must be set if expect or join is set. A node that was first started without an id is node \
+         1, and `cirrus cluster add` prints the id for a new node",
     )?;
     require(
         expected <= EXPECTED_MAX,
         "expect",
-        format!("{expected} is above {EXPECTED_MAX}; further nodes may join later"),
+        format!(
+            "{expected} is above the limit of {EXPECTED_MAX}; start with fewer nodes, and add more \
+             nodes later"
+        ),
     )?;
     // `join` need not include the node itself.
     require(
         expected <= 1 || expected as usize <= named + 1,
         "expect",
         format!(
-            "{expected} nodes are to create a cluster, but join names {named}: name all of them"
+            "is {expected}, but join lists only {named} of the nodes; list all initial nodes \
+                 in join"
         ),
     )
 }
@@ -266,7 +268,7 @@ fn identity_provider(config: &ServerConfig) -> Result<(), ConfigError> {
     }
 
     for (field, value) in required {
-        let problem = "must be set for an identity provider";
+        let problem = "must be set to use an identity provider";
         require(!value.is_empty(), field, problem)?;
     }
     require(
@@ -277,7 +279,7 @@ fn identity_provider(config: &ServerConfig) -> Result<(), ConfigError> {
     require(
         !jwt.keys.contains("://") || jwt.keys.starts_with("https://"),
         "jwt.keys",
-        "must be a file, or begin with https://",
+        "must be a file path, or a URL that begins with https://",
     )
 }
 
@@ -304,7 +306,8 @@ fn encryption(config: &ServerConfig) -> Result<(), ConfigError> {
     require(
         !is_inside,
         "encryption.key_dir",
-        "must be outside the data directory, or every copy of that would have the key",
+        "must be outside the data directory; otherwise every copy of the data would include the \
+         encryption key",
     )
 }
 
@@ -321,7 +324,7 @@ fn replication(config: &ServerConfig) -> Result<(), ConfigError> {
         timing.election_min_ms >= timing.heartbeat_ms.saturating_mul(2),
         "replication.election_min_ms",
         format!(
-            "{} is below twice heartbeat_ms ({})",
+            "is {}, but must be at least twice heartbeat_ms ({})",
             timing.election_min_ms, timing.heartbeat_ms
         ),
     )?;
@@ -329,7 +332,7 @@ fn replication(config: &ServerConfig) -> Result<(), ConfigError> {
         timing.election_max_ms > timing.election_min_ms,
         "replication.election_max_ms",
         format!(
-            "{} is not above election_min_ms ({})",
+            "is {}, but must be greater than election_min_ms ({})",
             timing.election_max_ms, timing.election_min_ms
         ),
     )?;
@@ -356,7 +359,10 @@ fn replication(config: &ServerConfig) -> Result<(), ConfigError> {
     require(
         catch_up_mib >= least,
         "replication.catch_up_log_mib",
-        format!("{catch_up_mib} is below snapshot_log_mib and keep_log_mib together ({least})"),
+        format!(
+            "is {catch_up_mib}, but must be at least the sum of snapshot_log_mib and keep_log_mib \
+             ({least})"
+        ),
     )
 }
 
@@ -379,19 +385,20 @@ fn limits(config: &ServerConfig) -> Result<(), ConfigError> {
         require(
             *value <= most,
             field,
-            format!("{value} is above {most}, half the largest message"),
+            format!("{value} is above the limit of {most}, which is half the maximum message size"),
         )?;
     }
 
     let arriving = limits.request_bytes;
     let largest = MESSAGE_BYTES_MAX.max(config.sql.http_body_bytes);
-    let problem = format!("{arriving} is below {largest}, the largest request");
+    let problem =
+        format!("is {arriving}, but must be at least {largest}, the maximum size of one request");
     require(arriving >= largest, "limits.request_bytes", problem)?;
     require(
         limits.deadline_max_ms >= limits.deadline_default_ms,
         "limits.deadline_max_ms",
         format!(
-            "{} is below deadline_default_ms ({})",
+            "is {}, but must be at least deadline_default_ms ({})",
             limits.deadline_max_ms, limits.deadline_default_ms
         ),
     )
@@ -416,7 +423,7 @@ fn procedures(config: &ServerConfig) -> Result<(), ConfigError> {
     )?;
     let longest = procedures.suspend_max_ms;
     let first = procedures.suspend_ms;
-    let problem = format!("{longest} is below suspend_ms ({first})");
+    let problem = format!("is {longest}, but must be at least suspend_ms ({first})");
     require(longest >= first, "procedures.suspend_max_ms", problem)?;
     require(
         procedures.log_lines_kept <= LOG_LINES_KEPT_MAX,
@@ -431,7 +438,7 @@ fn procedures(config: &ServerConfig) -> Result<(), ConfigError> {
     require(
         longest <= DAY_MS,
         "procedures.suspend_max_ms",
-        format!("{longest} is above {DAY_MS}, a day"),
+        format!("{longest} is above the limit of {DAY_MS} (one day)"),
     )
 }
 
@@ -450,19 +457,21 @@ fn sql(config: &ServerConfig) -> Result<(), ConfigError> {
     require(
         database_bytes <= most,
         "sql.database_bytes",
-        format!("{database_bytes} is above {most}"),
+        format!("{database_bytes} is above the limit of {most}"),
     )?;
 
     let streams = config.sql.query_streams;
     require(
         streams <= SQL_QUERY_STREAMS_MAX,
         "sql.query_streams",
-        format!("{streams} is above {SQL_QUERY_STREAMS_MAX}"),
+        format!("{streams} is above the limit of {SQL_QUERY_STREAMS_MAX}"),
     )?;
 
     let reply_bytes = config.sql.reply_bytes;
     let most = MESSAGE_BYTES_MAX / 2;
-    let problem = format!("{reply_bytes} is above {most}, half the largest message");
+    let problem = format!(
+        "{reply_bytes} is above the limit of {most}, which is half the maximum message size"
+    );
     require(reply_bytes <= most, "sql.reply_bytes", problem)
 }
 
@@ -502,7 +511,9 @@ fn reachable(field: &'static str, address: &str) -> Result<(), ConfigError> {
     require(
         port != 0 && !is_unspecified(host),
         field,
-        format!("others cannot connect to {address}"),
+        format!(
+            "other nodes cannot connect to {address}; use a specific host, and a port other than 0"
+        ),
     )
 }
 

@@ -110,7 +110,7 @@ fn check_may_run_without_tls(
 ) -> Result<(), ServeError> {
     if !config.tls.dir.as_os_str().is_empty() {
         return Err(unusable(format!(
-            "{} has no tls.crt: `cirrus cert init` creates one",
+            "{} has no tls.crt; create certificates with `cirrus cert init`",
             files.path().display()
         )));
     }
@@ -160,7 +160,8 @@ fn close_directory(directory: &Path) {
         tracing::warn!(
             %error,
             directory = %directory.display(),
-            "other users can enter the data directory"
+            "cannot restrict the data directory's permissions, so other system users may have \
+             access"
         );
     }
 }
@@ -199,7 +200,8 @@ async fn enroll(config: &ServerConfig, files: &Files) -> Result<(), ServeError> 
     let invited = invitation::decode(&config.invitation).map_err(unusable)?;
     if config.node_id != Some(invited.node_id) || config.join.is_empty() {
         return Err(unusable(format!(
-            "the invitation needs --node-id {}, and --join with a node of the cluster",
+            "to use this invitation, pass --node-id {}, and --join with the address of a node in \
+             the cluster",
             invited.node_id
         )));
     }
@@ -245,12 +247,15 @@ async fn enroll(config: &ServerConfig, files: &Files) -> Result<(), ServeError> 
 
         if let Some(failure) = refusal {
             return Err(unusable(format!(
-                "{}: `cirrus node invite --node-id {}` prints a new one",
+                "{}; create a new invitation with `cirrus node invite --node-id {}`",
                 failure.message, invited.node_id
             )));
         }
         if problem != logged_problem {
-            tracing::warn!(problem, "has no certificate yet");
+            tracing::warn!(
+                problem,
+                "this node has no certificate yet; retrying the enrollment"
+            );
             logged_problem = problem;
         }
         retries.pause().await;

@@ -91,7 +91,7 @@ impl Progress {
     fn stuck(&self) -> Stuck {
         self.parts.iter().find_map(|(part, standstill)| match part {
             Part::Log if standstill.looks >= LOG_LOOKS_MAX => {
-                Some("the log has written nothing for minutes".to_owned())
+                Some("the Raft log has written nothing for minutes".to_owned())
             }
             Part::Executor { shard_id } if standstill.looks >= EXECUTOR_LOOKS_MAX => Some(format!(
                 "the executor of shard {shard_id} has done nothing for minutes"

@@ -49,7 +49,7 @@ impl State {
             State::NotReady(reason) => Some(format!("not ready: {reason}")),
             State::Stopping => Some("stopping".to_owned()),
             State::Restarting => {
-                Some("restarting, since users' code has crashed or stalled".to_owned())
+                Some("restarting, because Lua or SQL code has crashed or stalled".to_owned())
             }
             State::RestartingOnRequest => Some("restarting".to_owned()),
             State::Failed(fault) => Some(format!("failed: {fault}")),

@@ -44,7 +44,7 @@ pub(crate) fn force_after_timeout(
             restart_process()
         });
         if let Err(error) = forced {
-            tracing::error!(%error, "no thread can force the node's restart");
+            tracing::error!(%error, "cannot start the thread that forces the node's restart");
         }
     });
 }
@@ -83,7 +83,7 @@ fn replace_process(mut command: Command) -> ! {
     logging::flush();
     let error = command.args(std::env::args_os().skip(1)).exec();
 
-    tracing::error!(%error, "the node cannot start itself again");
+    tracing::error!(%error, "the node cannot restart itself; start the node manually");
     logging::flush();
     std::process::exit(1)
 }

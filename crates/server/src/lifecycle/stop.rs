@@ -138,7 +138,7 @@ impl Stop {
         stop_groups_and_flush(node.clone()).await;
 
         if !wait_until(LAST_REQUESTS_BOUND, || gateway.under_way() == 0).await {
-            tracing::warn!("late requests were cut off");
+            tracing::warn!("the shutdown cut off requests that were still running");
         }
         tracing::info!(
             hand_over_ms = (handed_over - began).as_millis(),
@@ -192,7 +192,7 @@ impl Stop {
                     tracing::warn!(
                         requests,
                         connections = activity.connections,
-                        "requests or their answers were cut off"
+                        "the shutdown cut off requests or their responses"
                     );
                     return;
                 }
@@ -206,7 +206,7 @@ impl Stop {
 async fn turn_away_leaderless(node: Arc<ClusterNode>) {
     let turning_away = tokio::spawn(async move { node.turn_away_leaderless().await });
     if !matches!(timeout(STRANDED_BOUND, turning_away).await, Ok(Ok(()))) {
-        tracing::warn!("groups without a quorum have not stopped in time");
+        tracing::warn!("shards without a quorum did not stop in time");
     }
 }
 
@@ -217,9 +217,13 @@ async fn stop_groups_and_flush(node: Arc<ClusterNode>) {
     let shutdown = tokio::spawn(async move { node.shutdown().await });
     match timeout(FLUSH_BOUND, shutdown).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::warn!(%error, "the state was not flushed; the log has it all"),
+        Ok(Err(error)) => {
+            tracing::warn!(%error, "the data was not flushed at shutdown; the next start recovers \
+                                    the data from the Raft log")
+        }
         Err(_elapsed) => tracing::warn!(
-            "the state was not flushed within {} s; the log has it all",
+            "the data was not flushed within {} s; the next start recovers the data from the Raft \
+             log",
             FLUSH_BOUND.as_secs()
         ),
     }
@@ -231,7 +235,7 @@ async fn finish_sql_transactions(gateway: &Gateway) {
     let transactions = gateway.sql_transactions();
     transactions.refuse_new();
     if !wait_until(FINISH_BOUND, || !transactions.is_any_open(Instant::now())).await {
-        tracing::info!("open SQL transactions must go on through other nodes");
+        tracing::info!("open SQL transactions must continue through other nodes");
     }
 }
 

@@ -96,7 +96,9 @@ async fn wait_for_lease(node: &ClusterNode, times: StopTimes) -> Option<StopLeas
         supervisor::extend_stop_timeout(times.pause);
         if reason != logged {
             supervisor::report_delayed_stop(&reason);
-            tracing::info!("this node does not stop yet: {reason}. Another signal stops it now");
+            tracing::info!(
+                "this node does not stop yet: {reason}. Send the signal again to stop the node now"
+            );
             logged = reason;
         }
     };
@@ -106,7 +108,8 @@ async fn wait_for_lease(node: &ClusterNode, times: StopTimes) -> Option<StopLeas
     if lease.is_none() {
         tracing::warn!(
             stop_wait_ms = times.wait.as_millis(),
-            "stops although the cluster cannot spare this node, since the time is up: {logged}"
+            "stopping because stop_wait_ms has passed, although the cluster still needs this node: \
+             {logged}"
         );
     }
     lease

@@ -33,7 +33,8 @@ pub(crate) async fn follow(certificate: Arc<WebCertificate>) {
         match &outcome {
             Ok(true) => tracing::info!("reloaded the web certificate"),
             Err(problem) if last_problem.as_ref() != Some(problem) => {
-                tracing::warn!(%problem, "the earlier web certificate stays in use");
+                tracing::warn!(%problem, "cannot reload the web certificate; the previous \
+                                          certificate stays in use");
             }
             Ok(false) | Err(_) => {}
         }

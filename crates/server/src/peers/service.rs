@@ -201,7 +201,7 @@ impl NodeService {
                     Box::pin(node.security().peers().answer_security(request, deadline)).await?;
                 execute_response::Kind::Security(response)
             }
-            None => return Err(Failure::invalid_field("kind", "one must be set")),
+            None => return Err(Failure::invalid_field("kind", "must be set")),
         };
 
         // Only the answer to a command has an index.
@@ -235,8 +235,9 @@ fn check_sender(extensions: &http::Extensions, greeting: Option<&Greeting>) -> R
         .and_then(|greeting| greeting.node.as_ref())
         .map_or(0, |node| node.node_id);
     if stated_id != certified_id {
-        let problem =
-            format!("node {stated_id} greets with the certificate of node {certified_id}");
+        let problem = format!(
+            "the peer claims to be node {stated_id}, but has the certificate of node {certified_id}"
+        );
         return Err(Failure::new(Reason::PermissionDenied, problem));
     }
     Ok(())

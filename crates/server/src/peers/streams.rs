@@ -39,7 +39,8 @@ pub(super) fn open(
     request: Request<Streaming<RequestBatch>>,
 ) -> Result<RequestReceiver<Streaming<RequestBatch>, StreamHandler>, Failure> {
     if service.gateway.limits().streams_per_connection == 1 {
-        let text = "a stream would leave no room for other calls (limits.streams_per_connection)";
+        let text = "cannot open a forwarding stream, because limits.streams_per_connection is 1; \
+                    raise the setting";
         return Err(Failure::new(Reason::TooManyRequests, text));
     }
 

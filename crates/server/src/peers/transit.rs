@@ -46,15 +46,19 @@ impl PeerTransit {
     ) -> Result<http::Response<Body>, Failure> {
         check_may_pass_on(request.uri().path())?;
         let Some(node_id) = to.to_str().ok().and_then(|id| id.parse().ok()) else {
-            let problem = format!("{to:?} is no node id");
+            let problem = format!("{to:?} is not a valid node id");
             return Err(Failure::invalid_field(PASS_TO_METADATA, problem));
         };
 
         let mut channel = self.channels.straight_to(node_id)?;
         let permit = self.limiter.try_acquire(Tenant::NONE)?;
 
-        let broke_off =
-            move |status: Status| format!("node {node_id} broke off: {}", status.message());
+        let broke_off = move |status: Status| {
+            format!(
+                "the connection to node {node_id} broke: {}",
+                status.message()
+            )
+        };
         let answer = channel.call(request).await.map_err(|status| {
             Failure::from_status(&status)
                 .unwrap_or_else(|| Failure::new(Reason::OutcomeUnknown, broke_off(status)))
@@ -75,7 +79,10 @@ impl PeerTransit {
 fn check_may_pass_on(path: &str) -> Result<(), Failure> {
     for method in NEVER_PASSED_ON {
         if path.ends_with(method) {
-            let problem = format!("{method} is not passed on to other nodes");
+            let problem = format!(
+                "{method} cannot be forwarded to another node; send the request to that node \
+                 directly"
+            );
             return Err(Failure::new(Reason::PermissionDenied, problem));
         }
     }

@@ -66,7 +66,7 @@ impl FilterControl {
     pub(super) fn installed() -> Result<&'static FilterControl, Failure> {
         CONTROL
             .get()
-            .ok_or_else(|| Failure::internal("the node has not set up this process's log"))
+            .ok_or_else(|| Failure::internal("logging is not initialized in this process"))
     }
 
     pub(super) fn describe(&self) -> LogFilter {
@@ -95,7 +95,7 @@ impl FilterControl {
             && duration > DURATION_MAX
         {
             let problem = format!(
-                "is {}, the limit is {} (7 days)",
+                "is {}, above the limit of {} (7 days)",
                 duration.as_millis(),
                 DURATION_MAX.as_millis()
             );
@@ -125,7 +125,7 @@ impl FilterControl {
             .as_ref()
             .is_some_and(|expiry| expiry.at == at);
         if is_current && let Err(failure) = self.apply(&mut overrides, "") {
-            tracing::error!(%failure, "the log cannot return to its configured filter");
+            tracing::error!(%failure, "cannot restore the configured log filter");
         }
     }
 
@@ -140,7 +140,7 @@ impl FilterControl {
         }
 
         if directives.is_empty() {
-            logging::announce("the log has its configured filter again");
+            logging::announce("the configured log filter is restored");
         } else {
             logging::announce(&format!("the log's filter is overridden with {directives}"));
         }
@@ -158,7 +158,7 @@ fn check_directives(directives: &str) -> Result<(), String> {
     let bytes = directives.len();
     if bytes > OVERRIDES_BYTES_MAX {
         return Err(format!(
-            "has {bytes} bytes, the limit is {OVERRIDES_BYTES_MAX}"
+            "has {bytes} bytes, above the limit of {OVERRIDES_BYTES_MAX}"
         ));
     }
 

@@ -178,7 +178,7 @@ impl Destination {
             unreported_drops += batch.dropped_lines;
             if unreported_drops > 0 {
                 let message = format!(
-                    "lines were dropped here, since the log did not take them in time: \
+                    "log lines were dropped here, because the log output was too slow: \
                      {unreported_drops}"
                 );
                 if self.write(&log.own_line(Level::WARN, &message)).is_ok() {
@@ -212,7 +212,10 @@ impl Destination {
                 self.file = file;
                 tracing::info!("reopened the log after SIGHUP");
             }
-            Err(error) => tracing::error!(%error, "the log continues in its old file"),
+            Err(error) => {
+                tracing::error!(%error, "cannot reopen the log file; logging continues in the old \
+                                         file")
+            }
         }
     }
 }
@@ -243,8 +246,9 @@ fn start(section: &LogSection) -> Result<&'static Log, ServeError> {
     };
 
     if LOG.set(log).is_ok() {
-        threads::spawn("logging", move || destination.write_queued(LOG.wait()))
-            .map_err(|error| ServeError::Log(format!("no thread can write it: {error}")))?;
+        threads::spawn("logging", move || destination.write_queued(LOG.wait())).map_err(
+            |error| ServeError::Log(format!("cannot start the logging thread: {error}")),
+        )?;
     }
     Ok(LOG.wait())
 }

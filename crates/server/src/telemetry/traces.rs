@@ -77,7 +77,10 @@ impl Traces {
         let flushed =
             threads::spawn_blocking(move || self.0.shutdown_with_timeout(FLUSH_BOUND)).await;
         if !matches!(flushed, Ok(Ok(()))) {
-            tracing::warn!(?flushed, "the last traces were not sent");
+            tracing::warn!(
+                ?flushed,
+                "the last traces could not be exported before the shutdown"
+            );
         }
     }
 }

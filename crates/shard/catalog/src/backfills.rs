@@ -239,8 +239,8 @@ fn make_room(records: &[BackfillRecord], transaction: &mut Transaction<'_>) -> R
     let unfinished_count = records.iter().filter(|record| !is_finished(record)).count();
     if unfinished_count >= UNFINISHED_MAX {
         let problem = format!(
-            "the cluster has {unfinished_count} unfinished backfills, its limit; wait for one, or \
-             end one with `cirrus jobs cancel`"
+            "the cluster has reached its limit of {unfinished_count} unfinished backfills; wait \
+             for a backfill to finish, or cancel one with `cirrus jobs cancel`"
         );
         return Err(Failure::new(Reason::ChangeRefused, problem));
     }
@@ -282,7 +282,9 @@ pub(crate) fn change(
         }
         _ => {
             let name = Backfill::name_of(request.backfill_id);
-            let problem = format!("{name} has ended: `cirrus jobs follow {name}` shows how");
+            let problem = format!(
+                "{name} has ended already; see its result with `cirrus jobs follow {name}`"
+            );
             return Err(Failure::new(Reason::ChangeRefused, problem));
         }
     }

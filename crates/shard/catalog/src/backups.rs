@@ -79,7 +79,10 @@ pub(crate) fn change_backups(
     }
 
     if backups.version != read(transaction)?.version {
-        let failure = Failure::new(Reason::NotReady, "another change to the backups came first");
+        let failure = Failure::new(
+            Reason::NotReady,
+            "the backup configuration changed concurrently; retry the command",
+        );
         return Err(failure.retry_after(Duration::from_millis(20)));
     }
 

@@ -192,15 +192,18 @@ fn clear_closed_mark(transaction: &mut Transaction<'_>) -> Result<(), Failure> {
 /// Checks that the cluster exists, and has not removed a node with this id.
 fn check_may_register(node_id: u64, catalog: &dyn Reads) -> Result<(), Failure> {
     if catalog.get(CLUSTER_KEY)?.is_none() {
-        let failure = Failure::new(Reason::NotReady, "the cluster is being created");
+        let failure = Failure::new(
+            Reason::NotReady,
+            "the cluster is being created; retry shortly",
+        );
         return Err(failure.retry_after(FOUNDING_PAUSE));
     }
 
     let layout = super::layout::read(catalog)?;
     if layout.removed_node_ids.contains(&node_id) {
         let text = format!(
-            "node {node_id} was removed, and ids are never reused: `cirrus cluster add` prints a \
-             new one"
+            "node {node_id} was removed, and node ids are never reused; get a new id with `cirrus \
+             cluster add`"
         );
         return Err(Failure::new(Reason::NodeConflict, text));
     }
@@ -211,8 +214,8 @@ fn check_may_register(node_id: u64, catalog: &dyn Reads) -> Result<(), Failure> 
 fn check_data_is_current(node: &Node, known: &KnownNode) -> Result<(), Failure> {
     if known.replaced.contains(&node.incarnation) {
         let text = format!(
-            "{node} runs on data that was given up: move its data directory aside, and start it \
-             again"
+            "{node} was started with an obsolete data directory, which has since been replaced; \
+             move the data directory aside, and restart the node"
         );
         return Err(Failure::new(Reason::NodeConflict, text));
     }
@@ -220,7 +223,8 @@ fn check_data_is_current(node: &Node, known: &KnownNode) -> Result<(), Failure> 
     let is_same_incarnation = known.node.incarnation == node.incarnation;
     if is_same_incarnation && node.starts < known.node.starts {
         let text = format!(
-            "{node} runs on an older copy of its data: remove its data directory and start it again"
+            "{node} runs on an older copy of its data; remove its data directory, and restart the \
+             node"
         );
         return Err(Failure::new(Reason::NodeConflict, text));
     }

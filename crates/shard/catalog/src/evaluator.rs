@@ -105,9 +105,7 @@ impl CatalogEvaluator {
             }),
             Kind::StopShadow(request) => releases::shadows::stop(request, transaction),
 
-            _ => Err(Failure::internal(
-                "nothing on this node evaluates this command",
-            )),
+            _ => Err(Failure::internal("this node does not support this command")),
         }
     }
 
@@ -155,7 +153,7 @@ impl CatalogEvaluator {
                 Answer::SqlGetSphivedbSettings(schemas::sphivedb_settings(reads)?)
             }
             _ => {
-                let problem = format!("shard {CATALOG_SHARD} does not answer this query");
+                let problem = format!("shard {CATALOG_SHARD} does not support this query");
                 return Err(Failure::internal(problem));
             }
         })

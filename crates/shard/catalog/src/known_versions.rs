@@ -63,7 +63,10 @@ impl KnownSchemaVersions {
         let mut unknown = self.unknown.lock();
         let highest = unknown.entry(dbname.to_owned()).or_default();
         *highest = version.max(*highest);
-        let problem = format!("this node's catalog lacks version {version} of {dbname}");
+        let problem = format!(
+            "this node's catalog lacks version {version} of the schema {dbname}; retry when the \
+             node has caught up"
+        );
         Err(not_ready(&problem))
     }
 

@@ -52,12 +52,15 @@ pub(crate) fn change_layout(
     let before = read(transaction)?;
     // The command carries the version of the layout that its sender has read.
     if layout.version != before.version {
-        let failure = Failure::new(Reason::NotReady, "another change to the cluster came first");
+        let failure = Failure::new(
+            Reason::NotReady,
+            "the cluster configuration changed concurrently; retry the command",
+        );
         return Err(failure.retry_after(Duration::from_millis(20)));
     }
 
     let Some(cluster) = read_cluster(transaction)? else {
-        let text = "the cluster is being created";
+        let text = "the cluster is being created; retry shortly";
         return Err(Failure::new(Reason::NotReady, text));
     };
     check_splits(&layout, &before, cluster.shard_count)?;
@@ -118,7 +121,7 @@ fn check_splits(
     if !continues_splits(layout, before) || later_splits.any(|split| split.running) {
         return Err(Failure::invalid_field(
             "layout",
-            "splits run one at a time, and cannot be undone",
+            "shard splits must run one at a time, and cannot be undone",
         ));
     }
 
@@ -163,7 +166,9 @@ fn check_invariants(
 fn check_removals(layout: &StoredLayout, before: &StoredLayout) -> Result<(), Failure> {
     let removed_before = &before.removed_node_ids[..];
     let Some(newly_removed) = layout.removed_node_ids.strip_prefix(removed_before) else {
-        return Err(invalid_layout("a removed node cannot return".to_owned()));
+        return Err(invalid_layout(
+            "a removed node cannot rejoin the cluster under the same id".to_owned(),
+        ));
     };
 
     for node_id in newly_removed {
@@ -198,7 +203,9 @@ fn check_nodes(
 ) -> Result<(), Failure> {
     let all_are_leaving = layout.nodes.values().all(|node| node.state().is_leaving());
     if all_are_leaving && !before.nodes.is_empty() {
-        return Err(invalid_layout("at least one node must stay".to_owned()));
+        return Err(invalid_layout(
+            "at least one node must stay in the cluster".to_owned(),
+        ));
     }
 
     for node_id in layout.nodes.keys() {

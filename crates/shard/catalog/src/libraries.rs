@@ -233,7 +233,8 @@ pub fn pinned_dependants(
         let mut pins = header.requires.iter().filter(|pin| !pin.names_version());
         if let Some(pin) = pins.find(|pin| pin.name == name && pin.version != version) {
             warnings.push(format!(
-                "{} goes on using {name}@{} until it is deployed or uploaded again",
+                "library {} continues to use {name}@{} until that library is deployed or uploaded \
+                 again",
                 header.name, pin.version
             ));
         }

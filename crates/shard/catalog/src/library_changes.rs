@@ -97,7 +97,7 @@ fn warn_of_undeclared(
         column: 0,
         code: "undeclared-function".to_owned(),
         message: format!(
-            "without \"---@procedure\", these can no longer be called: {}",
+            "these functions can no longer be called, because they lack \"---@procedure\": {}",
             lost.join(", ")
         ),
     })
@@ -153,7 +153,7 @@ fn check_pins_are_required(
             .any(|requirement| requirement.name == pin.name && !requirement.written.contains('@'));
         if !is_required {
             let problem = format!(
-                "{} does not require {} without a version",
+                "library {} does not require {} without a version, so there is nothing to pin",
                 request.name, pin.name
             );
             return Err(Failure::invalid_field("pins", problem));
@@ -359,11 +359,17 @@ fn delete_one_version(
     transaction: &mut Transaction<'_>,
 ) -> Result<(), Failure> {
     if version == library.activation.active_version {
-        let problem = format!("version {version} of {name} is the active one");
+        let problem = format!(
+            "version {version} of {name} is the active version, and cannot be deleted; activate \
+             another version first"
+        );
         return Err(in_use(name, problem));
     }
     if version == library.activation.canary_version {
-        let problem = format!("version {version} of {name} is the canary");
+        let problem = format!(
+            "version {version} of {name} is the canary, and cannot be deleted; roll back the \
+             canary first"
+        );
         return Err(in_use(name, problem));
     }
     check_not_required(name, Some(version), transaction)?;
@@ -413,7 +419,11 @@ fn check_not_required(
             let is_same_version = version.is_none_or(|version| version == requirement.version);
             if requirement.name == name && is_same_version {
                 let dependent = format!("{}@{}", header.name, header.version);
-                let problem = format!("{name}@{} is required by {dependent}", requirement.version);
+                let problem = format!(
+                    "{name}@{} is required by {dependent}, and cannot be deleted; delete the \
+                     dependent version first",
+                    requirement.version
+                );
                 return Err(in_use(name, problem).with("required_by", dependent));
             }
         }
@@ -431,7 +441,10 @@ fn check_not_scheduled(
     match schedules::schedule_of(transaction, name, version)? {
         None => Ok(()),
         Some(schedule) => {
-            let problem = format!("schedule {} calls {}", schedule.name, schedule.procedure);
+            let problem = format!(
+                "schedule {} calls {}; delete the schedule first",
+                schedule.name, schedule.procedure
+            );
             Err(in_use(name, problem).with("scheduled_by", schedule.name))
         }
     }
@@ -447,8 +460,10 @@ pub(super) fn check_version_count(
     if count + added <= VERSIONS_MAX {
         return Ok(());
     }
-    let problem =
-        format!("library {name} has {count} versions, its limit; delete some that nobody calls");
+    let problem = format!(
+        "library {name} has {count} versions, which is the limit; delete unused versions with \
+         `cirrus proc delete`"
+    );
     Err(Failure::new(Reason::LibraryVersionsFull, problem)
         .with("library", name)
         .with("actual", count)

@@ -71,6 +71,7 @@ pub(crate) fn find_in_upload(
     if request.pins.iter().any(|pin| pin.name == path) {
         return Ok(ProjectFile::Library);
     }
-    let problem = "an upload has only one file; ship the whole directory with `cirrus deploy`";
+    let problem =
+        "an upload can contain only one file; deploy the whole directory with `cirrus deploy`";
     Err(Failure::new(Reason::LibraryNotFound, problem))
 }

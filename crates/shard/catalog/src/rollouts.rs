@@ -127,7 +127,7 @@ pub fn follow_withdrawal(
         version: current_version,
         state: State::Paused.into(),
         options: earlier.and_then(|rollout| rollout.options),
-        note: "a version was withdrawn".to_owned(),
+        note: "a schema version was withdrawn".to_owned(),
         ..Default::default()
     };
     store(dbname, new_progress(), &rollout, transaction)
@@ -151,7 +151,10 @@ pub fn change(
     let mut rollout = match progress.rollout.take() {
         Some(rollout) if rollout.state() != State::Done => rollout,
         _ => {
-            let text = format!("dbname {:?} has no unfinished rollout", request.dbname);
+            let text = format!(
+                "dbname {:?} has no unfinished schema rollout",
+                request.dbname
+            );
             return Err(Failure::new(Reason::ChangeRefused, text));
         }
     };
@@ -219,7 +222,7 @@ pub fn advance(
         if has_too_many_failures {
             state = State::Stopped;
             rollout.note = format!(
-                "{} failed, and at most {} may",
+                "{} failed, above the limit of {}",
                 counted(failed, "upgrade"),
                 options.failures_max()
             );

@@ -183,7 +183,10 @@ fn check_schedule_count(reads: &dyn Reads) -> Result<(), Failure> {
         return Ok(());
     }
 
-    let problem = format!("the cluster has {count} schedules, its limit; delete some");
+    let problem = format!(
+        "the cluster has {count} schedules, which is the limit; delete unused schedules with \
+         `cirrus proc unschedule`"
+    );
     let failure = Failure::new(Reason::SchedulesFull, problem);
     Err(failure.with("actual", count).with("limit", SCHEDULES_MAX))
 }
@@ -250,8 +253,8 @@ fn name_is_taken(existing: &Schedule) -> Failure {
         ..
     } = existing;
     let problem = format!(
-        "schedule {name} is there already, with other settings: {procedure} on key \"{}\" every \
-         {every_ms} ms; give this one another name, or delete that one",
+        "schedule {name} already exists with other settings: {procedure} on key \"{}\" every \
+         {every_ms} ms; choose another name, or delete the existing schedule",
         existing.key.escape_ascii()
     );
     Failure::new(Reason::ScheduleExists, problem).with("schedule", name)
@@ -309,7 +312,8 @@ fn check_fits_declaration(
 
     check_arguments(declaration, key_count, arguments).map_err(|failure| {
         let hint =
-            "behind its own arguments, a schedule adds only the parameters named tick and due_ms";
+            "a schedule passes its configured arguments, and then fills in only parameters named \
+             tick and due_ms";
         Failure {
             message: format!("{} ({hint})", failure.message),
             ..failure

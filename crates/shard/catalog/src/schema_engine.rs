@@ -59,5 +59,8 @@ impl SchemaEngine for WithoutSql {
 }
 
 fn no_sql() -> Failure {
-    Failure::invalid_field("dbname", "cannot have a schema, since this node has no SQL")
+    Failure::invalid_field(
+        "dbname",
+        "schemas are not supported, because this node has no SQL support",
+    )
 }

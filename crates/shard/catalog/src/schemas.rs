@@ -75,7 +75,7 @@ pub(crate) fn last_number(reads: &dyn Reads, dbname: &str) -> Result<u64, Failur
 pub fn not_found(dbname: &str) -> Failure {
     Failure::new(
         Reason::SchemaNotFound,
-        format!("there is no schema of dbname {dbname:?}"),
+        format!("no schema is stored for dbname {dbname:?}"),
     )
     .with("dbname", dbname)
 }
@@ -107,7 +107,7 @@ pub fn check_count(reads: &dyn Reads) -> Result<(), Failure> {
         return Ok(());
     }
 
-    let problem = format!("{count} dbnames have a schema, the limit");
+    let problem = format!("the cluster has {count} schemas, which is the limit");
     Err(Failure::invalid_field("dbname", problem)
         .with("actual", count)
         .with("limit", SCHEMAS_MAX))

@@ -75,7 +75,7 @@ pub(crate) fn replace_record(
     if sha256(&stored) != command.expected_sha256[..] {
         return Err(Failure::new(
             Reason::ConditionFailed,
-            "another change came first",
+            "the security configuration changed concurrently; retry the command",
         ));
     }
 

@@ -77,7 +77,7 @@ impl CatalogSnapshot {
     ) -> Result<T, Failure> {
         let Some(state) = self.state.upgrade() else {
             return Err(not_ready(
-                "this node's catalog was replaced during the request",
+                "this node's catalog was replaced during the request; retry the request",
             ));
         };
         read(&Committed(&*state)).map_err(|failure| self.explain_damage(failure))

@@ -184,8 +184,8 @@ fn pause(
     let bytes = others.iter().map(Message::encoded_len).sum::<usize>() + pause.encoded_len();
     if count > PAUSES_MAX || bytes > PAUSES_BYTES_MAX {
         let text = format!(
-            "the cluster would have {count} pauses of timers with {bytes} bytes, above the limit \
-             of {PAUSES_MAX} with {PAUSES_BYTES_MAX} bytes"
+            "the cluster would have {count} timer pauses with {bytes} bytes, above the limit of \
+             {PAUSES_MAX} pauses or {PAUSES_BYTES_MAX} bytes; resume some paused timers first"
         );
         return Err(Failure::new(Reason::ChangeRefused, text));
     }
@@ -221,7 +221,7 @@ fn check_pause(pause: &TimerPause) -> Result<(), Failure> {
 
     let count = pause.users.len();
     if count > PAUSE_USERS_MAX {
-        let problem = format!("are {count}, above the limit of {PAUSE_USERS_MAX}");
+        let problem = format!("has {count} users, above the limit of {PAUSE_USERS_MAX}");
         return Err(Failure::invalid_field("users", problem));
     }
     // Such a pause would hold nothing, although its operator believes so.
@@ -237,7 +237,7 @@ fn check_pause(pause: &TimerPause) -> Result<(), Failure> {
     // A list of users that is empty by mistake must not stop the whole cluster.
     let has_condition = count > 0 || !pause.procedure.is_empty() || pause.exported_at_ms != 0;
     if pause.all == has_condition {
-        let problem = "must be set if the pause has no other condition, and only then";
+        let problem = "specify either `all` or a filter such as users or a procedure, but not both";
         return Err(Failure::invalid_field("all", problem));
     }
     Ok(())
@@ -252,7 +252,8 @@ fn check_procedure(procedure: &str) -> Result<(), Failure> {
         PROCEDURE_BYTES_MAX,
     )?;
     if procedure.contains('@') {
-        let problem = "must name no version, since a handler runs the active one";
+        let problem =
+            "must not include a version (@), because timers always run the active version";
         return Err(Failure::invalid_field("procedure", problem));
     }
 
@@ -286,7 +287,7 @@ fn begin_job(
 
     if let Some(stored) = find_job(transaction, &job_key(&job))? {
         if stored.request != job.request && !stored.is_redacted {
-            let problem = "belongs to a job with other contents";
+            let problem = "is already used by a job with different parameters; choose another id";
             return Err(Failure::invalid_field("job_id", problem));
         }
         return Ok(unchanged(stored));
@@ -305,7 +306,7 @@ fn check_job(request: &ChangeMatchingTimersRequest, key_bytes_max: usize) -> Res
     }
     // An unknown state would otherwise stand for all.
     if TimerState::try_from(request.state).is_err() {
-        let problem = format!("is {}, which is unknown", request.state);
+        let problem = format!("has the unknown value {}", request.state);
         return Err(Failure::invalid_field("state", problem));
     }
 
@@ -342,7 +343,8 @@ fn make_room_for_job(transaction: &mut Transaction<'_>) -> Result<(), Failure> {
         jobs(transaction)?.into_iter().partition(|job| job.is_done);
     if running.len() >= RUNNING_JOBS_MAX {
         let text = format!(
-            "{} retries and drops of timers are running, which is the limit",
+            "{} jobs that retry or drop timers are running, which is the limit; wait for a job to \
+             finish (see `cirrus proc timers jobs`)",
             running.len()
         );
         return Err(Failure::new(Reason::ChangeRefused, text));
@@ -361,7 +363,7 @@ fn update_job(
     transaction: &mut Transaction<'_>,
 ) -> Result<TimersControlled, Failure> {
     let Some(stored) = find_job(transaction, &job_key(job))? else {
-        let text = "the cluster no longer knows this retry or drop of timers";
+        let text = "this job to retry or drop timers no longer exists";
         return Err(Failure::new(Reason::ChangeRefused, text));
     };
     if stored.step != job.step || stored.is_done {
@@ -387,7 +389,10 @@ fn cancel_job(
     )?;
     let key = format!("{JOBS}{job_id}");
     let Some(job) = find_job(transaction, key.as_bytes())? else {
-        let problem = format!("there is no retry or drop of timers with the id {job_id:?}");
+        let problem = format!(
+            "there is no timer job with the id {job_id:?}; list the jobs with `cirrus proc timers \
+             jobs`"
+        );
         return Err(Failure::invalid_field("job_id", problem));
     };
 
@@ -440,8 +445,8 @@ fn forget_users(
     // Ending such a job would deliver messages to the user that an operator wants to drop.
     let is_obstacle = |job: &StoredTimerJob| !job.is_done && names_any(job, &is_erased);
     if jobs(transaction)?.iter().any(is_obstacle) {
-        let text = "a retry or a drop of timers for an erased user is still running: wait for it, \
-                    or cancel it (see `cirrus proc timers jobs`)";
+        let text = "a job that retries or drops timers of an erased user is still running; wait \
+                    for the job, or cancel it (see `cirrus proc timers jobs`)";
         return Err(Failure::new(Reason::ChangeRefused, text));
     }
 

@@ -182,7 +182,8 @@ fn make_room(transaction: &mut Transaction<'_>) -> Result<(), Failure> {
     let (running, mut ended): (Vec<_>, Vec<_>) = jobs.partition(StoredUserRestore::is_running);
     if running.len() >= RUNNING_JOBS_MAX {
         let text = format!(
-            "{} restores of users are running, which is the limit: see `cirrus jobs`",
+            "{} user restores are running, which is the limit; wait for a restore to finish (see \
+             `cirrus jobs`)",
             running.len()
         );
         return Err(Failure::new(Reason::ChangeRefused, text));

@@ -304,7 +304,7 @@ impl CatalogHandle {
 
 fn not_reached(index: u64, wait: Duration) -> Failure {
     not_ready(&format!(
-        "this node's catalog has not reached entry {index} in {} ms",
+        "this node's catalog did not catch up to log entry {index} within {} ms; retry the request",
         wait.as_millis()
     ))
 }

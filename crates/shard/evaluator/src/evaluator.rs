@@ -118,7 +118,7 @@ impl ShardEvaluator {
     ) -> Outcome {
         let properties = describe(command).properties();
         if !properties.shards.include(self.shard_id) {
-            let problem = format!("shard {} does not evaluate this command", self.shard_id);
+            let problem = format!("shard {} does not support this command", self.shard_id);
             return Err(Failure::internal(problem).into());
         }
 

@@ -203,5 +203,5 @@ pub(crate) fn databases_of(features: &mut [Box<dyn ShardFeature>]) -> AttachedDa
 }
 
 pub(crate) fn not_attached() -> Failure {
-    Failure::internal("no feature of this node serves this request")
+    Failure::internal("this node does not support this request")
 }

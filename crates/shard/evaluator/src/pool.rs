@@ -127,6 +127,6 @@ impl<T: Send + 'static> ReadPool<T> {
 }
 
 fn deadline_passed(name: &str) -> Failure {
-    let problem = format!("the deadline passed while the {name} waited for its turn");
+    let problem = format!("the deadline passed while the {name} was queued");
     Failure::new(Reason::DeadlineExceeded, problem)
 }

@@ -172,7 +172,8 @@ impl Rights {
         if self.has_caught_up() || caller.is_anonymous() {
             return Ok(());
         }
-        let text = "this node has just started, and may not know the caller's latest rights";
+        let text = "this node has just started, and may not have the caller's latest permissions \
+                    yet; retry shortly";
         Err(Failure::new(Reason::NotReady, text).retry_after(RETRY_DELAY))
     }
 
@@ -214,7 +215,8 @@ impl Rights {
 
         let policy = catalog.policy(&in_force)?;
         if catalog.is_behind && policy.stored().version != in_force.stored().version {
-            let text = "this node's catalog is being rebuilt, and lacks the latest rights";
+            let text = "this node's catalog is being rebuilt, and lacks the latest permissions; \
+                        retry shortly, or use another node";
             return Err(Failure::new(Reason::NotReady, text).retry_after(RETRY_DELAY));
         }
         Ok(policy.is_enforced().then_some(policy))
@@ -238,8 +240,8 @@ impl Rights {
 
         if consistency == ReadConsistency::Stale && shard.leader().borrow().is_overdue {
             let text = format!(
-                "this replica of shard {} has lost contact with its leader, so its rights may be \
-                 outdated",
+                "this replica of shard {} has lost contact with its leader, so its permissions may \
+                 be outdated; retry on another node",
                 shard.id()
             );
             return Err(Failure::new(Reason::NoLeader, text));
@@ -296,7 +298,7 @@ impl Rights {
     fn check_ready(&self, policy: &Policy, caller: &Caller) -> Result<(), Failure> {
         let is_node = caller.kind() == cirrus_proto::internal::v1::CallerKind::Node;
         if self.settings.needs_administrator && !policy.is_enforced() && !is_node {
-            let text = "this node does not have the cluster's roles yet";
+            let text = "this node has not loaded the cluster's roles yet; retry shortly";
             return Err(Failure::new(Reason::NotReady, text).retry_after(RETRY_DELAY));
         }
         Ok(())

@@ -196,7 +196,8 @@ impl Unit {
             Ok(joined) => self.activity.conclude(joined.map_err(Failure::internal)?),
             Err(_elapsed) => {
                 self.activity.check()?;
-                let message = "the command is large, and goes on after the request's deadline";
+                let message = "the deadline passed, but the large command is still running and may \
+                               take effect; check the outcome before retrying";
                 Err(Failure::new(Reason::OutcomeUnknown, message))
             }
         }
@@ -382,7 +383,7 @@ impl Unit {
         quiescence.wait_until_resumed(self.deadline).await;
         Err(Failure::new(
             Reason::NoLeader,
-            "the shard is being handed over or split",
+            "the shard is changing its leader or being split; retry shortly",
         ))
     }
 
@@ -577,6 +578,6 @@ fn result_of(executed: Executed) -> Option<RedisResult> {
 }
 
 fn waited_too_long() -> Failure {
-    let message = "the deadline passed while a large command waited for its turn";
+    let message = "the deadline passed while a large command was queued";
     Failure::new(Reason::DeadlineExceeded, message)
 }

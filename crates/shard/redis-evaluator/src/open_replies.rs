@@ -177,7 +177,10 @@ impl OpenReplies {
             .map(|(id, _)| *id);
         drop(by_id);
         if let Some(id) = overdue_id {
-            tracing::info!("a slow client loses a large Redis reply, whose memory is needed");
+            tracing::info!(
+                "dropped a large Redis reply to free memory, because the client was reading too \
+                 slowly"
+            );
             self.close(id);
         }
         false

@@ -94,11 +94,12 @@ impl ReplyReader {
 }
 
 fn unknown_reply() -> Failure {
-    let message = "the node that ran the command does not have the rest of its reply";
+    let message = "the rest of the reply is no longer available on the node that ran the command";
     Failure::new(Reason::ConditionFailed, message)
 }
 
 fn waited_too_long() -> Failure {
-    let message = "the deadline passed while a part of a reply waited for its turn";
+    let message =
+        "the deadline passed while the request for the next part of a large reply was queued";
     Failure::new(Reason::DeadlineExceeded, message)
 }

@@ -38,7 +38,8 @@ impl ReplyRights {
         }
 
         let Some(keys) = &self.keys else {
-            let message = "rights have changed, and the reply has too many keys to check again";
+            let message = "permissions changed while the reply was being sent, and the reply has \
+                           too many keys to check again; the command has already run";
             return Err(Failure::new(Reason::ConditionFailed, message));
         };
         rights.check_quietly(&policy, caller, |check| {

@@ -31,13 +31,14 @@ impl From<Malformed> for std::io::Error {
 pub(crate) fn not_leader(shard_id: u32) -> Failure {
     Failure::new(
         Reason::NotLeader,
-        format!("this node does not lead shard {shard_id}"),
+        format!("this node is not the leader of shard {shard_id}"),
     )
 }
 
 pub(crate) fn outcome_unknown(shard_id: u32) -> Failure {
     let text = format!(
-        "the leader of shard {shard_id} changed before the request was known to be committed"
+        "the leader of shard {shard_id} changed, and the request may or may not have been \
+         committed; check the outcome, or retry with the same request id"
     );
     Failure::new(Reason::OutcomeUnknown, text)
 }
@@ -45,7 +46,10 @@ pub(crate) fn outcome_unknown(shard_id: u32) -> Failure {
 pub(crate) fn no_quorum(shard_id: u32) -> Failure {
     Failure::new(
         Reason::NoLeader,
-        format!("the leader of shard {shard_id} reaches no quorum"),
+        format!(
+            "the leader of shard {shard_id} cannot reach a quorum of replicas; retry, and check \
+             `cirrus status` if the error persists"
+        ),
     )
     .retry_after(Duration::from_millis(200))
 }

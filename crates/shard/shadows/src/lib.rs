@@ -134,7 +134,10 @@ impl Shadows {
         let Some(shadow) = self.find(shadow_id) else {
             return ShadowFindings {
                 functions: Vec::new(),
-                gaps: vec![format!("node {} has not begun yet", self.context.node_id)],
+                gaps: vec![format!(
+                    "node {} has not started comparing calls yet",
+                    self.context.node_id
+                )],
             };
         };
         ShadowFindings {
@@ -269,7 +272,7 @@ impl LocalShadow {
         {
             shadow
                 .gaps
-                .push(format!("node {node_id} compares nothing: {failure}"));
+                .push(format!("node {node_id} cannot compare calls: {failure}"));
         }
         shadow
     }

@@ -38,7 +38,8 @@ pub fn judge(
     let sampled = verdict.sampled_calls;
     let has_enough_calls = sampled >= wanted_calls;
     if !has_enough_calls {
-        let missing = format!("the sample has {sampled} of {wanted_calls} calls");
+        let missing =
+            format!("only {sampled} of the required {wanted_calls} calls have been sampled");
         verdict.reasons.push(missing);
     }
     verdict.reasons.extend(blind_spots(functions, gaps));
@@ -110,7 +111,9 @@ fn blind_spots(functions: &[ShadowFunctionReport], gaps: &[String]) -> Vec<Strin
     for function in functions {
         if function.compared() == 0 && function.skipped_incomparable == 0 {
             let name = &function.procedure;
-            spots.push(format!("all calls of {name} were skipped for load"));
+            spots.push(format!(
+                "all calls of {name} were skipped because of high load"
+            ));
         }
     }
     spots.extend_from_slice(gaps);

@@ -111,7 +111,8 @@ impl OneMessage {
         };
         if self.framed[0] > FLAG_MAX {
             return Err(Status::internal(
-                "the message is marked with a compression that was not agreed on",
+                "the gRPC message is marked as compressed, but no compression was negotiated; \
+                 disable compression in the sender",
             ));
         }
         if length > self.bytes_max {
@@ -133,7 +134,7 @@ impl OneMessage {
         if !self.is_complete() {
             let arrived = self.framed.len();
             return Err(Status::internal(format!(
-                "the body ended after {arrived} bytes, without a whole message"
+                "the body ended after {arrived} bytes, without a complete gRPC message"
             )));
         }
 

@@ -142,8 +142,9 @@ impl LogCursor {
     /// Returns the failure for a cursor that does not fit its shard's log.
     pub fn misfit(&self) -> Failure {
         let text = format!(
-            "entry {} of shard {} is not the one that the position or the archive names, which \
-             must come from another history. Were old data directories put back?",
+            "log entry {} of shard {} does not match the saved position or the archive, which \
+             comes from another history; check whether data directories were replaced with older \
+             copies",
             self.index, self.shard_id
         );
         Failure::new(Reason::HistoryPurged, text).with(OTHER_HISTORY, true)
@@ -227,7 +228,8 @@ impl Failure {
     /// Creates the refusal of a transaction, one of whose users is about to be restored.
     pub fn awaits_restore(user: &[u8]) -> Failure {
         let text = format!(
-            "user {} is being restored, and takes part in no transaction with others until then",
+            "user {} is being restored, and cannot take part in transactions with other users; \
+             retry after the restore",
             user.escape_ascii()
         );
         Failure::new(Reason::DatabaseBusy, text).with(AWAITS_RESTORE, true)

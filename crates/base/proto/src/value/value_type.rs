@@ -29,7 +29,7 @@ impl ValueType {
             return Ok(());
         }
         let message = format!(
-            "the key holds a {}, which only Redis's commands can use",
+            "the key holds a {}, not a string; use a Redis client, or redis.call in a procedure",
             self.name()
         );
         Err(Failure::new(Reason::WrongType, message).with("value_type", self.name()))

@@ -102,7 +102,7 @@ async fn wait(
         }
         let Some(target) = running_target else {
             return Err(CommandError::local(
-                "the backup was stopped: see `cirrus cluster events`",
+                "the backup was stopped before it completed; see `cirrus cluster events`",
             ));
         };
         show_progress(target.copied_bytes, target.total_bytes);
@@ -146,8 +146,8 @@ fn explain_progress(target: &BackupTargetStatus) {
 fn stopped_waiting(error: CommandError, url: &str) -> CommandError {
     error.map_message(|message| {
         format!(
-            "{message}. The cluster goes on by itself: see `cirrus backup status`, or use `cirrus \
-             backup stop {url}`"
+            "{message}. The backup continues in the background; see `cirrus backup status`, or \
+             stop it with `cirrus backup stop {url}`"
         )
     })
 }

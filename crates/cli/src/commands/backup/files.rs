@@ -152,9 +152,9 @@ fn print_findings(verified: &Verified) -> io::Result<()> {
 fn worst_problem(url: &str, verified: &Verified) -> Option<String> {
     if !verified.damage.is_empty() {
         return Some(format!(
-            "{url} is damaged. If the cluster still runs, `cirrus backup create --full` makes a \
-             backup that needs none of the old files, and `cirrus backup prune --keep 1` deletes \
-             these"
+            "{url} is damaged. If the cluster is still running, make an independent backup with \
+             `cirrus backup create --full`, then delete the old files with `cirrus backup prune \
+             --keep 1`"
         ));
     }
     if verified.backups.is_empty() {
@@ -162,8 +162,8 @@ fn worst_problem(url: &str, verified: &Verified) -> Option<String> {
     }
     if verified.interruption.is_some() {
         return Some(format!(
-            "{url} has a gap after its last backup, so only the moments that `cirrus backup list` \
-             names can be restored. If the cluster still runs, it makes a new backup"
+            "{url} has a gap after its last backup, so only the times that `cirrus backup list` \
+             shows can be restored. A running cluster makes a new backup automatically"
         ));
     }
     None

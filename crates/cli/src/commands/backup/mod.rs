@@ -108,7 +108,7 @@ async fn url_or_archive(global: &Global, url: Option<String>) -> Result<String, 
     match targets.into_iter().find(|target| target.is_archive) {
         Some(archive) => Ok(archive.url),
         None => Err(CommandError::local(
-            "the cluster has no archive, so name a URL",
+            "the cluster has no backup archive; pass the URL of a backup location",
         )),
     }
 }

@@ -44,8 +44,8 @@ pub(crate) async fn run(global: &Global, arguments: RestoreArgs) -> Outcome {
 
     if arguments.at.is_some_and(|at_ms| origin.at_ms < at_ms) {
         output::explain(
-            "This is earlier than you asked for, since the archive has only a part of a later \
-             transaction.",
+            "The restored time is earlier than you requested, because the archive has only part \
+             of a later transaction.",
         );
     }
     outcome
@@ -146,7 +146,10 @@ fn restore_error(error: ClientError) -> CommandError {
         return error.into();
     }
     CommandError::from(error).map_message(|message| {
-        format!("{message}. If the restore has begun, the cluster continues it: see `cirrus jobs`")
+        format!(
+            "{message}. If the restore has started, it continues in the background; see `cirrus \
+             jobs`"
+        )
     })
 }
 
@@ -180,8 +183,8 @@ fn explain_torn_transactions(origin: &Origin) {
         .map(transaction_text)
         .collect();
     output::explain(format!(
-        "{} MAY BE RESTORED ONLY IN PART, since a shard's clock was wrong then. Another moment \
-         may avoid that. The first ids: {}",
+        "{} MAY BE RESTORED ONLY IN PART, because a shard's clock was wrong at that time. \
+         Restoring to a different time may avoid this. The first ids: {}",
         counted(origin.torn_transaction_count, "transaction"),
         ids.join(" ")
     ));
@@ -192,7 +195,9 @@ fn explain_torn_transactions(origin: &Origin) {
     ));
     if !origin.torn_users_problem.is_empty() {
         let problem = on_one_line(&origin.torn_users_problem);
-        output::explain(format!("THERE MAY BE OTHERS: {problem}."));
+        output::explain(format!(
+            "THERE MAY BE OTHER PARTLY RESTORED TRANSACTIONS: {problem}."
+        ));
     }
 }
 

@@ -74,7 +74,7 @@ async fn secure_command_line(
         Ok(invited) => format!("{command} --invitation {}", invited.invitation),
         Err(error) => {
             output::explain(format!(
-                "The node needs a certificate, and there is no invitation for it: {}",
+                "The new node needs a certificate, but creating an invitation failed: {}",
                 error.message
             ));
             format!("{command} --tls-dir DIR")

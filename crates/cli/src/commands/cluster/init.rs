@@ -57,7 +57,7 @@ pub(super) async fn run(global: &Global, founders: &[String], wait_ms: u64) -> O
 pub(in crate::commands) async fn check_ready(client: &Client) -> Result<(), ClientError> {
     let status = client.admin().status().await?;
     if !status.not_ready.is_empty() {
-        let problem = "the cluster exists, and its nodes are not ready yet";
+        let problem = "the cluster exists, but its nodes are not ready yet; see `cirrus status`";
         return Err(Failure::new(Reason::NotReady, problem).into());
     }
     Ok(())

@@ -126,7 +126,11 @@ async fn locate(global: &Global, key: &[u8]) -> Outcome {
     let shard = shards
         .iter()
         .find(|shard| shard.slots.iter().any(|slots| slots.has_key(key)))
-        .ok_or_else(|| CommandError::local("the node does not know the cluster's shards yet"))?;
+        .ok_or_else(|| {
+            CommandError::local(
+                "the node has not loaded the cluster's shard map yet; retry the command",
+            )
+        })?;
 
     if global.output == Format::Json {
         output::json(&json_object!(shard {

@@ -157,7 +157,8 @@ impl Change {
         let should_leave = self.goal != Goal::Active;
         if state.is_leaving() != should_leave {
             return Err(CommandError::local(format!(
-                "node {node_id} is {} now: see `cirrus cluster events`",
+                "another operation changed the state of node {node_id} to {}; see `cirrus cluster \
+                 events`",
                 state.name()
             )));
         }
@@ -233,7 +234,10 @@ pub(in crate::commands) async fn wait(
 /// Adds a note to an error: the command has stopped waiting, but the change continues.
 fn stopped_waiting(error: ClientError) -> CommandError {
     CommandError::from(error).map_message(|message| {
-        format!("{message}. The cluster goes on by itself: `cirrus cluster plan --wait` follows it")
+        format!(
+            "{message}. The change continues in the background; follow it with `cirrus cluster \
+             plan --wait`"
+        )
     })
 }
 

@@ -80,7 +80,7 @@ async fn send(client: &Client, target: &Target) -> Result<(), CommandError> {
         Ok(_) => Ok(()),
         Err(error) => Err(CommandError::from(error).map_message(|problem| {
             format!(
-                "node {} may still run, and others may have stopped: {problem}",
+                "node {} may still be running, and other nodes may have stopped: {problem}",
                 member.node_id
             )
         })),
@@ -100,7 +100,8 @@ async fn wait_until_closed(client: &Client, member: &NodeStatus) -> Result<(), C
     }
 
     Err(CommandError::local(format!(
-        "node {} has not closed its port. If a process manager has started it again, stop it there",
+        "node {} has not closed its port. If a process manager such as systemd has restarted the \
+         node, stop the node with that manager",
         member.node_id
     )))
 }

@@ -39,7 +39,8 @@ impl Nodes {
         }
 
         let mut addresses = BTreeMap::new();
-        let mut error = CommandError::local("no endpoint was given");
+        let mut error =
+            CommandError::local("no endpoint was given; set --endpoints or CIRRUS_ENDPOINTS");
         while let Some((endpoint, answer)) = answers.next().await {
             match answer {
                 // A node that waits for its cluster knows only itself.

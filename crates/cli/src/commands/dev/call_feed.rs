@@ -75,7 +75,8 @@ impl CallFeed {
             if !self.has_warned {
                 self.has_warned = true;
                 terminal.report(format!(
-                    "warning: no logs or failed calls until the cluster answers again: {error}"
+                    "warning: logs and failed calls are not shown until the cluster responds \
+                     again: {error}"
                 ));
             }
             retries.pause().await;

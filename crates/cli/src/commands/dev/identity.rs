@@ -88,8 +88,8 @@ pub(super) fn print_token(arguments: &DevTokenArgs, format: Format) -> Outcome {
         }
     };
     if !public_keys(&data_dir).exists() {
-        let problem =
-            "has no cluster that accepts these tokens; start it without CIRRUS_JWT_ settings";
+        let problem = "has no cluster that accepts development tokens; start `cirrus dev` without \
+                       CIRRUS_JWT_ variables";
         return Err(CommandError::local(at(&data_dir, problem)));
     }
 

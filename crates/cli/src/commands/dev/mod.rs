@@ -217,7 +217,7 @@ async fn supervise(
     let can_restart_nodes = socket.is_some();
     loop {
         if processes.is_empty() && !can_restart_nodes {
-            return Err(CommandError::local("no node is left"));
+            return Err(CommandError::local("all nodes have exited"));
         }
         tokio::select! {
             () = signals.next() => break,
@@ -341,7 +341,7 @@ fn prepare_security(arguments: &mut DevArgs) -> Result<Credentials, CommandError
     if arguments.secure && !certificates.exists() {
         if first_node.join("data").exists() {
             return Err(CommandError::local(format!(
-                "{} has a cluster without TLS: name another --data-dir",
+                "{} has a cluster without TLS; use a different --data-dir with --secure",
                 arguments.data_dir.display()
             )));
         }

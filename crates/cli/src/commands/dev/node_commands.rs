@@ -35,7 +35,7 @@ pub(super) async fn start(
     let deadline = Instant::now() + ready_timeout;
     while let Err(problem) = check_ready(&cluster, node_id).await {
         if has_ended(pid) {
-            return Err(node_error(node_id, "has ended again", &log));
+            return Err(node_error(node_id, "exited again after its restart", &log));
         }
         if Instant::now() > deadline {
             let state = format!("is not ready: {problem}");
@@ -111,7 +111,7 @@ async fn check_ready(cluster: &DevCluster, node_id: u64) -> Result<(), String> {
     let address = cluster
         .endpoints
         .get(node_id as usize - 1)
-        .ok_or("it has no address")?;
+        .ok_or("the node has no address")?;
     let status = status_of(cluster, address)
         .await
         .map_err(|error| error.message)?;

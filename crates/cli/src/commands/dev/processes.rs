@@ -56,7 +56,7 @@ impl Process {
 
         let pid = child
             .id()
-            .ok_or_else(|| io::Error::other("it ended at once"))?;
+            .ok_or_else(|| io::Error::other("the process exited immediately"))?;
         Ok(Process {
             plan: plan.clone(),
             pid,

@@ -71,13 +71,13 @@ impl Aftermath {
     fn finishing_text(&self) -> &'static str {
         if self.has_incomplete_history {
             // The searches for users and partners would have to cross the gap.
-            "To finish, name the users with --at and --without-partners, which also takes the \
-             restored ones back again. If the cluster's archive lacks that moment, use \
+            "To finish, name the users with --at and --without-partners, which also restores the \
+             already restored users again. If the cluster's archive does not cover that time, use \
              `cirrus restore` on a new cluster."
         } else if self.has_missed_history {
             "Repeating the restore would fail in the same way."
         } else {
-            "To finish, repeat the restore with the same moment."
+            "To finish, repeat the restore with the same point in time."
         }
     }
 
@@ -85,7 +85,7 @@ impl Aftermath {
         if self.has_incomplete_history {
             "This cannot be undone, since a part of the history is missing.".to_owned()
         } else if self.is_too_large_to_undo {
-            "What this has replaced is too large for an undo.".to_owned()
+            "The replaced data is too large to undo this restore.".to_owned()
         } else if may_have_gap {
             let command = &self.undo_command;
             format!("To undo this, unless the archive turns out to have a gap: {command}")

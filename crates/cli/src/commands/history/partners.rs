@@ -60,8 +60,8 @@ fn first_ms(partner: &Partner) -> u64 {
 fn search_failure_text(problem: &str) -> String {
     let problem = output::on_one_line(problem);
     format!(
-        "Other users may have shared transactions with the changes that are undone. They are not \
-         known: {problem}"
+        "Other users may have shared transactions with the changes that are undone, but the \
+         search for these users failed: {problem}"
     )
 }
 
@@ -100,7 +100,8 @@ fn partners_text(partners: &Partners, treatment: Treatment) -> String {
         Treatment::Restored => "Each goes back to just before the first of them.",
         Treatment::Unchanged => "They keep their parts. --with-partners restores them, too.",
         Treatment::Undecided => {
-            "Their data would not fit, so the restore needs --with-partners or --without-partners."
+            "Their data would become inconsistent, so the restore needs --with-partners or \
+             --without-partners."
         }
     };
     lines.push(consequence.to_owned());

@@ -55,7 +55,8 @@ pub(super) fn explain_left_out(found: &SearchResult) {
 
     for invalid in &found.invalid_names {
         output::explain(format!(
-            "Left out, since it is no user's name: {}. See `cirrus get --at {}`.",
+            "Left out, since it is not a valid user name: {}. To read the old value, use `cirrus \
+             get --at {}`.",
             cell(&invalid.user),
             invalid.moment.unwrap_or_default().at_ms
         ));

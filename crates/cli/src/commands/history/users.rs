@@ -56,7 +56,7 @@ pub(crate) async fn restore(global: &Global, arguments: RestoreUserArgs) -> Outc
     let mut as_user = Bytes::new();
     if let Some(name) = arguments.as_user.clone() {
         if named_users.len() > 1 {
-            let problem = format!("--as needs one user, not {}", named_users.len());
+            let problem = format!("--as requires exactly one user, got {}", named_users.len());
             return Err(CommandError::local(problem));
         }
         // Without a named user, the node compares the name with the one that it finds.
@@ -92,7 +92,9 @@ pub(crate) async fn restore(global: &Global, arguments: RestoreUserArgs) -> Outc
 /// since with those the request would overwrite the user instead of making a copy.
 fn name_of_copy(user: &Bytes, name: Bytes) -> Result<Bytes, CommandError> {
     if name.is_empty() || name == user {
-        return Err(CommandError::local("the copy needs a name of its own"));
+        return Err(CommandError::local(
+            "the copy's name must not be empty, and must differ from the original user's name",
+        ));
     }
     Ok(name)
 }

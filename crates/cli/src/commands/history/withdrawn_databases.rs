@@ -68,8 +68,8 @@ pub(crate) async fn restore(global: &Global, dbname: &str, version: u64, dry_run
     let withdrawn = &status.withdrawn_versions;
     let Some(first) = withdrawn.iter().find(|summary| summary.version == version) else {
         return Err(CommandError::local(format!(
-            "version {version} is not withdrawn, so restored databases would run it again. First \
-             use `cirrus sql schema withdraw {dbname} {version}`"
+            "version {version} is not withdrawn, so restored databases would apply it again; \
+             first run `cirrus sql schema withdraw {dbname} {version}`"
         )));
     };
 
@@ -182,8 +182,8 @@ impl Search<'_> {
         if let Some(example) = unknown.first() {
             return Err(CommandError::local(format!(
                 "the history begins at {}, and does not show when {} got the version, such as {}. \
-                 Nothing has changed. An undo needs no history: see `cirrus sql schema withdraw \
-                 --help`",
+                 Nothing has changed. Use --undo instead, which needs no history: see `cirrus sql \
+                 schema withdraw --help`",
                 time(begins_at_ms.max(since_ms)),
                 counted(unknown.len(), "database"),
                 output::database_name(example)

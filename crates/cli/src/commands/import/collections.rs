@@ -66,7 +66,8 @@ impl Collection {
             let is_allowed = words.len() > 1 && COMMANDS.iter().any(|name| words[0] == name);
             if !is_allowed {
                 let names = COMMANDS.join(", ");
-                let problem = format!("each must be one of {names}, with arguments");
+                let problem =
+                    format!("each command must be one of {names}, and must have arguments");
                 return Err(Failure::invalid_field("commands", problem));
             }
         }
@@ -163,8 +164,8 @@ impl Collections {
         let limit_bytes = Limits::DEFAULT.write_set_bytes;
         let refusal = if replacement.len() > limit_bytes {
             let problem = format!(
-                "have {} bytes, and only {limit_bytes} can replace the value of a key like this \
-                 one; delete the key first",
+                "have {} bytes, above the limit of {limit_bytes} for replacing this existing key; \
+                 delete the key first",
                 replacement.len()
             );
             ClientError::from(Failure::invalid_field("commands", problem))
@@ -193,8 +194,8 @@ impl Collections {
         let remaining = u64::try_from(remaining_ms).map(Duration::from_millis);
         if remaining.is_ok_and(|remaining| remaining <= STAGING_LIFETIME) {
             let problem = format!(
-                "expires in {remaining_ms} ms, and may be the rest of an earlier import; repeat \
-                 the import after that time"
+                "expires in {remaining_ms} ms, and may be left over from an earlier import; \
+                 repeat the import after the key has expired"
             );
             return Err(Failure::invalid_field("key", problem).into());
         }
@@ -306,7 +307,8 @@ impl Collections {
             }
 
             if !retries.can_retry() {
-                let problem = "others keep creating and deleting the key; nothing was written";
+                let problem = "other clients keep creating and deleting the key, so the key was \
+                               not written; retry the import";
                 return Err(Failure::new(Reason::ConditionFailed, problem).into());
             }
             retries.pause().await;

@@ -362,6 +362,6 @@ impl Sink<DatabaseFile> for Databases {
 
 /// Adds advice to the error that somebody else is importing the same database.
 fn busy_error(error: ClientError) -> CommandError {
-    let hint = ". If nobody does that any more, repeat the import after ten seconds";
+    let hint = ". If no other import is running any more, retry the import after ten seconds";
     CommandError::from(error).map_message(|message| message + hint)
 }

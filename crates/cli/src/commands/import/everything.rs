@@ -266,7 +266,7 @@ impl Definitions {
                 self.leave_library(name, line).await
             }
             LibraryState::Refused => {
-                let problem = "an earlier version of this library was refused";
+                let problem = "skipped, because an earlier version of this library was refused";
                 Err(Failure::invalid_field("name", problem).into())
             }
         }
@@ -505,7 +505,7 @@ async fn define(client: &Client, line: Line) -> Result<Effect, ClientError> {
         | Line::Database { .. }
         | Line::Timer(_)
         | Line::Message(_)
-        | Line::End { .. } => Err(Failure::internal("this line is no definition").into()),
+        | Line::End { .. } => Err(Failure::internal("this line is not a definition").into()),
     }
 }
 
@@ -515,8 +515,8 @@ async fn put_schema(client: &Client, request: SqlPutSchemaRequest) -> Result<Eff
 
     for version in &answer.replaced_versions {
         explain(format!(
-            "warning: version {version} of schema {dbname} is withdrawn, since the export's schema \
-             does not fit it, and no database had run it"
+            "warning: version {version} of schema {dbname} is withdrawn, because it conflicts \
+             with the exported schema, and no database had applied it"
         ));
     }
     if !answer.warning.is_empty() {

@@ -70,7 +70,7 @@ impl JsonLines {
 
         let value: Value = match serde_json::from_slice(text) {
             Ok(value) => value,
-            Err(error) => return Ok(Some(refused(number, format!("is no JSON: {error}")))),
+            Err(error) => return Ok(Some(refused(number, format!("is not valid JSON: {error}")))),
         };
         if let Some(error) = value.get("error") {
             return Err(format!(
@@ -103,7 +103,8 @@ impl JsonLines {
         let line = serde_json::from_value(value).map_err(|error| error.to_string())?;
         match line {
             Line::Begin { format, .. } if format > FORMAT => Err(format!(
-                "format: is {format}, and this version reads {FORMAT}"
+                "format: is {format}, but this version of cirrus reads only formats up to \
+                 {FORMAT}; import with a newer version"
             )),
             Line::Begin { .. } if self.in_export => Err(
                 "the export before this line is incomplete: it has no line of type end".to_owned(),
@@ -124,8 +125,9 @@ impl JsonLines {
                 ..
             } => Err(format!(
                 "withdrawn_version: {}/{} has run the withdrawn version {version} of its schema, \
-                 so its migrations up to number {migration} may not be the exported ones. Take it \
-                 back in the old cluster, or remove this field to import it as it is",
+                 so its migrations up to number {migration} may differ from the exported \
+                 migrations. Revert the database in the old cluster, or remove this field to \
+                 import the database unchanged",
                 cell(&user),
                 cell(dbname.as_bytes())
             )),
@@ -200,7 +202,7 @@ impl Source for JsonLines {
 
         self.parts.check_is_finished()?;
         if self.in_array {
-            return Err("the export is incomplete: its array has no end".to_owned());
+            return Err("the export is incomplete: its JSON array is not closed".to_owned());
         }
         if self.in_export {
             return Err("the export is incomplete: it has no line of type end".to_owned());
@@ -230,7 +232,10 @@ fn parse_pair(value: Value) -> Result<Pair, String> {
         return Err("must be an object with key and value".to_owned());
     };
     if fields.contains_key("value_type") {
-        return Err("is a collection, whose elements only `cirrus export` prints".to_owned());
+        return Err(
+            "is a Redis collection without its elements; use `cirrus export` to export collections"
+                .to_owned(),
+        );
     }
 
     let pair = Pair {
@@ -248,7 +253,7 @@ fn parse_pair(value: Value) -> Result<Pair, String> {
     match fields.keys().next() {
         None => Ok(pair),
         Some(unknown) => Err(format!(
-            "{unknown}: is no field of a key; these are: key, value, flags, expires_at_ms"
+            "{unknown}: unknown field; the fields of a key are key, value, flags and expires_at_ms"
         )),
     }
 }
@@ -263,8 +268,10 @@ fn take_bytes(fields: &mut Map<String, Value>, name: &str) -> Result<Bytes, Stri
             .decode(text)
             .map(Bytes::from)
             .map_err(|error| format!("{encoded_name}: {error}")),
-        (None, None) => Err(format!("{name}: is missing, and so is {encoded_name}")),
-        (Some(_), Some(_)) => Err(format!("{name}: there is {encoded_name} as well")),
+        (None, None) => Err(format!(
+            "{name}: is missing; set either this field or {encoded_name}"
+        )),
+        (Some(_), Some(_)) => Err(format!("{name}: cannot be combined with {encoded_name}")),
         _ => Err(format!("{name}: must be text")),
     }
 }
@@ -275,7 +282,7 @@ fn take_number(fields: &mut Map<String, Value>, name: &str) -> Result<u64, Strin
         None => Ok(0),
         Some(value) => value
             .as_u64()
-            .ok_or_else(|| format!("{name}: must be a whole number from 0, got {value}")),
+            .ok_or_else(|| format!("{name}: must be a non-negative whole number, got {value}")),
     }
 }
 
@@ -361,7 +368,7 @@ mod tests {
         let (entries, problem) = read("[\n{\"key\":\"a\",\"value\":\"1\"}\n");
         assert_eq!(
             (entries.len(), &*problem.unwrap()),
-            (1, "the export is incomplete: its array has no end")
+            (1, "the export is incomplete: its JSON array is not closed")
         );
         let (entries, problem) =
             read("{\"key\":\"a\",\"value\":\"1\"}\n{\"error\":{\"reason\":\"NO_LEADER\"}}\n");
@@ -390,13 +397,13 @@ mod tests {
     #[test]
     fn a_broken_line_names_its_field() {
         for (text, expected) in [
-            ("{\"key\"", "is no JSON"),
+            ("{\"key\"", "is not valid JSON"),
             ("7", "must be an object"),
             (r#"{"value":"1"}"#, "key: is missing"),
             (r#"{"key":"a","version":1}"#, "value: is missing"),
             (
                 r#"{"key":"a","key_base64":"","value":""}"#,
-                "key: there is key_base64 as well",
+                "key: cannot be combined with key_base64",
             ),
             (r#"{"key":1,"value":""}"#, "key: must be text"),
             (r#"{"key_base64":"?","value":""}"#, "key_base64: "),
@@ -406,11 +413,11 @@ mod tests {
             ),
             (
                 r#"{"key":"a","value":"","expires_at_ms":-1}"#,
-                "expires_at_ms: must be a whole number",
+                "expires_at_ms: must be a non-negative whole number",
             ),
             (
                 r#"{"key":"a","value":"","ttl_ms":1}"#,
-                "ttl_ms: is no field",
+                "ttl_ms: unknown field",
             ),
             (r#"{"type":"table"}"#, "unknown variant `table`"),
             (

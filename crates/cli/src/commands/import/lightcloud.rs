@@ -65,7 +65,9 @@ fn converted(pair: Pair) -> Result<Pair, String> {
     if let Some(name) = name_after(&pair.key, b"_LCC.") {
         let Some(value) = counter(&pair.value) else {
             let key = pair.key.escape_ascii();
-            return Err(format!("{key} is a counter and has no whole number"));
+            return Err(format!(
+                "{key} is a LightCloud counter, but its value is not a whole number"
+            ));
         };
         let key = counter_key(name)?.into();
         return Ok(Pair { key, value, ..pair });
@@ -105,7 +107,7 @@ fn library_key(kind: &str, name: &[u8]) -> Result<Vec<u8>, String> {
     // The brace would end the new hash tag too early.
     if name.contains(&b'}') {
         return Err(format!(
-            "{}: a name with }} cannot have lists or counters",
+            "{}: the name of a LightCloud list or counter must not contain }}",
             name.escape_ascii()
         ));
     }
@@ -220,12 +222,12 @@ mod tests {
         assert!(
             convert("ll_a}b", "")
                 .unwrap_err()
-                .contains("a name with } cannot")
+                .contains("must not contain }")
         );
         assert!(
             convert("_LCC.a", "many")
                 .unwrap_err()
-                .contains("_LCC.a is a counter and has no whole number")
+                .contains("_LCC.a is a LightCloud counter, but its value is not a whole number")
         );
         assert!(convert("_LCC.a", "1.5").is_err() && convert("_LCC.a", "nan").is_err());
     }

@@ -63,7 +63,7 @@ impl Lines {
         let mut line = Vec::new();
         let length = self
             .read_line(&mut line)
-            .map_err(|error| format!("{}, behind line {}: {error}", self.name, self.number))?;
+            .map_err(|error| format!("{}, after line {}: {error}", self.name, self.number))?;
         if length == 0 {
             return Ok(None);
         }

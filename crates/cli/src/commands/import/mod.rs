@@ -60,7 +60,8 @@ pub(super) async fn run(global: &Global, command: ImportCommand) -> Outcome {
             import_json(global, source, keys).await
         }
         ImportCommand::Redis { keys, .. } if keys.options.skip > 0 => Err(CommandError::local(
-            "--skip: Redis lists its keys in no fixed order; repeat the import from the start",
+            "--skip is not supported for Redis, which lists its keys in no fixed order; repeat \
+             the import from the start",
         )),
         ImportCommand::Redis { url, user, keys } => {
             let source = redis::Redis::open(&url, user.as_deref())

@@ -42,8 +42,8 @@ impl PathPattern {
     fn check_fields(&self) -> Result<(), &'static str> {
         if self.of_tokyo_cabinet && self.has_field("user") {
             return Err(
-                "in files that end with .tch the users are the keys, so {user} is not for their \
-                 paths",
+                "{user} is not allowed for .tch files, because these files contain the users' \
+                 names as keys",
             );
         }
         if !self.of_tokyo_cabinet && !self.has_field("user") {
@@ -51,15 +51,15 @@ impl PathPattern {
         }
 
         if !self.has_field("dbname") && self.dbname.is_none() {
-            return Err("{dbname} is missing; --dbname can name it");
+            return Err("{dbname} is missing; add it to the pattern, or pass --dbname");
         }
         if self.has_field("dbname") && self.dbname.is_some() {
-            return Err("has {dbname}, and --dbname names one as well");
+            return Err("{dbname} cannot be combined with --dbname");
         }
 
         // 0 is the default of --dbfile.
         if self.has_field("dbfile") && self.dbfile != 0 {
-            return Err("has {dbfile}, and --dbfile names one as well");
+            return Err("{dbfile} cannot be combined with --dbfile");
         }
         Ok(())
     }
@@ -119,11 +119,11 @@ fn compile(pattern: &str) -> Result<Regex, &'static str> {
     }
     let has_unknown_field = expression.contains(r"\{");
     if has_unknown_field {
-        return Err("the names in braces are {user}, {dbname} and {dbfile}");
+        return Err("unknown placeholder; the placeholders are {user}, {dbname} and {dbfile}");
     }
 
     // With these flags, the expression matches any bytes, since a path need not be UTF-8.
-    Regex::new(&format!("(?s-u)^{expression}$")).map_err(|_| "a name in braces comes twice")
+    Regex::new(&format!("(?s-u)^{expression}$")).map_err(|_| "a placeholder occurs twice")
 }
 
 /// Parses the field `{dbfile}`, which matches only digits.
@@ -208,17 +208,17 @@ mod tests {
                 "{user}/{dbname}.db",
                 Some("x"),
                 0,
-                "--dbname names one as well",
+                "cannot be combined with --dbname",
             ),
             (
                 "{dbfile}/{user}/{dbname}.db",
                 None,
                 1,
-                "--dbfile names one as well",
+                "cannot be combined with --dbfile",
             ),
-            ("{user}/{name}.db", None, 0, "the names in braces are"),
-            ("{user}/{user}.{dbname}", None, 0, "comes twice"),
-            ("{user}/{dbname}.tch", None, 0, "the users are the keys"),
+            ("{user}/{name}.db", None, 0, "unknown placeholder"),
+            ("{user}/{user}.{dbname}", None, 0, "occurs twice"),
+            ("{user}/{dbname}.tch", None, 0, "not allowed for .tch files"),
         ] {
             let parsed = PathPattern::parse(pattern, dbname.map(str::to_owned), dbfile);
             assert!(parsed.err().unwrap().contains(expected), "{pattern}");

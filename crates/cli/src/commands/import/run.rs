@@ -26,7 +26,7 @@ pub(super) async fn run<S: Source>(
             () = signals.next() => return Err(interrupted(&summary)),
         };
         let Some(window) = received else {
-            return Err(CommandError::local("reading ended without a result"));
+            return Err(CommandError::local("the input reader stopped unexpectedly"));
         };
 
         let StoredWindow {

@@ -78,7 +78,7 @@ impl Summary {
         let Some(fatal) = fatal else {
             return Ok(());
         };
-        let hint = format!(". --keep-going passes over every such {}", self.unit);
+        let hint = format!(". Use --keep-going to skip every such {}", self.unit);
         let error = self.stopped(fatal.into_error(self.unit));
         Err(error.map_message(|message| message + &hint))
     }
@@ -117,10 +117,10 @@ impl Summary {
         let through = self.through;
         let exceptions = match self.refused {
             0 => String::new(),
-            refused => format!(", but for {refused} refused"),
+            refused => format!(", except for {refused} refused"),
         };
         let note =
-            format!("Done up to {unit} {through}{exceptions}; --skip {through} goes on behind it");
+            format!("Done up to {unit} {through}{exceptions}; to continue, add --skip {through}");
         error
             .map_message(|message| format!("{message}. {note}"))
             .with("skip", through.to_string())

@@ -100,7 +100,7 @@ fn take_escape(text: &mut &[u8]) -> Result<u8, String> {
             Ok(from_hex(digits)?[0])
         }
         other => Err(format!(
-            "\\{} is none of \\t \\n \\r \\0 \\\\ \\xFF",
+            "\\{} is not a valid escape; use \\t \\n \\r \\0 \\\\ or \\xFF",
             other.escape_ascii()
         )),
     }
@@ -127,7 +127,10 @@ fn from_hex(text: &[u8]) -> Result<Vec<u8>, String> {
 fn hex_digit(byte: u8) -> Result<u8, String> {
     match char::from(byte).to_digit(16) {
         Some(digit) => Ok(digit as u8),
-        None => Err(format!("{} is no hexadecimal digit", byte.escape_ascii())),
+        None => Err(format!(
+            "{} is not a hexadecimal digit",
+            byte.escape_ascii()
+        )),
     }
 }
 
@@ -174,15 +177,23 @@ mod tests {
                 "has no tab between a key and a value. If values have line breaks",
             ),
             (b"k\ta\\", Notation::Escaped, "value: ends with a single \\"),
-            (b"\\q\ta", Notation::Escaped, "key: \\q is none of"),
+            (
+                b"\\q\ta",
+                Notation::Escaped,
+                "key: \\q is not a valid escape",
+            ),
             (b"k\t\\xf", Notation::Escaped, "value: \\x needs two digits"),
             (
                 b"k\t\\x+1",
                 Notation::Escaped,
-                "value: + is no hexadecimal digit",
+                "value: + is not a hexadecimal digit",
             ),
             (b"6F6\t31", Notation::Hex, "key: has an odd number"),
-            (b"6F\tzz", Notation::Hex, "value: z is no hexadecimal digit"),
+            (
+                b"6F\tzz",
+                Notation::Hex,
+                "value: z is not a hexadecimal digit",
+            ),
         ] {
             let problem = read(line, notation).unwrap_err();
             assert!(

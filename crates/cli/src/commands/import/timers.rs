@@ -101,8 +101,8 @@ async fn resume_all(global: &Global, names: &[String]) -> Result<(), CommandErro
 fn explain_pauses(names: &[String]) {
     for name in names {
         output::explain(format!(
-            "any timers and messages that were imported stay paused, since they may need what is \
-             missing: complete the import, or use `cirrus proc timers resume --pause {name}`"
+            "any imported timers and messages stay paused, because they may need data that is \
+             still missing; complete the import, or use `cirrus proc timers resume --pause {name}`"
         ));
     }
 }
@@ -114,8 +114,8 @@ fn warn_if_old(exported_at_ms: u64) {
     if age >= IMPORT_MARK_LIFETIME {
         let days = IMPORT_MARK_LIFETIME.as_secs() / DAY_SECONDS;
         output::explain(format!(
-            "warning: if this export was imported here more than {days} days ago, its timers and \
-             messages are stored and run again"
+            "warning: if this export was already imported here more than {days} days ago, its \
+             timers and messages will run a second time"
         ));
     }
 }
@@ -167,7 +167,8 @@ impl Timers {
         let mut stored = Stored::default();
         for batch in batches(timers) {
             if self.refused_users.borrow().contains(&user) {
-                let problem = "an earlier timer or message of this user was refused";
+                let problem =
+                    "skipped, because an earlier timer or message of this user was refused";
                 let error = ClientError::from(Failure::invalid_field("user", problem));
                 refuse_all(&mut stored, &batch, &error);
                 continue;

@@ -22,8 +22,8 @@ pub(super) async fn run(global: &Global, arguments: DeleteArgs) -> Outcome {
     let is_open = range.prefix.is_empty() && (range.start.is_empty() || range.end.is_empty());
     if is_open && !arguments.all {
         return Err(CommandError::local(
-            "the prefix or a bound is empty: give --prefix, or both --start and --end, or confirm \
-             an open range with --all",
+            "the prefix or a bound is empty; pass --prefix, or both --start and --end, or allow \
+             an unbounded range with --all",
         ));
     }
 

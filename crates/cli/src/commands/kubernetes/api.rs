@@ -72,8 +72,11 @@ fn read_account_file(name: &str) -> Result<String, ApiError> {
 }
 
 fn environment_variable(name: &str) -> Result<String, ApiError> {
-    std::env::var(name)
-        .map_err(|_| ApiError::local(anyhow::anyhow!("{name} is not set: run this in a pod")))
+    std::env::var(name).map_err(|_| {
+        ApiError::local(anyhow::anyhow!(
+            "{name} is not set; run this command in a Kubernetes pod"
+        ))
+    })
 }
 
 impl Api {

@@ -112,9 +112,9 @@ pub(super) async fn any_node_runs(global: &Global) -> Result<bool, CommandError>
 /// Returns the error for a cluster that runs, but cannot be used with the Secret.
 pub(super) fn refused(stateful_set: &str, problem: &str) -> CommandError {
     CommandError::local(format!(
-        "nodes run, but the Secret {} does not reach them: {problem}. If it is lost or outdated, \
-         renew it with `kubectl exec {stateful_set}-0 -c cirrus -- cirrus kubernetes credentials \
-         {stateful_set} | kubectl replace --force -f -`",
+        "nodes are running, but cannot be reached with the Secret {}: {problem}. If the Secret is \
+         lost or outdated, renew it with `kubectl exec {stateful_set}-0 -c cirrus -- cirrus \
+         kubernetes credentials {stateful_set} | kubectl replace --force -f -`",
         secret_name(stateful_set)
     ))
 }

@@ -42,8 +42,9 @@ pub(super) async fn run(global: &Global, pod: &Pod, data_dir: &Path) -> Result<(
         if Some(cluster_id.as_str()) != secret_cluster_id {
             output::line(format!(
                 "This volume has node {node_id} of cluster {cluster_id}, but the Secret is for \
-                 another one. If the volume is left from an earlier cluster, delete its claim and \
-                 this pod. Otherwise, renew the Secret with `cirrus kubernetes credentials`."
+                 another cluster. If the volume is left over from an earlier cluster, delete its \
+                 PersistentVolumeClaim and this pod. Otherwise, renew the Secret with `cirrus \
+                 kubernetes credentials`."
             ))?;
             return Ok(());
         }

@@ -129,7 +129,7 @@ impl Stop<'_> {
             // restart, and several nodes would stop for good without having been removed.
             Err(error) => {
                 return Some(format!(
-                    "Kubernetes does not say whether it returns: {}",
+                    "cannot find out from Kubernetes whether this pod will be restarted: {}",
                     error.message
                 ));
             }
@@ -160,7 +160,7 @@ impl Stop<'_> {
     fn obstacle_while_unready(&mut self) -> Option<String> {
         let unready_since = self.unready_since.get_or_insert_with(Instant::now);
         if unready_since.elapsed() < UNREADY_MAX {
-            Some("it is not ready, which may pass".to_owned())
+            Some("the node is not ready, which may be temporary".to_owned())
         } else {
             None
         }
@@ -234,7 +234,7 @@ async fn obstacles_to_removal(client: &Client, node_id: u64) -> Result<Vec<Strin
         return Ok(Vec::new());
     }
 
-    let progress = format!("it is being removed, with {}", plan::remaining(&plan));
+    let progress = format!("the node is being removed, with {}", plan::remaining(&plan));
     let mut obstacles = vec![progress];
     obstacles.extend(plan.obstacles);
     Ok(obstacles)

@@ -158,7 +158,7 @@ fn pending(plan: &Plan, nodes: &[NodeStatus]) -> Result<Option<String>, CommandE
         // In an incomplete plan, the state may be outdated.
         if !state.is_leaving() && !plan.incomplete {
             return Err(CommandError::local(format!(
-                "node {} is {} again: see `cirrus cluster events`",
+                "node {} is {} again, so its drain was cancelled; see `cirrus cluster events`",
                 node.node_id,
                 state.name()
             )));

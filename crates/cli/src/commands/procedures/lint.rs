@@ -45,7 +45,10 @@ struct LintedFile {
 /// Reads a library. Its name is the file's name without the extension.
 pub(super) fn read(file: &Path) -> Result<NamedSource, CommandError> {
     let Some(name) = file.file_stem().and_then(|stem| stem.to_str()) else {
-        let problem = output::at(file, "a library is named by its file");
+        let problem = output::at(
+            file,
+            "the file name must be valid UTF-8, since it becomes the library's name",
+        );
         return Err(CommandError::local(problem));
     };
     let source =

@@ -112,7 +112,7 @@ fn shipped_library(name: String) -> Result<NamedSource, CommandError> {
             source: source.into(),
         }),
         None => Err(CommandError::local(format!(
-            "no library {name:?} comes with Cirrus"
+            "there is no built-in library {name:?}"
         ))),
     }
 }

@@ -23,7 +23,7 @@ pub(super) fn run(global: &Global, name: &str, directory: &Path) -> Outcome {
     check_library_name(name).map_err(|failure| CommandError::local(failure.message))?;
     if is_test(name) {
         return Err(CommandError::local(format!(
-            "{name}.lua would be a test file, not a library"
+            "{name}.lua would be a test file, not a library; choose another name"
         )));
     }
 
@@ -37,7 +37,7 @@ pub(super) fn run(global: &Global, name: &str, directory: &Path) -> Outcome {
     let luau_library = directory.join(format!("{name}.luau"));
     for file in [&luau_library, &library, &tests] {
         if file.symlink_metadata().is_ok() {
-            let problem = at(file, "is there already; nothing was written");
+            let problem = at(file, "already exists; nothing was written");
             return Err(CommandError::local(problem));
         }
     }

@@ -124,7 +124,10 @@ pub(super) async fn delete(global: &Global, name: String) -> Outcome {
             output::json(&json!({ "deleted": answer.deleted, "progress": progress }))?;
         }
         Format::Table if !answer.deleted => {
-            return Err(CommandError::local(format!("there is no schedule {name}")).into_answer());
+            return Err(CommandError::local(format!(
+                "there is no schedule {name}; see `cirrus proc schedules`"
+            ))
+            .into_answer());
         }
         Format::Table => output::line(ended_line(&name, answer.progress.as_ref()))?,
     }

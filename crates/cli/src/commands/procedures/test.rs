@@ -27,7 +27,9 @@ pub(super) fn run(global: &Global, arguments: &TestArguments) -> Outcome {
     if run.passed() + run.failed() == 0 {
         let problem = match &arguments.filter {
             Some(filter) => format!("no test has a name that contains {filter:?}"),
-            None => "there is no test: a test is a function whose name begins with test".to_owned(),
+            None => {
+                "no tests were found; a test is a function whose name begins with test".to_owned()
+            }
         };
         return Err(CommandError::local(problem));
     }
@@ -60,8 +62,8 @@ fn files_at(path: &Path) -> Result<Vec<PathBuf>, CommandError> {
 
     let files = LibraryDirectory::new(path).test_files()?;
     if files.is_empty() {
-        let problem = "no test files, which are named *_test.lua, *_tests.lua, test.lua or \
-                       tests.lua, or .luau";
+        let problem = "no test files were found; test files are named *_test.lua, *_tests.lua, \
+                       test.lua or tests.lua, or the same with .luau";
         return Err(CommandError::local(at(path, problem)));
     }
     Ok(files)

@@ -31,7 +31,7 @@ pub(super) async fn list(global: &Global) -> Outcome {
 pub(super) async fn cancel(global: &Global, job_id: Option<String>) -> Outcome {
     let Some(job_id) = job_id else {
         return Err(CommandError::local(
-            "say which job to cancel with --job: see `cirrus proc timers jobs`",
+            "`cancel` requires --job; see `cirrus proc timers jobs` for the job ids",
         ));
     };
 

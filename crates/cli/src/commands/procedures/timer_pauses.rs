@@ -19,7 +19,7 @@ pub(super) async fn pause(global: &Global, arguments: TimerArguments) -> Outcome
     let pause = described_by(arguments)?;
     if !has_conditions(&pause) {
         return Err(CommandError::local(
-            "say what to pause with --user or --procedure, or give --all",
+            "`pause` requires --user, --procedure or --all",
         ));
     }
 
@@ -42,7 +42,7 @@ pub(super) async fn resume(global: &Global, arguments: TimerArguments) -> Outcom
     let name = described_by(arguments)?.name;
     if name.is_empty() {
         return Err(CommandError::local(
-            "say which pause to end with --user, --procedure, --all or --pause",
+            "`resume` requires --user, --procedure, --all or --pause",
         ));
     }
 
@@ -52,15 +52,15 @@ pub(super) async fn resume(global: &Global, arguments: TimerArguments) -> Outcom
     let pauses = client.admin().list_timer_pauses().await?;
     if !pauses.iter().any(|pause| pause.name == name) {
         return Err(CommandError::local(format!(
-            "there is no pause {}: see `cirrus proc timers pauses`. What a restore has set aside \
-             needs `cirrus proc timers retry --state paused`",
+            "there is no pause {}; see `cirrus proc timers pauses`. To resume timers that a \
+             restore has paused, use `cirrus proc timers retry --state paused`",
             on_one_line(&name)
         )));
     }
 
     client.admin().resume_timers(name.as_str()).await?;
     if pauses.len() > 1 {
-        output::explain("other pauses go on: see `cirrus proc timers pauses`");
+        output::explain("other pauses are still active; see `cirrus proc timers pauses`");
     }
     print_outcome(global.output, "resumed", &name)
 }
@@ -96,7 +96,8 @@ fn described_by(arguments: TimerArguments) -> Result<TimerPause, CommandError> {
         || arguments.limit.is_some();
     if selects_single_ones {
         return Err(CommandError::local(
-            "a pause has no --to, --name, --state or --limit: use --user, --procedure or --all",
+            "a pause does not support --to, --name, --state or --limit; use --user, --procedure \
+             or --all",
         ));
     }
 
@@ -142,7 +143,7 @@ async fn check_name_is_free(client: &Client, pause: &TimerPause) -> Result<(), C
     let namesake = pauses.iter().find(|other| other.name == pause.name);
     match namesake {
         Some(other) if conditions(other) != conditions(pause) => Err(CommandError::local(format!(
-            "--pause: there is a pause with this name, which covers {}",
+            "--pause: choose another name, since a pause with this name already covers {}",
             on_one_line(&conditions(other))
         ))),
         _ => Ok(()),
@@ -155,7 +156,7 @@ async fn warn_if_unknown(client: &Client, procedure: &str) -> Result<(), Command
     let libraries = client.admin().list_libraries().await?;
     if let Some(missing) = missing_part(&libraries, procedure) {
         output::explain(format!(
-            "the cluster has no {}, so check that name",
+            "the cluster has no {}; check the spelling",
             on_one_line(&missing)
         ));
     }

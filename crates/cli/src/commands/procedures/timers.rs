@@ -40,14 +40,15 @@ pub(super) async fn run(global: &Global, arguments: TimerArguments) -> Outcome {
             "--pause and --reason are only for `pause` and `resume`",
         )),
         TimerVerb::Jobs | TimerVerb::Cancel if has_options => Err(CommandError::local(
-            "`jobs` and `cancel` select no timers: name the job to cancel with --job",
+            "`jobs` and `cancel` do not accept timer filters; use --job to select the job to \
+             cancel",
         )),
         TimerVerb::Jobs => timer_jobs::list(global).await,
         TimerVerb::Cancel => timer_jobs::cancel(global, arguments.job).await,
         TimerVerb::List => list(global, request, limit.unwrap_or(LISTED_BY_DEFAULT)).await,
         TimerVerb::Show => show(global, request, limit.unwrap_or(SHOWN_BY_DEFAULT)).await,
         TimerVerb::Delete if !arguments.all && !has_filter => Err(CommandError::local(
-            "say what to delete with --user, --to, --name, --procedure or --state, or give --all",
+            "`delete` requires --user, --to, --name, --procedure, --state or --all",
         )),
         TimerVerb::Delete => change(global, request, limit, TimerAction::Drop).await,
         TimerVerb::Retry => change(global, request, limit, TimerAction::Retry).await,
@@ -173,7 +174,9 @@ async fn show(global: &Global, mut request: ListTimersRequest, limit: usize) -> 
     }
 
     if listing.timers.iter().any(|timer| timer.value.is_none()) {
-        output::explain("some values are left out: they need the right to read their user's data");
+        output::explain(
+            "some values are left out, because you lack permission to read their user's data",
+        );
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -209,7 +212,10 @@ async fn change(
         }
         Err(error) => {
             return Err(CommandError::from(error).map_message(|message| {
-                format!("{message}. `cirrus proc timers jobs` shows whether the job goes on")
+                format!(
+                    "{message}. Check with `cirrus proc timers jobs` whether the job is still \
+                     running"
+                )
             }));
         }
     };

@@ -61,7 +61,7 @@ pub(super) fn run(format: Format, directory: &Path, name: Option<String>) -> Out
         if path.symlink_metadata().is_ok() {
             return Err(CommandError::local(at(
                 &path,
-                "is there already; nothing was written",
+                "already exists; nothing was written",
             )));
         }
     }

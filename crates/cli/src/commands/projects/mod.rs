@@ -122,7 +122,7 @@ async fn roll_back(global: &Global, arguments: RollbackArguments) -> Outcome {
 fn required_project(named: Option<String>) -> Result<String, CommandError> {
     named_or_local(named)?.ok_or_else(|| {
         CommandError::local(format!(
-            "there is no {PROJECT_FILE} here, so name the project"
+            "there is no {PROJECT_FILE} in this directory; pass the project's name"
         ))
     })
 }

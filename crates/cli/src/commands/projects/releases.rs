@@ -43,7 +43,7 @@ pub(super) async fn choose_project(
     }
     match &client.admin().list_releases("").await?.projects[..] {
         [only] => Ok(only.clone()),
-        others => Err(with_projects("name a project", others)),
+        others => Err(with_projects("pass a project name", others)),
     }
 }
 

@@ -107,8 +107,8 @@ impl ShadowedDeploy<'_> {
             let Some(verdict) = &findings.verdict else {
                 admin.stop_shadow(self.project, shadow_id).await?;
                 return Err(CommandError::local(
-                    "nothing was deployed: the cluster gives no verdict on a shadow before feature \
-                     level 4; see `cirrus upgrade status`",
+                    "nothing was deployed: --shadow requires feature level 4, so finalize the \
+                     cluster's upgrade first; see `cirrus upgrade status`",
                 ));
             };
             if is_awaited(verdict) {
@@ -281,7 +281,10 @@ fn print_findings(findings: &GetShadowResponse) -> io::Result<()> {
         }
     }
     if !has_examples && has_differences(findings) {
-        output::explain("examples need the right to read all data, and an erasure drops them");
+        output::explain(
+            "no examples are shown: examples require permission to read all data, and are \
+             discarded when a user is erased",
+        );
     }
     Ok(())
 }

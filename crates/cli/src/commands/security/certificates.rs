@@ -29,7 +29,7 @@ pub(crate) fn create(
         .is_ok_and(|mut entries| entries.next().is_some());
     if has_entries {
         return Err(io::Error::other(format!(
-            "{} is not empty: name another directory",
+            "{} is not empty; choose another directory",
             directory.display()
         )));
     }
@@ -126,8 +126,8 @@ async fn rotate(global: &Global, request: RotateAuthorityRequest) -> Outcome {
     renew_own(global).await.map_err(|error| {
         error.map_message(|message| {
             format!(
-                "the authority is rotated, but your own certificate is not renewed: use `cirrus \
-                 cert issue`, and do not rotate again. {message}"
+                "the certificate authority was rotated, but your own certificate was not renewed; \
+                 use `cirrus cert issue`, and do not rotate again. {message}"
             )
         })
     })?;
@@ -155,7 +155,7 @@ async fn issue(
         let is_same_account = matches!(&holder, Holder::Account { name, .. } if name == account);
         if !is_same_account {
             return Err(CommandError::local(format!(
-                "{} has the certificate of {holder}: name another directory",
+                "{} already has the certificate of {holder}; choose another directory",
                 directory.display()
             )));
         }

@@ -23,12 +23,12 @@ const COPY_AGAIN: &str = "\n\n\
 fn abandoned_key_paragraph(key: &AbandonedKey) -> String {
     // Node id 0 means that the key belongs to the cluster from which this one was restored.
     let origin = match key.node_id {
-        0 => "The cluster from whose backup this one was restored has it, and needs it as long as \
-              it runs"
+        0 => "The key belongs to the cluster whose backup was restored here, which needs the key \
+              as long as that cluster runs"
             .to_owned(),
         node_id => format!(
-            "Node {node_id} had it, and no node can reach it. That node may be gone, or its disk \
-             for keys not mounted"
+            "Node {node_id} had the key, and no node can reach the key now. That node may be \
+             gone, or its key directory may not be mounted"
         ),
     };
 
@@ -96,7 +96,7 @@ async fn forget(global: &Global, id: String) -> Outcome {
         .abandoned_keys;
     if !abandoned_keys.iter().any(|key| key.cluster_key_id == id) {
         return Err(CommandError::local(format!(
-            "{id} is not abandoned: `cirrus key status` names the keys that are"
+            "{id} is not an abandoned cluster key; `cirrus key status` lists the abandoned keys"
         )));
     }
 

@@ -48,7 +48,7 @@ async fn change(global: &Global, change: Change, confirmation: &str) -> Outcome 
 
     let mut text = confirmation.to_owned();
     if concerns_rights && !enforced {
-        text += " No rights are checked until an account has the role admin.";
+        text += " No permissions are checked until an account has the role admin.";
     }
     output::conclude(global.output, &text, &json!({ "enforced": enforced }))
 }

@@ -67,8 +67,8 @@ async fn list_roles(global: &Global) -> Outcome {
 fn read_password() -> Result<String, CommandError> {
     if io::stdin().is_terminal() {
         return Err(CommandError::local(
-            "a terminal would show the password: pipe it in, for example with `read -s P; echo \
-             \"$P\" | cirrus …`",
+            "the password would be visible in the terminal; pipe it in, for example with `read -s \
+             P; echo \"$P\" | cirrus …`",
         ));
     }
     Ok(io::read_to_string(io::stdin())?

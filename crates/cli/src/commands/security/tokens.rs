@@ -51,7 +51,8 @@ async fn revoke(global: &Global, token_or_id: String) -> Outcome {
     };
     if id == 0 {
         return Err(CommandError::local(
-            "a JWT cannot be revoked here: let it expire, or change its roles",
+            "Cirrus cannot revoke a JWT; wait until the JWT expires, or change the rules of its \
+             roles",
         ));
     }
 
@@ -87,8 +88,9 @@ fn needed_actions(verb: &str) -> Vec<&str> {
 fn resource_request(verb: &str, operands: &[Bytes]) -> Result<TestAccessRequest, CommandError> {
     let malformed = || {
         CommandError::local(
-            "write get|put|delete|incr KEY, scan|watch PREFIX, query|exec|ddl USER/DBNAME, \
-             call PROCEDURE KEY, or one of upload, schema, cluster, backup, access and audit",
+            "the request must be get|put|delete|incr KEY, scan|watch PREFIX, query|exec|ddl \
+             USER/DBNAME, call PROCEDURE KEY, or one of upload, schema, cluster, backup, access \
+             and audit",
         )
     };
 

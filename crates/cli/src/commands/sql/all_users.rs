@@ -73,7 +73,8 @@ fn request(arguments: QueryArguments) -> Result<SqlQueryAllRequest, CommandError
         2 => statements.pop().map(statement),
         count => {
             return Err(CommandError::local(format!(
-                "--all-users takes a statement and a summary, not {count} statements"
+                "--all-users accepts one statement and an optional summary statement, got {count} \
+                 statements"
             )));
         }
     };

@@ -23,7 +23,7 @@ pub(super) async fn run(global: &Global, request: SqlQueryRequest) -> Outcome {
         match result {
             Ok(LiveResult::Sql(response)) => results::print(global.output, &response.results)?,
             Ok(LiveResult::Call(_)) => {
-                let problem = "the node has answered with a procedure's result";
+                let problem = "the node sent a procedure's result instead of a SQL result";
                 return Err(CommandError::local(problem));
             }
             Err(error) if live.has_ended() => return Err(error.into()),

@@ -96,7 +96,7 @@ pub(super) fn migration(commit: &str) -> Result<u64> {
         .trim_end_matches("*/")
         .trim()
         .parse()
-        .with_context(|| format!("the number in {commit:?}"))
+        .with_context(|| format!("invalid migration number in {commit:?}"))
 }
 
 /// Runs a dump's statements on an empty database. If the file is too large with the cluster's

@@ -21,7 +21,8 @@ pub(super) fn bind(
     }
     let [statement] = &mut statements[..] else {
         let problem = format!(
-            "--param is for a single statement, and there are {}",
+            "--param requires a single statement, got {} statements; send each statement \
+             separately",
             statements.len()
         );
         return Err(CommandError::local(problem));

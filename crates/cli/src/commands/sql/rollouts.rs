@@ -38,7 +38,9 @@ pub(super) async fn run(
     let client = global.client().await?;
     let mut options = options(arguments);
     if action == RolloutAction::Watch && options != SqlRolloutOptions::default() {
-        return Err(CommandError::local("watch changes nothing: use resume"));
+        return Err(CommandError::local(
+            "`watch` does not accept rollout options; use `resume` to change them",
+        ));
     }
     // `promote` extends the rollout to all users, unless `--canary` names a percentage.
     if action == RolloutAction::Promote && options.percent.is_none() {
@@ -121,11 +123,11 @@ pub(super) fn print(dbname: &str, rollout: &SqlRollout) -> std::io::Result<()> {
     output::line(line(rollout))?;
     match rollout.state() {
         State::Stopped => output::explain(format!(
-            "{}; `cirrus sql schema status {dbname}` lists them",
+            "{}; `cirrus sql schema status {dbname}` lists the failed databases",
             rollout.note
         )),
         State::Paused if !rollout.note.is_empty() => output::explain(format!(
-            "{}; `cirrus sql schema rollout promote {dbname}` goes on",
+            "{}; to continue, run `cirrus sql schema rollout promote {dbname}`",
             rollout.note
         )),
         _ => {}

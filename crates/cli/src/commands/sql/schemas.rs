@@ -171,7 +171,7 @@ fn ddl_text(argument: &OsStr) -> Result<String, CommandError> {
     std::fs::read_to_string(argument).map_err(|error| {
         let shown = cell(argument.as_encoded_bytes());
         CommandError::local(format!(
-            "{shown}: {error}. Give a file, or DDL, which begins with CREATE"
+            "{shown}: {error}. Pass a schema file, or DDL that begins with CREATE"
         ))
     })
 }

@@ -165,7 +165,7 @@ async fn run_interactively(mut shell: Shell) -> Outcome {
         && let Err(error) = editor.save_history(history)
     {
         output::explain(format!(
-            "the history is not kept: {}: {error}",
+            "cannot save the shell history: {}: {error}",
             history.display()
         ));
     }
@@ -173,7 +173,7 @@ async fn run_interactively(mut shell: Shell) -> Outcome {
 }
 
 fn terminal_error(error: impl std::fmt::Display) -> CommandError {
-    CommandError::local(format!("the terminal: {error}"))
+    CommandError::local(format!("terminal error: {error}"))
 }
 
 fn history_file() -> Option<PathBuf> {
@@ -513,7 +513,9 @@ impl Shell {
             [".bail", "on" | "ON"] => self.bails = true,
             [".bail", "off" | "OFF"] => self.bails = false,
             [".schema" | ".dump"] if self.awaits_commit() => {
-                let problem = format!("{command} would not see the transaction: COMMIT it first");
+                let problem = format!(
+                    "{command} cannot see uncommitted changes; COMMIT the transaction first"
+                );
                 self.report(CommandError::local(problem));
             }
             [".tables"] => {
@@ -531,7 +533,7 @@ impl Shell {
     /// Reports an unsupported dot command. If it would have changed what later statements do, a
     /// script ends here.
     fn refuse_command(&mut self, command: &str) {
-        let problem = format!("there is no command {command}; .help lists them");
+        let problem = format!("unknown command {command}; .help lists the commands");
         let name = command.split_whitespace().next().unwrap_or_default();
         if SETTING_COMMANDS.contains(&name) {
             self.report_and_end_script(CommandError::local(problem));

@@ -26,7 +26,8 @@ pub(super) async fn withdraw(
     if let Some(path) = &undo_file {
         request.undo = text(path)?;
         if request.undo.is_empty() {
-            let problem = "the file is empty; to keep what the version has done, write SELECT 1";
+            let problem = "the undo file is empty; to keep the withdrawn version's changes, put \
+                           SELECT 1 in the file";
             return Err(CommandError::local(output::at(path, problem)));
         }
     }

@@ -53,7 +53,8 @@ async fn check(format: Format, client: &Client) -> Outcome {
 fn downtime_warning(reports: &NodeReports) -> Option<String> {
     let shard_id = reports.shard_with_few_voters()?;
     Some(format!(
-        "shard {shard_id} has fewer than three voters, and would stop until the node is back"
+        "shard {shard_id} has fewer than three voters, and would be unavailable while a node \
+         restarts"
     ))
 }
 

@@ -108,8 +108,8 @@ fn answering_nodes(reports: &NodeReports) -> Result<Vec<Node<'_>>, CommandError>
     for member in reports.members() {
         let Some(details) = reports.details(member.node_id) else {
             return Err(CommandError::local(format!(
-                "node {} does not answer at {}; all nodes must run, and this machine must reach each \
-                 of them at that address",
+                "node {} does not answer at {}; all nodes must be running, and reachable from \
+                 this machine at their advertised addresses",
                 member.node_id, member.address
             )));
         };

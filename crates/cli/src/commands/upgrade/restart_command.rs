@@ -28,9 +28,9 @@ pub(super) async fn run(
 
     let problem = match timeout(limit, shell.status()).await {
         Ok(Ok(status)) if status.success() => return Ok(()),
-        Ok(Ok(status)) => format!("has failed ({status})"),
-        Ok(Err(error)) => format!("does not start: {error}"),
-        Err(_elapsed) => format!("has not ended within {} s", limit.as_secs()),
+        Ok(Ok(status)) => format!("failed ({status})"),
+        Ok(Err(error)) => format!("could not be started: {error}"),
+        Err(_elapsed) => format!("did not finish within {} s", limit.as_secs()),
     };
     Err(CommandError::local(format!(
         "the restart command {problem}"
@@ -55,7 +55,7 @@ mod tests {
         };
 
         assert_eq!(run_for(2).await, None);
-        let failure = "the restart command has failed (exit status: 1)";
+        let failure = "the restart command failed (exit status: 1)";
         assert_eq!(run_for(3).await.as_deref(), Some(failure));
     }
 }

@@ -101,7 +101,7 @@ impl Roll<'_> {
         let details = self.wait_until_back(step).await?;
         if details.version != version {
             return Err(CommandError::local(format!(
-                "it has returned with version {} instead of {version}",
+                "the node restarted with version {} instead of {version}",
                 details.version
             )));
         }
@@ -155,7 +155,7 @@ impl Roll<'_> {
             }
             if returned.starts == step.details.starts {
                 return Ok(Progress::Waiting(format!(
-                    "node {node_id} still runs as before, with version {}",
+                    "node {node_id} has not restarted yet, and still runs version {}",
                     returned.version
                 )));
             }
@@ -200,7 +200,7 @@ impl Roll<'_> {
         while let Progress::Waiting(reason) = look().await? {
             if !retries.can_retry() {
                 return Err(CommandError::local(format!(
-                    "after {} s of waiting, {reason}",
+                    "timed out after {} s: {reason}",
                     began.elapsed().as_secs()
                 )));
             }
@@ -218,8 +218,8 @@ impl Roll<'_> {
         let done = counted(self.restarted.len(), "node");
         error.map_message(|cause| {
             format!(
-                "halted at node {}, after restarting {done}: {cause}. No further node restarts. \
-                 Remove the cause, start any node that is down, and run this command again",
+                "halted at node {}, after restarting {done}: {cause}. No more nodes will be \
+                 restarted. Fix the cause, start any node that is down, and run this command again",
                 step.node_id()
             )
         })
@@ -283,6 +283,6 @@ fn check_versions(reports: &NodeReports, version: &str) -> Result<(), CommandErr
 
 fn restarted_again(node_id: u64) -> CommandError {
     CommandError::local(format!(
-        "node {node_id} has restarted once more, and may have crashed; see its log"
+        "node {node_id} restarted again unexpectedly, and may have crashed; see its log"
     ))
 }

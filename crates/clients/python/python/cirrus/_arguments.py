@@ -63,7 +63,7 @@ def keys_and_arguments(arguments: tuple[Any, ...], keys: Sequence[Text] | None) 
             raise TypeError("a call needs a key: call(procedure, key, ...) or call(procedure, ..., keys=[...])")
         return arguments[:1], arguments[1:]
     if isinstance(keys, (str, bytes, bytearray)):
-        raise TypeError("keys must be a list of keys; a single one is the argument behind the procedure")
+        raise TypeError("keys must be a list of keys; pass a single key as the second argument")
     return keys, arguments
 
 

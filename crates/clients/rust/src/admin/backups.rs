@@ -81,7 +81,12 @@ impl Admin<'_> {
                 retries = FOLLOW_RETRY.start_for(FOLLOW_TIMEOUT);
             }
 
-            let ended = || ClientError::new(Code::Unavailable, "the node has ended its reports");
+            let ended = || {
+                ClientError::new(
+                    Code::Unavailable,
+                    "the node ended the stream of progress reports",
+                )
+            };
             let error = outcome.err().unwrap_or_else(ended);
             let may_pass = match &error.failure {
                 Some(failure) => has_begun && !failure.is_permanent(),

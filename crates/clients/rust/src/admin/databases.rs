@@ -78,7 +78,7 @@ impl Admin<'_> {
             .await?;
         answer
             .schema
-            .ok_or_else(|| ClientError::new(Code::Internal, "the answer has no schema"))
+            .ok_or_else(|| ClientError::new(Code::Internal, "the response has no schema"))
     }
 
     /// Returns the schemas of all dbnames, without their DDL.
@@ -138,7 +138,7 @@ impl Admin<'_> {
         }
         Err(ClientError::new(
             Code::Unavailable,
-            "the walk ended before it was done",
+            "the migration's progress stream ended before the migration was complete",
         ))
     }
 

@@ -31,7 +31,7 @@ impl Admin<'_> {
         let answer = self.upload_library_with(request).await?;
         answer
             .library
-            .ok_or_else(|| ClientError::new(Code::Internal, "the answer names no library"))
+            .ok_or_else(|| ClientError::new(Code::Internal, "the response has no library"))
     }
 
     /// Stores source code as the next version of a library, with the options of the request.
@@ -67,7 +67,7 @@ impl Admin<'_> {
         let answer = self.raw.send(request).await?;
         answer
             .limits
-            .ok_or_else(|| ClientError::new(Code::Internal, "the answer names no limits"))
+            .ok_or_else(|| ClientError::new(Code::Internal, "the response has no limits"))
     }
 
     /// Returns every version of a library, and the history of its activations.

@@ -390,7 +390,8 @@ impl RawClient {
 /// Unwraps the field `previous` in the response to a write with `return_previous`. Fails if the
 /// node has ignored that request.
 pub fn previous_value(previous: Option<Box<GetResponse>>) -> Result<GetResponse, ClientError> {
-    let problem = "lacks the previous value, which needs version 0.4: see `cirrus upgrade status`";
+    let problem = "lacks the previous value, which requires Cirrus 0.4 on all nodes; see `cirrus \
+                   upgrade status`";
     match previous {
         Some(previous) => Ok(*previous),
         None => Err(ClientError::malformed_answer(problem)),
@@ -466,7 +467,7 @@ impl Retry {
 
         // The refusal's reason would say that nothing has happened, so only its text is passed on.
         let mut error = last_cause.into_error(address, self.outcome_unknown);
-        error.message += &format!("; the attempt before was refused: {}", refused.message);
+        error.message += &format!("; the previous attempt was refused: {}", refused.message);
         error
     }
 }

@@ -42,7 +42,8 @@ impl RawClient {
                 .await?;
             // A node that ignores `count_only` sends pairs, or no response at all.
             let Some(response) = response.filter(|response| response.pairs.is_empty()) else {
-                let problem = "a node of version 0.3 cannot count: see `cirrus upgrade status`";
+                let problem = "counting keys requires Cirrus 0.4, but the node runs 0.3; see \
+                               `cirrus upgrade status`";
                 return Err(Failure::new(Reason::ChangeRefused, problem).into());
             };
 

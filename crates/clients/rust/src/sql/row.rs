@@ -26,7 +26,10 @@ impl Row {
     pub fn get<T: FromValue>(&self, column: &str) -> Result<T> {
         let is_wanted = |name: &String| name.eq_ignore_ascii_case(column);
         let Some(index) = self.columns.iter().position(is_wanted) else {
-            let problem = format!("{column:?} is none of {:?}", self.columns);
+            let problem = format!(
+                "there is no column {column:?}; the columns are {:?}",
+                self.columns
+            );
             return Err(Failure::invalid_field("column", problem).into());
         };
         self.get_at(index)
@@ -41,7 +44,10 @@ impl Row {
         };
         let Some(converted) = T::from_value(value) else {
             let wanted = std::any::type_name::<T>();
-            let problem = format!("the {} in {name:?} is no {wanted}", value.type_name());
+            let problem = format!(
+                "the {} value in column {name:?} cannot be converted to {wanted}",
+                value.type_name()
+            );
             return Err(Failure::invalid_field("column", problem).into());
         };
         Ok(converted)

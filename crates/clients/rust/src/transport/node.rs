@@ -131,7 +131,10 @@ impl Node {
             Some(connection) => Ok(connection),
             None => match Box::pin(timeout(limit, self.dial(slot))).await {
                 Ok(dialed) => dialed,
-                Err(_) => Err(format!("no connection within {} ms", limit.as_millis())),
+                Err(_) => Err(format!(
+                    "connecting timed out after {} ms",
+                    limit.as_millis()
+                )),
             },
         }
     }

@@ -193,7 +193,10 @@ impl AttemptError {
             AttemptError::Foreign(Code::Unimplemented, message) if message.is_empty() => {
                 ClientError::new(
                     Code::Unimplemented,
-                    format!("node {node} does not know this request: it may run an older version"),
+                    format!(
+                        "node {node} does not support this request; the node may run an older \
+                         version of Cirrus"
+                    ),
                 )
             }
             AttemptError::Lost(problem) => ClientError::new(

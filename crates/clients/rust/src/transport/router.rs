@@ -126,7 +126,7 @@ impl Router {
             let value = HeaderValue::from_str(cluster_id).map_err(|_| {
                 ClientError::new(
                     tonic::Code::InvalidArgument,
-                    format!("{cluster_id:?} is no cluster id"),
+                    format!("{cluster_id:?} is not a valid cluster id"),
                 )
             })?;
             // This cannot fail, since the cell is new and still empty.

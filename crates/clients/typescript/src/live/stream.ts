@@ -45,7 +45,7 @@ export class LiveStream {
   #add(key: string, message: QueryMessage): SharedQuery {
     // A node would refuse the whole stream, and with it the queries that work.
     if (this.#queries.size >= QUERIES_MAX && [...this.#queries.values()].filter((query) => query.isWanted).length >= QUERIES_MAX) {
-      throw new RangeError(`a client can have ${QUERIES_MAX} different live queries`);
+      throw new RangeError(`a client can have at most ${QUERIES_MAX} different live queries`);
     }
     const query = new SharedQuery(message, this.#nodes.timeoutMs);
     this.#queries.set(key, query);

@@ -50,7 +50,7 @@ function encodeCell(value: Cell | boolean): SqlCell {
   if (typeof value === "number" || typeof value === "bigint") return create(SqlCellSchema, { kind: encodeNumber(value) });
   if (typeof value === "string") return create(SqlCellSchema, { kind: { case: "text", value } });
   if (value instanceof Uint8Array) return create(SqlCellSchema, { kind: { case: "blob", value } });
-  throw new TypeError(`a statement cannot take ${Object.prototype.toString.call(value)}`);
+  throw new TypeError(`unsupported type for an SQL parameter: ${Object.prototype.toString.call(value)}`);
 }
 
 /** Returns the value in the protocol's message. */

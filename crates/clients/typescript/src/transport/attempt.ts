@@ -95,7 +95,7 @@ export class Attempt<Output extends DescMessage> {
   async #send(request: Uint8Array, endsAtMs: number | undefined): Promise<void> {
     const headers: Record<string, string> = { "content-type": "application/grpc-web+proto", "x-grpc-web": "1" };
     const authorization = await this.#nodes.authorization().catch((cause: unknown) => {
-      throw new FailedAttempt(new CirrusError("UNAUTHENTICATED", `there is no token: ${describe(cause)}`, { cause }));
+      throw new FailedAttempt(new CirrusError("UNAUTHENTICATED", `cannot get a token: ${describe(cause)}`, { cause }));
     });
     if (authorization !== undefined) headers["authorization"] = authorization;
     if (endsAtMs !== undefined) headers["grpc-timeout"] = deadlineHeader(endsAtMs - performance.now());
@@ -119,13 +119,13 @@ export class Attempt<Output extends DescMessage> {
     let frame = this.#frames.next();
     while (frame === undefined) {
       const chunk = await this.#response.read();
-      if (chunk === undefined) throw new Error("the answer is incomplete");
+      if (chunk === undefined) throw new Error("the response is incomplete");
       this.#frames.push(chunk);
       frame = this.#frames.next();
     }
     if ("message" in frame) return fromBinary(this.#method.output, frame.message);
 
-    if (this.#frames.hasUnreadBytes || (await skipRest(this.#response)) > 0) throw malformedAnswer("goes on after its trailers");
+    if (this.#frames.hasUnreadBytes || (await skipRest(this.#response)) > 0) throw malformedAnswer("continues after its trailers");
     this.#complete(frame.trailers);
     return undefined;
   }
@@ -137,7 +137,7 @@ export class Attempt<Output extends DescMessage> {
   }
 
   #timedOut(limitMs: number): FailedAttempt {
-    const silent = this.#call === undefined ? "the function for the token" : this.endpoint;
+    const silent = this.#call === undefined ? "the token callback" : this.endpoint;
     const error = new CirrusError("DEADLINE_EXCEEDED", `${silent} did not answer within ${Math.round(limitMs)} ms`);
     return new FailedAttempt(error, this.#call === undefined ? "retry" : this.#adviceWithoutAnswer());
   }

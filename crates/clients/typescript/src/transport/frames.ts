@@ -68,7 +68,7 @@ function payloadLength(header: number[]): number {
   const flags = header[0];
   if (flags !== 0 && flags !== TRAILERS_FLAG) throw malformedAnswer(`has a frame with the unknown flags ${flags}`);
   const length = header.slice(1).reduce((higher, byte) => higher * 256 + byte);
-  if (length > ANSWER_BYTES_MAX) throw malformedAnswer(`has a message of ${length} bytes`);
+  if (length > ANSWER_BYTES_MAX) throw malformedAnswer(`has a message of ${length} bytes, above the limit of ${ANSWER_BYTES_MAX}`);
   return length;
 }
 

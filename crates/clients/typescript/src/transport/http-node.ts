@@ -113,7 +113,7 @@ class NodeResponse implements HttpResponse {
       if (chunk !== null) return chunk;
       // Only then is the connection back in its pool, where the caller's next request finds it.
       if (message.readableEnded) return undefined;
-      if (message.destroyed) throw new Error("it was closed before the end of the answer");
+      if (message.destroyed) throw new Error("the connection closed before the end of the response");
       await new Promise<void>((resolve) => (this.#wakeReader = resolve));
     }
   }

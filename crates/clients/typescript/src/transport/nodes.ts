@@ -18,7 +18,7 @@ export class Nodes {
   #index: number;
 
   constructor(options: CirrusOptions) {
-    if (options.endpoints.length === 0) throw new TypeError("endpoints is empty");
+    if (options.endpoints.length === 0) throw new TypeError("endpoints must not be empty");
     if (options.token !== undefined && options.login !== undefined) throw new TypeError("pass a token or a login, not both");
     this.timeoutMs = options.timeoutMs ?? 10_000;
     this.attemptTimeoutMs = options.attemptTimeoutMs ?? 2000;
@@ -50,7 +50,7 @@ export class Nodes {
     if (token === undefined) return undefined;
     const text = (typeof token === "string" ? token : await token()).trim();
     // The error of `fetch` for such a header would quote the token.
-    if (!/^[!-~]+$/.test(text)) throw new TypeError("the token is empty, or has characters that a token cannot have");
+    if (!/^[!-~]+$/.test(text)) throw new TypeError("the token is empty, or contains spaces or other invalid characters");
     return `Bearer ${text}`;
   }
 }

@@ -35,7 +35,9 @@ impl QuarantineFile {
         match read(&*disk, &path) {
             Ok(list) => quarantine.change(|incidents| incidents.merge(list.incidents)),
             Err(failure) => {
-                tracing::error!(path = %path.display(), %failure, "starts without its quarantine")
+                tracing::error!(path = %path.display(), %failure, "cannot read the list of \
+                                                                   quarantined code; starting \
+                                                                   without the list")
             }
         }
         let stored = Mutex::new(quarantine.incidents());

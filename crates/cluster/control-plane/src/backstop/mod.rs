@@ -109,7 +109,8 @@ impl Backstop {
             let outcome = self.spread_on_own_runtime();
             drop(done);
 
-            tracing::error!(%description, "users' code has caused an incident");
+            tracing::error!(%description, "a procedure or SQL statement has caused an incident; \
+                                           see `cirrus status`");
             if let Err(failure) = outcome {
                 tracing::error!(%failure, "the incident is not stored yet");
             }
@@ -205,8 +206,9 @@ impl Backstop {
             self.exchange(&self.peers).await;
             let id = &request.incident_id;
             if !self.knows_incident(id) {
-                let problem =
-                    format!("there is no incident \"{id:.40}\". `cirrus status` lists them");
+                let problem = format!(
+                    "there is no incident \"{id:.40}\". `cirrus status` lists the incidents"
+                );
                 return Err(Failure::invalid_field("incident_id", problem));
             }
 
@@ -236,7 +238,7 @@ impl Backstop {
                 Err(elapsed) => Err(Failure::internal(elapsed)),
             };
             if let Err(failure) = stored {
-                tracing::error!(%failure, "restarts although the incident is not stored");
+                tracing::error!(%failure, "restarting, although the incident could not be stored");
             }
             lease
         })
@@ -258,11 +260,13 @@ impl Backstop {
 
             if self.quarantine.taint() == Taint::Stalled {
                 if self.postponements() == 0 {
-                    tracing::warn!("puts off its restart until the cluster can spare this node");
+                    tracing::warn!(
+                        "postponing this node's restart until the cluster can spare the node"
+                    );
                 }
                 self.postponements.fetch_add(1, Ordering::Relaxed);
             } else if began.elapsed() >= TURN_TIMEOUT {
-                tracing::warn!("restarts although another node may be restarting");
+                tracing::warn!("restarting, although another node may also be restarting");
                 return self.leases.claim();
             }
             sleep(Duration::from_millis(rand::random_range(TURN_BACKOFF_MS))).await;

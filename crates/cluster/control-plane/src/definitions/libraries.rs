@@ -82,7 +82,8 @@ impl Definitions {
             Ok(warnings) => Ok(LintLibraryResponse { warnings }),
             Err(_) => Err(Failure::new(
                 Reason::DeadlineExceeded,
-                "the source was not linted before the deadline",
+                "the request timed out before the Lua source was linted; retry with a longer \
+                 timeout",
             )),
         }
     }

@@ -203,5 +203,8 @@ impl Definitions {
 
 /// Converts a failure to end a deleted schedule in its shard into one for the client.
 fn may_still_run(failure: Failure) -> Failure {
-    failure.unfinished("the catalog has no such schedule any more, but its shard may still run it")
+    failure.unfinished(
+        "the schedule was deleted, but its shard has not confirmed the deletion and may still run \
+         the schedule",
+    )
 }

@@ -154,8 +154,8 @@ impl Definitions {
             Count::AtLeast(count) => format!("at least {}", databases_have(count)),
             Count::Unknown(failure) => {
                 return Ok(Some(format!(
-                    "the databases that have run version {first} could not be counted ({failure}). \
-                     Try again"
+                    "the databases that have run version {first} could not be counted \
+                     ({failure}); retry the command"
                 )));
             }
         };
@@ -185,15 +185,15 @@ impl Definitions {
             Count::AtLeast(count) => format!("at least {}", databases_have(count)),
             Count::Unknown(failure) => {
                 return Some(format!(
-                    "a database may have run a version of schema {dbname} just before its \
-                     withdrawal, and the check for that has failed ({failure}): see {status}"
+                    "a database may have run a version of schema {dbname} just before the version \
+                     was withdrawn, and checking the databases failed ({failure}): see {status}"
                 ));
             }
         };
         Some(format!(
-            "{subject} run a withdrawn version of schema {dbname}. Such a database keeps \
-             its data, but cannot be upgraded, so its writes can fail. {status} names the \
-             databases, and the commands that bring them back"
+            "{subject} run a withdrawn version of schema {dbname}. Such a database keeps its \
+             data, but cannot be upgraded, so its writes can fail. {status} lists the databases, \
+             and the commands that repair them"
         ))
     }
 

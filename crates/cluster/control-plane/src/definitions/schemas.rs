@@ -57,7 +57,8 @@ impl Definitions {
             .await
             .map_err(Failure::internal)??;
         if *change.current() != latest {
-            let problem = "this node's catalog does not have the schema's latest version yet";
+            let problem = "this node has not received the schema's latest version yet; retry \
+                           shortly";
             return Err(Failure::new(Reason::NotReady, problem));
         }
         Ok(change)
@@ -207,7 +208,8 @@ impl Definitions {
         if rollout.is_some_and(|rollout| rollout.state() != SqlRolloutState::Done) {
             return Err(Failure::new(
                 Reason::ChangeRefused,
-                "the schema has an unfinished rollout: resume or finish that",
+                "the schema has an unfinished rollout; see `cirrus sql schema status`, and finish \
+                 the rollout first",
             ));
         }
 

@@ -61,7 +61,7 @@ impl Membership {
         if self.config.expected_nodes > 1 && !self.config.needs_tls {
             tracing::warn!(
                 "if all nodes lose their disks, --expect lets them create a second, empty \
-                 cluster: leave it out"
+                 cluster; remove --expect from the command line"
             );
         }
         self.tasks.start(Registering {
@@ -115,7 +115,8 @@ impl Membership {
     /// admit this node at any level, and a member that is still catching up may report an old one.
     async fn check_cluster_level(&self, found: &Discovery) -> Result<(), Failure> {
         let own_id = self.cluster.node_id();
-        let mut last_failure = waiting("waits for a node that has the catalog".to_owned());
+        let mut last_failure =
+            waiting("waiting for a node that has the catalog (the cluster's metadata)".to_owned());
         for address in found.members() {
             match self
                 .peers
@@ -147,7 +148,8 @@ impl Membership {
         self.found_nodes.lock().clone_from(&ids);
         if nodes.len() != expected as usize {
             return Err(waiting(format!(
-                "--expect {expected}, but --join names {}, with this one",
+                "this node has --expect {expected}, but --join names {}, including this node; the \
+                 numbers must match",
                 counted(nodes.len(), "node")
             )));
         }
@@ -155,7 +157,7 @@ impl Membership {
 
         let lowest_id = ids[0];
         if lowest_id != local.node_id {
-            let text = format!("waits for node {lowest_id} to create the cluster");
+            let text = format!("waiting for node {lowest_id} to create the cluster");
             return Err(waiting(text));
         }
 
@@ -170,7 +172,10 @@ impl Membership {
         &self,
         addresses: impl Iterator<Item = &str>,
     ) -> Result<JoinResponse, Failure> {
-        let mut last_failure = Failure::new(Reason::NoLeader, "no other node is known");
+        let mut last_failure = Failure::new(
+            Reason::NoLeader,
+            "no other node is known; list the cluster's nodes in --join",
+        );
         for address in addresses {
             let request = JoinRequest {
                 from: Some(self.replication.greeting()),
@@ -262,13 +267,13 @@ fn check_all_expect(found: &Discovery, expected: u32) -> Result<(), Failure> {
     if expected == 0 {
         return Err(waiting(format!(
             "none of the nodes that --join names belongs to a cluster ({} do not answer){hint}. \
-             If these nodes never had one, `cirrus cluster init` creates it",
+             To create a new cluster, run `cirrus cluster init`",
             silent.len()
         )));
     }
     if !silent.is_empty() {
         return Err(waiting(format!(
-            "waits for {expected} nodes to create a cluster with; no answer from {}{hint}",
+            "waiting for {expected} nodes to create a cluster; no answer from {}{hint}",
             silent.join(", ")
         )));
     }
@@ -276,7 +281,8 @@ fn check_all_expect(found: &Discovery, expected: u32) -> Result<(), Failure> {
     for (address, answer) in found.answers() {
         if answer.expected_nodes != expected {
             return Err(waiting(format!(
-                "the node at {address} has --expect {}, this one {expected}",
+                "the node at {address} has --expect {}, but this node has --expect {expected}; \
+                 use the same value on all nodes",
                 answer.expected_nodes
             )));
         }
@@ -291,13 +297,13 @@ fn check_all_have_found(found: &Discovery, ids: &[u64]) -> Result<(), Failure> {
         let their_ids = answer.found_node_ids.as_slice();
         if their_ids.is_empty() {
             return Err(waiting(format!(
-                "waits until the node at {address} has found all others"
+                "waiting until the node at {address} has found all other nodes"
             )));
         }
         if their_ids != ids {
             return Err(waiting(format!(
-                "the node at {address} found nodes {their_ids:?}, this one {ids:?}: --join must \
-                 name the same"
+                "the node at {address} found nodes {their_ids:?}, but this node found {ids:?}; \
+                 --join must name the same nodes everywhere"
             )));
         }
     }
@@ -339,9 +345,12 @@ impl Task for Joining {
 
         let refused_for = self.note_refusal(&failure);
         if failure.metadata.contains_key(HOLDER_ANSWERS) || refused_for > REFUSED_MAX {
-            tracing::error!(reason = failure.message, "gives up joining the cluster");
+            tracing::error!(
+                reason = failure.message,
+                "giving up joining the cluster; fix the cause, and restart this node"
+            );
             self.membership.cluster.set_waits_for(format!(
-                "{}. It does not try again until it is restarted",
+                "{}. This node does not try to join again until it is restarted",
                 failure.message
             ));
             return Ok(Next::Done);
@@ -379,7 +388,7 @@ impl Task for Registering {
             Some(failure) if failure.reason == Reason::NodeConflict && has_changed => {
                 tracing::warn!(
                     reason = failure.message,
-                    "another node does not register this one"
+                    "another node refuses to register this node"
                 );
             }
             Some(failure) => tracing::debug!(%failure, "this start is not registered yet"),

@@ -101,8 +101,8 @@ impl Discovery {
         for (address, answer) in self.answers() {
             if answer.encrypts != encrypts {
                 return Err(conflict(format!(
-                    "only one of this node and the node at {address} has the section \
-                     [encryption]: all nodes need it, or none"
+                    "this node and the node at {address} disagree about encryption at rest; \
+                     configure the section [encryption] on all nodes or on none"
                 )));
             }
             if let Some(cluster_id) = cluster_of(answer) {
@@ -112,7 +112,8 @@ impl Discovery {
 
         if clusters.len() > 1 {
             return Err(conflict(format!(
-                "--join names nodes of several clusters: {clusters:?}"
+                "--join names nodes of several clusters: {clusters:?}; list the nodes of only one \
+                 cluster"
             )));
         }
         Ok(clusters.first().copied())
@@ -132,14 +133,15 @@ impl Discovery {
                 && known.incarnation != other.incarnation
             {
                 return Err(conflict(format!(
-                    "the nodes at {} and {address} both have --node-id {}",
+                    "the nodes at {} and {address} both have --node-id {}; give each node a \
+                     unique id",
                     known.address, known.node_id
                 )));
             }
             for known in nodes.values() {
                 if known.address == other.address && known.node_id != other.node_id {
                     return Err(conflict(format!(
-                        "nodes {} and {} both have --advertise {}",
+                        "nodes {} and {} both have --advertise {}; give each node its own address",
                         known.node_id, other.node_id, other.address
                     )));
                 }

@@ -266,7 +266,7 @@ impl Task for Completion {
             return Ok(Next::Done);
         }
         if let Err(failure) = self.membership.advance(&self.founding, self.began).await {
-            tracing::warn!(%failure, "a step of founding the cluster failed and is tried again");
+            tracing::warn!(%failure, "a step of creating the cluster failed; retrying");
         }
         Ok(if self.began.elapsed() > TAKE_OVER_DELAY * 2 {
             Next::After(SLOW_PAUSE)

@@ -100,7 +100,8 @@ impl Membership {
         for expected in expectations.chain([self.config.expected_nodes]) {
             if !may_found(expected, count) {
                 let text = format!(
-                    "one of these {count} nodes has --expect {expected}: restart it without"
+                    "one of these {count} nodes has --expect {expected}; restart that node \
+                     without --expect"
                 );
                 return Err(Failure::new(Reason::NodeConflict, text));
             }

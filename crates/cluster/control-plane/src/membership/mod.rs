@@ -97,7 +97,11 @@ impl Membership {
         if let Some(founding) = request.founding {
             let is_expected = may_found(self.config.expected_nodes, founding.nodes.len());
             if !is_expected && self.cluster.info().is_none() {
-                let text = format!("node {} waits for no such cluster", self.cluster.node_id());
+                let text = format!(
+                    "node {} was started with an --expect that does not match the size of the new \
+                     cluster",
+                    self.cluster.node_id()
+                );
                 return Err(Failure::new(Reason::NodeConflict, text));
             }
             self.adopt(founding).await?;
@@ -129,10 +133,7 @@ impl Membership {
         // Only log a refusal, and answer anyway. A greeting just reports an address; nodes check
         // each other's identity when they open links.
         if let Err(failure) = self.replication.admit(greeting) {
-            tracing::warn!(
-                why = failure.message,
-                "a node greets this one and is refused"
-            );
+            tracing::warn!(why = failure.message, "refused another node's handshake");
         }
     }
 }

@@ -170,11 +170,12 @@ impl Registrar {
         match self.greet_at(address).await {
             Ok(reached) if reached == *joining => Ok(()),
             Ok(reached) => Err(conflict(format!(
-                "{reached} answers at the address that node {id} gives as its own: check its \
+                "node {id} advertises an address at which {reached} answers instead; check its \
                  --advertise"
             ))),
             Err(failure) => Err(conflict(format!(
-                "node {id} is not reached at {address}, which it gives as its address: {failure}"
+                "node {id} is unreachable at its advertised address {address}; check --advertise \
+                 and the firewall: {failure}"
             ))),
         }
     }
@@ -192,8 +193,9 @@ impl Registrar {
             return Ok(());
         }
         let text = format!(
-            "node {node_id} does not have its data, and without it there is no majority in {}. \
-             Mount its disk and restart it, or start the other nodes that are down",
+            "node {node_id} does not have its data, and without that data there is no quorum in \
+             {}. Mount the node's disk and restart the node, or start the other nodes that are \
+             down",
             named_shards(&shard_ids)
         );
         Err(Failure::new(Reason::NodeConflict, text))

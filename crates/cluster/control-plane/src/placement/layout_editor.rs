@@ -154,7 +154,7 @@ impl LayoutEditor {
         if after.version != before.version {
             return Err(Failure::new(
                 Reason::NotReady,
-                "another change to the cluster came first",
+                "the cluster configuration changed concurrently; retry the command",
             ));
         }
 

@@ -119,8 +119,8 @@ fn check_is_upgraded(node: &NodeStatus) -> Result<(), Failure> {
     let problem = match &node.details {
         Some(details) if details.feature_level_max >= feature_level::MAX => return Ok(()),
         Some(details) => format!("still runs version {}: upgrade it first", details.version),
-        None => "does not answer, so its version is unknown: start it, if necessary with an empty \
-                 directory"
+        None => "does not answer, so its version is unknown; start the node, if necessary with an \
+                 empty data directory"
             .to_owned(),
     };
     let text = format!("node {} {problem}", node.node_id);

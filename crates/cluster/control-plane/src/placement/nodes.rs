@@ -269,7 +269,7 @@ pub(crate) fn check_address(address: &str) -> Result<(), String> {
 
     match address.rsplit_once(':') {
         Some(("0.0.0.0" | "[::]", _)) => Err(format!(
-            "other nodes cannot reach {address}: name the machine"
+            "other nodes cannot reach {address}; use the machine's host name or IP address"
         )),
         Some((host, port)) if is_host(host) && port.parse::<NonZeroU16>().is_ok() => Ok(()),
         _ => Err(format!(

@@ -324,7 +324,7 @@ async fn quiesce_for(
 
     // A hand-over to a node that has gone in the meantime would stall the shard's writes.
     if !replication.is_connected(node_id) {
-        let text = format!("node {node_id} is no longer reached");
+        let text = format!("node {node_id} is no longer reachable");
         return Err(Failure::new(Reason::NoLeader, text));
     }
     // One that has begun to stop in the meantime may already have handed over its own shards.

@@ -88,7 +88,9 @@ fn apply(draft: &mut Draft, change: &Change, now_ms: u64) -> Result<ClusterSetti
             let Some(earlier) = versions.iter().find(|earlier| earlier.version == *version) else {
                 let first = versions[0].version;
                 let last = current.version;
-                let problem = format!("must be a kept version, {first} to {last}, not {version}");
+                let problem = format!(
+                    "must be a version in the settings history, {first} to {last}, not {version}"
+                );
                 return Err(Failure::invalid_field("rollback_to", problem));
             };
             values.clone_from(&earlier.values);
@@ -123,8 +125,8 @@ fn check_replication_factor(factor: u64, layout: &StoredLayout) -> Result<(), Fa
     let is_raised = factor > layout.setting(&REPLICATION_FACTOR);
     if is_raised && factor > nodes {
         let text = format!(
-            "{factor} replicas need {factor} nodes, and the cluster has {nodes}: `cirrus cluster \
-             add`"
+            "{factor} replicas need {factor} nodes, and the cluster has {nodes}; add nodes first \
+             with `cirrus cluster add`"
         );
         return Err(Failure::new(Reason::ChangeRefused, text));
     }

@@ -62,15 +62,18 @@ impl Draft {
 
     fn check_replacement(&self, node_id: u64, replacement_id: u64) -> Result<(), Failure> {
         if let Err(failure) = self.check_member("replacement_node_id", replacement_id) {
-            let message = format!("{}. Add it first: `cirrus cluster add`", failure.message);
+            let message = format!(
+                "{}. Add the new node first with `cirrus cluster add`",
+                failure.message
+            );
             return Err(Failure { message, ..failure });
         }
 
         let is_usable = self.is_active(replacement_id) && self.works(replacement_id);
         if replacement_id == node_id || !is_usable {
             return refused(format!(
-                "node {replacement_id} cannot replace node {node_id}: that takes another node \
-                 that is active and running"
+                "node {replacement_id} cannot replace node {node_id}: the replacement must be \
+                 another node that is active and running"
             ));
         }
         Ok(())
@@ -164,7 +167,8 @@ impl Draft {
         let replicas = self.layout.replicas_wanted();
         if replicas == 0 {
             return refused(format!(
-                "node {node_id} is the last active node: all data would be lost"
+                "node {node_id} is the last active node, so all data would be lost without it; \
+                 add another node first"
             ));
         }
         if let Some(leaderless) = self.leaderless() {

@@ -14,7 +14,8 @@ const SPLIT_MS: u64 = 600;
 /// Bounds the work. No shard needs more moves than twice its number of replicas.
 const MOVES_PER_SHARD_MAX: usize = 16;
 /// What to do if no node can take a replica.
-const REMEDY: &str = "start the nodes that are down, free some space, or `cirrus cluster add`";
+const REMEDY: &str = "start the nodes that are down, free disk space, or add a node with `cirrus \
+                      cluster add`";
 
 /// What would happen if each move were completed at once.
 pub(super) struct Forecast {
@@ -79,7 +80,9 @@ impl Draft {
     fn obstacles(&self, forecast: &Forecast) -> Vec<String> {
         let mut obstacles = Vec::new();
         if self.layout.paused {
-            obstacles.push("moves are paused: `cirrus cluster resume`".to_owned());
+            obstacles.push(
+                "replica moves are paused; run `cirrus cluster resume` to continue".to_owned(),
+            );
         }
         obstacles.extend(self.leaderless_except(self.emerging_shard()));
         obstacles.extend(self.waiting_split());
@@ -106,7 +109,7 @@ impl Draft {
                 && facts.unreached.contains(&next.to_node_id)
             {
                 return Some(format!(
-                    "the leader of shard {} does not reach node {}",
+                    "the leader of shard {} cannot reach node {}; check the node and the network",
                     next.shard_id, next.to_node_id
                 ));
             }
@@ -171,7 +174,9 @@ impl Draft {
         shard_ids.retain(|id| self.facts(*id).is_none() && Some(*id) != ignored_id);
 
         let shards = name_if_any(&shard_ids)?;
-        Some(format!("no leader answers for {shards}"))
+        Some(format!(
+            "no leader answers for {shards}; see `cirrus status`"
+        ))
     }
 
     /// Describes why an active node gets no replicas now, if it does not.
@@ -205,7 +210,8 @@ impl Draft {
 
         let shards = name_if_any(&shard_ids)?;
         Some(format!(
-            "the balancing of {shards} waits until a split's leftovers are deleted"
+            "rebalancing {shards} waits until the leftovers of a recent split are deleted, which \
+             happens automatically"
         ))
     }
 
@@ -222,7 +228,7 @@ impl Draft {
 
         let shards = name_if_any(&shard_ids)?;
         Some(format!(
-            "no running node with enough space can take a further replica of {shards}: {REMEDY}"
+            "no running node with enough space can take another replica of {shards}: {REMEDY}"
         ))
     }
 

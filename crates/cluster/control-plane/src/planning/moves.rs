@@ -360,7 +360,10 @@ impl Draft {
         }
 
         let best = best?;
-        let reason = format!("node {} carries more than node {}", best.from, best.to);
+        let reason = format!(
+            "node {} is more heavily loaded than node {}",
+            best.from, best.to
+        );
         Some(best.shard.moved(best.from, best.to, reason))
     }
 

@@ -57,8 +57,8 @@ impl Draft {
         }
 
         let remedy = match self.spare_wait_seconds() {
-            Some(seconds) => format!("one splits by itself after {seconds} s"),
-            None => "`cirrus cluster split` makes more".to_owned(),
+            Some(seconds) => format!("a shard splits automatically after {seconds} s"),
+            None => "create more shards with `cirrus cluster split`".to_owned(),
         };
         let nodes = counted(spare_nodes, "node");
         Some(format!(

@@ -64,7 +64,8 @@ impl Draft {
     fn check_may_grow(&self, shard_id: u32, planned: u32, wanted: u32) -> Result<(), Failure> {
         if shard_id != ANY_SHARD && wanted != planned + 1 {
             return refused(format!(
-                "this split would make {} shards, not {wanted}; another one may have come first",
+                "this split would make {} shards, not {wanted}; another split may have run \
+                 concurrently, so check `cirrus status`",
                 planned + 1
             ));
         }
@@ -74,8 +75,8 @@ impl Draft {
                 format!("the cluster has {planned} shards already, and shards cannot be merged")
             } else {
                 format!(
-                    "{planned} shards are planned already: `cirrus cluster split --cancel` drops \
-                     the waiting splits"
+                    "{planned} shards are planned already; to cancel the waiting splits, run \
+                     `cirrus cluster split --cancel`"
                 )
             };
             return refused(text);
@@ -262,7 +263,7 @@ impl Draft {
             return None;
         }
         Some(format!(
-            "none of its nodes has {needed_percent} % of a processor idle"
+            "none of the shard's nodes has {needed_percent} % of a CPU core idle"
         ))
     }
 
@@ -309,7 +310,7 @@ impl Draft {
         let is_as_laid_out = wanted.moving.is_none() && wanted.voters.iter().eq(&facts.voters);
         let has_only_voters = facts.learners.is_empty() && facts.lost_voters.is_empty();
         if !is_as_laid_out || !has_only_voters || facts.is_changing {
-            return Some("a replica is being moved or filled".to_owned());
+            return Some("a replica is being moved or copied".to_owned());
         }
         if facts.lag_entries > LAG_MAX {
             return Some("a replica is catching up".to_owned());
@@ -332,7 +333,9 @@ impl Draft {
             return Some("has less free space than the shard's size");
         }
         if node.free_bytes - shard.bytes <= self.bytes_owed_to_splits(node_id) {
-            return Some("needs its free space until the leftovers of earlier splits are deleted");
+            return Some(
+                "needs its free disk space until the leftovers of earlier splits are deleted",
+            );
         }
         if !node.is_ready {
             return Some("is not ready");

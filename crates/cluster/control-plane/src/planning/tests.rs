@@ -330,7 +330,7 @@ fn a_busy_shard_waits_for_an_idle_processor_and_a_large_one_does_not() {
         draft.advance();
         assert_eq!(draft.layout.running_split().is_some(), splits);
         let warnings = draft.split_warnings().concat();
-        assert_eq!(warnings.contains("of a processor idle"), !splits);
+        assert_eq!(warnings.contains("of a CPU core idle"), !splits);
     }
 }
 
@@ -426,7 +426,7 @@ fn the_plan_names_shards_that_no_node_has_space_for() {
         .bytes = 1000;
     let obstacles = settled(draft).plan().obstacles;
     assert!(
-        obstacles.len() == 1 && obstacles[0].contains("a further replica of shard 2"),
+        obstacles.len() == 1 && obstacles[0].contains("another replica of shard 2"),
         "{obstacles:?}"
     );
 }

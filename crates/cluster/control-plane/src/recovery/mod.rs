@@ -348,7 +348,8 @@ impl Recovery {
                 listed(silent)
             };
             return Err(refused(format!(
-                "the lost nodes must be exactly those that do not answer: {expected}"
+                "the list of lost nodes must match the nodes that do not answer, which are: \
+                 {expected}"
             )));
         }
 
@@ -357,7 +358,9 @@ impl Recovery {
             // Only a node that runs can have a broken link.
             let has_broken_link = !links.cut_off_from(node_id).is_empty();
             if self.replication.can_call(node_id) || has_broken_link {
-                return Err(refused(format!("node {node_id} is running")));
+                return Err(refused(format!(
+                    "node {node_id} is running, so the node cannot be declared lost"
+                )));
             }
         }
         Ok(())
@@ -370,7 +373,7 @@ impl Recovery {
         while let Err(failure) = self.finish_recovery(deadline).await {
             if !retries.can_retry() {
                 let message = format!(
-                    "the recovery is not complete: run it again. {}",
+                    "the recovery is not complete; run `cirrus recover` again. {}",
                     failure.message
                 );
                 return Err(Failure { message, ..failure });

@@ -114,8 +114,8 @@ impl Size {
             ));
         }
         message.push_str(
-            ". A user never spans shards, so further nodes do not help. Spread the data over \
-             several users or Redis databases, delete some, or raise `split_mib`",
+            ". A user never spans shards, so more nodes do not help. Spread the data over several \
+             users or Redis databases, delete data, or raise the setting `split_mib`",
         );
         Some(message)
     }

@@ -24,7 +24,8 @@ use crate::wording::{listed, named_nodes, named_shards};
 /// cluster.
 const REPLICAS_BEGIN_WITHIN: Duration = Duration::from_secs(15);
 
-const CATALOG_NOT_IN_FORCE: &str = "has not put the catalog into force yet";
+const CATALOG_NOT_IN_FORCE: &str =
+    "has not finished loading the catalog (the cluster's metadata) yet";
 
 /// This node's running replicas, by shard.
 type Replicas = BTreeMap<u32, Arc<Shard>>;
@@ -163,12 +164,13 @@ impl LocalStatus {
         phase: Phase,
     ) -> Option<String> {
         if !self.cluster.is_registered() {
-            return Some("not in the cluster's catalog yet".to_owned());
+            return Some("not registered in the cluster's catalog yet".to_owned());
         }
         for (shard_id, problem) in self.replication.lost_replicas() {
             if self.counts_for_readiness(layout, shard_id) {
                 return Some(format!(
-                    "shard {shard_id} waits to be filled again: {problem}"
+                    "the replica of shard {shard_id} waits to be copied again from the leader: \
+                     {problem}"
                 ));
             }
         }
@@ -213,7 +215,7 @@ impl LocalStatus {
     /// Names the likely cause of some of `shard_count` shards having no leader.
     fn explain_missing_leaders(&self, leaderless: &[u64], shard_count: usize) -> String {
         if let Some((node_id, refusal)) = self.replication.refusals().into_iter().next() {
-            return format!("node {node_id} refuses this one: {refusal}");
+            return format!("node {node_id} refuses this node: {refusal}");
         }
 
         let local_id = self.cluster.node_id();
@@ -227,7 +229,7 @@ impl LocalStatus {
         if !shut_out.is_empty() {
             let symptom = describe(leaderless, shard_count, &[]);
             let nodes = named_nodes(&shut_out);
-            return format!("{symptom}: {nodes} cannot connect to this one");
+            return format!("{symptom}: {nodes} cannot connect to this node");
         }
 
         let unreached: Vec<u64> = self
@@ -291,12 +293,16 @@ impl LocalStatus {
             }
             let replica = shards.get(shard_id);
             if !replica.is_some_and(|replica| replica.is_established()) {
-                return Some(format!("shard {shard_id} is still being filled"));
+                return Some(format!(
+                    "shard {shard_id} is still being copied to this node"
+                ));
             }
         }
 
         let shard_id = self.unfilled_split_shard(layout, shards)?;
-        Some(format!("shard {shard_id} is still being filled"))
+        Some(format!(
+            "shard {shard_id} is still being copied to this node"
+        ))
     }
 
     /// Returns the new shard of the running split, if this node should vote in it and cannot yet.
@@ -324,7 +330,9 @@ impl LocalStatus {
             // In a large cluster, most nodes never vote in the catalog.
             let should_vote = shard_id != CATALOG_SHARD || node_count <= first_voters_max(shard_id);
             if should_vote && !shard.is_established() {
-                return Some(format!("shard {shard_id} is still being filled"));
+                return Some(format!(
+                    "shard {shard_id} is still being copied to this node"
+                ));
             }
         }
 
@@ -367,7 +375,10 @@ fn refilled_replica(shards: &Replicas) -> Option<String> {
     let is_refilled =
         |shard: &&Arc<Shard>| shard.caught_up_index().is_none() && !shard.is_established();
     let shard = shards.values().find(is_refilled)?;
-    Some(format!("shard {} is still being filled", shard.id()))
+    Some(format!(
+        "shard {} is still being copied to this node",
+        shard.id()
+    ))
 }
 
 /// Whether a replica keeps its node from being ready because it knows no leader.
@@ -395,8 +406,8 @@ fn describe(leaderless: &[u64], shard_count: usize, unreached: &[u64]) -> String
     };
     match unreached {
         [] => symptom,
-        [one] => format!("{symptom}: node {one} is not reached"),
-        some => format!("{symptom}: nodes {} are not reached", listed(some)),
+        [one] => format!("{symptom}: node {one} is unreachable"),
+        some => format!("{symptom}: nodes {} are unreachable", listed(some)),
     }
 }
 
@@ -410,14 +421,14 @@ mod tests {
             (
                 &[1, 4, 7][..],
                 &[2, 3][..],
-                "shards 1, 4 and 7 have no leader: nodes 2 and 3 are not reached",
+                "shards 1, 4 and 7 have no leader: nodes 2 and 3 are unreachable",
             ),
-            (&[4], &[2], "shard 4 has no leader: node 2 is not reached"),
+            (&[4], &[2], "shard 4 has no leader: node 2 is unreachable"),
             (&[0, 4], &[], "shards 0 and 4 have no leader"),
             (
                 &[0, 1, 2, 3, 4, 5, 6, 7, 8],
                 &[2, 3],
-                "no shard has a leader: nodes 2 and 3 are not reached",
+                "no shard has a leader: nodes 2 and 3 are unreachable",
             ),
         ] {
             assert_eq!(describe(leaderless, 9, unreached), expected);

@@ -217,7 +217,7 @@ impl Surveyor {
     ) -> Answers<GetMetricsResponse> {
         let ask = |node: Node| async move {
             if !self.replication.can_call(node.node_id) {
-                return Err(Failure::new(Reason::NoLeader, "the node is not reached"));
+                return Err(Failure::new(Reason::NoLeader, "the node is unreachable"));
             }
             let recipient = Recipient::from(&node);
             let asking = self.peers.metrics(&recipient, request.clone());
@@ -639,8 +639,11 @@ fn works(node: &NodeStatus) -> bool {
 }
 
 pub(crate) fn no_catalog() -> Failure {
-    Failure::new(Reason::NotReady, "this node does not have the catalog yet")
-        .retry_after(Duration::from_millis(100))
+    Failure::new(
+        Reason::NotReady,
+        "this node has not received the cluster's metadata yet; retry shortly, or use another node",
+    )
+    .retry_after(Duration::from_millis(100))
 }
 
 #[cfg(test)]

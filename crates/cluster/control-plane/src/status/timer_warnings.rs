@@ -18,7 +18,7 @@ fn pause_warnings(health: &TimerHealth) -> Vec<String> {
     let mut warnings = Vec::new();
     if health.is_all_paused {
         warnings.push(
-            "all timers and messages are paused: see `cirrus proc timers pauses`, and end that \
+            "all timers and messages are paused: see `cirrus proc timers pauses`, and resume them \
              with `cirrus proc timers resume --all`"
                 .to_owned(),
         );
@@ -66,23 +66,23 @@ fn failure_warnings(health: &TimerHealth) -> Vec<String> {
     }
     if health.failed > 0 {
         warnings.push(format!(
-            "{at_least}{} failed for the last time: see why with `cirrus proc timers show --state \
+            "{at_least}{} failed permanently: see why with `cirrus proc timers show --state \
              failed`, and then use `cirrus proc timers retry --state failed`, or `delete`",
             timers(health.failed)
         ));
     }
     if health.set_aside_by_restore > 0 {
         warnings.push(format!(
-            "a restore has set aside {at_least}{}: use `cirrus proc timers retry --state paused`, \
-             or `delete`",
+            "a restore has paused {at_least}{}: use `cirrus proc timers retry --state paused`, or \
+             `delete`",
             timers(health.set_aside_by_restore)
         ));
     }
     if health.slow_jobs > 0 {
         warnings.push(
-            "a retry or a drop of timers and messages has not finished yet. The cluster goes on \
-             with it while their shards have leaders: see `cirrus proc timers jobs`, and \
-             `cirrus proc timers cancel --job ID`"
+            "a job that retries or deletes timers and messages has not finished yet, and \
+             continues while their shards have leaders: see `cirrus proc timers jobs`, or stop \
+             the job with `cirrus proc timers cancel --job ID`"
                 .to_owned(),
         );
     }

@@ -77,7 +77,8 @@ pub(super) fn not_ready_message(node_id: u64, reason: &str) -> String {
 }
 
 fn silence_hint(status: &StatusResponse) -> Option<String> {
-    const HINT: &str = "if a node runs but does not answer, its log and its page /readyz say why";
+    const HINT: &str = "if a node is running but does not answer, check the node's log and its \
+                        /readyz endpoint";
     let is_missed =
         |node: &NodeStatus| node.details.is_none() && node.state() != NodeState::Drained;
     status.nodes.iter().any(is_missed).then(|| HINT.to_owned())
@@ -110,12 +111,14 @@ fn reported_findings(node: &NodeStatus) -> Vec<HealthFinding> {
     }
     if details.accepts_plain_despite_tls {
         found.push(Condition::Misconfigured.finding(format!(
-            "node {id} still lets anybody in without TLS: restart it without --insecure"
+            "node {id} still accepts unauthenticated connections without TLS: restart it without \
+             --insecure"
         )));
     }
     if !details.new_replica_problem.is_empty() {
         found.push(Condition::ReplicaFailed.finding(format!(
-            "node {id} cannot create a replica ({}). Repair that, or `cirrus cluster drain {id}`",
+            "node {id} cannot create a replica ({}). Fix the cause, or move the node's replicas \
+             away with `cirrus cluster drain {id}`",
             details.new_replica_problem
         )));
     }
@@ -137,12 +140,13 @@ fn unfinished_work_findings(layout: &StoredLayout) -> Vec<HealthFinding> {
         found.push(Condition::RestoreUnfinished.finding(restore_text(layout)));
     }
     if layout.is_recovering() {
-        let text = "a recovery is not complete, so shards may not serve. If no `cirrus recover` is \
-                    running, repeat it";
+        let text = "a recovery from quorum loss is not complete, so shards may be unavailable. If \
+                    `cirrus recover` is no longer running, run it again";
         found.push(Condition::RecoveryUnfinished.finding(text.to_owned()));
     }
     if layout.paused {
-        let text = "moves are paused, so no dead node is replaced: `cirrus cluster resume`";
+        let text = "replica moves are paused, so dead nodes are not replaced; run `cirrus cluster \
+                    resume`";
         found.push(Condition::MovesPaused.finding(text.to_owned()));
     }
     found
@@ -151,8 +155,8 @@ fn unfinished_work_findings(layout: &StoredLayout) -> Vec<HealthFinding> {
 /// Says why the cluster is closed.
 fn restore_text(layout: &StoredLayout) -> String {
     let Some(job) = layout.restore() else {
-        return "a restore of version 0.3 keeps the cluster closed. If no `cirrus restore` is \
-                running, repeat it"
+        return "the cluster refuses requests, because a restore that version 0.3 began is \
+                unfinished. If `cirrus restore` is no longer running, run it again"
             .to_owned();
     };
     if job.is_active() {
@@ -176,17 +180,17 @@ fn upgrade_warning(status: &StatusResponse) -> Option<String> {
     }
 
     let text = if status.nodes.iter().all(is_upgraded) {
-        "the upgrade is not finalized, so the new features are off, and the previous version can \
-         still return. Once you trust this version, run `cirrus upgrade finalize`"
+        "the upgrade is not finalized, so the new features are off, and you can still downgrade. \
+         Once you trust this version, run `cirrus upgrade finalize`"
     } else {
-        "an upgrade is not complete: `cirrus upgrade status`"
+        "an upgrade is not complete: see `cirrus upgrade status`"
     };
     Some(text.to_owned())
 }
 
 fn link_warnings(status: &StatusResponse) -> Vec<String> {
-    const REMEDY: &str =
-        "check the firewalls, routes and names between them, and do not stop a node until then";
+    const REMEDY: &str = "check the firewalls, routes and DNS names between the nodes, and do not \
+                          stop a node until the link works";
     let mut warnings = Vec::new();
     for node in &status.nodes {
         let id = node.node_id;
@@ -258,7 +262,8 @@ fn leader_warnings(status: &StatusResponse) -> Vec<String> {
     let needs_links = |shard: &ShardStatus| is_overdue(shard) && is_partitioned(shard, status);
     if let Some(shards) = name_shards_where(status, &needs_links) {
         warnings.push(format!(
-            "no leader is known for {shards}, so requests fail: repair the broken links"
+            "no leader is known for {shards}, so requests fail: repair the broken network links \
+             between the nodes"
         ));
     }
 
@@ -267,8 +272,9 @@ fn leader_warnings(status: &StatusResponse) -> Vec<String> {
     let is_electing = |shard: &ShardStatus| is_leaderless(shard) && runs(shard);
     if let Some(shards) = name_shards_where(status, &is_electing) {
         warnings.push(format!(
-            "there is no leader for {shards} yet, but a majority runs, and is electing one. If \
-             this lasts, look for slow disks and links, and do not stop a node"
+            "there is no leader for {shards} yet, but a quorum is running and is electing a \
+             leader. If this persists, look for slow disks and network links, and do not stop a \
+             node"
         ));
     }
 
@@ -276,7 +282,7 @@ fn leader_warnings(status: &StatusResponse) -> Vec<String> {
     if let Some(shards) = name_shards_where(status, &needs_nodes) {
         warnings.push(format!(
             "there is no leader for {shards}, so requests fail: if nodes are down, start them. If \
-             they are lost: `cirrus recover`"
+             the nodes are permanently lost, see `cirrus recover`"
         ));
     }
     warnings
@@ -349,7 +355,8 @@ fn replica_warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<Strin
     let has_had_several_nodes = status.nodes.len() + layout.removed_node_ids.len() > 1;
     if has_had_several_nodes && staying < factor {
         warnings.push(format!(
-            "the shards have at most {staying} of {factor} replicas: `cirrus cluster add`"
+            "the shards have at most {staying} of {factor} replicas, because the cluster has too \
+             few nodes; add a node with `cirrus cluster add`"
         ));
     }
     warnings
@@ -406,8 +413,8 @@ fn damage_findings(status: &StatusResponse) -> Vec<HealthFinding> {
         let has_intact_voter = shard.voters.iter().any(|id| !node_ids.contains(id));
         found.push(if has_intact_voter {
             Condition::ReplicaFailed.finding(format!(
-                "{damage}: it is rebuilt once an intact replica leads. Check the disk, and do not \
-                 stop another node"
+                "{damage}: the damaged replica is rebuilt once an intact replica is the leader. \
+                 Check the disk, and do not stop another node"
             ))
         } else {
             Condition::DataDamaged.finding(format!(
@@ -426,9 +433,9 @@ fn lock_warning(status: &StatusResponse) -> Option<String> {
     let ages_ms = status.shards.iter().map(|shard| shard.oldest_lock_ms);
     let seconds = ages_ms.max()? / 1000;
     Some(format!(
-        "a transaction has held a lock in {shards} for {seconds} s, so requests for its users \
-         wait. The lock goes once the shard of the transaction's first key answers: start the \
-         nodes that are down, and repair broken links"
+        "a transaction has held a lock in {shards} for {seconds} s, so requests for the locked \
+         users wait. Start the nodes that are down, and repair broken network links, so that the \
+         transaction can finish"
     ))
 }
 
@@ -455,7 +462,8 @@ fn presence_finding(
     }
     if node.lag_entries > LAG_ENTRIES_MAX {
         return Some(Condition::ReplicaBehind.finding(format!(
-            "node {id} is {} entries behind. If it does not catch up: `cirrus cluster drain {id}`",
+            "node {id} is {} entries behind in replication. If the node does not catch up, run \
+             `cirrus cluster drain {id}`",
             node.lag_entries
         )));
     }
@@ -477,8 +485,8 @@ fn silence_warning(
     let needs_node = |shard: &ShardStatus| !has_leader(shard) && shard.voters.contains(&id);
     if status.shards.iter().any(needs_node) {
         return Some(format!(
-            "node {id} does not answer: start it with its data. No node can be replaced in a \
-             shard without a leader"
+            "node {id} does not answer: start it with its data. The node cannot be replaced until \
+             each of its shards has a leader"
         ));
     }
 
@@ -491,19 +499,19 @@ fn silence_warning(
     let warning = match node.state() {
         NodeState::Drained => return None,
         state if state.is_leaving() => {
-            format!("node {id} is leaving, and does not answer: `cirrus cluster plan`")
+            format!("node {id} is leaving, and does not answer: see `cirrus cluster plan`")
         }
         NodeState::Active if can_others_take_over => format!(
-            "node {id} does not answer: start it. Other nodes get its replicas after {} s, or now \
-             with `cirrus cluster drain {id}`",
+            "node {id} does not answer: start it. Its replicas move to other nodes after {} s, or \
+             immediately with `cirrus cluster drain {id}`",
             layout.setting(&REPLACE_AFTER_SECONDS)
         ),
         _ if node.replicas == 0 => {
-            format!("node {id} does not answer: start it, or `cirrus cluster remove {id}`")
+            format!("node {id} does not answer: start it, or run `cirrus cluster remove {id}`")
         }
         _ => format!(
-            "node {id} does not answer: start it, or add a node and `cirrus cluster replace {id} \
-             --with NEW`"
+            "node {id} does not answer: start it, or add a node and run `cirrus cluster replace \
+             {id} --with NEW`"
         ),
     };
     Some(warning)
@@ -523,7 +531,7 @@ fn command_line_warning(node: &NodeStatus, status: &StatusResponse) -> Option<St
     let has_any_zone = status.nodes.iter().any(|other| !other.zone.is_empty());
     if node.zone.is_empty() && has_any_zone {
         return Some(format!(
-            "node {id} has no zone, although others have: restart it with --zone"
+            "node {id} has no zone, although other nodes have zones: restart it with --zone"
         ));
     }
     None
@@ -553,8 +561,8 @@ fn failed_disk_warning(node: &NodeStatus) -> Option<String> {
     if has_hung_disk(node) {
         let seconds = node.disk_wait_ms / 1000;
         return Some(format!(
-            "the disk of node {id} has not responded for {seconds} s. If it does not recover: \
-             `cirrus cluster drain {id}`"
+            "the disk of node {id} has not responded for {seconds} s. If the disk does not \
+             recover, run `cirrus cluster drain {id}`"
         ));
     }
     None
@@ -562,7 +570,7 @@ fn failed_disk_warning(node: &NodeStatus) -> Option<String> {
 
 /// Warns of the gravest lack of space on a node's disk.
 fn filling_disk_warning(node: &NodeStatus) -> Option<String> {
-    const REMEDY: &str = "Free some space, or `cirrus cluster add`";
+    const REMEDY: &str = "Free some space, or add a node with `cirrus cluster add`";
     let id = node.node_id;
     if node.disk_low && node.reachable {
         return Some(format!(
@@ -594,8 +602,8 @@ fn slow_disk_warning(node: &NodeStatus) -> Option<String> {
     let latency_ms = node.sync_latency_us / 1000;
     if node.disk_slow {
         return Some(format!(
-            "the disk of node {id} is slow, or was so recently: an fsync now takes {latency_ms} \
-             ms. If it does not recover: `cirrus cluster drain {id}`"
+            "the disk of node {id} is slow, or was slow recently: an fsync now takes {latency_ms} \
+             ms. If the disk does not recover, run `cirrus cluster drain {id}`"
         ));
     }
     if node.sync_latency_us > SYNC_LATENCY_MAX_US {
@@ -631,9 +639,9 @@ fn slow_processor_warning(node: &NodeStatus) -> Option<String> {
     let id = node.node_id;
     let delay_ms = node.processor_delay_us / 1000;
     Some(format!(
-        "the processor of node {id} is slow, or was so recently: work now waits {delay_ms} ms for \
-         it. Check the node's quota and what else runs on its machine, or `cirrus cluster drain \
-         {id}`"
+        "the CPU of node {id} is slow, or was slow recently: tasks now wait {delay_ms} ms to run. \
+         Check the node's CPU limit and other processes on its machine, or run `cirrus cluster \
+         drain {id}`"
     ))
 }
 
@@ -693,9 +701,9 @@ fn describe_disagreement(name: &str, nodes_by_value: &NodesByValue) -> String {
         .collect();
     let is_cluster_setting = settings::find(name).is_ok();
     let remedy = if is_cluster_setting {
-        format!("`cirrus cluster settings set {name} VALUE`")
+        format!("set one value for all nodes with `cirrus cluster settings set {name} VALUE`")
     } else {
-        "configure all nodes alike, and restart those that change".to_owned()
+        "configure the same value on all nodes, and restart the changed nodes".to_owned()
     };
     format!("{name} is {}: {remedy}", values.join(", but "))
 }

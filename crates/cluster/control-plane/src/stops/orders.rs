@@ -120,8 +120,8 @@ impl StopOrders {
 
         let restarting = self.check_and_restart(request);
         timeout_at(deadline, restarting).await.map_err(|_| {
-            let text = "the deadline passed while the node checked its installed program, and \
-                        asked the other nodes; it does not restart";
+            let text = "the request timed out while the node checked its installed program and \
+                        the other nodes; the node does not restart";
             Failure::new(Reason::DeadlineExceeded, text)
         })?
     }
@@ -201,8 +201,8 @@ impl StopOrders {
         }
         if starts != local.starts {
             let text = format!(
-                "the request is for start {starts} of node {node_id}, but the node is at start {}; \
-                 read its status again",
+                "the node has restarted: the request is for start {starts} of node {node_id}, but \
+                 the node is at start {}; read its status again",
                 local.starts
             );
             return Err(Failure::new(Reason::ChangeRefused, text));
@@ -214,7 +214,7 @@ impl StopOrders {
 /// Checks that a program would start in a cluster at this feature level.
 fn check_supports_level(program: &ProgramVersion, level: u32) -> Result<(), Failure> {
     let remedy = if program.feature_level_max < level {
-        "the upgrade has been finalized, so there is no way back"
+        "the upgrade has been finalized, so a downgrade is no longer possible"
     } else if program.feature_level_max > level + 1 {
         "upgrade by one minor version at a time, and finalize each upgrade before the next"
     } else {

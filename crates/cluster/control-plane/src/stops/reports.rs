@@ -100,7 +100,9 @@ impl NodeReports {
     pub fn check_may_stop(&self, stopping_id: u64) -> Result<(), Vec<String>> {
         let mut others = self.answers.keys().filter(|id| **id != stopping_id);
         if let Some(holder_id) = others.find(|id| self.holds_lease(**id)) {
-            return Err(vec![format!("node {holder_id} stops first")]);
+            return Err(vec![format!(
+                "node {holder_id} stops first; only one node may stop at a time"
+            )]);
         }
 
         let problems = self.problems_by_node(stopping_id);
@@ -202,7 +204,7 @@ impl NodeReports {
             return Some(format!("is still catching up in shard {shard_id}"));
         }
         let other_id = self.unreached_by(answer, stopping_id)?;
-        Some(format!("does not reach node {other_id}"))
+        Some(format!("cannot reach node {other_id}"))
     }
 
     /// Returns the id of a running node that the answering node cannot reach, if there is one.
@@ -406,7 +408,10 @@ mod tests {
     fn one_node_stops_at_a_time_even_if_a_majority_would_remain() {
         let mut cluster = Answers::healthy(5, &[1, 2, 3, 4, 5]);
         cluster.details(4).holds_stop_lease = true;
-        assert_eq!(cluster.obstacles(2), ["node 4 stops first"]);
+        assert_eq!(
+            cluster.obstacles(2),
+            ["node 4 stops first; only one node may stop at a time"]
+        );
         assert_eq!(cluster.obstacles(4), [""; 0]);
     }
 
@@ -442,7 +447,7 @@ mod tests {
     fn no_restart_is_allowed_while_two_nodes_do_not_reach_each_other() {
         let mut cluster = Answers::of_three();
         cluster.view(2, 3).reachable = false;
-        let problem = "node 2 does not reach node 3";
+        let problem = "node 2 cannot reach node 3";
         assert_eq!(cluster.reports().problems(), [problem]);
         assert_eq!(cluster.obstacles(1), [problem]);
 

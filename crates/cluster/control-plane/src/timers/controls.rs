@@ -105,11 +105,13 @@ impl Timers {
         }
 
         let job = self.take_turn(job, deadline).await.map_err(|failure| {
-            failure.unfinished("the job has begun, and the cluster will finish it by itself")
+            failure.unfinished(
+                "the job has begun, and the cluster will finish the job in the background",
+            )
         })?;
         if job.is_cancelled && job.changed == 0 {
             let text =
-                "the job was cancelled, or could not reach its shards. It has changed nothing";
+                "the job was cancelled, or could not reach its shards, and has changed nothing";
             return Err(Failure::new(Reason::ChangeRefused, text));
         }
 
@@ -179,16 +181,19 @@ impl Timers {
             Err(_) => cancelled(job),
         };
         let updating = self.control(Change::UpdateJob(updated), deadline);
-        let stored = updating
-            .await
-            .map_err(|failure| failure.unfinished("it is not known whether the drop has begun"))?;
+        let stored = updating.await.map_err(|failure| {
+            failure.unfinished(
+                "it is not known whether deleting the timers and messages has begun; check \
+                 `cirrus proc timers jobs`",
+            )
+        })?;
 
         // A repetition of the request may have reached all shards in the meantime.
         match propagated {
             Err(failure) if !stored.job.is_propagated => {
                 let text = format!(
-                    "nothing was dropped, since a shard does not answer. Try again later, or pause \
-                     these timers and messages until then. The cause is {failure}"
+                    "no timers or messages were deleted, because a shard does not respond. Retry \
+                     later, and pause them meanwhile if necessary. The cause is {failure}"
                 );
                 Err(Failure::new(Reason::ChangeRefused, text))
             }

@@ -109,7 +109,7 @@ impl Archiver {
                 metrics::counter!("cirrus_archive_failures_total").increment(1);
                 let is_new = problems.insert(work, failure.message.clone()).is_none();
                 if is_new {
-                    tracing::warn!(%failure, "{work} fails, and is tried again");
+                    tracing::warn!(%failure, "{work} failed; retrying");
                 }
             }
             Err(failure) => tracing::debug!(%failure, "{work} is put off"),

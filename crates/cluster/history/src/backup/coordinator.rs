@@ -333,8 +333,8 @@ impl Coordinator {
         }
 
         let text = format!(
-            "no node has stored version {version} of the key ring at {} yet: see `cirrus key \
-             status`",
+            "no node has stored version {version} of the encryption key ring at {} yet: see \
+             `cirrus key status`",
             archive.url()
         );
         Err(Failure::new(Reason::ArchiveUnavailable, text))

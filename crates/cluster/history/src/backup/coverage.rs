@@ -198,7 +198,7 @@ impl Coverage {
             tracing::warn!(
                 url = archiver.url,
                 problem,
-                "the present cannot be restored until the next backup"
+                "recent changes cannot be restored until the next backup is complete"
             );
         }
         *archiver.restorable.lock() = Restorable {

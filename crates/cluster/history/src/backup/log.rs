@@ -419,8 +419,8 @@ impl Round<'_> {
         }
 
         let text = format!(
-            "{} has changes that shard {} never had. Were old data directories put back? Use \
-             `cirrus backup stop`, and back up to a new place",
+            "{} has changes that shard {} never had, perhaps because old data directories were \
+             put back. Run `cirrus backup stop`, and back up to a new location",
             self.target.url, cursor.shard_id
         );
         Err(Failure::new(Reason::ChangeRefused, text))

@@ -79,7 +79,7 @@ fn is_archive(backups: &StoredBackups, url: &str, once: bool) -> Result<bool, Fa
         .find(|target| !target.is_archive && target.url != url);
     match other_single_backup {
         Some(other) => Err(refused(format!(
-            "a backup to {0} is running: wait, or use `cirrus backup stop {0}`",
+            "a backup to {0} is running: wait for it to finish, or run `cirrus backup stop {0}`",
             other.url
         ))),
         None => Ok(false),
@@ -94,19 +94,19 @@ fn check_same_history(
 ) -> Result<(), Failure> {
     if found.cluster_id != expected.cluster_id {
         return Err(refused(format!(
-            "{url} has the backups of cluster {}: choose an empty place",
+            "{url} has the backups of cluster {}: choose an empty location",
             found.cluster_id.escape_debug()
         )));
     }
     if found.recoveries < expected.recoveries {
         return Err(refused(format!(
-            "{url} has this cluster's history from before its recovery: choose an empty place"
+            "{url} has this cluster's backups from before its recovery: choose an empty location"
         )));
     }
     if found.history_id != expected.history_id || found.recoveries != expected.recoveries {
         return Err(refused(format!(
-            "{url} has the history of another cluster with the same id and certificates: choose \
-             an empty place"
+            "{url} has the backups of another cluster with the same id and certificates: choose \
+             an empty location"
         )));
     }
     Ok(())
@@ -120,7 +120,8 @@ fn check_is_no_copy(backups: &StoredBackups, url: &str, archive_id: u64) -> Resu
         .find(|target| target.archive_id == archive_id && target.url != url);
     match original {
         Some(original) => Err(refused(format!(
-            "{url} is a copy of {}, or the same place, and the cluster writes there",
+            "{url} is a copy of {}, or the same location, to which the cluster already writes \
+             backups; choose an empty location",
             original.url
         ))),
         None => Ok(()),
@@ -457,7 +458,8 @@ impl Backups {
         self.change_backups(deadline, move |backups, events| {
             let Some(archive) = backups.targets.iter_mut().find(|target| target.is_archive) else {
                 return Err(refused(
-                    "the cluster has no archive: `cirrus backup create URL` begins one",
+                    "the cluster has no archive; start continuous backups with `cirrus backup \
+                     create URL`",
                 ));
             };
             if archive.schedule != Some(schedule) {

@@ -102,7 +102,8 @@ impl Feeds {
 pub(super) fn recovered() -> Failure {
     Failure::new(
         Reason::HistoryPurged,
-        "the cluster was recovered, and may have lost changes that were sent",
+        "the cluster was recovered after quorum loss, and may have lost changes that this watch \
+         has sent; read the data again, and start a new watch",
     )
 }
 

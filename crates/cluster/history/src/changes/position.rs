@@ -39,11 +39,13 @@ pub(super) fn decode(
         )));
     }
     let Some(mut position) = parse(text) else {
-        return Err(invalid("is none that a stream of changes has sent"));
+        return Err(invalid(
+            "is not a position that a watch has returned; pass the position unchanged",
+        ));
     };
     if position.branch != branch {
-        let text = "the position belongs to another cluster, or to the time before a restore or a \
-                    recovery";
+        let text = "the position belongs to another cluster, or predates a restore or a recovery; \
+                    read the data again, and start a new watch";
         return Err(Failure::new(Reason::HistoryPurged, text));
     }
     position.cursors.iter().try_for_each(check_cursor)?;
@@ -54,8 +56,8 @@ pub(super) fn decode(
     cursors.sort_by_key(|cursor| slots_of(cursor).first);
     if !cover_without_overlap(cursors, needed) {
         return Err(invalid(
-            "comes from a stream with another prefix or user, which did not follow all shards \
-             that this one needs",
+            "comes from a watch with another prefix or user, and does not cover all required \
+             shards; resume with the original prefix or user",
         ));
     }
     Ok(position)

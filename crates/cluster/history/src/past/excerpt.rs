@@ -111,7 +111,7 @@ pub(crate) fn apply_copy(
     if *bytes > limit {
         return Err(Failure::too_large(
             Reason::ResultTooLarge,
-            "the data that is rebuilt at once",
+            "the past data that must be rebuilt in memory",
             *bytes,
             limit,
         ));

@@ -153,7 +153,7 @@ impl Past {
         let now_ms = self.cluster.now_ms();
         if moment.before.is_none() && moment.at_ms > now_ms + FUTURE_MS_MAX {
             let problem = format!(
-                "{} is in the future: it is {}",
+                "{} is in the future; the cluster's current time is {}",
                 time_with_ms(moment.at_ms),
                 time_with_ms(now_ms)
             );
@@ -169,7 +169,8 @@ impl Past {
         let Some(target) = backups.archive() else {
             return Err(Failure::new(
                 Reason::HistoryPurged,
-                "the cluster has no archive: `cirrus backup create URL` begins one",
+                "the cluster has no archive, so past data is unavailable; start continuous \
+                 backups with `cirrus backup create URL`",
             ));
         };
         self.archivers.archiver(target).checked().await
@@ -346,7 +347,10 @@ impl Past {
             if scan.slots != start.slots {
                 return Err(Failure::new(
                     Reason::NotReady,
-                    format!("shard {} was split meanwhile: try again", start.shard_id),
+                    format!(
+                        "shard {} was split during the request; retry the request",
+                        start.shard_id
+                    ),
                 ));
             }
 

@@ -45,7 +45,10 @@ impl ArchiveKeys {
             // The old cluster still runs, and has erased a user. The next attempt knows of that.
             Err(failure) if failure.reason == Reason::NotReady => Err(failure),
             Err(failure) => {
-                let text = format!("the archive's key ring does not fit: {}", failure.message);
+                let text = format!(
+                    "the archive's key ring does not decrypt the archived data: {}",
+                    failure.message
+                );
                 Err(Failure::new(Reason::ChangeRefused, text))
             }
         }
@@ -127,7 +130,8 @@ impl KeySource {
             // A store that is away looks like an unused place, and must not end a running restore.
             if ring_archive.marker().await?.is_none() {
                 let text = format!(
-                    "this node sees no backups at {key_ring_url}: check that URL, and its mount"
+                    "this node sees no backups at {key_ring_url}: check the URL, and that the \
+                     directory is mounted"
                 );
                 return Err(Failure::new(Reason::ArchiveUnavailable, text));
             }
@@ -180,7 +184,8 @@ impl KeySource {
         for wrapped in &copies.current {
             match self.security.open_key_ring(wrapped).await {
                 Ok(ring) if ring.id() == key_ring_id => return Ok(ring),
-                Ok(_) => first_problem.get_or_insert("it is another cluster's".to_owned()),
+                Ok(_) => first_problem
+                    .get_or_insert("the key ring belongs to another cluster".to_owned()),
                 Err(failure) => first_problem.get_or_insert(failure.message),
             };
         }
@@ -250,14 +255,14 @@ fn no_key_ring(archive: &Archive, problem: Option<String>) -> Failure {
     let url = archive.url();
     let text = match problem {
         Some(problem) => format!(
-            "no node can open the key ring at {url}: {problem}. Check that the nodes reach the old \
-             cluster's keys. If the old cluster has erased users or rotated keys since it last \
-             wrote there, name its newest backups with --key-ring-from"
+            "no node can open the key ring at {url}: {problem}. Check that the nodes can access \
+             the old cluster's encryption keys. If the old cluster has erased users or rotated \
+             keys since this backup, pass its newest backups with --key-ring-from"
         ),
         None => format!(
-            "{url} is encrypted, and has no key ring, as backups of version 0.3 do not. Name \
-             newer backups with --key-ring-from, or start a new cluster with a copy of the old \
-             key ring (docs/security/encryption.md)"
+            "{url} is encrypted, and has no key ring, because version 0.3 did not back up \
+             encryption keys. Pass newer backups with --key-ring-from, or start a new cluster \
+             with a copy of the old key ring (docs/security/encryption.md)"
         ),
     };
     Failure::new(Reason::ArchiveUnavailable, text)

@@ -219,7 +219,7 @@ impl ChunkLoader {
         let layout = self.cluster.layout();
         let is_current = layout.restore_token() == request.restore_token;
         let Some(job) = layout.unfinished_restore().filter(|_| is_current) else {
-            let text = "this node does not know the restore's latest token";
+            let text = "this node has not learned of the restore's latest attempt yet";
             return Err(Failure::new(Reason::NotReady, text));
         };
 

@@ -18,7 +18,8 @@ pub(super) async fn latest_erasures(archive: &Archive) -> Result<StoredEncryptio
             Err(failure) if is_lost_file(&failure) => {
                 tracing::warn!(
                     %failure,
-                    "may miss erasures in the archive: make sure that the key ring is the latest"
+                    "part of the archive is unreadable, so erased users may be missed; make sure \
+                     that the key ring is the latest"
                 );
             }
             Err(failure) => return Err(failure),

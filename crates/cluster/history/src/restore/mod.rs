@@ -156,8 +156,8 @@ impl ClusterRestore {
             Some(UserData::Keys | UserData::Databases) | None => return Ok(()),
         };
         let text = format!(
-            "this cluster {contents}. Restore into a new cluster, or use `cirrus restore-user` for \
-             single users"
+            "this cluster {contents}, but a full restore requires an empty cluster. Restore into \
+             a new cluster, or use `cirrus restore-user` for single users"
         );
         Err(Failure::new(Reason::ChangeRefused, text))
     }

@@ -306,8 +306,8 @@ impl RestorePlan {
             return Err(Failure::new(
                 Reason::HistoryPurged,
                 format!(
-                    "{url} has a gap after {time}. Choose an earlier time, or a backup by its \
-                     number"
+                    "the archive at {url} has a gap after {time}. Choose an earlier time, or a \
+                     backup by its number"
                 ),
             ));
         }
@@ -361,7 +361,7 @@ async fn choose_backup(
     };
     if manifest.at_ms > latest_ms {
         let problem = format!(
-            "backup {number} is of {}, which is after that moment",
+            "backup {number} dates from {}, which is after the requested time",
             time_with_ms(manifest.at_ms)
         );
         return Err(Failure::invalid_field("backup_number", problem));
@@ -380,8 +380,8 @@ fn with_remedy(purged: Failure) -> Failure {
 
 fn not_reached(archive: &Archive, until_ms: u64) -> Failure {
     let text = format!(
-        "{} is only complete up to {}. Choose an earlier time, or none to restore everything that \
-         is there",
+        "{} is only complete up to {}. Choose an earlier time, or omit the time to restore the \
+         latest archived state",
         archive.url(),
         time_with_ms(until_ms)
     );

@@ -139,7 +139,7 @@ impl ClusterRestore {
                 return Ok(active.job_id);
             }
             return Err(refused(format!(
-                "another restore has not ended: see `cirrus jobs follow {}`",
+                "another restore has not finished: see `cirrus jobs follow {}`",
                 active.job_name()
             )));
         }
@@ -223,15 +223,16 @@ impl ClusterRestore {
         match job.state() {
             RestoreState::Done => Ok(self.origin_with_torn_users(job).await),
             RestoreState::Cancelled => Err(refused(
-                "the restore was cancelled. The cluster has none of its data, and serves again",
+                "the restore was cancelled. The cluster has none of the backup's data, and \
+                 accepts requests again",
             )),
             _ => {
                 let reason = Reason::parse(&job.failure_reason).unwrap_or(Reason::Internal);
                 let mut text = job.problem.clone();
                 if token != NO_TOKEN {
                     text += &format!(
-                        ". The cluster stays closed. Repeat the restore, choose another backup, or \
-                         empty and open the cluster with `cirrus jobs cancel {}`",
+                        ". The cluster still refuses requests. Repeat the restore, choose another \
+                         backup, or return to an empty cluster with `cirrus jobs cancel {}`",
                         job.job_name()
                     );
                 }

@@ -77,7 +77,7 @@ impl TornSearch {
         let problem = match tokio::time::timeout_at(search_deadline, searching).await {
             Ok(Ok(torn)) => return torn,
             Ok(Err(failure)) => failure.message,
-            Err(_) => "the logs were not compared in time".to_owned(),
+            Err(_) => "comparing the shards' logs timed out".to_owned(),
         };
         TornTransactions {
             problem,

@@ -268,8 +268,8 @@ impl Attempt<'_> {
             round += 1;
             if round > LATE_ROUNDS_MAX {
                 let text = format!(
-                    "{} shared transactions with the restored ones during the restore, again and \
-                     again: stop their writers for a moment",
+                    "{} shared transactions with the restored users during the restore, \
+                     repeatedly; pause the writes to these users, and repeat the restore",
                     counted(plan.moments.len(), "user")
                 );
                 return Err(Failure::new(Reason::ConditionFailed, text));
@@ -364,10 +364,15 @@ impl Attempt<'_> {
     /// Sends the partners who would keep their parts, and fails if the request forbids any.
     async fn report_partners(&self, partners: Partners) -> Result<(), Failure> {
         let obstacle = if !partners.problem.is_empty() {
-            Some("it is not known whether other users shared transactions with these".to_owned())
+            Some(
+                "it is not known whether other users shared transactions with the selected users"
+                    .to_owned(),
+            )
         } else if partners.count > 0 {
             let users = counted(partners.count, "other user");
-            Some(format!("{users} shared transactions with these"))
+            Some(format!(
+                "{users} shared transactions with the selected users"
+            ))
         } else {
             None
         };
@@ -376,8 +381,8 @@ impl Attempt<'_> {
         match obstacle {
             Some(obstacle) if self.stops_at_partners => {
                 let text = format!(
-                    "no user was restored, since {obstacle}. Add --with-partners to restore the \
-                     partners too, or --without-partners to leave their data as it is"
+                    "no user was restored, since {obstacle}. Add --with-partners to restore those \
+                     other users too, or --without-partners to leave their data unchanged"
                 );
                 Err(Failure::new(Reason::ChangeRefused, text))
             }

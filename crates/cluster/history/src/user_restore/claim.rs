@@ -308,7 +308,7 @@ impl<'a> Claim<'a> {
             "may continue"
         };
         cause.unfinished(&format!(
-            "the cluster {verb} the restore by itself (`cirrus jobs follow {name}`)"
+            "the cluster {verb} the restore in the background (see `cirrus jobs follow {name}`)"
         ))
     }
 

@@ -210,7 +210,7 @@ impl DesiredState {
             return Ok(());
         }
         let text = format!(
-            "user {} has data: choose another name, or use --replace",
+            "user {} has data already: choose another name, or overwrite the data with --replace",
             self.user.escape_ascii()
         );
         Err(Failure::new(Reason::ChangeRefused, text))

@@ -86,7 +86,7 @@ struct GroupKey {
 /// Adds the user's name to the failure with which a restore gives up.
 fn with_user(failure: Failure, user: &[u8]) -> Failure {
     let hint = if failure.reason == Reason::ConditionFailed {
-        ", again and again: stop its writers for a moment"
+        ", repeatedly; pause the writes to this user, and repeat the restore"
     } else {
         ""
     };
@@ -212,7 +212,7 @@ impl Attempt<'_> {
         let data = sources.excerpt.data(&user.user)?;
         if user.is_copy() && !has_data(data, self.service.cluster.now_ms()) {
             let text = format!(
-                "user {} has no keys and no databases at that moment",
+                "user {} has no keys and no databases at the requested time",
                 user.user.escape_ascii()
             );
             return Err(Failure::new(Reason::ChangeRefused, text));

@@ -95,7 +95,7 @@ fn restore_undone_by(search: &ChangeSearch) -> Option<u64> {
 fn client_has_left() -> Failure {
     Failure::new(
         Reason::OutcomeUnknown,
-        "the client does not read the answers",
+        "the client has stopped reading the responses",
     )
 }
 
@@ -330,7 +330,7 @@ impl UserRestore {
         if !(1..=USERS_MAX).contains(&users.len()) {
             return Err(Failure::invalid_field(
                 "users",
-                format!("must be 1 to {USERS_MAX}, not {}", users.len()),
+                format!("must list 1 to {USERS_MAX} users, not {}", users.len()),
             ));
         }
 
@@ -341,7 +341,7 @@ impl UserRestore {
                 self.check_name(name)?;
                 let is_new = seen_names.insert(name);
                 if !is_new {
-                    let problem = format!("name {} twice", name.escape_ascii());
+                    let problem = format!("must not list the user {} twice", name.escape_ascii());
                     return Err(Failure::invalid_field("users", problem));
                 }
             }
@@ -366,7 +366,7 @@ impl UserRestore {
         DatabaseId::new(0, name.clone(), "any").check(self.cluster.sql_limits())?;
         if name.contains(&b'}') {
             let problem = format!(
-                "{} has a }}, which no hash tag can have",
+                "the user name {} must not contain }}, because the name is used as a hash tag",
                 name.escape_ascii()
             );
             return Err(Failure::invalid_field("users", problem));

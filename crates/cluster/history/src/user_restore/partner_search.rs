@@ -240,8 +240,8 @@ struct Incomplete {
 impl Incomplete {
     fn into_failure(self) -> Failure {
         let text = format!(
-            "the history lacks a part of transaction {}, which is older than the oldest backup or \
-             lies in a gap: choose a later moment",
+            "the archive lacks a part of transaction {}, which is older than the oldest backup or \
+             lies in a gap: choose a later time",
             transaction_text(self.id)
         );
         Failure::new(Reason::HistoryPurged, text)

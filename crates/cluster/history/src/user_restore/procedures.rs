@@ -95,8 +95,8 @@ impl Procedures {
         }
         let versions = versions.join(", ");
         let problem = format!(
-            "release {} of {project} has activated an earlier version, which may have run before. \
-             Name {versions} instead, and add --since {}",
+            "release {} of {project} has activated an earlier version, which may also have run \
+             before that release. Specify {versions} instead, and add --since {}",
             number_of(release),
             time_with_ms(released_at_ms)
         );

@@ -229,8 +229,8 @@ impl Survey {
 
         if self.damages.len() > FOUND_USERS_MAX {
             let text = format!(
-                "the search finds more than {FOUND_USERS_MAX} users: name some, or restore the \
-                 cluster"
+                "the search finds more than {FOUND_USERS_MAX} users: list the users to restore, \
+                 or restore the whole cluster"
             );
             return Err(Failure::new(Reason::ResultTooLarge, text));
         }
@@ -260,7 +260,7 @@ impl UserRestore {
     pub(super) async fn search(&self, search: &ChangeSearch) -> Result<Found, Failure> {
         if search.users.len() > USERS_MAX {
             let count = search.users.len();
-            let problem = format!("are {count}, above the limit of {USERS_MAX}");
+            let problem = format!("has {count} users, above the limit of {USERS_MAX}");
             return Err(Failure::invalid_field("search.users", problem));
         }
         let mut survey = Survey {
@@ -326,7 +326,7 @@ impl UserRestore {
         let catalog_index = self.reader.log_end(CATALOG_SHARD).await?.index;
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         if !self.cluster.await_catalog(catalog_index, deadline).await {
-            let problem = "this node has not caught up with the catalog";
+            let problem = "this node has not caught up with the cluster's metadata; retry shortly";
             return Err(Failure::new(Reason::NotReady, problem));
         }
 
@@ -355,7 +355,7 @@ impl UserRestore {
         let number = backup_number_of(restore_id);
         if !archive.backup_numbers().await?.contains(&number) {
             let text = format!(
-                "restore {} would have begun after backup {number}, which {} does not have",
+                "restore {} is unknown: its id refers to backup {number}, which {} does not have",
                 transaction_text(restore_id),
                 archive.url()
             );
@@ -483,7 +483,7 @@ impl Found {
             [] => Ok(()),
             [user] if user.user == *name => Err(Failure::invalid_field(
                 "as_user",
-                "must not be the name of the user who is copied",
+                "must differ from the name of the user that is copied",
             )),
             [user] => {
                 // A copy always has all of a user's data.
@@ -492,7 +492,7 @@ impl Found {
                 Ok(())
             }
             users => {
-                let problem = format!("needs one user, not {}", users.len());
+                let problem = format!("requires exactly one user to copy, not {}", users.len());
                 Err(Failure::invalid_field("as_user", problem))
             }
         }
@@ -509,8 +509,8 @@ fn check_reaches_upload(start: LogStart, uploaded_ms: u64) -> Result<LogStart, F
     }
 
     let text = format!(
-        "that version was uploaded at {}, but the history begins at {}. To undo only the later \
-         changes, use --since",
+        "the library version was uploaded at {}, but the archived history begins at {}. To undo \
+         only the later changes, use --since",
         time_with_ms(uploaded_ms),
         time_with_ms(start.begins_at_ms)
     );

@@ -407,7 +407,7 @@ impl Timelines {
         if self.bytes > BYTES_MAX {
             return Err(Failure::too_large(
                 Reason::ResultTooLarge,
-                "the list of the transactions since that moment",
+                "the list of the transactions since the requested time",
                 self.bytes,
                 BYTES_MAX,
             ));

@@ -35,8 +35,12 @@ impl Databases {
         let page_token = std::mem::take(&mut request.page_token);
 
         let is_first_page = page_token.is_empty();
-        let mut remaining = ranges_of(page_token)
-            .ok_or_else(|| Failure::invalid_field("page_token", "is not one that a page gave"))?;
+        let mut remaining = ranges_of(page_token).ok_or_else(|| {
+            Failure::invalid_field(
+                "page_token",
+                "is invalid; pass the token from the previous page unchanged",
+            )
+        })?;
 
         // One user's databases are all in one slot, where the user's name serves as a prefix.
         if !user.is_empty() {

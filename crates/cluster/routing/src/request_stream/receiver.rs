@@ -79,7 +79,8 @@ impl<S, H: RequestHandler> RequestReceiver<S, H> {
 
         let unanswered = self.running.len() + self.unsent.len() + batch.requests.len();
         if unanswered > REQUESTS_MAX {
-            let problem = format!("{unanswered} are unanswered, above the limit of {REQUESTS_MAX}");
+            let problem =
+                format!("{unanswered} requests are pending, above the limit of {REQUESTS_MAX}");
             return Err(Failure::invalid_field("requests", problem));
         }
         if self.phase == Phase::Open && !self.handler.admit(batch.requests.len()) {

@@ -52,8 +52,10 @@ impl Router {
         self.propagate(catalog_index, deadline)
             .await
             .map_err(|failure| {
-                failure
-                    .unfinished("the catalog has the change, but not every shard requires it yet")
+                failure.unfinished(
+                    "the change is stored, but not every shard has confirmed that the change is \
+                     in effect",
+                )
             })
     }
 

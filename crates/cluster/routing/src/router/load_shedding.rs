@@ -207,7 +207,7 @@ impl Refusal {
 
         let text = format!(
             "shard {shard_id} is overloaded: the request would take about {} ms, which is too \
-             close to its deadline",
+             close to its deadline; retry with backoff",
             self.overload.expected.as_millis()
         );
         Failure::new(Reason::MailboxFull, text).retry_after(self.overload.retry_delay())

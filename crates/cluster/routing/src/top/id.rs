@@ -24,7 +24,10 @@ impl ActivityId {
     pub(super) fn parse(text: &str) -> Result<ActivityId, Failure> {
         Self::try_parse(text).ok_or_else(|| {
             let excerpt: String = text.chars().take(QUOTED_CHARS_MAX).collect();
-            Failure::invalid_field("id", format!("{excerpt:?} is not an id that Top lists"))
+            Failure::invalid_field(
+                "id",
+                format!("{excerpt:?} is not a valid id; use an id that `cirrus top` lists"),
+            )
         })
     }
 

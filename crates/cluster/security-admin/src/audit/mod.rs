@@ -136,7 +136,7 @@ impl AuditLog {
                     if !has_failed {
                         tracing::error!(
                             %failure,
-                            "cannot write the audit log, and drops its events"
+                            "cannot write the audit log; audit events are being dropped"
                         );
                     }
                     has_failed = true;
@@ -214,7 +214,7 @@ impl AuditLog {
             messages
                 .send(Ok(FollowAuditResponse { events }))
                 .await
-                .map_err(|_| Failure::new(Reason::StreamIdle, "the client has left"))
+                .map_err(|_| Failure::new(Reason::StreamIdle, "the client has disconnected"))
         };
         let send_wanted = async |events: &[AuditEvent]| {
             let is_wanted = |event: &&AuditEvent| {

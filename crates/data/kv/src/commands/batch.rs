@@ -66,7 +66,7 @@ impl Description for BatchRequest {
         if self.operations.is_empty() {
             return Err(Failure::invalid_field(
                 "operations",
-                "a batch needs at least one",
+                "a batch needs at least one operation",
             ));
         }
         check_count(self.operations.len(), limits)?;
@@ -133,7 +133,7 @@ fn check_operation(operation: Option<&Operation>, limits: &Limits) -> Result<usi
             // The size of its writes is checked when the statements run.
             Ok(0)
         }
-        None => Err(Failure::invalid_field("operation", "none is set")),
+        None => Err(Failure::invalid_field("operation", "must be set")),
     }
 }
 
@@ -157,7 +157,7 @@ fn check_no_request_id(id: Option<&RequestId>) -> Result<(), Failure> {
         None => Ok(()),
         Some(_) => Err(Failure::invalid_field(
             "request_id",
-            "belongs to the whole request, not to one operation",
+            "must be set on the whole request, not on one operation",
         )),
     }
 }
@@ -232,7 +232,7 @@ fn run_operation(
             Ok(write_result::Result::Expire(response))
         }
         Some(Operation::Sql(request)) => Ok(write_result::Result::Sql(sql(request, transaction)?)),
-        None => Err(Failure::invalid_field("operation", "none is set")),
+        None => Err(Failure::invalid_field("operation", "must be set")),
     }
 }
 

@@ -88,14 +88,15 @@ fn check_arguments(request: &CallRequest, limits: &Limits) -> Result<(), Failure
     if !request.args.is_empty() && !request.values.is_empty() {
         return Err(Failure::invalid_field(
             "values",
-            "arguments are given as `args` or as `values`, not as both",
+            "pass the arguments in either `args` or `values`, not in both",
         ));
     }
 
     let count = request.more_keys.len() + request.args.len() + request.values.len();
     if count > ARGUMENTS_MAX {
         let problem = format!(
-            "{count} keys and arguments behind the first key, above the limit of {ARGUMENTS_MAX}"
+            "the call has {count} keys and arguments after the first key, above the limit of \
+             {ARGUMENTS_MAX}"
         );
         return Err(Failure::invalid_field("args", problem)
             .with("actual", count)
@@ -121,10 +122,11 @@ fn check_nesting(index: usize, value: &LuaValue) -> Result<(), Failure> {
     let invalid = |problem: &str| Failure::invalid_field(&format!("values[{index}]"), problem);
 
     let Some(depth) = value.depth() else {
-        return Err(invalid("has a value without a kind in it"));
+        return Err(invalid("contains a value whose `kind` field is not set"));
     };
     if depth > VALUE_DEPTH_MAX {
-        let problem = format!("is nested {depth} deep, above the limit of {VALUE_DEPTH_MAX}");
+        let problem =
+            format!("is nested {depth} levels deep, above the limit of {VALUE_DEPTH_MAX}");
         return Err(invalid(&problem)
             .with("actual", depth)
             .with("limit", VALUE_DEPTH_MAX));

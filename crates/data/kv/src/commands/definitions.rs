@@ -163,7 +163,7 @@ fn check_rollback(request: &RollbackLibraryRequest) -> Result<(), Failure> {
 fn check_sphivedb_settings(request: &SqlPutSphivedbSettingsRequest) -> Result<(), Failure> {
     if request.first_dbfile > request.last_dbfile {
         let problem = format!(
-            "{} is below first_dbfile, {}",
+            "is {}, but must be at least first_dbfile, which is {}",
             request.last_dbfile, request.first_dbfile
         );
         return Err(Failure::invalid_field("last_dbfile", problem));
@@ -208,7 +208,7 @@ pub(super) fn check_schedule(
         return Err(Failure::invalid_field("every_ms", problem).with("actual", every_ms));
     }
     if MissedTicks::try_from(request.missed_ticks).is_err() {
-        let problem = format!("{} is no MissedTicks", request.missed_ticks);
+        let problem = format!("{} is not a valid MissedTicks value", request.missed_ticks);
         return Err(Failure::invalid_field("missed_ticks", problem));
     }
 
@@ -239,10 +239,7 @@ pub(super) fn check_schedule_size(request: &ScheduleProcedureRequest) -> Result<
 fn check_activation(request: &ActivateLibraryRequest) -> Result<(), Failure> {
     check_name("name", &request.name)?;
     if request.version == 0 {
-        return Err(Failure::invalid_field(
-            "version",
-            "must be a version's number, from 1",
-        ));
+        return Err(Failure::invalid_field("version", "must be at least 1"));
     }
     check_canary_percent(request.canary_percent)?;
     check_author("activated_by", &request.activated_by)
@@ -273,7 +270,7 @@ fn check_pins(pins: &[LibraryPin]) -> Result<(), Failure> {
 fn check_pin(pin: &LibraryPin, earlier_pins: &[LibraryPin]) -> Result<(), Failure> {
     check_name("name", &pin.name)?;
     if pin.version == 0 {
-        return Err(Failure::invalid_field("version", "must be a number from 1"));
+        return Err(Failure::invalid_field("version", "must be at least 1"));
     }
     if earlier_pins.iter().any(|earlier| earlier.name == pin.name) {
         let problem = format!("{} is pinned twice", pin.name);
@@ -287,7 +284,7 @@ fn check_library_limits(request: &SetLibraryLimitsRequest) -> Result<(), Failure
     if request.concurrency.is_none() && request.cpu_percent.is_none() {
         return Err(Failure::invalid_field(
             "concurrency",
-            "it or cpu_percent must be set",
+            "set concurrency, cpu_percent or both",
         ));
     }
 

@@ -370,7 +370,7 @@ impl Internal for CordonUsers {
         let count = self.users.len();
         let limit = crate::restoring::USERS_MAX;
         if count > limit {
-            let problem = format!("are {count}, above the limit of {limit}");
+            let problem = format!("has {count} entries, above the limit of {limit}");
             return Err(Failure::invalid_field("users", problem));
         }
         Ok(())

@@ -138,7 +138,7 @@ fn check_shadow(settings: &ShadowSettings) -> Result<(), Failure> {
 
     let accepted = &settings.accepted_functions;
     if settings.wanted_calls == 0 && !accepted.is_empty() {
-        let problem = "must be at least 1 with accepted_functions, not 0";
+        let problem = "is 0, but must be at least 1 if accepted_functions is set";
         return Err(Failure::invalid_field("shadow.wanted_calls", problem));
     }
     check_names("shadow.accepted_functions", accepted.iter())

@@ -72,7 +72,7 @@ impl Description for DeleteRequest {
         if let Some(Kind::IfAbsent(_)) = kind_of(condition) {
             return Err(Failure::invalid_field(
                 "condition.if_absent",
-                "a delete of an absent key does nothing",
+                "is not allowed in a delete, because an absent key cannot be deleted",
             ));
         }
         check_condition(condition)
@@ -134,7 +134,7 @@ impl Description for ExpireRequest {
         if let Some(Kind::IfAbsent(_)) = kind_of(condition) {
             return Err(Failure::invalid_field(
                 "condition.if_absent",
-                "an absent key has no TTL to change",
+                "is not allowed here, because an absent key has no TTL to change",
             ));
         }
         check_condition(condition)
@@ -194,7 +194,7 @@ fn check_condition(condition: Option<&WriteCondition>) -> Result<(), Failure> {
     };
     Err(Failure::invalid_field(
         field,
-        "must be true where it is set",
+        "must be true; for an unconditional write, omit the condition",
     ))
 }
 

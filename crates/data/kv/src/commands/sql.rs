@@ -147,7 +147,8 @@ impl Description for SqlRunRequest {
         {
             return Err(Failure::invalid_field(
                 "connection",
-                "is not one that a response gave",
+                "is not a valid connection handle; pass the handle from the previous response \
+                 unchanged",
             ));
         }
 
@@ -350,7 +351,7 @@ pub fn statements(statements: &[SqlStatement], limits: &Limits) -> Result<(), Fa
     if statements.is_empty() {
         return Err(Failure::invalid_field(
             "statements",
-            "a request needs at least one",
+            "a request needs at least one statement",
         ));
     }
 
@@ -370,15 +371,21 @@ fn check_parameters(index: usize, statement: &SqlStatement) -> Result<(), Failur
     let has_kind = |cell: &SqlCell| cell.kind.is_some();
 
     if !statement.parameters.is_empty() && !statement.named_parameters.is_empty() {
-        let problem = "are given by position or by name, not both";
+        let problem = "use either positional or named parameters, not both";
         return Err(invalid("parameters", problem));
     }
     if !statement.parameters.iter().all(has_kind) {
-        return Err(invalid("parameters", "has a cell without a kind"));
+        return Err(invalid(
+            "parameters",
+            "contains a value whose `kind` field is not set",
+        ));
     }
     for parameter in &statement.named_parameters {
         if !parameter.value.as_ref().is_some_and(has_kind) {
-            return Err(invalid("named_parameters", "has a cell without a kind"));
+            return Err(invalid(
+                "named_parameters",
+                "contains a value whose `kind` field is not set",
+            ));
         }
     }
     Ok(())

@@ -175,7 +175,7 @@ fn check_operation(operation: &TransactOperation, limits: &Limits) -> Result<usi
             check_nested(expire, limits)?;
             Ok(0)
         }
-        None => Err(Failure::invalid_field("operation", "none is set")),
+        None => Err(Failure::invalid_field("operation", "must be set")),
     }
 }
 
@@ -184,7 +184,7 @@ fn check_compare(compare: &Compare, limits: &Limits) -> Result<(), Failure> {
 
     // An unknown number also reads as `Unspecified`.
     if compare.operator() == Operator::Unspecified {
-        let problem = format!("{} is no operator", compare.operator);
+        let problem = format!("{} is not a valid comparison operator", compare.operator);
         return Err(Failure::invalid_field("operator", problem));
     }
 
@@ -271,7 +271,7 @@ fn compare_holds(compare: &Compare, transaction: &Transaction<'_>) -> Result<boo
         Operator::LessOrEqual => Ok(ordering.is_le()),
         Operator::Greater => Ok(ordering.is_gt()),
         Operator::GreaterOrEqual => Ok(ordering.is_ge()),
-        Operator::Unspecified => Err(Failure::invalid_field("operator", "none is set")),
+        Operator::Unspecified => Err(Failure::invalid_field("operator", "must be set")),
     }
 }
 
@@ -307,6 +307,6 @@ fn run_operation(
             let response = single_key::expire_or_fail(expire, transaction)?;
             Ok(OperationResult::Expire(response))
         }
-        None => Err(Failure::invalid_field("operation", "none is set")),
+        None => Err(Failure::invalid_field("operation", "must be set")),
     }
 }

@@ -42,7 +42,10 @@ pub(super) fn check_order(
         return Ok(());
     }
 
-    let message = format!("the request follows sequence {predecessor}, which has not succeeded");
+    let message = format!(
+        "the request was not run, because the preceding request (sequence {predecessor}) has not \
+         succeeded"
+    );
     Err(Failure::new(Reason::ConditionFailed, message))
 }
 

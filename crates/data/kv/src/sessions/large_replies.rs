@@ -62,8 +62,11 @@ fn load(transaction: &Transaction<'_>, user_hash: &[u8]) -> Result<Option<List>,
 }
 
 fn decode(stored: Bytes) -> Result<List, Failure> {
-    List::decode(stored)
-        .map_err(|error| Failure::internal(format!("a list of large replies: {error}")))
+    List::decode(stored).map_err(|error| {
+        Failure::internal(format!(
+            "cannot decode a stored list of large responses: {error}"
+        ))
+    })
 }
 
 /// Returns the effects that give an empty shard the lists in these `TABLE_SESSIONS`.

@@ -179,7 +179,7 @@ pub fn remember(
     };
     let Some(found) = take_admitted(transaction, id, command)? else {
         return Err(Failure::internal(
-            "a reply is kept already under the request id",
+            "a response is already stored for this request id",
         ));
     };
 
@@ -296,7 +296,7 @@ pub fn check_request_id(id: &RequestId) -> Result<(), Failure> {
     if id.sequence == 0 {
         return Err(Failure::invalid_field(
             "request_id.sequence",
-            "counts from 1",
+            "must be at least 1",
         ));
     }
     if id.acknowledged_below > id.sequence {
@@ -516,8 +516,8 @@ fn load_reply(
     let key = layout::reply_key(name, id.sequence);
     let Some(stored) = transaction.read(Table::Sessions, &key)? else {
         let message = format!(
-            "sequence {} was answered, but its reply was dropped: by an erasure or a restore, or \
-             because it was large",
+            "the request with sequence {} already ran, but its response was dropped because of its \
+             size, an erasure or a restore; read the data to learn the outcome",
             id.sequence
         );
         return Err(Failure::new(Reason::RequestIdExpired, message));
@@ -529,7 +529,8 @@ fn load_reply(
 fn repeat(stored: StoredReply, id: &RequestId, command: &Command) -> Result<Reply, Failure> {
     if !fingerprint::matches(&stored.fingerprint, command) {
         let message = format!(
-            "sequence {} was used before, for a request with other contents",
+            "the request id with sequence {} was already used for a different request; use a new \
+             request id for each new request",
             id.sequence
         );
         return Err(Failure::new(Reason::RequestIdReused, message));
@@ -538,7 +539,7 @@ fn repeat(stored: StoredReply, id: &RequestId, command: &Command) -> Result<Repl
 }
 
 fn damaged_reply(error: prost::DecodeError) -> Failure {
-    Failure::internal(format!("a kept reply: {error}"))
+    Failure::internal(format!("cannot decode a stored response: {error}"))
 }
 
 fn put(transaction: &mut Transaction<'_>, key: Bytes, message: &impl Message) {
@@ -557,7 +558,8 @@ fn remove(transaction: &mut Transaction<'_>, key: Bytes) {
 fn expired(id: &RequestId, session: &Session) -> Failure {
     let below = session.acknowledged_below;
     let message = format!(
-        "sequence {}: the replies of all below {below} were acknowledged and forgotten",
+        "the request id with sequence {} has expired, because the client acknowledged all \
+         responses below sequence {below}; an earlier attempt may have taken effect",
         id.sequence
     );
     Failure::new(Reason::RequestIdExpired, message).with("acknowledged_below", below)
@@ -565,8 +567,8 @@ fn expired(id: &RequestId, session: &Session) -> Failure {
 
 fn full(unacknowledged: usize, limit: usize) -> Failure {
     let message = format!(
-        "the client session keeps {unacknowledged} unacknowledged replies, and the limit is \
-         {limit}"
+        "the client session has {unacknowledged} unacknowledged responses, and the limit is \
+         {limit}; acknowledge received responses with request_id.acknowledged_below"
     );
     Failure::new(Reason::SessionFull, message)
         .with("limit", limit)

@@ -99,11 +99,14 @@ impl Session {
 
     /// Decodes a session's record. Fails with `INTERNAL` if it is damaged.
     pub(super) fn decode(name: Bytes, record: Bytes) -> Result<Session, Failure> {
-        let stored = StoredSession::decode(record)
-            .map_err(|error| Failure::internal(format!("a stored session: {error}")))?;
+        let stored = StoredSession::decode(record).map_err(|error| {
+            Failure::internal(format!("cannot decode a stored client session: {error}"))
+        })?;
         let inline = match &stored.inline_replies {
             Some(columns) => decode_inline(columns).ok_or_else(|| {
-                Failure::internal("a stored session: the parts of its replies do not fit together")
+                Failure::internal(
+                    "a stored client session is corrupt: the parts of its responses do not match",
+                )
             })?,
             None => Vec::new(),
         };

@@ -48,7 +48,7 @@ pub(crate) fn check_write_set(bytes: usize, limits: &Limits) -> Result<(), Failu
 pub(crate) fn check_total_bytes(field: &str, bytes: usize, limits: &Limits) -> Result<(), Failure> {
     let limit = limits.write_set_bytes;
     if bytes > limit {
-        let problem = format!("{bytes} bytes in all, above the limit of {limit}");
+        let problem = format!("the total size is {bytes} bytes, above the limit of {limit}");
         return Err(Failure::invalid_field(field, problem)
             .with("actual", bytes)
             .with("limit", limit));

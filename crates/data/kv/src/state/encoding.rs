@@ -53,7 +53,7 @@ pub(crate) fn decode_value(stored: impl bytes::Buf) -> Result<Value, Failure> {
         value,
         collection,
     } = StoredValue::decode(stored)
-        .map_err(|error| Failure::internal(format!("a stored value: {error}")))?;
+        .map_err(|error| Failure::internal(format!("cannot decode a stored value: {error}")))?;
     Ok(Value {
         value,
         version,
@@ -88,13 +88,15 @@ pub(crate) struct CollectionHeader {
 }
 
 pub(crate) fn decode_header(stored: &[u8]) -> Result<ValueHeader, Failure> {
-    ValueHeader::decode(stored)
-        .map_err(|error| Failure::internal(format!("a stored value's header: {error}")))
+    ValueHeader::decode(stored).map_err(|error| {
+        Failure::internal(format!("cannot decode a stored value's header: {error}"))
+    })
 }
 
 /// Decodes a value in one pass, and copies nothing: the value's bytes are a part of `stored`.
 pub(crate) fn decode_borrowed(stored: &[u8]) -> Result<(ValueHeader, &[u8]), Failure> {
-    let damaged = |error: DecodeError| Failure::internal(format!("a stored value: {error}"));
+    let damaged =
+        |error: DecodeError| Failure::internal(format!("cannot decode a stored value: {error}"));
 
     let mut header = ValueHeader::default();
     let mut value: &[u8] = &[];
@@ -110,7 +112,9 @@ pub(crate) fn decode_borrowed(stored: &[u8]) -> Result<(ValueHeader, &[u8]), Fai
 
         let length = decode_varint(&mut rest).map_err(damaged)?;
         if wire_type != WireType::LengthDelimited || length > rest.len() as u64 {
-            return Err(Failure::internal("a stored value: its bytes are malformed"));
+            return Err(Failure::internal(
+                "cannot decode a stored value: its bytes are malformed",
+            ));
         }
         (value, rest) = rest.split_at(length as usize);
     }
@@ -155,7 +159,7 @@ pub(crate) fn decode_expiry_key(encoded: &[u8]) -> Result<(u64, &[u8]), Failure>
     match encoded.split_first_chunk::<8>() {
         Some((expires_at_ms, key)) => Ok((u64::from_be_bytes(*expires_at_ms), key)),
         None => Err(Failure::internal(format!(
-            "an expiry index key of {} bytes, below 8",
+            "an expiry index key has {} bytes, but needs at least 8",
             encoded.len()
         ))),
     }

@@ -95,8 +95,11 @@ impl ShardHead {
     }
 
     fn decode(stored: Bytes) -> Result<ShardHead, Failure> {
-        let stored = StoredHead::decode(stored)
-            .map_err(|error| Failure::internal(format!("the stored head: {error}")))?;
+        let stored = StoredHead::decode(stored).map_err(|error| {
+            Failure::internal(format!(
+                "cannot decode the shard's stored metadata: {error}"
+            ))
+        })?;
         Ok(ShardHead {
             clock_ms: stored.clock_ms,
             shown_time_us: stored.shown_time_us,

@@ -31,14 +31,17 @@ const PROCEDURE_BYTES_MAX: usize = 512;
 pub fn check_import(user: &[u8], request: &ImportTimersRequest) -> Result<(), Failure> {
     let count = request.timers.len();
     if !(1..=PAGE_SIZE_MAX).contains(&count) {
-        let problem = format!("are {count}, and must be 1 to {PAGE_SIZE_MAX}");
+        let problem = format!("has {count} entries, but must have 1 to {PAGE_SIZE_MAX}");
         return Err(Failure::invalid_field("timers", problem));
     }
 
     for timer in &request.timers {
         check_imported(timer)?;
         if timer.id.as_ref().is_none_or(|id| id.user != user) {
-            return Err(Failure::invalid_field("timers", "must all have one user"));
+            return Err(Failure::invalid_field(
+                "timers",
+                "must all belong to the same user",
+            ));
         }
     }
     Ok(())
@@ -50,7 +53,7 @@ pub fn check_import(user: &[u8], request: &ImportTimersRequest) -> Result<(), Fa
 /// INVALID_FIELD, VALUE_TOO_LARGE.
 pub fn check_imported(timer: &v1::Timer) -> Result<(), Failure> {
     let Some(id) = timer.id.as_ref().filter(|id| is_valid_id(id)) else {
-        let problem = "needs a user, and a name or a receiver";
+        let problem = "needs a user, and either a timer's name or a message's receiver";
         return Err(Failure::invalid_field("id", problem));
     };
     check_owners(id, &timer.key)?;
@@ -64,7 +67,10 @@ pub fn check_imported(timer: &v1::Timer) -> Result<(), Failure> {
         PROCEDURE_BYTES_MAX,
     )?;
     if ProcedureName::parse(procedure)?.version.is_some() {
-        return Err(Failure::invalid_field("procedure", "must name no version"));
+        return Err(Failure::invalid_field(
+            "procedure",
+            "must be \"library.function\", without a version",
+        ));
     }
 
     let Some(value) = &timer.value else {
@@ -89,7 +95,10 @@ pub fn check_imported(timer: &v1::Timer) -> Result<(), Failure> {
 /// Checks that an id names users, and that the handler's key belongs to the right one.
 fn check_owners(id: &TimerId, key: &[u8]) -> Result<(), Failure> {
     if routing_key(&id.user) != id.user {
-        return Err(Failure::invalid_field("user", "must have no hash tag"));
+        return Err(Failure::invalid_field(
+            "user",
+            "must have no hash tag; write the user's name without braces",
+        ));
     }
 
     let owner = if id.receiver.is_empty() {

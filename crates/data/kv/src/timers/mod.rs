@@ -289,7 +289,7 @@ pub fn check_change(request: &ChangeTimersRequest) -> Result<(), Failure> {
     }
     if request.timers.len() > PAGE_SIZE_MAX {
         let problem = format!(
-            "are {}, above the limit of {PAGE_SIZE_MAX}",
+            "has {} entries, above the limit of {PAGE_SIZE_MAX}",
             request.timers.len()
         );
         return Err(Failure::invalid_field("timers", problem));
@@ -299,7 +299,7 @@ pub fn check_change(request: &ChangeTimersRequest) -> Result<(), Failure> {
         if !timer.id.as_ref().is_some_and(is_valid_id) {
             return Err(Failure::invalid_field(
                 &format!("timers[{index}].id"),
-                "needs a user, and a name or a receiver",
+                "needs a user, and either a timer's name or a message's receiver",
             ));
         }
     }

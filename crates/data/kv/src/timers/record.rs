@@ -38,7 +38,8 @@ pub struct Timer {
 }
 
 pub(super) fn decode<M: Message + Default>(stored: impl bytes::Buf) -> Result<M, Failure> {
-    M::decode(stored).map_err(|error| Failure::internal(format!("a record of timers: {error}")))
+    M::decode(stored)
+        .map_err(|error| Failure::internal(format!("cannot decode a stored timer record: {error}")))
 }
 
 pub(super) fn read<M: Message + Default>(

@@ -243,7 +243,7 @@ fn desired_entries(
     if has_only_differences && checksum(&desired) != restored.checksum {
         return Err(Failure::new(
             Reason::ConditionFailed,
-            "the user's timers have changed in the meantime",
+            "the user's timers changed concurrently during the restore",
         ));
     }
     Ok(desired)

@@ -39,7 +39,7 @@ fn record_key(transaction_id: u64) -> Bytes {
 /// Decodes a record.
 pub fn decode(stored: Bytes) -> Result<StoredCommit, Failure> {
     StoredCommit::decode(stored)
-        .map_err(|error| Failure::internal(format!("a commit record: {error}")))
+        .map_err(|error| Failure::internal(format!("cannot decode a commit record: {error}")))
 }
 
 /// Returns all records.

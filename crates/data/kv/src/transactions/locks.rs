@@ -107,7 +107,9 @@ fn bucket_key(bucket: u8) -> Bytes {
 pub fn decode(stored: Bytes) -> Result<Vec<StoredLock>, Failure> {
     match StoredLocks::decode(stored) {
         Ok(bucket) => Ok(bucket.locks),
-        Err(error) => Err(Failure::internal(format!("the stored locks: {error}"))),
+        Err(error) => Err(Failure::internal(format!(
+            "cannot decode the stored locks: {error}"
+        ))),
     }
 }
 

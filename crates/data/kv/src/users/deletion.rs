@@ -90,8 +90,9 @@ pub fn request_deletion(
     check_name(&user, transaction.limits())?;
     // A tag index proves that no node of version 0.3 is left, which would not know the handler.
     if transaction.head().tag_index == TagIndexState::Unspecified {
-        let message = "deleting a user needs feature level 4, and the index that each shard then \
-                       builds: see `cirrus upgrade status`";
+        let message = "deleting a user needs feature level 4, and an index that each shard builds \
+                       at that level; finish the rolling upgrade (see `cirrus upgrade status`), \
+                       then retry";
         return Err(Failure::new(Reason::ChangeRefused, message));
     }
 

@@ -30,8 +30,9 @@ pub fn page_size(limit: u32) -> Result<usize, Failure> {
         0 => Ok(PAGE_SIZE_MAX),
         size @ 1..=PAGE_SIZE_MAX => Ok(size),
         size => {
-            let problem =
-                format!("is {size}, above {PAGE_SIZE_MAX}; use the cursor to get more users");
+            let problem = format!(
+                "is {size}, above the limit of {PAGE_SIZE_MAX}; use the cursor to get more users"
+            );
             Err(Failure::invalid_field("limit", problem))
         }
     }

@@ -251,7 +251,7 @@ fn hashes_and_bits() {
     misuses(&[
         (
             "_bit('nand', 1)",
-            "_bit: the mode must be and, or, xor, not, left or right",
+            "_bit: the mode must be \"and\", \"or\", \"xor\", \"not\", \"left\" or \"right\"",
         ),
         ("_bit('and')", "_bit: expected 2 to 3 arguments, got 1"),
         ("_bit('and', 'x')", "_bit: expected a number, got string"),
@@ -347,15 +347,15 @@ fn regular_expressions_are_posix() {
         ),
         (
             "_regex('a', '[a')",
-            "_regex: the pattern is invalid: a set is not closed",
+            "_regex: the pattern is invalid: a \"[\" has no closing \"]\"",
         ),
         (
             "_regex('a', '(?i)a')",
-            "_regex: the pattern is invalid: ( is followed by ?",
+            "_regex: the pattern is invalid: \"(?\" is not POSIX syntax",
         ),
         (
             "_regex('aa', '(a)\\\\1')",
-            "_regex: a pattern cannot refer back to a group",
+            "_regex: backreferences are not supported in patterns",
         ),
         (
             "_regex('a', ('a'):rep(5000))",

@@ -28,7 +28,9 @@ pub(crate) struct Identity<'a> {
 /// `caller()`: returns a new table each time, so that no code can change what other code sees.
 fn describe(access: &mut Access<'_, '_>, lua: &Lua, _: &[Value]) -> Answer {
     let Some(Identity { principal, context }) = access.identity else {
-        return Err(Raised::Misuse("only a procedure has a caller".to_owned()));
+        return Err(Raised::Misuse(
+            "the caller is available only inside a procedure".to_owned(),
+        ));
     };
     access.scope.note_caller_read();
     let Principal::Client(caller) = principal else {

@@ -185,8 +185,11 @@ fn hex_decode(context: &Context, lua: &Lua, arguments: &[Value]) -> Result<Retur
 
 /// Decodes the next piece of a hexadecimal text. `bytes` holds the result of the earlier pieces.
 fn append_decoded_hex(piece: &[u8], bytes: &mut Vec<u8>) -> Result<(), Raised> {
-    let no_digit =
-        |position: usize| Raised::Misuse(format!("not hex: byte {position} is no digit"));
+    let no_digit = |position: usize| {
+        Raised::Misuse(format!(
+            "not hex: byte {position} is not a hexadecimal digit"
+        ))
+    };
 
     for pair in piece.chunks_exact(2) {
         // Errors count positions in the whole text, from 1.

@@ -328,7 +328,7 @@ fn change_expiry(
     let command = Command::own(command::Kind::Expire(request));
     match cirrus_kv::evaluate(&command, access.transaction)?.kind {
         Some(reply::Kind::Expire(response)) => one(Value::Boolean(response.applied)),
-        _ => Err(Failure::internal("a change of an expiry was not answered as one").into()),
+        _ => Err(Failure::internal("a TTL change returned the wrong type of result").into()),
     }
 }
 
@@ -383,7 +383,7 @@ fn increment(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Ans
     let command = Command::own(command::Kind::Increment(request));
     match cirrus_kv::evaluate(&command, access.transaction)?.kind {
         Some(reply::Kind::Increment(response)) => one(exact_integer(lua, response.value)?),
-        _ => Err(Failure::internal("an increment was not answered as one").into()),
+        _ => Err(Failure::internal("an increment returned the wrong type of result").into()),
     }
 }
 
@@ -647,7 +647,7 @@ pub(super) fn options(argument: Option<&Value>) -> Result<Vec<(String, Value)>, 
     for pair in table.pairs::<Value, Value>().take(OPTIONS_MAX) {
         let (key, value) = pair?;
         let Value::String(name) = &key else {
-            let problem = format!("an option's name is a {}", type_name(&key));
+            let problem = format!("an option's name must be a string, got {}", type_name(&key));
             return Err(Raised::Misuse(problem));
         };
         let name: String = name
@@ -678,7 +678,7 @@ pub(super) fn whole_number(
     }
 
     let (least, most) = range.into_inner();
-    let message = format!("{name} is {number}, outside {least} to {most}");
+    let message = format!("{name} is {number}, but must be {least} to {most}");
     let failure = Failure::new(Reason::InvalidField, message)
         .with("field", name)
         .with("actual", number)

@@ -116,7 +116,8 @@ fn delete_user(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> A
 /// what it needs for them.
 fn authorize<'a>(access: &Access<'a, '_>) -> Result<Timers<'a>, Raised> {
     let Some(caller) = access.timers else {
-        let problem = "only a procedure can use this, since the call's key names the user";
+        let problem = "this function is available only inside a procedure, where the call's key \
+                       determines the user";
         return Err(Raised::Misuse(problem.to_owned()));
     };
     access.scope.check_write(caller.key)?;

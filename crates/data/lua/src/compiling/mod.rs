@@ -62,7 +62,10 @@ pub fn bytecode(source: &[u8], levels: Levels) -> mlua::Result<Vec<u8>> {
         return Err(refusal(source, position, problem));
     }
     let shape = shape::measure(source).map_err(|TooDeep { position }| {
-        let problem = format!("the expression is more than {DEPTH_MAX} operations deep");
+        let problem = format!(
+            "the expression is more than {DEPTH_MAX} operations deep; split the expression with \
+             local variables"
+        );
         refusal(source, position, &problem)
     })?;
 

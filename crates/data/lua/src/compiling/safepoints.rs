@@ -219,7 +219,7 @@ impl Instruction {
 /// ranges are not adjusted.
 pub(super) fn insert(bytecode: &[u8], safepoints: Safepoints) -> mlua::Result<Vec<u8>> {
     let unknown =
-        |Unreadable| mlua::Error::runtime("the bytecode of this version of Luau is not known");
+        |Unreadable| mlua::Error::runtime("the bytecode of this Luau version is not supported");
     let chunk = Chunk::read(bytecode).map_err(unknown)?;
 
     let mut output = Vec::with_capacity(bytecode.len());
@@ -238,7 +238,8 @@ pub(super) fn insert(bytecode: &[u8], safepoints: Safepoints) -> mlua::Result<Ve
         let words = code.words.len();
         if words > LONG_JUMP_WORDS_MAX {
             return Err(mlua::Error::runtime(format!(
-                "a function has {words} words of code, above the limit of {LONG_JUMP_WORDS_MAX}"
+                "a function has {words} words of bytecode, above the limit of \
+                 {LONG_JUMP_WORDS_MAX}; split the function"
             )));
         }
 

@@ -9,8 +9,8 @@ use mlua::{Lua, MultiValue, Value};
 use crate::api::Access;
 
 /// The error of the API's functions while no procedure is running.
-pub(super) const UNAVAILABLE: &str =
-    "keys are not available while the library loads, only in the functions that it defines";
+pub(super) const UNAVAILABLE: &str = "keys are not available while the library loads; move this \
+                                      call from top-level code into a function";
 
 /// Lends a call's [`Access`] to Lua. Only the thread that runs the virtual machine uses it, so its
 /// fields are atomics only because the machine must be able to move between threads.

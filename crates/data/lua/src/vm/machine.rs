@@ -505,7 +505,7 @@ impl VirtualMachine {
             Value::Nil => environment.clone(),
             other => {
                 let message = format!(
-                    "{library} returns a {}; a library or a module returns a table, or nothing",
+                    "{library} returns a {}; a library or a module must return a table, or nothing",
                     type_name(&other)
                 );
                 return Err(library_invalid(library, message, None).into());
@@ -600,7 +600,10 @@ impl VirtualMachine {
                 if let Some(bytes) = text(&self.lua, other)? {
                     return Ok(bytes);
                 }
-                let message = format!("the procedure returned a {}", type_name(other));
+                let message = format!(
+                    "the procedure returned a {}, which cannot be converted to text",
+                    type_name(other)
+                );
                 Failure::new(Reason::ProcedureFailed, message)
             }
         };

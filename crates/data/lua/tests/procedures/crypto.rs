@@ -135,19 +135,19 @@ fn what_cannot_be_decoded_is_an_error() {
         ),
         (
             "hex_decode('ab0g')",
-            "hex_decode: not hex: byte 4 is no digit",
+            "hex_decode: not hex: byte 4 is not a hexadecimal digit",
         ),
         (
             "hex_decode('ab 0')",
-            "hex_decode: not hex: byte 3 is no digit",
+            "hex_decode: not hex: byte 3 is not a hexadecimal digit",
         ),
         (
             "hex_decode(('00'):rep(100000) .. 'xx')",
-            "hex_decode: not hex: byte 200001 is no digit",
+            "hex_decode: not hex: byte 200001 is not a hexadecimal digit",
         ),
         (
             "hex_decode(('xx'):rep(100000))",
-            "hex_decode: not hex: byte 1 is no digit",
+            "hex_decode: not hex: byte 1 is not a hexadecimal digit",
         ),
         ("sha256()", "sha256: expected 1 argument, got 0"),
         (

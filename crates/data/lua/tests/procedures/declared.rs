@@ -114,13 +114,13 @@ fn text_becomes_what_is_declared() {
         (
             &["1", "2", "true", "n", "[]"],
             "args[4]",
-            "list must be a list, given as a value with a type",
+            "list must be a list (a typed value, not text)",
         ),
         (
             &[],
             "args",
-            "take takes 1 to 6 arguments behind its keys (count, ratio, flag, name, list, map), \
-             got 0",
+            "take takes 1 to 6 arguments after its keys (count, ratio, flag, name, list, map), got \
+             0",
         ),
         (&["1", "2", "true", "n", "l", "m", "x"], "args", "got 7"),
     ] {

@@ -149,18 +149,24 @@ fn what_was_decoded_encodes_to_the_same_text() {
 #[test]
 fn what_has_no_json_form_is_refused_by_its_path() {
     let cases = [
-        ("0/0", "$: NaN has no JSON form"),
-        ("{a = {1, math.huge}}", "$.a[2]: inf has no JSON form"),
+        ("0/0", "$: NaN cannot be encoded as JSON"),
+        (
+            "{a = {1, math.huge}}",
+            "$.a[2]: inf cannot be encoded as JSON",
+        ),
         (
             "{['a b'] = -math.huge}",
-            "$[\"a b\"]: -inf has no JSON form",
+            "$[\"a b\"]: -inf cannot be encoded as JSON",
         ),
-        ("print", "$: a function has no JSON form"),
+        ("print", "$: a function cannot be encoded as JSON"),
         (
             "{x = {y = coroutine.create(print)}}",
-            "$.x.y: a thread has no JSON form",
+            "$.x.y: a thread cannot be encoded as JSON",
         ),
-        ("{buffer.create(1)}", "$[1]: a buffer has no JSON form"),
+        (
+            "{buffer.create(1)}",
+            "$[1]: a buffer cannot be encoded as JSON",
+        ),
         (
             "{1, 2, x = 3}",
             "$: the table would be an array, but has the key \"x\"; \
@@ -168,7 +174,7 @@ fn what_has_no_json_form_is_refused_by_its_path() {
         ),
         (
             "{1, 2, nil, 4}",
-            "$: the array has a hole: json.null can fill it",
+            "$: the array contains nil; use json.null instead of nil",
         ),
         (
             "{[3] = 1}",

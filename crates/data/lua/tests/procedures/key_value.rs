@@ -214,7 +214,7 @@ fn misuse_is_an_error_that_names_the_callers_line() {
         ),
         (
             "kv.put('a', 1, {[1] = 0.5})",
-            "put: an option's name is a number",
+            "put: an option's name must be a string, got number",
         ),
         (
             "kv.incr('a', 0.5)",

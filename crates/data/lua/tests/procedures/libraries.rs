@@ -136,7 +136,7 @@ fn unusable_libraries_are_refused() {
         (
             b"x = ('x'):rep(1e9)",
             Reason::LibraryInvalid,
-            "counters uses up a call's memory",
+            "counters exceeds the memory limit of a call",
         ),
         (
             b"local t = {} while true do t[#t + 1] = table.create(1e5) end",
@@ -359,7 +359,7 @@ fn a_library_that_cannot_be_required_refuses_the_upload() {
         ),
         (
             "require('text@0')",
-            "counters requires \"text@0\": version: a version is a number from 1",
+            "counters requires \"text@0\": version: must be a positive integer",
         ),
         ("require('a b')", "counters requires \"a b\": "),
         (

@@ -303,38 +303,43 @@ fn misuse_says_what_is_wrong() {
             "exec: a statement must be a string, got number",
         ),
         ("sql.exec('d', '\\xff')", "exec: a statement must be UTF-8"),
-        ("sql.exec('d', 'x', 1, {})", "exec: parameter 2 is a table"),
+        (
+            "sql.exec('d', 'x', 1, {})",
+            "exec: parameter 2 is a table, which SQL does not support",
+        ),
         (
             "sql.exec('d', 'x', print)",
-            "exec: parameter 1 is a function",
+            "exec: parameter 1 is a function, which SQL does not support",
         ),
         (
             "sql.exec('d', 'x', '\\xff')",
-            "exec: parameter 1 is no UTF-8: sql.blob makes bytes a blob",
+            "exec: parameter 1 is not valid UTF-8; wrap binary data in sql.blob()",
         ),
         (
             "sql.exec('d', 'x', {1})",
-            "exec: a parameter's name is a number",
+            "exec: a parameter's name must be a string, got number",
         ),
         (
             "sql.exec('d', 'x', {name = {}})",
-            "exec: parameter name is a table",
+            "exec: parameter name is a table, which SQL does not support",
         ),
         (
             "sql.exec('d', {'x'}, 1)",
-            "exec: a list of statements has the parameters with each statement",
+            "exec: parameters cannot follow a list of statements; put each statement in a table \
+             with its parameters: {{sql, parameter, ...}, ...}",
         ),
         (
             "sql.exec('d', {x = 1})",
-            "exec: the list of statements is no list, or has a hole: json.null can fill it",
+            "exec: the list of statements is not a list, or contains nil; use json.null instead of \
+             nil",
         ),
         (
             "sql.exec('d', {{'x', nil, 3}})",
-            "exec: a statement with its parameters has a hole: json.null can fill it",
+            "exec: a statement with its parameters contains nil; use json.null instead of nil",
         ),
         (
             "sql.exec('d', {{}})",
-            "exec: a statement with its parameters is empty",
+            "exec: a table in the list of statements is empty; write {sql, parameter, ...}",
         ),
         (
             "sql.query('d', {7})",
@@ -355,10 +360,13 @@ fn misuse_says_what_is_wrong() {
     }
     let mut without = Shard::new();
     let (_, message) = failed(without.run("sql.exec('d', 'x')"));
-    assert_eq!(message, "lib:2: exec: there are no databases here");
+    assert_eq!(
+        message,
+        "lib:2: exec: SQL databases are not available in this context"
+    );
     let (reason, message) = failed(shard().0.run("sql.exec({dbname = 'd', dbfile = -1}, 'x')"));
     assert_eq!(reason, Reason::InvalidField);
-    assert_eq!(message, "lib:2: dbfile is -1, outside 0 to 4294967295");
+    assert_eq!(message, "lib:2: dbfile is -1, but must be 0 to 4294967295");
 }
 
 #[test]

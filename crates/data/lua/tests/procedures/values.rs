@@ -195,7 +195,7 @@ fn what_is_no_value_is_refused_with_its_path() {
             "return {a = {1, print}}",
             "$.a[2]: a function cannot be converted",
         ),
-        ("return {1, nil, 3}", "the list has a hole"),
+        ("return {1, nil, 3}", "the list contains nil"),
         (
             "return {[1] = 1, x = 2}",
             "$: the table would be a list, but has the key \"x\"",

@@ -138,7 +138,7 @@ impl KeyScan<'_> {
         let has_hash_tag = routing_key(self.prefix) != self.prefix;
         ensure(
             has_hash_tag,
-            "here, only keys that begin with one hash tag can be listed",
+            "in this context, the pattern must begin with a hash tag, as in {ada}*",
         )?;
         let end = past(self.prefix);
         context.scope.check_scan(self.prefix, Some(&end))?;
@@ -232,7 +232,7 @@ fn all_matching_keys(context: &Context<'_, '_>, pattern: &[u8]) -> Result<Vec<By
 pub(crate) fn scan(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
     let options = ScanOptions::parse(&arguments[1..], true)?;
     let Some(cursors) = &context.cursors else {
-        return fail("a procedure has no cursors: use kv.scan");
+        return fail("SCAN is not supported in a procedure; use kv.scan");
     };
 
     // A scan whose cursor is forgotten begins again.

@@ -224,7 +224,10 @@ fn restore_pragmas(
     for (name, &value) in &remembered.pragmas {
         // The name comes from the client, and may become part of a statement.
         if !CONNECTION_PRAGMAS.contains(&name.as_str()) {
-            let problem = format!("may only have {}", CONNECTION_PRAGMAS.join(", "));
+            let problem = format!(
+                "may only contain these pragmas: {}",
+                CONNECTION_PRAGMAS.join(", ")
+            );
             return Err(Failure::invalid_field("connection.pragmas", problem));
         }
 

@@ -43,8 +43,8 @@ pub(super) fn run(session: &Session<'_>, statement: &Statement) -> Result<Result
         if child != table && would_change(session, &child, &table)? {
             let problem = format!(
                 "dropping table {table} would delete or change the rows of {child} that refer to \
-                 it, and this stream has not said whether it should: first send PRAGMA \
-                 foreign_keys = OFF or ON, on the same stream and outside a transaction"
+                 it; first send PRAGMA foreign_keys = OFF or ON, on the same stream and outside a \
+                 transaction"
             );
             return Err(Failure::new(Reason::SqlConstraint, problem));
         }

@@ -246,7 +246,9 @@ fn to_outcome(call: &Call, answer: Answer) -> Result<Outcome, Failure> {
             Ok(Outcome::Results(tables))
         }
         (Call::Remove { .. }, Answer::Removed) => Ok(Outcome::Removed(0)),
-        _ => Err(Failure::internal("the call was answered as another")),
+        _ => Err(Failure::internal(
+            "the call returned a response of the wrong type",
+        )),
     }
 }
 

@@ -6,7 +6,8 @@ use cirrus_proto::Failure;
 use super::numbered::{Script, UpSection};
 use super::refused;
 
-const MISSING_UP: &str = "the folder has files of dbmate, so this must begin with `-- migrate:up`";
+const MISSING_UP: &str =
+    "the folder is in dbmate format, so this file must begin with `-- migrate:up`";
 const UNPAIRED: &str = "dbmate needs one `-- migrate:down` after each `-- migrate:up`";
 
 /// A line that begins a block.

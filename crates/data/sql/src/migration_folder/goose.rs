@@ -9,7 +9,8 @@ use super::numbered::{Script, UpSection};
 use super::refused;
 use crate::text::{is_blank, split};
 
-const MISSING_UP: &str = "the folder has files of goose, so this must begin with `-- +goose Up`";
+const MISSING_UP: &str =
+    "the folder is in goose format, so this file must begin with `-- +goose Up`";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Section {

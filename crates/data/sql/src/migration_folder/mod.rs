@@ -104,7 +104,8 @@ impl MigrationFolder {
             && found.is_empty()
             && role == FolderRole::WholeSchema
         {
-            let problem = "this is no migration in any known format, and the folder has no others";
+            let problem = "this file is not a migration in any known format, and the folder has no \
+                           other migrations; name migration files like 1-create-tables.sql";
             return Err(refused(path, problem));
         }
 
@@ -147,7 +148,7 @@ impl Settings {
         };
         let Some(format) = Format::from_name(name) else {
             let known = Format::ALL.map(Format::name).join(", ");
-            let problem = format!("the format {name:?} is none of {known}");
+            let problem = format!("unknown migration format {name:?}; use one of {known}");
             return Err(refused(SETTINGS_FILE, problem));
         };
         Ok(Some(format))

@@ -133,8 +133,8 @@ fn check_is_not_stray(
         return Err(refused(path, problem));
     }
     if is_in_subfolder && is_forward_sql(path) {
-        let problem = "a migration in a subfolder must be named migration.sql, as by Prisma, or \
-                       up.sql, as by Diesel, and all others must be so, too";
+        let problem = "migrations in subfolders must all be named migration.sql (Prisma) or all be \
+                       named up.sql (Diesel)";
         return Err(refused(path, problem));
     }
     if path.contains(".up.") && !path.ends_with(".sql") {
@@ -150,7 +150,10 @@ fn check_versions_differ(found: &[MigrationFile<'_>]) -> Result<(), Failure> {
     for pair in by_version.windows(2) {
         let version = pair[0].migration.number;
         if version == pair[1].migration.number {
-            let problem = format!("{} has the number {version}, too", pair[1].path);
+            let problem = format!(
+                "{} has the number {version}, too; give each migration a unique number",
+                pair[1].path
+            );
             return Err(refused(pair[0].path, problem));
         }
     }
@@ -225,7 +228,7 @@ impl<'f> Script<'f> {
             Format::Sqlx => (has_underscore, "3_name.sql"),
             Format::Goose => (
                 has_underscore && self.version()? > 0,
-                "3_name.sql, from 1 on",
+                "3_name.sql, numbered from 1",
             ),
             Format::GolangMigrate => (
                 has_underscore && self.path.ends_with(".up.sql"),
@@ -263,8 +266,9 @@ impl<'f> Script<'f> {
             rest = &rest[line.len()..];
             if is_undo_marker(line) && !is_blank(rest) {
                 let problem = format!(
-                    "the statements after `{}` seem to undo the migration, and would run, too: \
-                     remove them. Only in a folder of goose or dbmate are they left out",
+                    "the statements after `{}` seem to undo the migration, but would run as part \
+                     of it; remove them. Down sections are skipped only in goose and dbmate \
+                     folders",
                     line.trim()
                 );
                 return Err(refused(self.path, problem));
@@ -296,7 +300,7 @@ fn is_numbered(path: &str) -> bool {
 }
 
 fn without_number(path: &str) -> Failure {
-    let problem = "a migration's file begins with its number, of at most 19 digits, as in \
+    let problem = "a migration's file name must begin with a number of at most 19 digits, as in \
                    3-split-names.sql";
     refused(path, problem)
 }

@@ -86,11 +86,17 @@ pub(super) fn read_diesel(files: &FolderFiles) -> Result<Vec<MigrationFile<'_>>,
         let version = diesel_version(&migration.name);
         let is_unique = versions.insert(version.clone());
         if !is_unique {
-            let problem = format!("another migration has the version {version}, too");
+            let problem = format!(
+                "another migration has the version {version}, too; give each migration a unique \
+                 version"
+            );
             return Err(refused(path, problem));
         }
         if migration.sql.is_empty() {
-            return Err(refused(path, "Diesel refuses an empty file"));
+            return Err(refused(
+                path,
+                "a Diesel migration must not be an empty file",
+            ));
         }
 
         migration.number = number;
@@ -129,7 +135,7 @@ fn listed_in_journal<'f>(
         let Some((path, text)) = files.get_key_value(&listed_path) else {
             return Err(refused(
                 &listed_path,
-                "the journal lists this file, but it is missing",
+                "the Drizzle journal lists this file, but the file is missing",
             ));
         };
         let migration = SqlMigration {
@@ -159,7 +165,9 @@ fn in_subfolders<'f>(
     let mut found = Vec::new();
     for (number, subfolder) in (1..).zip(subfolders) {
         let Some((path, text)) = files.get_key_value(&format!("{subfolder}/{file_name}")) else {
-            let problem = format!("each subfolder is a migration, but this has no {file_name}");
+            let problem = format!(
+                "each subfolder must contain a migration, but this subfolder has no {file_name}"
+            );
             return Err(refused(subfolder, problem));
         };
         let migration = SqlMigration {

@@ -120,8 +120,8 @@ fn recognize_numbered(files: &FolderFiles, role: FolderRole) -> Result<Recogniti
 
     if let Some(script) = scripts().find(|script| script.text.contains(DRIZZLE_BREAKPOINT)) {
         let problem = format!(
-            "this is a file of Drizzle Kit, whose migrator needs {DRIZZLE_JOURNAL}: add that, or \
-             name the format of the tool that runs it in {SETTINGS_FILE}"
+            "this Drizzle Kit migration needs {DRIZZLE_JOURNAL}; add that file, or set `format` in \
+             {SETTINGS_FILE} if another tool runs the migrations"
         );
         return Err(refused(script.path, problem));
     }
@@ -143,8 +143,8 @@ fn is_named_as_by_sqlx(path: &str) -> bool {
 
 fn mixed(one: &str, other: &str) -> Failure {
     let problem = format!(
-        "this and {other} belong to different formats of migrations: remove one, or name the \
-         format in {SETTINGS_FILE}"
+        "this file and {other} belong to different migration formats; remove one of the files, or \
+         set `format` in {SETTINGS_FILE}"
     );
     refused(one, problem)
 }

@@ -225,8 +225,8 @@ impl<'s> AlterColumn<'s> {
             return Ok(());
         }
         let problem = format!(
-            "the type {new_type} would drop zeros, signs or digits from values of {table}.{}: if \
-             that is meant, first convert them with UPDATE and CAST",
+            "the type {new_type} would drop zeros, signs or digits from values of {table}.{}; if \
+             that is intended, first convert the values with UPDATE and CAST",
             self.column
         );
         Err(Failure::new(Reason::SqlConstraint, problem))
@@ -261,14 +261,15 @@ impl<'s> AlterColumn<'s> {
             has_keyword(definition, "primary") == has_keyword(self.definition, "primary");
         if !keeps_name || !keeps_primary_key {
             return Err(invalid(
-                "ALTER COLUMN can change neither a name nor the primary key".to_owned(),
+                "ALTER COLUMN cannot change a column's name or the primary key".to_owned(),
             ));
         }
 
         // As in libSQL, a definition that forgets UNIQUE must not let duplicates in.
         if has_keyword(definition, "unique") && !has_keyword(self.definition, "unique") {
             return Err(invalid(format!(
-                "ALTER COLUMN cannot remove the UNIQUE of {}: repeat it in the new definition",
+                "ALTER COLUMN cannot remove the UNIQUE constraint of {}; repeat UNIQUE in the new \
+                 definition",
                 self.column
             )));
         }

@@ -38,8 +38,8 @@ pub(crate) fn of_step(version: u64, step: &str, cause: Failure) -> Failure {
 /// and has no way back.
 pub(crate) fn of_withdrawn(version: u64, dbname: &str, withdrawn: u64) -> Failure {
     let message = format!(
-        "the database has run the withdrawn version {withdrawn}, from which no step leads to \
-         version {version}: `cirrus sql schema status {dbname}` says what to do"
+        "the database is at the withdrawn version {withdrawn} of its schema, and cannot be \
+         upgraded to version {version}; run `cirrus sql schema status {dbname}` for the next steps"
     );
     Failure::new(Reason::SchemaUpgradeFailed, message)
         .with("schema_version", version)

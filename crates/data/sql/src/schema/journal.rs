@@ -147,8 +147,8 @@ pub(super) fn check_guess(
     for journal in [DRIZZLE, PRISMA, GOOSE, DBMATE, DIESEL] {
         if journal.applied_count(session)? > recognized_count {
             let problem = format!(
-                "{} lists migrations that may be those of the folder, which was only taken for one \
-                 of {}: name its format in {SETTINGS_FILE}, or import the database with \
+                "table {} lists migrations that may belong to this folder, whose format was \
+                 guessed to be {}; set `format` in {SETTINGS_FILE}, or import the database with \
                  --last-migration",
                 journal.table,
                 guessed.format().name()
@@ -308,8 +308,8 @@ impl Journal {
     fn read_finished(&self, session: &Session<'_>) -> Result<Vec<JournalRow>, Failure> {
         if let Some(row) = self.read(session, self.unfinished)?.first() {
             let problem = format!(
-                "{} says that migration {} has stopped halfway: complete or undo it, and correct \
-                 that row",
+                "table {} says that migration {} has stopped halfway; complete or undo the \
+                 migration, and correct its row in that table",
                 self.table, row.id
             );
             return Err(Failure::new(Reason::SqlInvalid, problem));

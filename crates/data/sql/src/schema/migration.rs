@@ -96,10 +96,10 @@ fn run_in_callers_transaction(
         if matches!(kind, StatementKind::Commit | StatementKind::Rollback) {
             // A BEGIN before this would have failed.
             let problem = if migration.in_transaction {
-                "it ends the transaction of its tool, so it must work before the DDL's tables and \
-                 columns are added"
+                "the migration ends the migration tool's transaction, so the migration must not \
+                 depend on tables or columns that the schema's DDL adds"
             } else {
-                "its BEGIN and COMMIT do not match"
+                "the migration's BEGIN and COMMIT do not match"
             };
             return Err(Failure::new(Reason::SqlInvalid, problem));
         }
@@ -134,10 +134,10 @@ fn run_statements(
 
     if session.connection().is_autocommit() != was_autocommit {
         let problem = if migration.in_transaction {
-            "its BEGIN and COMMIT do not match: it ends the transaction of its tool, and begins no \
-             other"
+            "the migration's BEGIN and COMMIT do not match: the migration ends the migration \
+             tool's transaction without beginning a new transaction"
         } else {
-            "its BEGIN and COMMIT do not match"
+            "the migration's BEGIN and COMMIT do not match"
         };
         return Err(Failure::new(Reason::SqlInvalid, problem));
     }

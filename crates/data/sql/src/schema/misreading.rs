@@ -199,16 +199,18 @@ impl Doubt {
     fn refusal(self, statement: &str, child: &str) -> Failure {
         let question = match self {
             Doubt::Connection => format!(
-                "the tool's connection enforces foreign keys: write `foreign_keys = true` or \
-                 `false` into the folder's {SETTINGS_FILE}"
+                "the migration tool enforces foreign keys; set `foreign_keys = true` or `false` in \
+                 the folder's {SETTINGS_FILE}"
             ),
             Doubt::Transaction => format!(
-                "the tool begins a transaction, in which PRAGMA foreign_keys does nothing: write \
-                 the `format` into the folder's {SETTINGS_FILE}"
+                "the migration tool begins a transaction, in which PRAGMA foreign_keys does \
+                 nothing; set `format` in the folder's {SETTINGS_FILE}"
             ),
-            Doubt::EarlierPragma => "the tool runs it together with an earlier migration, which \
-                                     leaves foreign keys off: switch them off or on in this one"
-                .to_owned(),
+            Doubt::EarlierPragma => {
+                "an earlier migration, which leaves foreign keys off, runs on the same connection; \
+                 set PRAGMA foreign_keys explicitly in this migration"
+                    .to_owned()
+            }
         };
         let problem =
             format!("what {statement} does to the rows of {child} depends on whether {question}");
@@ -334,8 +336,8 @@ pub(super) fn mention_guess(migration: &SqlMigration, failure: Failure) -> Failu
         return failure;
     }
     let message = format!(
-        "{}. By the names of its files, the folder was taken for one of {}; {SETTINGS_FILE} can \
-         name its format",
+        "{}. The migration format was guessed from the file names to be {}; if that is wrong, set \
+         `format` in {SETTINGS_FILE}",
         failure.message,
         migration.format().name()
     );

@@ -430,22 +430,24 @@ fn check_fields(
         let is_duplicate = !is_first_use && !name.is_empty();
         if is_duplicate || name.len() > NAME_BYTES_MAX {
             let problem = format!(
-                "the name of number {number} must be unique, and have at most {NAME_BYTES_MAX} \
-                 bytes; it has {}",
+                "the name of migration number {number} must be unique and have at most \
+                 {NAME_BYTES_MAX} bytes; the name has {} bytes",
                 name.len()
             );
             return Err(Failure::invalid_field("migrations", problem));
         }
 
         if *number <= previous_number {
-            let problem = format!("number {number} does not follow {previous_number}");
+            let problem = format!(
+                "migration numbers must increase, but number {number} follows {previous_number}"
+            );
             return Err(Failure::invalid_field("migrations", problem));
         }
         previous_number = *number;
 
         if SqlMigrationFormat::try_from(migration.format).is_err() {
             let problem = format!(
-                "number {number} has the unknown format {}",
+                "migration number {number} has the unknown format {}",
                 migration.format
             );
             return Err(Failure::invalid_field("migrations", problem));
@@ -486,15 +488,16 @@ fn check_earlier_migrations(
             Some(given) if given.number == earlier.number => given,
             Some(given) if given.number < earlier.number => {
                 return refuse(format!(
-                    "number {} is new, and must come after {}",
+                    "migration number {} is new, and must come after {}; give the migration a \
+                     higher number",
                     given.number,
                     last_migration(before)
                 ));
             }
             _ => {
                 return refuse(format!(
-                    "{label} of the version before is missing; to take it back, withdraw \
-                     its version"
+                    "{label} is missing, but is part of the stored schema; put the migration back, \
+                     or withdraw its version with `cirrus sql schema withdraw`"
                 ));
             }
         };
@@ -506,17 +509,17 @@ fn check_earlier_migrations(
         }
         if !amend && has_same_text {
             return refuse(format!(
-                "{label} would now run by other rules: its format ({}, now {}), its transaction or \
-                 its foreign keys have changed. Databases may have run it: if that is intended, \
-                 use `amend`",
+                "{label} has changed its format ({}, now {}), transaction mode or foreign key \
+                 setting, and databases may have run it; if the change is intended, use `cirrus \
+                 sql schema set --amend`",
                 earlier.format().name(),
                 given.format().name()
             ));
         }
         if !amend {
             return refuse(format!(
-                "{label} has changed, and databases may have run it: add another one, or \
-                 use `amend`"
+                "{label} has changed, and databases may have run it; add a new migration instead, \
+                 or use `cirrus sql schema set --amend`"
             ));
         }
         is_amended = true;
@@ -740,7 +743,9 @@ fn check_columns_are_parsed(session: &Session<'_>, table: &SqlSchemaObject) -> R
     let parsed_count = column_definitions(&table.sql).unwrap_or_default().len();
     let actual_count = introspection::columns(session, name)?.len();
     if parsed_count != actual_count {
-        let problem = format!("the columns of table {name} cannot be told apart in its text");
+        let problem = format!(
+            "cannot parse the column definitions in the CREATE TABLE statement of table {name}"
+        );
         return Err(invalid("ddl", problem));
     }
     Ok(())

@@ -114,8 +114,8 @@ pub(super) fn check_old_rows_are_indexed(
         if !is_filled {
             let name = &added.name;
             let problem = format!(
-                "trigger {} fills it from table {}, whose existing rows would be missing in it. \
-                 Add a migration that rebuilds it, with INSERT INTO {name} … SELECT",
+                "trigger {} fills this table from table {}, but existing rows would be missing; \
+                 add a migration that copies the rows with INSERT INTO {name} … SELECT",
                 trigger.name, trigger.table
             );
             return Err(invalid(&format!("table {name}"), problem));

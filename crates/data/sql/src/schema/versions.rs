@@ -204,7 +204,8 @@ impl SchemaVersions {
         let plan = self.kept(version)?.plan.as_ref();
         plan.and_then(|plan| plan.previous_version).ok_or_else(|| {
             refused(format!(
-                "Cirrus 0.2 has stored version {version}, and has not kept what came before it"
+                "schema version {version} was stored by Cirrus 0.2, which did not keep the \
+                 previous version, so there is no version to return to"
             ))
         })
     }
@@ -215,8 +216,8 @@ impl SchemaVersions {
         }
         self.others.get(&version).ok_or_else(|| {
             refused(format!(
-                "this needs version {version}, which is not kept: only the latest {VERSIONS_KEPT} \
-                 are, if they fit into one write set with their successors"
+                "schema version {version} is needed, but is not kept; Cirrus keeps only the latest \
+                 {VERSIONS_KEPT} versions, or fewer if the schema is large"
             ))
         })
     }
@@ -235,8 +236,8 @@ impl SchemaVersions {
         planning::check_size("undo", undo, limits)?;
         if self.current.version == 0 {
             return Err(refused(
-                "no version would be left to return to: withdraw without an undo, store a \
-                 version, and then add the undo"
+                "no version would be left for the undo script to return to; withdraw without an \
+                 undo script, store a new schema version, and then add the undo script"
                     .to_owned(),
             ));
         }

@@ -106,7 +106,7 @@ const MODULES: &[&str] = &[
 pub(crate) const REFUSED_FUNCTIONS: &[&str] = &["load_extension", "fts3_tokenizer"];
 
 /// How the refusal of a pragma that writes ends, in a request that may not.
-pub(crate) const REFUSED_IN_QUERY: &str = "is refused in a query, which only reads";
+pub(crate) const REFUSED_IN_QUERY: &str = "is not allowed in a read-only query";
 
 /// The source of the statements that are being compiled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -281,7 +281,7 @@ impl Authorizer {
             }
             // Temporary objects would not be stored.
             Mode::Ddl if creates_temporary(action) => {
-                Some("CREATE TEMP is refused in a schema's DDL".to_owned())
+                Some("CREATE TEMP is not allowed in a schema's DDL".to_owned())
             }
             Mode::Ddl => self.check(action),
         };
@@ -352,13 +352,15 @@ impl Authorizer {
         let refusal = match *action {
             // VACUUM attaches a database without a name.
             AuthAction::Attach { filename: "" } | AuthAction::Detach { .. } => Some(
-                "VACUUM, ATTACH and DETACH are refused: a request has one database, and one \
-                 transaction"
+                "VACUUM, ATTACH and DETACH are not allowed, because a request runs as one \
+                 transaction on one database"
                     .to_owned(),
             ),
-            AuthAction::Attach { .. } => {
-                Some("ATTACH and VACUUM INTO are refused: a request has one database".to_owned())
-            }
+            AuthAction::Attach { .. } => Some(
+                "ATTACH and VACUUM INTO are not allowed, because a request can access only one \
+                 database"
+                    .to_owned(),
+            ),
             AuthAction::Transaction { operation } => Some(transaction_refusal(operation)),
             AuthAction::Pragma {
                 pragma_name,
@@ -375,7 +377,7 @@ impl Authorizer {
                 facts.virtual_table = true;
                 let is_unknown = find_name(MODULES, module_name).is_none();
                 is_unknown
-                    .then(|| format!("virtual tables of the module {module_name} are refused"))
+                    .then(|| format!("virtual tables of the module {module_name} are not allowed"))
             }
             AuthAction::DropTable { table_name } => {
                 // A virtual table drops the tables behind it while its own statement runs.
@@ -386,10 +388,11 @@ impl Authorizer {
             }
             AuthAction::Function { function_name } => {
                 let is_refused = find_name(REFUSED_FUNCTIONS, function_name).is_some();
-                is_refused.then(|| format!("the function {function_name} is refused"))
+                is_refused.then(|| format!("the function {function_name} is not allowed"))
             }
             AuthAction::Unknown { code, .. } => Some(format!(
-                "an action that is not known here, {code}, is refused"
+                "the statement is not allowed, because it needs the unknown SQLite authorizer \
+                 action {code}"
             )),
             _ => {
                 facts.temporary |= creates_temporary(action);
@@ -406,14 +409,16 @@ impl Authorizer {
             return None;
         }
         if PRAGMAS_WITHOUT_ARGUMENT.contains(&name) {
-            return has_argument.then(|| format!("PRAGMA {name} is refused with an argument"));
+            return has_argument.then(|| format!("PRAGMA {name} is not allowed with an argument"));
         }
 
         // This pragma creates tables, and the right to do so is decided by a statement's first
         // word. So no other statement may run it through its virtual table.
         let comes_from_virtual_table = self.is_running.get() && !self.facts.get().optimizes;
         if name == "optimize" && comes_from_virtual_table {
-            return Some("the table pragma_optimize is refused: send PRAGMA optimize".to_owned());
+            return Some(
+                "the table pragma_optimize is not allowed; use PRAGMA optimize instead".to_owned(),
+            );
         }
 
         let mode = self.mode.get();
@@ -426,10 +431,10 @@ impl Authorizer {
         if name == "foreign_keys" {
             let may_switch = self.before_transaction.get() && matches!(mode, Mode::Client { .. });
             return (has_argument && !may_switch).then(|| {
-                "PRAGMA foreign_keys is refused but as a request's first statement".to_owned()
+                "PRAGMA foreign_keys can be set only in a request's first statement".to_owned()
             });
         }
-        Some(format!("PRAGMA {name} is refused"))
+        Some(format!("PRAGMA {name} is not allowed"))
     }
 }
 
@@ -476,7 +481,7 @@ fn transaction_refusal(operation: TransactionOperation) -> String {
         _ => "COMMIT",
     };
     format!(
-        "{statement} is refused: all statements of this request are one transaction; use \
-         SAVEPOINT, or a connection"
+        "{statement} is not allowed, because this request already runs as one transaction; use \
+             SAVEPOINT, or an interactive SQL connection"
     )
 }

@@ -113,14 +113,14 @@ pub(crate) fn database_too_large(limits: &SqlLimits) -> Failure {
 
 /// Returns the failure of a request during which this crate's code has panicked.
 pub(crate) fn panicked() -> Failure {
-    Failure::internal("the request hit a fault in the SQL runtime")
+    Failure::internal("the request failed because of an internal error in the SQL runtime")
 }
 
 /// Returns the failure of a query that has a statement which writes.
 pub(crate) fn query_writes() -> Failure {
     Failure::new(
         Reason::SqlReadOnly,
-        "a query only reads, and the statement writes",
+        "the statement writes, which is not allowed in a read-only query",
     )
 }
 

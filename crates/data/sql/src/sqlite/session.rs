@@ -433,7 +433,8 @@ impl<'s> Session<'s> {
             Ok(_) => Ok(true),
             Err(Error::MultipleStatement) => Err(Failure::new(
                 Reason::SqlInvalid,
-                "PRAGMA foreign_keys stands alone in its text",
+                "PRAGMA foreign_keys cannot share its SQL text with other statements; send the \
+                 pragma separately",
             )),
             Err(error) => Err(self.failure(&error)),
         }
@@ -446,9 +447,10 @@ impl<'s> Session<'s> {
         compiled.map_err(|error| match error {
             Error::MultipleStatement => Failure::new(
                 Reason::SqlInvalid,
-                "one statement is expected, and there are several",
+                "expected one statement, but the SQL text has several; send each statement \
+                 separately",
             ),
-            Error::Empty => Failure::new(Reason::SqlInvalid, "there is no statement"),
+            Error::Empty => Failure::new(Reason::SqlInvalid, "the SQL text contains no statement"),
             error => self.failure(&error),
         })
     }
@@ -578,7 +580,7 @@ impl<'s> Session<'s> {
         if let Some(index) = is_bound.iter().position(|is_bound| !is_bound) {
             let number = index + 1;
             let name = statement.parameter_name(number).unwrap_or("?");
-            let problem = format!("no cell is given for parameter {number} ({name})");
+            let problem = format!("no value is given for parameter {number} ({name})");
             return Err(Failure::new(Reason::SqlInvalid, problem));
         }
         Ok(())
@@ -679,7 +681,7 @@ impl<'s> Session<'s> {
         if flow.is_break() {
             return Err(Failure::new(
                 Reason::DeadlineExceeded,
-                "nobody takes the rows any more",
+                "the client has stopped reading the rows",
             ));
         }
         Ok(())
@@ -806,7 +808,9 @@ impl<'s> Session<'s> {
 
 /// Returns the failure for results above a limit. `unit` is "rows" or "bytes".
 fn reply_too_large(unit: &str, limit: usize) -> Failure {
-    let problem = format!("the results have more than {limit} {unit}");
+    let problem = format!(
+        "the results have more than {limit} {unit}; select less data, or paginate with LIMIT"
+    );
     Failure::new(Reason::SqlReplyTooLarge, problem)
         .with("field", unit)
         .with("limit", limit)
@@ -875,7 +879,8 @@ fn check_creates(sql: &str) -> Result<(), Failure> {
         return Ok(());
     }
     let problem = format!(
-        "{word} is refused in a schema's DDL, which creates tables, indexes, views and triggers"
+        "{word} is not allowed in a schema's DDL, which may only create tables, indexes, views and \
+         triggers"
     );
     Err(Failure::new(Reason::SqlNotAllowed, problem))
 }

@@ -209,8 +209,8 @@ fn check_unchanged(
     if is_unchanged {
         return Ok(());
     }
-    let problem = "the database was restored, erased or changed during the transaction; nothing \
-                   of it is written";
+    let problem = "the database was restored, erased or changed during the transaction, so the \
+                   transaction was rolled back";
     Err(Failure::new(Reason::TransactionAborted, problem))
 }
 

@@ -219,7 +219,7 @@ impl Databases {
         let next_page = entry.page_count + 1;
         if part.first_page != next_page {
             let problem = format!(
-                "must be {next_page}, the page after those that are stored, not {}",
+                "must be {next_page}, the next page of the import, not {}",
                 part.first_page
             );
             return Err(Failure::invalid_field("first_page", problem));
@@ -266,7 +266,7 @@ fn entry_of_import(
     if is_live(&entry) {
         return Err(Failure::new(
             Reason::DatabaseExists,
-            "the database is there; remove it first",
+            "the database already exists; to replace it, first delete it with `cirrus sql delete`",
         ));
     }
 
@@ -274,7 +274,8 @@ fn entry_of_import(
         entry.stage() == DatabaseStage::Importing && entry.generation == part.token;
     if !is_same_import {
         let idle_ms = transaction.now_ms().saturating_sub(entry.changed_at_ms);
-        let problem = "the database is being imported or removed already";
+        let problem =
+            "the database is already being imported or removed; retry when that has finished";
         return Err(Failure::new(Reason::DatabaseBusy, problem)
             .with(IDLE_MS, idle_ms)
             .with(GENERATION, entry.generation));
@@ -288,7 +289,7 @@ fn check_part(part: &ImportPart, limits: &SqlLimits) -> Result<(), Failure> {
     if !is_page_size(page_bytes) {
         return Err(Failure::invalid_field(
             "page_bytes",
-            format!("{page_bytes} is no size of a page"),
+            format!("must be a power of two from 512 to 65536, not {page_bytes}"),
         ));
     }
 
@@ -313,7 +314,7 @@ fn check_part(part: &ImportPart, limits: &SqlLimits) -> Result<(), Failure> {
         return Err(Failure::invalid_field(
             "pages",
             format!(
-                "there are more than the {} of the database",
+                "the import goes beyond the database's page count of {}",
                 part.page_count
             ),
         ));
@@ -353,17 +354,18 @@ fn check_header(file: &[u8]) -> Result<usize, Failure> {
     let invalid = |problem: String| Failure::new(Reason::DatabaseInvalid, problem);
     if file.len() < HEADER_BYTES || !file.starts_with(MAGIC) {
         return Err(invalid(
-            "the file does not begin as a SQLite database does".to_owned(),
+            "the file is not a SQLite database: the SQLite header is missing".to_owned(),
         ));
     }
     let Some(page_bytes) = page_bytes(file) else {
         return Err(invalid(
-            "the file's header gives an impossible size of pages".to_owned(),
+            "the file's SQLite header has an invalid page size".to_owned(),
         ));
     };
     if !file.len().is_multiple_of(page_bytes) {
         return Err(invalid(format!(
-            "the file has {} bytes, which are not whole pages of {page_bytes}",
+            "the file has {} bytes, which is not a multiple of its page size of {page_bytes}; the \
+             file may be truncated",
             file.len()
         )));
     }

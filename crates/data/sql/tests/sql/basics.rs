@@ -179,17 +179,17 @@ fn parameters_are_all_given_and_none_too_many() {
         (
             "SELECT :a, :b",
             named(&[":a"]),
-            "no cell is given for parameter 2 (:b)",
+            "no value is given for parameter 2 (:b)",
         ),
         (
             "SELECT :a",
             named(&["b"]),
-            "no cell is given for parameter 1 (:a)",
+            "no value is given for parameter 1 (:a)",
         ),
         (
             "SELECT ?, :a",
             named(&[":a"]),
-            "no cell is given for parameter 1 (?)",
+            "no value is given for parameter 1 (?)",
         ),
     ] {
         assert_eq!(run(sql, parameters).unwrap_err(), problem, "{sql}");
@@ -292,10 +292,10 @@ fn a_text_is_one_statement_unless_it_is_a_script() {
     for (sql, problem) in [
         (
             "SELECT 1; SELECT 2",
-            "one statement is expected, and there are several",
+            "expected one statement, but the SQL text has several; send each statement separately",
         ),
-        ("", "there is no statement"),
-        (" -- nothing\n", "there is no statement"),
+        ("", "the SQL text contains no statement"),
+        (" -- nothing\n", "the SQL text contains no statement"),
     ] {
         let failure = shard.sql(&book(), sql).unwrap_err();
         assert_eq!(

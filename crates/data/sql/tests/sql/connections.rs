@@ -331,9 +331,9 @@ fn a_view_may_not_do_what_statements_may_not_do() {
     for (query, problem) in [
         (
             "SELECT * FROM pragma_optimize",
-            "pragma_optimize is refused",
+            "pragma_optimize is not allowed",
         ),
-        ("SELECT * FROM pragma_writable_schema", "is refused"),
+        ("SELECT * FROM pragma_writable_schema", "is not allowed"),
         ("SELECT load_extension('library')", "load_extension"),
         ("SELECT fts3_tokenizer('simple')", "fts3_tokenizer"),
     ] {

@@ -453,15 +453,16 @@ fn statements_and_their_answers() {
             vec!["begin", "select 1"],
             failed(
                 23,
-                "BEGIN is refused: all statements of this request are one transaction; use \
-                 SAVEPOINT, or a connection",
+                "BEGIN is not allowed, because this request already runs as one transaction; use \
+                 SAVEPOINT, or an interactive SQL connection",
             ),
         ),
         (
             vec!["attach '/tmp/x' as y"],
             failed(
                 23,
-                "ATTACH and VACUUM INTO are refused: a request has one database",
+                "ATTACH and VACUUM INTO are not allowed, because a request can access only one \
+                 database",
             ),
         ),
         (

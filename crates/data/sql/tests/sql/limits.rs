@@ -63,112 +63,129 @@ fn what_no_request_may_do_is_refused_by_name() {
     for (sql, message) in [
         (
             "ATTACH '/etc/passwd' AS x",
-            "ATTACH and VACUUM INTO are refused: a request has one database",
+            "ATTACH and VACUUM INTO are not allowed, because a request can access only one \
+             database",
         ),
         (
             "ATTACH ':memory:' AS x",
-            "ATTACH and VACUUM INTO are refused: a request has one database",
+            "ATTACH and VACUUM INTO are not allowed, because a request can access only one \
+             database",
         ),
         (
             "BEGIN",
-            "BEGIN is refused: all statements of this request are one transaction; use SAVEPOINT, \
-             or a connection",
+            "BEGIN is not allowed, because this request already runs as one transaction; use \
+             SAVEPOINT, or an interactive SQL connection",
         ),
         (
             "BEGIN IMMEDIATE",
-            "BEGIN is refused: all statements of this request are one transaction; use SAVEPOINT, \
-             or a connection",
+            "BEGIN is not allowed, because this request already runs as one transaction; use \
+             SAVEPOINT, or an interactive SQL connection",
         ),
         (
             "COMMIT",
-            "COMMIT is refused: all statements of this request are one transaction; use \
-             SAVEPOINT, or a connection",
+            "COMMIT is not allowed, because this request already runs as one transaction; use \
+             SAVEPOINT, or an interactive SQL connection",
         ),
         (
             "END",
-            "COMMIT is refused: all statements of this request are one transaction; use \
-             SAVEPOINT, or a connection",
+            "COMMIT is not allowed, because this request already runs as one transaction; use \
+             SAVEPOINT, or an interactive SQL connection",
         ),
         (
             "ROLLBACK",
-            "ROLLBACK is refused: all statements of this request are one transaction; use \
-             SAVEPOINT, or a connection",
+            "ROLLBACK is not allowed, because this request already runs as one transaction; use \
+             SAVEPOINT, or an interactive SQL connection",
         ),
         (
             "SELECT load_extension('/tmp/x.so')",
-            "the function load_extension is refused",
+            "the function load_extension is not allowed",
         ),
         (
             "SELECT fts3_tokenizer('simple')",
-            "the function fts3_tokenizer is refused",
+            "the function fts3_tokenizer is not allowed",
         ),
         (
             "CREATE VIRTUAL TABLE c USING csv(filename='/etc/passwd')",
-            "virtual tables of the module csv are refused",
+            "virtual tables of the module csv are not allowed",
         ),
         (
             "PRAGMA writable_schema = ON",
-            "PRAGMA writable_schema is refused",
+            "PRAGMA writable_schema is not allowed",
         ),
         (
             "PRAGMA journal_mode = WAL",
-            "PRAGMA journal_mode is refused",
+            "PRAGMA journal_mode is not allowed",
         ),
-        ("PRAGMA journal_mode", "PRAGMA journal_mode is refused"),
+        ("PRAGMA journal_mode", "PRAGMA journal_mode is not allowed"),
         (
             "PRAGMA main.locking_mode = NORMAL",
-            "PRAGMA locking_mode is refused",
+            "PRAGMA locking_mode is not allowed",
         ),
         (
             "PRAGMA page_size = 4096",
-            "PRAGMA page_size is refused with an argument",
+            "PRAGMA page_size is not allowed with an argument",
         ),
         (
             "PRAGMA max_page_count(1000000)",
-            "PRAGMA max_page_count is refused with an argument",
+            "PRAGMA max_page_count is not allowed with an argument",
         ),
         (
             "PRAGMA encoding = 'UTF-16'",
-            "PRAGMA encoding is refused with an argument",
+            "PRAGMA encoding is not allowed with an argument",
         ),
         (
             "PRAGMA schema_version = 7",
-            "PRAGMA schema_version is refused with an argument",
+            "PRAGMA schema_version is not allowed with an argument",
         ),
-        ("PRAGMA temp_store = FILE", "PRAGMA temp_store is refused"),
+        (
+            "PRAGMA temp_store = FILE",
+            "PRAGMA temp_store is not allowed",
+        ),
         (
             "PRAGMA temp_store_directory = '/tmp'",
-            "PRAGMA temp_store_directory is refused",
+            "PRAGMA temp_store_directory is not allowed",
         ),
         (
             "PRAGMA cache_size = 1000000",
-            "PRAGMA cache_size is refused",
+            "PRAGMA cache_size is not allowed",
         ),
-        ("PRAGMA mmap_size = 1000000", "PRAGMA mmap_size is refused"),
+        (
+            "PRAGMA mmap_size = 1000000",
+            "PRAGMA mmap_size is not allowed",
+        ),
         (
             "PRAGMA trusted_schema = ON",
-            "PRAGMA trusted_schema is refused",
+            "PRAGMA trusted_schema is not allowed",
         ),
         (
             "PRAGMA hard_heap_limit = 1",
-            "PRAGMA hard_heap_limit is refused",
+            "PRAGMA hard_heap_limit is not allowed",
         ),
-        ("PRAGMA threads = 8", "PRAGMA threads is refused"),
-        ("PRAGMA wal_checkpoint", "PRAGMA wal_checkpoint is refused"),
-        ("PRAGMA shrink_memory", "PRAGMA shrink_memory is refused"),
+        ("PRAGMA threads = 8", "PRAGMA threads is not allowed"),
+        (
+            "PRAGMA wal_checkpoint",
+            "PRAGMA wal_checkpoint is not allowed",
+        ),
+        (
+            "PRAGMA shrink_memory",
+            "PRAGMA shrink_memory is not allowed",
+        ),
         (
             "PRAGMA incremental_vacuum",
-            "PRAGMA incremental_vacuum is refused",
+            "PRAGMA incremental_vacuum is not allowed",
         ),
         (
             "PRAGMA foreign_keys = ON",
-            "PRAGMA foreign_keys is refused but as a request's first statement",
+            "PRAGMA foreign_keys can be set only in a request's first statement",
         ),
         (
             "SELECT * FROM pragma_optimize(65538)",
-            "the table pragma_optimize is refused: send PRAGMA optimize",
+            "the table pragma_optimize is not allowed; use PRAGMA optimize instead",
         ),
-        ("PRAGMA no_such_pragma", "PRAGMA no_such_pragma is refused"),
+        (
+            "PRAGMA no_such_pragma",
+            "PRAGMA no_such_pragma is not allowed",
+        ),
     ] {
         let failure = refused_sql(&mut shard, sql);
         assert_eq!(failure.reason, Reason::SqlNotAllowed, "{sql}: {failure}");
@@ -561,9 +578,15 @@ fn sizes_are_bounded() {
         assert!(failure.message.contains(message), "{sql}: {failure}");
     }
     let failure = refused(&mut shard, &vec![Statement::new("SELECT 1"); 6]);
-    assert_eq!(failure.message, "6 statements, above the limit of 5");
+    assert_eq!(
+        failure.message,
+        "the request has 6 statements, above the limit of 5"
+    );
     let failure = refused(&mut shard, &[]);
-    assert_eq!(failure.message, "statements: a request needs at least one");
+    assert_eq!(
+        failure.message,
+        "statements: must contain at least one statement"
+    );
     let failure = shard
         .sql(&DatabaseId::new(0, "", "d"), "SELECT 1")
         .unwrap_err();

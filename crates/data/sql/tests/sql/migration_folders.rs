@@ -495,27 +495,27 @@ fn a_folder_that_cannot_be_run_as_by_its_tool_is_refused_with_the_reason() {
     // Mixed formats, and stray files.
     refuses(
         &[("1_a.sql", GOOSE), ("2_b.sql", DBMATE)],
-        "different formats",
+        "different migration formats",
     );
     refuses(
         &[("1_a.sql", TABLE), ("2_b.sql", GOOSE)],
-        "1_a.sql: line 1: the folder has",
+        "1_a.sql: line 1: the folder is in",
     );
     refuses(
         &[("1_a.sql", TABLE), ("2_b.sql", DBMATE)],
-        "1_a.sql: the folder has",
+        "1_a.sql: the folder is in",
     );
     refuses(
         &[("1_a.sql", TABLE), ("2_b.up.sql", "")],
-        "different formats",
+        "different migration formats",
     );
     refuses(
         &[("1_a.sql", TABLE), ("2_b/migration.sql", "")],
-        "different formats",
+        "different migration formats",
     );
     refuses(
         &[("1_a/up.sql", TABLE), ("2_b/migration.sql", "")],
-        "different formats",
+        "different migration formats",
     );
     refuses(
         &[("1_a/up.sql", TABLE), ("2_b/down.sql", "")],
@@ -523,11 +523,11 @@ fn a_folder_that_cannot_be_run_as_by_its_tool_is_refused_with_the_reason() {
     );
     refuses(
         &[("1_a.sql", TABLE), ("2_b/change.sql", "")],
-        "in a subfolder",
+        "migrations in subfolders",
     );
     refuses(
         &[("1_a.sql", TABLE), ("seed.sql", "")],
-        "seed.sql: a migration's file begins",
+        "seed.sql: a migration's file name must begin",
     );
     refuses(
         &[("1_a.sql", TABLE), ("01_b.sql", "")],
@@ -535,7 +535,7 @@ fn a_folder_that_cannot_be_run_as_by_its_tool_is_refused_with_the_reason() {
     );
     refuses(
         &[("sqlite/1_a.sql", TABLE)],
-        "no migration in any known format",
+        "not a migration in any known format",
     );
     refuses(
         &[("1_a.sql", GOOSE), ("2-b.sql", GOOSE)],
@@ -547,7 +547,7 @@ fn a_folder_that_cannot_be_run_as_by_its_tool_is_refused_with_the_reason() {
     );
     refuses(
         &[("meta/_journal.json", JOURNAL)],
-        "0_a.sql: the journal lists",
+        "0_a.sql: the Drizzle journal lists",
     );
     refuses(
         &[("1_a.sql", TABLE), ("cirrus.toml", "format = 'flyway'")],
@@ -591,7 +591,7 @@ fn a_folder_that_cannot_be_run_as_by_its_tool_is_refused_with_the_reason() {
         ),
         ("-- >> +goose Down\nDROP TABLE g;", "no other text before"),
         ("BEGIN;\nCOMMIT;", "within a transaction"),
-        ("COMMIT;", "begins no other"),
+        ("COMMIT;", "without beginning a new transaction"),
     ] {
         refuses(&[("1_a.sql", &format!("{GOOSE}{rest}"))], problem);
     }
@@ -707,7 +707,10 @@ fn no_rows_are_lost_with_a_pragma_that_the_tool_might_have_obeyed() {
             ("cirrus.toml", "foreign_keys = true"),
         ]);
         let refusal = Deployment::new().store(&files).unwrap_err();
-        assert!(refusal.message.contains("write the `format`"), "{refusal}");
+        assert!(
+            refusal.message.contains("set `format` in the folder's"),
+            "{refusal}"
+        );
 
         // The pragma reaches the next migration if the tool runs both at once.
         let store = |second: &str, third: &str| {
@@ -772,7 +775,10 @@ fn a_stored_migration_keeps_its_rules() {
     for settings in ["format = 'plain'", "foreign_keys = false"] {
         files.insert("cirrus.toml".to_owned(), settings.to_owned());
         let refusal = deployment.store(&files).unwrap_err();
-        assert!(refusal.message.contains("by other rules"), "{refusal}");
+        assert!(
+            refusal.message.contains("has changed its format"),
+            "{refusal}"
+        );
     }
 
     // This only confirms the guess.
@@ -878,7 +884,10 @@ fn a_guessed_folder_does_not_repeat_what_another_tool_has_run() {
     assert_eq!(deployment.run("same", "SELECT * FROM t").unwrap(), ["ab"]);
     for user in ["edited", "own"] {
         let failure = deployment.run(user, "CREATE TABLE u (a)").unwrap_err();
-        assert!(failure.message.contains("only taken for"), "{failure}");
+        assert!(
+            failure.message.contains("whose format was guessed"),
+            "{failure}"
+        );
     }
 
     // Once Cirrus has its own record, other rows in such a table are no reason to stop.

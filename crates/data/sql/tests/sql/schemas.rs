@@ -356,12 +356,12 @@ fn a_failed_upgrade_fails_the_request_and_leaves_the_database_as_it_was() {
                 &[(1, "UPDATE addrbook SET addr = 'x'"), (2, "COMMIT")],
             ),
             "migration 2",
-            "its BEGIN and COMMIT do not match",
+            "the migration's BEGIN and COMMIT do not match",
         ),
         (
             schema(2, BOOK_1, &[(1, "ATTACH ':memory:' AS x")]),
             "migration 1",
-            "ATTACH and VACUUM INTO are refused",
+            "ATTACH and VACUUM INTO are not allowed",
         ),
         (
             schema(
@@ -532,42 +532,43 @@ fn a_schema_is_checked_when_it_is_declared() {
         ),
         (
             "CREATE TABLE t(a); DROP TABLE t",
-            "DROP is refused in a schema's DDL",
+            "DROP is not allowed in a schema's DDL",
         ),
         (
             "CREATE TEMP TABLE t(a)",
-            "CREATE TEMP is refused in a schema's DDL",
+            "CREATE TEMP is not allowed in a schema's DDL",
         ),
         (
             "PRAGMA user_version = 1",
-            "PRAGMA is refused in a schema's DDL",
+            "PRAGMA is not allowed in a schema's DDL",
         ),
         (
             "CREATE TABLE t(a); ALTER TABLE t ADD COLUMN b",
-            "ALTER is refused in a schema's DDL",
+            "ALTER is not allowed in a schema's DDL",
         ),
         (
             "ATTACH 'x' AS y",
-            "ATTACH and VACUUM INTO are refused: a request has one database",
+            "ATTACH and VACUUM INTO are not allowed, because a request can access only one \
+             database",
         ),
         (
             " -- a comment\n SELECT 1",
-            "SELECT is refused in a schema's DDL",
+            "SELECT is not allowed in a schema's DDL",
         ),
         (
             "CREATE TABLE t(a); INSERT INTO t VALUES (1)",
-            "INSERT is refused in a schema's DDL",
+            "INSERT is not allowed in a schema's DDL",
         ),
         (
             "CREATE TABLE t(a); UPDATE t SET a = 1",
-            "UPDATE is refused in a schema's DDL",
+            "UPDATE is not allowed in a schema's DDL",
         ),
         (
             "CREATE TABLE t(a); DELETE FROM t",
-            "DELETE is refused in a schema's DDL",
+            "DELETE is not allowed in a schema's DDL",
         ),
-        ("SELECT 1", "SELECT is refused in a schema's DDL"),
-        ("BEGIN", "BEGIN is refused"),
+        ("SELECT 1", "SELECT is not allowed in a schema's DDL"),
+        ("BEGIN", "BEGIN is not allowed"),
     ] {
         let failure = declare(ddl, vec![]);
         assert_eq!(failure.reason, Reason::SchemaInvalid, "{ddl}: {failure}");
@@ -584,7 +585,10 @@ fn a_schema_is_checked_when_it_is_declared() {
         BOOK_1,
         vec![migration(2, "", false), migration(2, "", false)],
     );
-    assert_eq!(failure.message, "migrations: number 2 does not follow 2");
+    assert_eq!(
+        failure.message,
+        "migrations: migration numbers must increase, but number 2 follows 2"
+    );
     let failure = declare(
         BOOK_1,
         vec![migration(4, "INSERT INTO missing VALUES (1)", true)],

@@ -453,24 +453,30 @@ fn what_is_no_sound_database_is_not_imported() {
         file
     };
     for (file, message) in [
-        (vec![], "the file does not begin as a SQLite database does"),
+        (
+            vec![],
+            "the file is not a SQLite database: the SQLite header is missing",
+        ),
         (
             b"SQLite format 3\0".to_vec(),
-            "the file does not begin as a SQLite database does",
+            "the file is not a SQLite database: the SQLite header is missing",
         ),
         (
             vec![0; 4096],
-            "the file does not begin as a SQLite database does",
+            "the file is not a SQLite database: the SQLite header is missing",
         ),
         (
             b"id,name\n1,x\n".repeat(100),
-            "the file does not begin as a SQLite database does",
+            "the file is not a SQLite database: the SQLite header is missing",
         ),
         (
             with(16, &[0, 100]),
-            "the file's header gives an impossible size of pages",
+            "the file's SQLite header has an invalid page size",
         ),
-        (good[..good.len() - 1].to_vec(), "which are not whole pages"),
+        (
+            good[..good.len() - 1].to_vec(),
+            "not a multiple of its page size",
+        ),
         (with(18, &[9]), ""),
         (with(good.len() - 4096, &[0xff; 4096]), ""),
         (with(4096, &[0; 4096]), ""),

@@ -205,7 +205,8 @@ impl Authenticator {
             self.rights().note_refused(caller, request_name, &failure);
             failure
         };
-        let advice = "send a JWT or a token for one user, without rights for administration";
+        let advice = "send a JWT or a token that is limited to one user and has no administrative \
+             permissions";
 
         // A password is not even verified, so that nobody can guess one here.
         let header = credentials.authorization().unwrap_or_default();
@@ -219,7 +220,11 @@ impl Authenticator {
         let caller = &client.caller;
         self.rights().check_caller(&policy, caller, request_name)?;
         if !policy.is_enforced() {
-            return Err(refusal(caller, "it opens once the cluster checks rights"));
+            return Err(refusal(
+                caller,
+                "the port refuses all requests until access control is enabled; create an \
+                 administrator account first",
+            ));
         }
         if caller.end_user().is_none() || policy.may_administer(caller) {
             return Err(refusal(caller, advice));
@@ -313,7 +318,8 @@ impl Authenticator {
         };
         if Some(cluster_id) != self.config.cluster_id.as_ref() {
             return Err(unauthenticated(format!(
-                "the certificate is for cluster {cluster_id}"
+                "the client certificate belongs to another cluster, {cluster_id}; use credentials \
+                 for this cluster"
             )));
         }
         Ok(Some(holder))
@@ -338,7 +344,10 @@ impl Authenticator {
         {
             return Err(Failure::new(
                 Reason::PermissionDenied,
-                format!("the certificate is that of node {node_id}, not of the sender"),
+                format!(
+                    "the certificate belongs to node {node_id}, but the sender claims to be \
+                     another node"
+                ),
             ));
         }
 
@@ -352,7 +361,7 @@ impl Authenticator {
         if !passes {
             return Err(Failure::new(
                 Reason::WrongCluster,
-                format!("node {node_id} is no member of this cluster"),
+                format!("node {node_id} is not a member of this cluster"),
             ));
         }
         Ok(())
@@ -418,7 +427,7 @@ impl Authenticator {
         }
 
         let token = strip_scheme(header, b"bearer ").ok_or_else(|| {
-            unauthenticated("the header authorization must begin with Bearer or Basic")
+            unauthenticated("the Authorization header must begin with Bearer or Basic")
         })?;
         if remembered.is_some() {
             return Ok(remembered);
@@ -458,7 +467,7 @@ impl Authenticator {
                 if secrets.token_key.is_empty() && self.status.not_ready().is_some() {
                     let failure = Failure::new(
                         Reason::NotReady,
-                        "this node does not have the key for tokens yet",
+                        "this node is not ready to verify tokens yet; retry shortly",
                     );
                     return Err(failure.retry_after(Duration::from_millis(100)));
                 }

@@ -42,7 +42,9 @@ impl Passwords {
         let decoded = decode_basic(header);
         let parts = decoded.as_ref().and_then(|decoded| decoded.split_once(':'));
         let (name, given) = parts.ok_or_else(|| {
-            unauthenticated("Basic must be followed by ACCOUNT:PASSWORD in Base64")
+            unauthenticated(
+                "the Authorization header must have ACCOUNT:PASSWORD in Base64 after Basic",
+            )
         })?;
 
         // An unknown account gets the same failure as a wrong password.

@@ -74,7 +74,8 @@ impl IdentityProvider {
             Some(keys) => self.provider.verify(keys, jwt, now_ms),
             None => Err(Failure::new(
                 Reason::NotReady,
-                "this node has not read the identity provider's keys yet: see its log",
+                "this node has not loaded the identity provider's public keys yet; retry, and \
+                 check the node's log if the error persists",
             )),
         }
     }
@@ -98,8 +99,8 @@ impl IdentityProvider {
         {
             return Ok(());
         }
-        let problem = "the JWT names an unknown key, and this node has not yet been able to ask \
-                       the identity provider for it";
+        let problem = "the JWT names an unknown signing key, and this node has not yet been able \
+                       to refresh the identity provider's keys; retry shortly";
         Err(Failure::new(Reason::NotReady, problem))
     }
 
@@ -135,7 +136,10 @@ impl IdentityProvider {
                         changed();
                     }
                     Err(problem) => {
-                        tracing::warn!(problem, "cannot read the keys for JWTs");
+                        tracing::warn!(
+                            problem,
+                            "cannot load the identity provider's public keys, which verify JWTs"
+                        );
                         if self.keys.read().is_none() {
                             lacks_keys(problem);
                         }
@@ -202,7 +206,7 @@ async fn fetch(url: &str) -> Result<Vec<u8>, String> {
         json.extend_from_slice(&chunk);
         if json.len() > DOCUMENT_BYTES_MAX {
             return Err(format!(
-                "the answer has more than {DOCUMENT_BYTES_MAX} bytes"
+                "the response is larger than the limit of {DOCUMENT_BYTES_MAX} bytes"
             ));
         }
     }

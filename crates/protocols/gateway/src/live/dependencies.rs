@@ -209,7 +209,8 @@ impl Dependencies {
         let sources = sources_of(&self.reads);
         if sources.len() > FEEDS_MAX {
             let text = format!(
-                "the live query reads the data of more than {FEEDS_MAX} users, which is the limit"
+                "the live query reads the data of more than {FEEDS_MAX} users, which is the limit; \
+                 split it into smaller queries"
             );
             return Err(Failure::new(Reason::ResultTooLarge, text).with("limit", FEEDS_MAX));
         }

@@ -191,7 +191,7 @@ impl LiveQueries {
     fn check_request(&self, request: &SubscribeRequest) -> Result<(), Failure> {
         let count = request.queries.len();
         if !(1..=QUERIES_MAX).contains(&count) {
-            let problem = format!("are {count}, and must be 1 to {QUERIES_MAX}");
+            let problem = format!("must have 1 to {QUERIES_MAX} entries, but has {count}");
             return Err(Failure::invalid_field("queries", problem));
         }
 

@@ -474,7 +474,10 @@ impl Runner {
         let failure = match tokio::time::timeout_at(deadline, opening).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(failure)) => failure,
-            Err(_) => Failure::new(Reason::DeadlineExceeded, "the feed did not open in time"),
+            Err(_) => Failure::new(
+                Reason::DeadlineExceeded,
+                "the live query timed out while subscribing to changes",
+            ),
         };
         match failure.reason {
             Reason::ResultTooLarge | Reason::InvalidField => Err(Interrupted::Final(failure)),

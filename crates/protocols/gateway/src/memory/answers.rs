@@ -152,9 +152,9 @@ impl ConnectionAnswers {
         }
 
         let message = format!(
-            "the answer of {answer_bytes} bytes was dropped, since {bytes} bytes of answers wait \
-             for the client of this connection, above the limit of {limit}; what the request \
-             changed is done: take the answers, and send it again"
+            "the request was executed, but its response of {answer_bytes} bytes was dropped: this \
+             connection has {bytes} bytes of unread responses, above the limit of {limit}; read \
+             responses sooner, and resend only if the request is safe to repeat"
         );
         let failure = Failure::new(Reason::OutcomeUnknown, message);
         Some(
@@ -229,7 +229,8 @@ impl Origin {
             .await
             .map_err(|_| {
                 let problem = format!(
-                    "{} bytes of answers wait for the client of this connection",
+                    "the request timed out because the client has not read {} bytes of earlier \
+                     responses on this connection; read those responses first",
                     self.answers.bytes()
                 );
                 Failure::new(Reason::DeadlineExceeded, problem)

@@ -275,8 +275,9 @@ impl ArrivingBody {
 
         let bytes = self.bytes;
         let limit_ms = allowed.as_millis();
-        let message =
-            format!("only {bytes} bytes of the request arrived within {limit_ms} ms, the limit");
+        let message = format!(
+            "the request timed out: only {bytes} bytes of the request arrived within {limit_ms} ms"
+        );
         Poll::Ready(Failure::new(Reason::DeadlineExceeded, message).with("limit", limit_ms))
     }
 }
@@ -284,8 +285,8 @@ impl ArrivingBody {
 /// Returns the failure of a request that has made way for others.
 fn cancellation(limit: usize) -> Failure {
     let message = format!(
-        "the request made way for others before it was whole: large requests that are arriving \
-         take more than {limit} bytes, the node's limit"
+        "the node dropped this partly received request, because incoming large requests take more \
+         than {limit} bytes, the node's limit; retry later"
     );
     let failure = Failure::new(Reason::TooManyRequests, message).with("limit", limit);
     failure.retry_after(SILENCE_MAX)

@@ -79,8 +79,8 @@ pub(crate) fn check_end_user_limit(bytes: usize, limits: &Limits) -> Result<(), 
 
     let message = format!(
         "the request takes about {bytes} bytes in memory, above the limit of {limit} for end \
-         users; send fewer or smaller values in each request, use a service's account, or raise \
-         limits.value_bytes to half of that size"
+         users; send fewer or smaller values, use a service account, or raise limits.value_bytes \
+         to half of the request's size"
     );
     Err(Failure {
         message,

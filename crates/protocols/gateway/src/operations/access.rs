@@ -21,7 +21,7 @@ operations! {
     v1::ChangeAccessRequest => one, Need::Right(Action::Access),
         |gateway, context, request| {
             let Some(change) = request.change else {
-                return Err(Failure::invalid_field("change", "one must be set"));
+                return Err(Failure::invalid_field("change", "must be set"));
             };
             check_keeps_roles_of_jwts(gateway, &change)?;
             let access = gateway.node.security().access();
@@ -65,7 +65,10 @@ pub(super) fn check_keeps_roles_of_jwts(gateway: &Gateway, change: &Change) -> R
     if let Change::DeleteRole(name) = change
         && gateway.authenticator.roles_of_all_jwts().contains(name)
     {
-        let problem = format!("the setting jwt.roles still gives the role {name} to all JWTs");
+        let problem = format!(
+            "the setting jwt.roles still gives the role {name} to all JWTs; remove the role from \
+             that setting first"
+        );
         return Err(Failure::new(Reason::ChangeRefused, problem));
     }
     Ok(())
@@ -194,7 +197,7 @@ fn check_only_user(policy: &Policy, parent: &Caller, user: &[u8]) -> Result<(), 
         return Ok(());
     }
     let problem = format!(
-        "{} may not make a token for {}: no rule gives it any of that user's data",
+        "{} may not create a token for {}: no rule gives the caller access to that user's data",
         parent.label(),
         Resource::User(user)
     );

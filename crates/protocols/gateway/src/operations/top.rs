@@ -36,7 +36,7 @@ async fn top(
         let hidden = counted(key_count - response.keys.len(), "key");
         response
             .gaps
-            .push(format!("the list lacks {hidden} that you may not read"));
+            .push(format!("the list omits {hidden} that you may not read"));
     }
     Ok(response)
 }

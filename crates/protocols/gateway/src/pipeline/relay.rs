@@ -150,7 +150,7 @@ impl<T> Relay<T> {
             let Some(response) = response else {
                 break BrokenStream {
                     failure: None,
-                    message: format!("the leader's answer {id} is empty"),
+                    message: format!("the leader's response {id} is empty"),
                 };
             };
 

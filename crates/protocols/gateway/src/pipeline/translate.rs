@@ -32,7 +32,7 @@ impl Operation {
             Some(Request::Increment(increment)) => command::Kind::Increment(increment),
             Some(Request::Batch(batch)) => command::Kind::Batch(batch),
             Some(Request::Transact(transact)) => command::Kind::Transact(transact),
-            None => return Err(Failure::invalid_field("request", "one must be set")),
+            None => return Err(Failure::invalid_field("request", "must be set")),
         };
         Ok(Operation::Command(Arc::new(Command::of(caller, kind))))
     }

@@ -310,7 +310,7 @@ impl<S: PageSource> Merge<S> {
                 .is_le()
         {
             return Err(Failure::internal(format!(
-                "a scan of shard {} stands still",
+                "a scan of shard {} makes no progress",
                 cursor.shard_id
             )));
         }
@@ -608,7 +608,7 @@ mod tests {
         };
         let mut merge = Merge::new(Stuck, &[1], &Bytes::from_static(b"k"), 0, page);
         let failure = futures::executor::block_on(merge.next_page()).unwrap_err();
-        assert!(failure.message.contains("stands still"), "{failure}");
+        assert!(failure.message.contains("no progress"), "{failure}");
     }
 
     #[test]

@@ -354,7 +354,8 @@ impl ShardPages {
         if self.context.deadline <= now {
             return Err(Failure::new(
                 Reason::DeadlineExceeded,
-                "the scan did not end before its deadline",
+                "the scan did not end before its deadline; scan fewer keys, or set a longer \
+                 timeout",
             ));
         }
         Ok(self.context.deadline.min(default_deadline))

@@ -293,7 +293,7 @@ impl Watchers {
         let late = |_| {
             Failure::new(
                 Reason::DeadlineExceeded,
-                "the stream's beginning was not found in time",
+                "the stream timed out while looking for its start position; retry the request",
             )
         };
         let subscription = opening.await.map_err(late)??;

@@ -92,7 +92,10 @@ impl<T: Send + 'static> StreamSender<T> {
     fn late(&self) -> Failure {
         Failure::new(
             Reason::DeadlineExceeded,
-            format!("the {} did not end before its deadline", self.subject),
+            format!(
+                "the {} did not end before its deadline; set a longer timeout",
+                self.subject
+            ),
         )
     }
 
@@ -103,7 +106,7 @@ impl<T: Send + 'static> StreamSender<T> {
         }
         let limit_ms = self.idle.as_millis();
         let problem = format!(
-            "the client took nothing of the {} for more than {limit_ms} ms",
+            "the {} was cancelled because the client read no data for more than {limit_ms} ms",
             self.subject
         );
         Failure::new(Reason::StreamIdle, problem).with("limit", limit_ms)

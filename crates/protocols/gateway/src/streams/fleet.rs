@@ -414,7 +414,7 @@ impl FleetQuery {
         sent.map_err(|_| {
             Failure::new(
                 Reason::StreamIdle,
-                "the client has stopped reading the rows",
+                "the query was cancelled because the client stopped reading the rows",
             )
         })
     }

@@ -61,7 +61,7 @@ pub(crate) async fn run(
     // database, so that it is stored completely or not at all.
     let databases = Arc::clone(databases);
     let caller = context.caller.clone();
-    let failed = |error| Failure::internal(format!("an import: {error}"));
+    let failed = |error| Failure::internal(format!("the import failed: {error}"));
     let storing = tokio::spawn(async move {
         let _permit = permit;
         let prepared = threads::spawn_blocking(move || {
@@ -106,7 +106,7 @@ async fn receive_file(
         if message.database.is_some() {
             return Err(Failure::invalid_field(
                 "database",
-                "belongs in the first message only",
+                "must be set only in the first message",
             ));
         }
         chunk = message.chunk;
@@ -122,7 +122,10 @@ async fn next(
     let late = |_| {
         Failure::new(
             Reason::DeadlineExceeded,
-            format!("the file did not arrive before the deadline, only {bytes} bytes of it"),
+            format!(
+                "the import timed out after only {bytes} bytes of the file had arrived; set a \
+                 longer timeout"
+            ),
         )
     };
     timeout_at(deadline, messages.try_next())

@@ -53,15 +53,16 @@ impl Shape {
         let version = database.schema_version;
         if version != self.schema_version {
             let problem = format!(
-                "the database has version {version} of the schema, and others have version {}, so \
-                 their rows may not mean the same. Wait until all have one version, or allow mixed \
-                 versions",
+                "this database has schema version {version}, but other databases have version {}; \
+                 wait until all databases have the same version, or pass --mixed-versions \
+                 (mixed_versions in the API)",
                 self.schema_version
             );
             return Err(Failure::new(Reason::SqlInvalid, problem).with("schema_version", version));
         }
         if !self.has_columns_of(database) {
-            let problem = "the columns differ from those in other databases";
+            let problem =
+                "the query returns different columns for this database than for other databases";
             return Err(Failure::new(Reason::SqlInvalid, problem));
         }
         Ok(())

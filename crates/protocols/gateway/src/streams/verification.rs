@@ -42,7 +42,7 @@ impl Plan {
             return Err(Failure::invalid_field("shard_ids", problem));
         }
         if let Some(unknown) = shard_ids.iter().find(|shard_id| **shard_id > last) {
-            let problem = format!("there is no shard {unknown}; the last is {last}");
+            let problem = format!("there is no shard {unknown}; the highest shard id is {last}");
             return Err(Failure::invalid_field("shard_ids", problem));
         }
         if shard_ids.is_empty() {
@@ -52,7 +52,7 @@ impl Plan {
         let rate = match request.bytes_per_second {
             0 => RATE_DEFAULT,
             rate if rate < RATE_MIN => {
-                let problem = format!("{rate} is below the least, {RATE_MIN}");
+                let problem = format!("{rate} is below the minimum of {RATE_MIN}");
                 return Err(Failure::invalid_field("bytes_per_second", problem));
             }
             rate => rate,

@@ -35,7 +35,7 @@ impl Compressed {
     pub(super) fn new(data: Bytes, bytes_max: usize) -> Result<Compressed, Failure> {
         let declared_bytes = match data.last_chunk::<4>() {
             Some(size) if data.starts_with(&MAGIC) => u32::from_le_bytes(*size) as usize,
-            _ => return Err(malformed("it has no gzip header")),
+            _ => return Err(malformed("the gzip header is missing")),
         };
         Failure::check_size(Reason::ValueTooLarge, "request", declared_bytes, bytes_max)?;
         Ok(Compressed {
@@ -55,7 +55,7 @@ impl Compressed {
         let mut message = vec![0_u8; self.declared_bytes + 1];
         if inflate(&self.data, &mut message)? != self.declared_bytes {
             return Err(malformed(format!(
-                "it does not have the {} bytes that its gzip trailer declares",
+                "the data does not have the {} bytes that its gzip trailer declares",
                 self.declared_bytes
             )));
         }
@@ -75,7 +75,7 @@ fn inflate(data: &[u8], output: &mut [u8]) -> Result<usize, Failure> {
     while written < output.len() {
         if timer.used() > CPU_TIME_MAX {
             return Err(malformed(format!(
-                "it takes more than {CPU_TIME_MAX:?} of processor time, the limit"
+                "decompression exceeded the limit of {CPU_TIME_MAX:?} of CPU time"
             )));
         }
 
@@ -89,8 +89,8 @@ fn inflate(data: &[u8], output: &mut [u8]) -> Result<usize, Failure> {
         match status {
             Status::Ok => {}
             Status::StreamEnd if unread.is_empty() => break,
-            Status::StreamEnd => return Err(malformed("more follows its first gzip member")),
-            Status::BufError => return Err(malformed("it is incomplete")),
+            Status::StreamEnd => return Err(malformed("extra data follows the first gzip member")),
+            Status::BufError => return Err(malformed("the gzip data is incomplete")),
         }
     }
     Ok(written)

@@ -142,7 +142,7 @@ impl TryFrom<Value> for Cell {
         let kind = match value {
             Value::Null => Kind::Null(SqlNull {}),
             Value::Integer { value } => {
-                let problem = "an integer's value must be a number of 64 bits";
+                let problem = "an integer's value must fit in 64 bits";
                 Kind::Int64(value.parse().map_err(|_| problem)?)
             }
             Value::Float { value } => Kind::Double(value),
@@ -347,7 +347,8 @@ pub(super) struct Error {
 impl Error {
     pub(super) fn transaction_closed() -> Error {
         Error {
-            message: "the statement was not run, since its transaction is rolled back".to_owned(),
+            message: "the statement was not run, because its transaction was rolled back"
+                .to_owned(),
             code: "TRANSACTION_CLOSED",
         }
     }

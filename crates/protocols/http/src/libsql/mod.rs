@@ -177,7 +177,7 @@ async fn cursor(request: &mut ApiRequest, database: SqlDatabase) -> Result<Respo
 fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
     let count = count_values(body);
     if count >= VALUES_MAX {
-        let problem = format!("{count} values, and must have fewer than {VALUES_MAX}");
+        let problem = format!("has {count} JSON values, but must have fewer than {VALUES_MAX}");
         return Err(Failure::invalid_field("body", problem));
     }
     let body = replace_lone_surrogates(body);

@@ -79,7 +79,8 @@ impl State {
 
     fn from_baton(baton: &str, keys: &BatonKeys) -> Result<State, Failure> {
         let invalid = || {
-            let problem = "is not one that this cluster gave to this caller for this database";
+            let problem = "was not issued by this cluster for this caller and this database; open \
+                           a new stream";
             Failure::invalid_field("baton", problem)
         };
         let encoded = keys.verify(baton).ok_or_else(invalid)?;
@@ -474,7 +475,7 @@ impl<'r> Stream<'r> {
         if self.answer_bytes > limit_bytes && !is_always_allowed {
             return Err(Failure::too_large(
                 Reason::SqlReplyTooLarge,
-                "the earlier results of this request",
+                "the total size of this request's earlier results",
                 self.answer_bytes,
                 limit_bytes,
             ));
@@ -496,7 +497,7 @@ impl<'r> Stream<'r> {
 
     fn use_stored_text(&mut self, id: i32) -> Result<String, Failure> {
         let Some(sql) = self.state.stored_texts.get(&id) else {
-            let problem = format!("{id} is not stored");
+            let problem = format!("no SQL text is stored with the id {id}; send store_sql first");
             return Err(Failure::invalid_field("sql_id", problem));
         };
 
@@ -504,7 +505,7 @@ impl<'r> Stream<'r> {
         if self.used_text_bytes > USED_BYTES_MAX {
             return Err(Failure::too_large(
                 Reason::SqlTooLarge,
-                "the texts of this request",
+                "the total size of this request's SQL texts",
                 self.used_text_bytes,
                 USED_BYTES_MAX,
             ));
@@ -515,11 +516,17 @@ impl<'r> Stream<'r> {
     fn store_text(&mut self, id: i32, sql: String) -> Result<(), Failure> {
         let stored_texts = &mut self.state.stored_texts;
         if stored_texts.contains_key(&id) {
-            let problem = format!("{id} is stored already");
+            let problem = format!(
+                "an SQL text is already stored with the id {id}; use another id, or send close_sql \
+                 first"
+            );
             return Err(Failure::invalid_field("sql_id", problem));
         }
         if stored_texts.len() >= STORED_MAX {
-            let problem = format!("{STORED_MAX} texts are stored, the limit");
+            let problem = format!(
+                "the stream has reached the limit of {STORED_MAX} stored SQL texts; free some with \
+                 close_sql"
+            );
             return Err(Failure::invalid_field("sql_id", problem));
         }
 
@@ -528,7 +535,7 @@ impl<'r> Stream<'r> {
         if total_bytes > STORED_BYTES_MAX {
             return Err(Failure::too_large(
                 Reason::SqlTooLarge,
-                "the stored texts",
+                "the total size of the stored SQL texts",
                 total_bytes,
                 STORED_BYTES_MAX,
             ));

@@ -98,8 +98,8 @@ pub(super) async fn run(batch: Batch) -> Result<Bytes, Failure> {
 
 fn answers_too_large(total_bytes: usize, limit: usize) -> Failure {
     let problem = format!(
-        "the call was not made: the batch's answers already take {total_bytes} bytes, and the \
-         limit is {limit}"
+        "the call was not made: the batch's responses already take {total_bytes} bytes, and the \
+         limit is {limit}; send the call in another batch"
     );
     Failure::new(Reason::SqlReplyTooLarge, problem)
 }

@@ -97,7 +97,7 @@ async fn receive(endpoint: &Endpoint, request: Request) -> Result<Batch, Failure
 
 fn parse(body: &[u8]) -> Result<Incoming, Failure> {
     if count_values(body) > VALUES_MAX {
-        let problem = format!("the body has more than {VALUES_MAX} values, the limit");
+        let problem = format!("the request body exceeds the limit of {VALUES_MAX} JSON values");
         return Err(Failure::new(Reason::ValueTooLarge, problem));
     }
     Ok(Incoming::parse(body))

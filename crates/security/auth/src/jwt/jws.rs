@@ -47,12 +47,12 @@ impl SignedToken<'_> {
         let is_candidate = |key: &&PublicKey| self.key_id.is_none() || key.id == self.key_id;
         let mut candidates = keys.iter().filter(is_candidate).peekable();
         if candidates.peek().is_none() {
-            return Err("the provider has no key with its id");
+            return Err("the identity provider has no key with the JWT's key id (kid)");
         }
         if !candidates.any(|key| key.has_signed(self)) {
             return Err("its signature or its algorithm does not match the provider's key");
         }
-        decode_json(self.payload).ok_or("its claims are unreadable")
+        decode_json(self.payload).ok_or("its claims are not valid JSON")
     }
 }
 

@@ -289,7 +289,7 @@ fn what_is_in_use_cannot_be_deleted() {
         )
         .unwrap();
     for (version, why) in [
-        (4, "is the active one"),
+        (4, "is the active version"),
         (3, "is the canary"),
         (1, "text@1 is required by user@1"),
     ] {

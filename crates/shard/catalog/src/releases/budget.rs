@@ -34,7 +34,7 @@ impl Budget {
             return Ok(());
         }
         let problem = format!(
-            "the release has used {} ms of processor time, above the limit of {}; change fewer \
+            "the release has used {} ms of CPU time, above the limit of {} ms; change fewer \
              libraries and schemas at once",
             used.as_millis(),
             self.limit.as_millis()

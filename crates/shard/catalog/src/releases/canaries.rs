@@ -125,7 +125,11 @@ fn obstacle_to(plan: &ReleasePlan) -> Option<String> {
 
     let mut libraries = plan.altered(DefinitionKind::Library);
     if !libraries.any(|change| change.action() == ReleaseAction::Changed) {
-        return Some("a canary must change a library that the cluster has".to_owned());
+        return Some(
+            "a canary must change a library that is already deployed; deploy this release without \
+             --canary"
+                .to_owned(),
+        );
     }
     None
 }
@@ -156,7 +160,7 @@ pub(super) fn promote(
     let canaries = canaries_of(transaction, &plan)?;
     if canaries.is_empty() {
         let problem = format!(
-            "release {} of {project} is no canary: it runs for all users already",
+            "release {} of {project} is not a canary: the release already runs for all users",
             plan.release_after
         );
         return Err(Failure::new(Reason::ChangeRefused, problem));
@@ -164,8 +168,8 @@ pub(super) fn promote(
 
     if percent != 0 && !choose_same_users(&canaries) {
         let problem = format!(
-            "the canaries of {project} are from Cirrus 0.3, and each has its own users: promote \
-             them to all users, or roll them back"
+            "the canaries of {project} were started by Cirrus 0.3, so their percentage cannot be \
+             changed; promote the canaries to all users, or roll them back"
         );
         return Err(Failure::new(Reason::ChangeRefused, problem));
     }

@@ -71,11 +71,12 @@ pub fn commit(
         // This node may be slower than the one that has checked the release.
         let budget = Budget::begin(2 * Budget::CHANGES);
         if apply(command, transaction, engine, extensions, budget)? != *approved {
-            let problem = "the project's definitions were changed during its checks; try again";
+            let problem = "the project's definitions were changed concurrently while the release \
+                           was being checked; retry the command";
             return Err(Failure::new(Reason::ChangeRefused, problem));
         }
         if verdict.epoch != count_before {
-            let problem = "a release has come into force during the request";
+            let problem = "a new release became active during the request; retry the request";
             return Err(Failure::new(Reason::NotReady, problem).retry_after(RETRY_DELAY));
         }
 
@@ -191,7 +192,8 @@ fn next_number<'a>(
         highest = highest.max(library_changes::last_version(reads, name)?);
     }
     u32::try_from(highest + 1).map_err(|_| {
-        let problem = format!("project {project} has used the highest number, {highest}");
+        let problem =
+            format!("project {project} has reached the highest possible release number, {highest}");
         Failure::new(Reason::ChangeRefused, problem)
     })
 }
@@ -334,7 +336,8 @@ pub fn roll_back(
     }
     let mut stored = release(transaction, project, number)?;
     if stored.has_unknown_predecessor {
-        let problem = format!("release {number} is the oldest that {project} is known to have had");
+        let problem =
+            format!("cannot roll back: release {number} is the oldest known release of {project}");
         return Err(Failure::new(Reason::NothingToRollBack, problem));
     }
 
@@ -363,7 +366,7 @@ fn check_is_current(project: &str, expected: u64, reads: &dyn Reads) -> Result<u
     let current = records::project(reads, project)?.current_release;
 
     let problem = if let Some(owner) = taken_over_by(reads, project)? {
-        format!("{project} is a library of the project {owner}, so name that project")
+        format!("{project} is a library of the project {owner}; specify that project instead")
     } else if current == 0 {
         format!("project {project} has no current release")
     } else if expected != 0 && expected != current {

@@ -201,9 +201,9 @@ fn a_mistake_in_shared_code_names_its_file() {
         ("\nreturn {", "a requires \"./lib/text\": lib/text:2: "),
         ("\n\nerror('no')", "lib/text:3: no"),
         ("require('./gone')", "has no module lib/gone.lua"),
-        ("require('../../x')", "the path leaves the project"),
+        ("require('../../x')", "the path leads outside the project"),
         ("require('./other.lua')", "leave out the file's extension"),
-        ("require('lib/other')", "a path begins with"),
+        ("require('lib/other')", "a module's path must begin with"),
         ("require('./other')", "lib/text → lib/other → lib/text"),
         ("---@procedure f", "lib/text:1: a module cannot declare"),
     ] {

@@ -240,7 +240,7 @@ pub(super) fn check_project_count(reads: &dyn Reads) -> Result<(), Failure> {
         return Ok(());
     }
 
-    let problem = format!("the cluster has {count} projects, its limit");
+    let problem = format!("the cluster has {count} projects, which is the limit");
     Err(Failure::invalid_field("name", problem)
         .with("actual", count)
         .with("limit", PROJECTS_MAX))

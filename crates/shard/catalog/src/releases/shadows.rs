@@ -68,9 +68,8 @@ pub fn check_accepted(
     let functions = functions_after(plan.of_kind(DefinitionKind::Library), applied)?;
     for name in &settings.accepted_functions {
         if !functions.contains(name) {
-            let problem = format!(
-                "names {name:?}, but the release has no such function; write LIBRARY.FUNCTION"
-            );
+            let problem =
+                format!("the release has no function {name:?}; use the form LIBRARY.FUNCTION");
             return Err(Failure::invalid_field("shadow.accepted_functions", problem));
         }
     }
@@ -203,7 +202,9 @@ fn remove_oldest_ended(
     let now_ms = transaction.now_ms();
     let ended = shadows.iter().filter(|(_, shadow)| !shadow.runs_at(now_ms));
     let Some((project, _)) = ended.min_by_key(|(_, shadow)| shadow.ends_at_ms) else {
-        let problem = format!("{SHADOWS_MAX} shadows are running, which is the limit");
+        let problem = format!(
+            "{SHADOWS_MAX} shadows are running, which is the limit; wait for a shadow to end"
+        );
         return Err(Failure::new(Reason::ChangeRefused, problem).with("limit", SHADOWS_MAX));
     };
     transaction.remove(Table::Catalog, shadow_key(project))?;

@@ -629,7 +629,7 @@ fn a_release_ends_when_its_time_is_used_up() {
     let memory = MemoryShard::default();
     let budget = Budget::begin(Duration::ZERO);
     let outcome = deploy(&shop, "", &mut memory.begin(), &WithoutSql, &[], budget);
-    assert!(outcome.unwrap_err().message.contains("of processor time"));
+    assert!(outcome.unwrap_err().message.contains("of CPU time"));
 }
 
 /// Starts a project as a shadow, and returns its id.

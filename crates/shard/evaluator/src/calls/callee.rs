@@ -255,7 +255,8 @@ impl<'r> Callee<'r> {
 /// Returns the refusal of a read whose procedure may write.
 pub fn not_read_only(request: &CallRequest) -> Failure {
     let problem = format!(
-        "{} is not declared read-only, and runs on the shard's leader",
+        "{} is not declared read-only, so the procedure must run on the shard's leader; call it \
+         with the default consistency",
         request.procedure
     );
     Failure::new(Reason::NotReadOnly, problem).with("field", "consistency")

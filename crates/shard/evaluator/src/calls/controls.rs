@@ -119,7 +119,10 @@ impl CallId {
         }
 
         let excerpt: String = text.chars().take(QUOTED_CHARS_MAX).collect();
-        let problem = format!("{excerpt:?} is not what ListRunningCalls answers");
+        let problem = format!(
+            "{excerpt:?} is not a valid call id; use an id from `cirrus proc running` or \
+             ListRunningCalls"
+        );
         Err(Failure::invalid_field("call_id", problem))
     }
 

@@ -241,7 +241,8 @@ impl LogBook {
         let limit = self.settings.log_followers;
         if state.subscribers.len() >= limit {
             let problem = format!(
-                "{limit} follow the calls' log on node {}, its limit",
+                "{limit} clients are following the procedure log on node {}, which is the limit \
+                 (procedures.log_followers)",
                 self.node_id
             );
             let failure = Failure::new(Reason::TooManyRequests, problem).with("limit", limit);

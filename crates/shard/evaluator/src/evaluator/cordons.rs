@@ -101,7 +101,7 @@ impl Cordons {
             return Ok(());
         }
         let text = format!(
-            "restore {} was stopped by another one, which undoes it or has the same users",
+            "restore {} was stopped by another restore, which undoes it or restores the same users",
             transaction_text(restore_id)
         );
         Err(Failure::new(Reason::ChangeRefused, text))

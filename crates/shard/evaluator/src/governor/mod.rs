@@ -238,10 +238,15 @@ impl Governor {
                     function,
                     version,
                     pause_ms,
-                    "suspended: its calls are killed again and again"
+                    "suspended a procedure, because its calls were killed repeatedly"
                 );
             }
-            Change::Resumed => tracing::info!(library, function, version, "no longer suspended"),
+            Change::Resumed => tracing::info!(
+                library,
+                function,
+                version,
+                "a procedure is no longer suspended"
+            ),
         }
         set_suspended_gauge(libraries, now);
     }

@@ -32,8 +32,8 @@ impl Refusal {
         let failure = match self {
             Refusal::Suspended(Suspension { kills, remaining }) => {
                 let problem = format!(
-                    "{library}.{function} is suspended on this node, since {kills} of its calls \
-                     were killed; one is let through in {} ms",
+                    "{library}.{function} is suspended on this node, because {kills} of its calls \
+                     were killed; the next trial call is allowed in {} ms",
                     remaining.as_millis()
                 );
                 let failure = Failure::new(reason, problem)
@@ -43,7 +43,8 @@ impl Refusal {
             }
             Refusal::Busy { limit } => {
                 let problem = format!(
-                    "{library} has {} running on this node, its limit",
+                    "library {library} has {} running on this node, which is its concurrency \
+                     limit; retry later",
                     counted(limit, "call")
                 );
                 Failure::new(reason, problem)
@@ -55,8 +56,8 @@ impl Refusal {
                 wait,
             } => {
                 let problem = format!(
-                    "{library} has used up its {limit_percent} percent of one core on this node; \
-                     there is more in {} ms",
+                    "library {library} has used up its CPU limit of {limit_percent} percent of one \
+                     core on this node; retry in {} ms",
                     wait.as_millis()
                 );
                 let failure = Failure::new(reason, problem).with("limit", limit_percent);

@@ -638,10 +638,12 @@ impl Shares {
         let debt = longest_debt(&ledgers, ids, now);
         let pause = debt.map_or(Duration::ZERO, |debt| debt.pause);
         let problem = if pause.is_zero() {
-            "has more requests under way than its share of this node".to_owned()
+            "has more concurrent requests than its fair share of this node; retry with fewer \
+             concurrent requests"
+                .to_owned()
         } else {
             format!(
-                "has kept others waiting with slow requests, and gets its next turn in {} ms",
+                "is throttled, because its slow requests delayed other clients; retry in {} ms",
                 pause.as_millis() + 1
             )
         };

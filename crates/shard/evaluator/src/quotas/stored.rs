@@ -394,7 +394,8 @@ fn check_quota(user: &[u8], stored: u64, growth: i64, limit: u64) -> Result<(), 
     }
 
     let text = format!(
-        "user {} would store {actual} bytes, above its quota of {limit}",
+        "user {} would store {actual} bytes, above its quota of {limit}; delete data, or ask an \
+         administrator to raise the quota",
         user.escape_ascii()
     );
     let failure = Failure::new(Reason::StorageQuotaExceeded, text).with("quota", "stored_bytes");

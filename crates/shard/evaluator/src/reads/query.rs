@@ -301,7 +301,7 @@ fn query_state(
             let limit = schedules::SCHEDULES_MAX;
             return Err(Failure::invalid_field(
                 "names",
-                format!("{actual} schedules, above the limit of {limit}"),
+                format!("has {actual} schedules, above the limit of {limit}"),
             ));
         }
         Some(Kind::ScheduleProgress(request)) => {
@@ -321,7 +321,7 @@ fn query_state(
         }
         Some(kind) if shard_id == CATALOG_SHARD => CatalogEvaluator::answer(kind, view)?,
         _ => {
-            let problem = format!("shard {shard_id} does not answer this query");
+            let problem = format!("shard {shard_id} does not support this query");
             return Err(Failure::internal(problem));
         }
     };

@@ -235,7 +235,8 @@ impl NodeClock {
             let skew_s = skew_ms as f64 / 1000.0;
             tracing::warn!(
                 skew_s,
-                "the system's clock differs from those of the other nodes; set it right"
+                "the system clock differs from the clocks of the other nodes; synchronize the \
+                 clock, for example with NTP"
             );
         }
     }

@@ -121,7 +121,7 @@ impl DiskSpace {
             (false, true) => tracing::error!(
                 free,
                 reserve,
-                "the disk is nearly full: the node stores nothing new"
+                "the disk is nearly full, so the node stores no new data; free or add disk space"
             ),
             (true, false) => tracing::info!(free, reserve, "the disk has space again"),
             _ => {}

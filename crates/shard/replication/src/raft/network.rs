@@ -135,7 +135,7 @@ fn unreachable(error: LinkDown) -> RPCError<TypeConfig> {
 
 fn unexpected(request: &str) -> RPCError<TypeConfig> {
     RPCError::Network(NetworkError::from_string(format!(
-        "unexpected answer to {request}"
+        "unexpected response to {request}"
     )))
 }
 
@@ -463,7 +463,9 @@ impl NetVote<TypeConfig> for Network {
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         if self.elections.lets_others_go_first(self.lease.renewed()) {
-            let problem = NetworkError::from_string("this node is slow, and lets others go first");
+            let problem = NetworkError::from_string(
+                "this node is slow, so it lets other nodes stand for election first",
+            );
             return Err(RPCError::Network(problem));
         }
         if !self.elections.may_ask_for_pre_votes() {

@@ -139,7 +139,8 @@ impl ApplyStops {
         if tokio::time::timeout(STOP_BOUND, all_resumed).await.is_err() {
             tracing::warn!(
                 index,
-                "a snapshot for a hash was not taken in time; apply goes on"
+                "timed out taking a snapshot for a consistency check; the replica continues to \
+                 apply the log"
             );
         }
     }
@@ -171,7 +172,7 @@ pub(crate) async fn hash_paused(
     // state was readable.
     match hashing.await {
         Ok(Ok(Some(state_hash))) => Ok(state_hash),
-        Ok(Ok(None)) => Err(Failure::internal("hashing a state was given up")),
+        Ok(Ok(None)) => Err(Failure::internal("hashing a replica's state was cancelled")),
         Ok(Err(error)) => Err(Failure::internal(error)),
         Err(error) => Err(Failure::internal(format!("hashing a state: {error}"))),
     }

@@ -69,7 +69,11 @@ impl Replication {
             "the replica has fallen behind, and the disk has no room for both its old data and a \
              snapshot of {snapshot_bytes} bytes, so the shard's leader replaces it"
         );
-        tracing::warn!(shard = shard.id(), problem, "abandons a replica");
+        tracing::warn!(
+            shard = shard.id(),
+            problem,
+            "abandoning a replica, which the leader will replace"
+        );
         self.retire_because(shard, problem).await;
     }
 }

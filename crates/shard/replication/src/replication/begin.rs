@@ -244,7 +244,7 @@ impl Replication {
         }
 
         self.run_shard(shard_id, state).await?;
-        tracing::warn!(shard = shard_id, "the group runs again");
+        tracing::warn!(shard = shard_id, "the shard's Raft group has restarted");
         Ok(())
     }
 

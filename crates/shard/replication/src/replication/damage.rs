@@ -66,7 +66,11 @@ impl HandOvers {
 
     fn begin(&mut self, shard: Arc<Shard>, successor: u64) {
         let shard_id = shard.id();
-        tracing::warn!(shard = shard_id, successor, "a damaged leader hands over");
+        tracing::warn!(
+            shard = shard_id,
+            successor,
+            "transferring leadership, because the leader's replica is damaged"
+        );
         let transfer = async move { shard.transfer_leader(successor, TRANSFER_BOUND).await };
         self.running.insert(shard_id, tokio::spawn(transfer));
     }
@@ -79,7 +83,7 @@ impl HandOvers {
                 continue;
             };
             if let Err(failure) = ended.unwrap_or_else(|error| Err(Failure::internal(error))) {
-                tracing::warn!(shard = shard_id, %failure, "leadership was not taken over");
+                tracing::warn!(shard = shard_id, %failure, "the leadership transfer failed");
                 let cooldown = self.failures.entry(shard_id).or_default();
                 cooldown.fail(Instant::now(), FAILURE_PAUSE);
             }

@@ -155,7 +155,7 @@ impl Groups {
                     self.request_start(asked);
                 }
                 Found::NotHere(format!(
-                    "replica {} of shard {} is here, and well",
+                    "this node already has the healthy replica {} of shard {}",
                     shard.replica_id(),
                     asked.shard_id
                 ))

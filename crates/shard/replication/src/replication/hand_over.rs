@@ -61,7 +61,7 @@ impl<'a> HandOver<'a> {
                 let _quiesced = self.quiesce(shard).await;
                 let handing_over = self.hand_over_shard(shard, preferred);
                 if timeout(bound, handing_over).await.is_err() {
-                    tracing::warn!(shard = shard.id(), "leadership was not handed over in time");
+                    tracing::warn!(shard = shard.id(), "the leadership transfer timed out");
                 }
             }
         });
@@ -102,7 +102,7 @@ impl<'a> HandOver<'a> {
                     && shard.believes_to_lead()
                     && let Err(failure) = shard.transfer_leader(target, TRANSFER_BOUND).await
                 {
-                    tracing::warn!(shard = shard.id(), %failure, "leadership was not taken over");
+                    tracing::warn!(shard = shard.id(), %failure, "the leadership transfer failed");
                 }
                 retries.pause().await;
             };

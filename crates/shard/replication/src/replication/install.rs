@@ -140,7 +140,7 @@ async fn check_files(files: &ReplicaFiles, received: &Received) -> Result<(), St
     let checkpoint = opening
         .await
         .map_err(|error| Status::internal(error.to_string()))?
-        .map_err(|error| Status::invalid_argument(format!("the snapshot is not sound: {error}")))?;
+        .map_err(|error| Status::invalid_argument(format!("the snapshot is invalid: {error}")))?;
 
     let stated_end = received.meta.last_log_id;
     let actual_end = checkpoint.applied.log_id;

@@ -446,10 +446,10 @@ impl Replication {
             match threads::spawn_blocking(move || state.flush()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => {
-                    tracing::warn!(shard = shard_id, %error, "not flushed; the log has it all")
+                    tracing::warn!(shard = shard_id, %error, "flush failed; no data is lost")
                 }
                 Err(error) => {
-                    tracing::warn!(shard = shard_id, %error, "not flushed; the log has it all")
+                    tracing::warn!(shard = shard_id, %error, "flush failed; no data is lost")
                 }
             }
         });

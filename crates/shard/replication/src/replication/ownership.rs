@@ -28,7 +28,7 @@ pub(crate) fn claim_log(
     if config.owner.is_some() && !disk.is_directory(directory) {
         return Err(refused(
             directory,
-            "is missing, and with it all that this node acknowledged",
+            "is missing, so this node lacks the writes that it acknowledged",
         ));
     }
 
@@ -68,14 +68,17 @@ fn checked_owner(log: &NodeLog, config: &ReplicationConfig) -> Result<LogOwner, 
     };
 
     let Some(found) = recorded_owner else {
-        return Err("is empty: what this node acknowledged is not there");
+        return Err("is empty, so this node lacks the writes that it acknowledged");
     };
     if found.incarnation != expected.incarnation {
-        return Err("holds the log of another node, or of this one before it was filled anew");
+        return Err(
+            "holds the log of another node, or a log from before this node's data was replaced",
+        );
     }
     if found.starts < expected.starts {
         return Err(
-            "holds an older copy of this node's log, which lacks what it acknowledged later",
+            "holds an older copy of this node's log, which lacks writes that the node acknowledged \
+             later",
         );
     }
     Ok(found)
@@ -87,7 +90,7 @@ fn refused(directory: &Path, problem: &str) -> Failure {
         Reason::NodeConflict,
         format!(
             "{} {problem}. If a disk is not mounted, mount it. If the data is lost, remove {} and \
-             start the node with --join: the other nodes fill it again",
+             start the node with --join to copy the data from the other nodes",
             directory.display(),
             data.display()
         ),

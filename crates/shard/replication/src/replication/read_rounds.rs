@@ -136,7 +136,7 @@ impl Round {
         {
             match answered {
                 Ok(Body::ConfirmLeaderResponse(response)) => self.confirm(&response.confirmed),
-                Ok(_) => tracing::warn!(node, "an unexpected answer to a round of read index"),
+                Ok(_) => tracing::warn!(node, "unexpected response to a read index request"),
                 Err(down) => tracing::debug!(node, %down, "no answer to a round of read index"),
             }
         }

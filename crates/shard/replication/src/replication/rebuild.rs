@@ -151,7 +151,7 @@ impl Rebuilder {
                 shard = shard_id,
                 node_id,
                 problem,
-                "a replica was not rebuilt"
+                "could not rebuild a damaged replica"
             );
         }
     }
@@ -234,7 +234,7 @@ async fn replace_state(shard: &Shard, last: LogId, received: Received) -> Result
     tracing::warn!(
         shard = shard.id(),
         index = last.index,
-        "replaced a damaged state with its leader's"
+        "replaced a damaged replica's state with a copy from the leader"
     );
     Ok(())
 }

@@ -43,16 +43,18 @@ impl Replication {
         let _one_at_a_time = self.files.lock_replica(shard_id).await;
         let shard = self
             .shard(shard_id)
-            .ok_or_else(|| refused("its replica does not run"))?;
+            .ok_or_else(|| refused("the shard's replica is not running on this node"))?;
 
         let mut leader = shard.leader();
         let overdue = leader.wait_for(|view| view.is_overdue);
         let is_leaderless = matches!(tokio::time::timeout(LEADER_BOUND, overdue).await, Ok(Ok(_)));
         if !is_leaderless {
-            return Err(refused("it has a leader"));
+            return Err(refused("the shard still has a leader"));
         }
         if !are_valid_survivors(&shard, &members) {
-            return Err(refused("the new members must be some of the present ones"));
+            return Err(refused(
+                "the new members must be a subset of the current members",
+            ));
         }
         membership_from_pb(members.clone()).map_err(|error| refused(&error.to_string()))?;
         let leap = leap_over_lost_versions(&shard)?;
@@ -63,7 +65,7 @@ impl Replication {
         tracing::warn!(
             shard = shard_id,
             last_index = last.index,
-            "goes on without the lost replicas"
+            "recovered the shard, which continues without the lost replicas"
         );
 
         self.run_shard(shard_id, shard.state().clone()).await?;

@@ -56,7 +56,7 @@ pub(crate) async fn serve<S>(
     let peer = match tokio::time::timeout(SILENCE_MAX, answering).await {
         Ok(Ok(peer)) => peer,
         Ok(Err(error)) => return peers.log_refusal(error.to_string()),
-        Err(_) => return tracing::warn!("a link was not opened in time"),
+        Err(_) => return tracing::warn!("timed out opening a connection from another node"),
     };
 
     tracing::debug!(peer = %peer.node, "serving a link");
@@ -150,7 +150,7 @@ async fn serve_frames<R: AsyncRead + Unpin>(
                 && !speaks_for_itself(&groups, node_id, frame.shard_id, body)
             {
                 return Err(io::Error::other(format!(
-                    "node {node_id} speaks for another node's replica"
+                    "node {node_id} sent a message for another node's replica"
                 )));
             }
 
@@ -163,7 +163,7 @@ async fn serve_frames<R: AsyncRead + Unpin>(
                 }
                 Some(Body::Ping(ping)) => {
                     if !peers.is_still_admitted(peer) {
-                        return Err(io::Error::other("the node has started anew"));
+                        return Err(io::Error::other("the node has restarted"));
                     }
                     listener.note_report(&ping);
                     let peer_id = peer.node.node_id;

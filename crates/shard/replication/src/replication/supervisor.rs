@@ -95,7 +95,7 @@ pub(super) async fn restart_or_give_up(
         match restart_after_lease(replication, shard_id, state).await {
             Ok(()) => return,
             Err(failure) => {
-                tracing::error!(shard = shard_id, %failure, "the group does not restart")
+                tracing::error!(shard = shard_id, %failure, "could not restart the Raft group")
             }
         }
     }
@@ -132,7 +132,7 @@ pub(super) async fn stop_outdated(groups: Weak<Groups>, peers: Arc<Peers>) {
     let Some(groups) = groups.upgrade() else {
         return;
     };
-    tracing::error!(why, "stops all groups");
+    tracing::error!(why, "stopping all shards on this node");
     let shards = groups.all();
     groups.clear();
     futures::future::join_all(shards.values().map(|shard| shard.stop())).await;

@@ -212,7 +212,10 @@ fn panic_message(payload: Box<dyn Any + Send>) -> String {
 
 /// Returns the answer to a command that has panicked.
 pub(super) fn fault() -> Failure {
-    Failure::internal("the request hit a fault in the node, which logged it; nothing was written")
+    Failure::internal(
+        "the request failed because of an internal error, and nothing was written; see the node's \
+         log",
+    )
 }
 
 impl Batcher {

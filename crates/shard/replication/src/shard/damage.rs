@@ -74,7 +74,8 @@ impl Shard {
         }
 
         let text = format!(
-            "the replica of shard {} on node {} is damaged, and another has not taken over yet",
+            "the replica of shard {} on node {} is damaged, and no other replica has taken over \
+             yet; retry shortly",
             self.id,
             self.links.peers().own().node_id
         );

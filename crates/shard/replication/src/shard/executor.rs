@@ -243,7 +243,7 @@ impl Executor {
                     shard = self.shard_id,
                     term,
                     %failure,
-                    "cannot lead: the state is unreadable"
+                    "cannot lead the shard, because the replica's state is unreadable"
                 );
                 None
             }
@@ -340,7 +340,7 @@ impl Executor {
     /// restart, can run them.
     fn abort(&mut self, error: EvaluationError) {
         let EvaluationError { failure, scheduler } = error;
-        tracing::error!(shard = self.shard_id, %failure, "cannot lead any more");
+        tracing::error!(shard = self.shard_id, %failure, "this node can no longer lead the shard");
 
         if let Some(mut scheduler) = scheduler {
             scheduler.reject_all(&not_leader(self.shard_id));

@@ -41,7 +41,10 @@ impl LeaderView {
             }
             _ => Failure::new(
                 Reason::NoLeader,
-                format!("shard {shard_id} has no leader at the moment"),
+                format!(
+                    "shard {shard_id} has no leader at the moment; retry, and check `cirrus \
+                     status` if the error persists"
+                ),
             )
             .retry_after(RETRY_DELAY),
         }

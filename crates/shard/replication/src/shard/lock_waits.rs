@@ -33,7 +33,11 @@ impl Shard {
         self.mailbox.notify(Event::KillWaiter { number, reply_to });
 
         let Ok(answer) = timeout_at(deadline, reply).await else {
-            let text = format!("shard {} is busy, and may yet kill the request", self.id);
+            let text = format!(
+                "shard {} is busy and did not confirm the kill in time; the request may still be \
+                 killed",
+                self.id
+            );
             return Err(Failure::new(Reason::OutcomeUnknown, text));
         };
         Ok(answer.unwrap_or_default())

@@ -289,8 +289,8 @@ pub(crate) struct Mailbox {
 pub(crate) fn mailbox_full(refusal: Failure, doing: &str) -> Failure {
     let number = |name| refusal.metadata.get(name).map_or("?", String::as_str);
     let message = format!(
-        "too many commands {doing}, in all or of this user: {}, and the limit is {} \
-         (limits.mailbox_commands)",
+        "too many commands {doing}, in total or for this user: {}, and the limit is {} \
+         (limits.mailbox_commands); retry with backoff",
         number("actual"),
         number("limit"),
     );

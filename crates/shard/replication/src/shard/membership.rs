@@ -167,7 +167,7 @@ impl Shard {
         }
 
         let text = format!(
-            "node {node_id} has no learner of shard {} that may vote",
+            "node {node_id} has no learner of shard {} that can be promoted to a voter",
             self.id()
         );
         Err(Failure::invalid_field("node_id", text))
@@ -293,7 +293,7 @@ impl Shard {
             )) => Failure::new(
                 Reason::NoLeader,
                 format!(
-                    "shard {}: its new leader has not committed an entry yet",
+                    "the new leader of shard {} has not committed an entry yet; retry shortly",
                     self.id()
                 ),
             ),
@@ -320,7 +320,8 @@ impl Shard {
             Err(_) => Err(Failure::new(
                 Reason::OutcomeUnknown,
                 format!(
-                    "shard {}: the membership change took over {} ms",
+                    "the membership change of shard {} timed out after {} ms, and may still \
+                     complete",
                     self.id(),
                     bound.as_millis()
                 ),
@@ -366,14 +367,19 @@ impl Shard {
     /// Checks that the node `to` has another voter, and that this one has nearly caught up.
     fn check_transfer_target(&self, report: &ShardReport, to: u64) -> Result<(), Failure> {
         if report.leader == Some(to) || !report.voters.contains(&to) {
-            let text = format!("node {to} is no other voter of shard {}", self.id());
+            let text = format!(
+                "node {to} cannot take over shard {}: the node is not a voter, or is already the \
+                 leader",
+                self.id()
+            );
             return Err(Failure::invalid_field("to", text));
         }
 
         let lag = report.lag(to);
         if lag > TRANSFER_LAG_MAX {
             let text = format!(
-                "node {to} lags {lag} entries behind on shard {}, above {TRANSFER_LAG_MAX}",
+                "node {to} lags {lag} log entries behind on shard {}, above the limit of \
+                 {TRANSFER_LAG_MAX} for a leadership transfer; retry when the node has caught up",
                 self.id()
             );
             return Err(Failure::new(Reason::NoLeader, text));

@@ -100,7 +100,10 @@ impl ReadIndex {
             let mut waiting = self.waiting.lock();
             let reads = waiting.entry(shard_id).or_default();
             if reads.len() >= bound {
-                let text = format!("{bound} reads wait for the shard, which is the limit");
+                let text = format!(
+                    "{bound} reads are waiting for the shard, which is the limit; retry with \
+                     backoff"
+                );
                 return Err(Failure::new(Reason::MailboxFull, text)
                     .with("limit", bound)
                     .retry_after(RETRY_DELAY));

@@ -73,7 +73,7 @@ fn seal_effect(
     }
 
     let Some(sealer) = sealer else {
-        let text = "this node does not have the cluster's key ring yet";
+        let text = "this node has not loaded the cluster's encryption key ring yet; retry shortly";
         return Err(Failure::new(Reason::NotReady, text));
     };
     let value = sealer.seal(user, effect.table(), &effect.key, plain)?;

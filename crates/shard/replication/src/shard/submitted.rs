@@ -110,7 +110,8 @@ impl Submitted {
         }
 
         let text = format!(
-            "shard {shard_id} did not commit the request before its deadline; it may yet do so"
+            "shard {shard_id} did not commit the request before its deadline, but may still commit \
+             it; check the outcome, or retry with the same request id"
         );
         Failure::new(Reason::OutcomeUnknown, text)
     }

@@ -221,8 +221,8 @@ impl Shard {
         }
 
         let text = format!(
-            "the disks of the nodes with shard {} are nearly full; this attempt wrote nothing, \
-             and deletions are still possible",
+            "the disks of the nodes with shard {} are nearly full, so this attempt wrote nothing; \
+             delete data or add disk space",
             self.id
         );
         Err(Failure::new(Reason::DiskFull, text).retry_after(RETRY_DELAY))

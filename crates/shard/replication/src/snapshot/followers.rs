@@ -140,7 +140,7 @@ impl Followers {
         tracing::warn!(
             shard = self.shard_id,
             follower,
-            "a follower is too slow for the log that is kept; it starts over"
+            "a follower fell behind the retained log, and needs a new snapshot"
         );
         let shard = self.shard_id.to_string();
         metrics::counter!("cirrus_followers_left_behind_total", "shard" => shard).increment(1);
@@ -166,7 +166,9 @@ impl Followers {
             |problem: String| RPCError::Unreachable(Unreachable::from_string(problem));
         let follower = target.replica_id;
         if !links.to(node).is_connected() {
-            return Err(unreachable("there is no link to it".to_owned()));
+            return Err(unreachable(
+                "there is no connection to the follower".to_owned(),
+            ));
         }
         // Each attempt would flush the shard's state. Heartbeats notice if the replica returns.
         if links.is_gone(target, node) {

@@ -135,7 +135,7 @@ impl SnapshotSource {
         };
         let verifying = move || own.state.verify_own_checkpoint(files.path());
         if let Ok(Err(error)) = threads::spawn_blocking(verifying).await {
-            tracing::warn!(%error, "a snapshot that was refused is unreadable here, too");
+            tracing::warn!(%error, "a rejected snapshot is also unreadable on this node");
         }
     }
 

@@ -180,7 +180,7 @@ async fn standstill(sent: &AtomicU64) -> String {
         };
         tokio::time::sleep(bound).await;
         if sent.load(Ordering::Relaxed) == before {
-            return format!("the transfer stood still for {} s", bound.as_secs());
+            return format!("the snapshot transfer stalled for {} s", bound.as_secs());
         }
     }
 }
@@ -425,7 +425,7 @@ impl Header {
 async fn next_part(incoming: &mut Streaming<pb::SnapshotChunk>) -> Result<Option<Part>, String> {
     let Ok(received) = tokio::time::timeout(STANDSTILL_MAX, incoming.message()).await else {
         let seconds = STANDSTILL_MAX.as_secs();
-        return Err(format!("the transfer stood still for {seconds} s"));
+        return Err(format!("the snapshot transfer stalled for {seconds} s"));
     };
     let chunk = received.map_err(|status| status.message().to_owned())?;
     Ok(chunk.and_then(|chunk| chunk.part))

@@ -40,7 +40,7 @@ const RECONNECT: RetryPolicy =
     RetryPolicy::exponential(Duration::from_millis(20), Duration::from_millis(500));
 
 /// Why a working link is closed and opened again: only a greeting lets the peer's log be checked.
-const MUST_GREET_AGAIN: &str = "the node must greet again";
+const MUST_GREET_AGAIN: &str = "the connection needs a new handshake";
 
 /// The reason why a call on a link failed: the link is down, or the peer reported a problem or did
 /// not answer in time.
@@ -152,7 +152,7 @@ impl PeerLink {
             Ok(result) => result,
             Err(_) => Err(LinkDown {
                 peer: self.shared.peer,
-                problem: format!("no answer in {} ms", bound.as_millis()),
+                problem: format!("no response within {} ms", bound.as_millis()),
             }),
         }
     }
@@ -279,7 +279,7 @@ impl Shared {
         let mut connection = self.connection.lock();
         connection.outbox = Some(outbox);
         // Calls get this reason if the link breaks before the real one has been stored.
-        connection.problem = "the link broke".to_owned();
+        connection.problem = "the connection was lost".to_owned();
         self.announce(true);
     }
 
@@ -406,7 +406,7 @@ async fn connect(shared: &Shared, node: &Node, address: &str) -> Result<(Socket,
         Ok::<_, std::io::Error>((stream, answer, asked_at.elapsed()))
     };
     let Ok(connected) = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await else {
-        return Err(format!("no link within {} ms", CONNECT_TIMEOUT.as_millis()).into());
+        return Err(format!("no connection within {} ms", CONNECT_TIMEOUT.as_millis()).into());
     };
     let (stream, answer, round_trip) = connected?;
 
@@ -471,7 +471,7 @@ where
                         return MUST_GREET_AGAIN.to_owned();
                     }
                 }
-                Ok(None) => return "the peer closed the link".to_owned(),
+                Ok(None) => return "the peer closed the connection".to_owned(),
                 Err(error) => return error.to_string(),
             },
             _ = pings.tick() => outbox.try_send(link.next_ping()),

@@ -161,7 +161,7 @@ impl NodeChannels {
 fn unreached(node: impl std::fmt::Display, problem: &str) -> Failure {
     Failure::new(
         Reason::NoLeader,
-        format!("{node} is not reached: {problem}"),
+        format!("{node} is unreachable: {problem}"),
     )
     .retry_after(Duration::from_millis(100))
 }
@@ -172,7 +172,7 @@ impl Pool {
         let node = self
             .peers
             .node(node_id)
-            .ok_or_else(|| unreached(format!("node {node_id}"), "it is not known"))?;
+            .ok_or_else(|| unreached(format!("node {node_id}"), "the node's address is unknown"))?;
         Ok(Recipient {
             node_id,
             address: self.peers.addresses(&node).swap_remove(0).into(),
@@ -227,7 +227,7 @@ impl Pool {
             // The connection may still look open, but a write that vanishes in it has an unknown
             // outcome.
             Reachability::Blocked => {
-                let problem = "it runs, but the link to it is broken";
+                let problem = "the node is running, but the connection to it is broken";
                 return Err(unreached(&recipient, problem));
             }
             Reachability::Direct | Reachability::Through(_) | Reachability::Unknown => recipient,

@@ -35,7 +35,8 @@ impl PeerRecordsFile {
                 tracing::warn!(
                     %path,
                     problem,
-                    "unreadable: other nodes on older copies of their data may not be noticed"
+                    "cannot read the records about other nodes, so a node that restarts on an \
+                     older copy of its data may go undetected"
                 );
                 PeerRecords::default()
             }
@@ -63,7 +64,7 @@ impl PeerRecordsFile {
         let written = threads::spawn_blocking(move || replace_file(&*disk, &path, &bytes)).await;
         match written.map_err(std::io::Error::other).flatten() {
             Ok(()) => *stored = records,
-            Err(error) => tracing::warn!(%error, "what other nodes reported is not stored"),
+            Err(error) => tracing::warn!(%error, "could not store the records about other nodes"),
         }
     }
 }

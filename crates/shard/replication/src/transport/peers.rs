@@ -378,7 +378,10 @@ impl Peers {
 
     /// Returns the node that a greeting names, or the reason why it is refused.
     fn check(&self, greeting: &pb::Greeting) -> Result<Node, String> {
-        let member = greeting.node.clone().ok_or("the greeting names no node")?;
+        let member = greeting
+            .node
+            .clone()
+            .ok_or("the handshake does not identify a node")?;
         let node = Node::try_from(member).map_err(|error| error.to_string())?;
         self.check_is_peer(&node, greeting)?;
         self.check_may_take_part(&node, greeting)?;
@@ -394,13 +397,13 @@ impl Peers {
         if greeting.cluster_id != *own_cluster {
             let other = &greeting.cluster_id;
             return Err(format!(
-                "{node} belongs to cluster {other:?}, {} to cluster {own_cluster}",
+                "{node} belongs to cluster {other:?}, but {} belongs to cluster {own_cluster}",
                 self.own
             ));
         }
         if node.node_id == self.own.node_id {
             return Err(format!(
-                "{} has the same id as the one at {}",
+                "{} has the same id as the node at {}; each node needs a unique id",
                 self.own, node.address
             ));
         }
@@ -415,8 +418,9 @@ impl Peers {
         };
         if known.replaced.contains(&node.incarnation) {
             return Err(format!(
-                "{node} runs on data that was given up: node {} once joined without it. Move the \
-                 data directory aside, and keep it until `cirrus status` shows no warning",
+                "{node} runs on an obsolete data directory: node {} has since rejoined with new \
+                 data. Move the directory aside, and keep it until `cirrus status` shows no \
+                 warning",
                 node.node_id
             ));
         }
@@ -434,7 +438,8 @@ impl Peers {
             let id = node.node_id;
             let address = &known.node.address;
             return Err(format!(
-                "{node} has the data of node {id}, which runs at {address}: stop one of them"
+                "{node} has the data of node {id}, which runs at {address}; stop one of the two \
+                 nodes"
             ));
         }
         Ok(())
@@ -667,7 +672,11 @@ impl Peers {
         }
         let is_new_reason = refusals.get(&node_id) != Some(&why);
         if is_new_reason {
-            tracing::warn!(peer = node_id, why, "a node refuses this one");
+            tracing::warn!(
+                peer = node_id,
+                why,
+                "another node refuses connections from this node"
+            );
         }
         refusals.insert(node_id, why);
     }
@@ -678,7 +687,7 @@ impl Peers {
         let mut logged = self.logged.lock();
         logged.retain(|_, at| at.elapsed() < REFUSAL_LOGGED_EVERY);
         if logged.len() < REFUSALS_LOGGED_MAX && !logged.contains_key(&why) {
-            tracing::warn!(why, "a link was refused");
+            tracing::warn!(why, "refused a connection from another node");
             logged.insert(why, Instant::now());
         }
     }

@@ -90,7 +90,7 @@ async fn read_opening<S: AsyncRead + Unpin, M: prost::Message + Default>(
     stream.read_exact(&mut preface).await?;
     if preface != PREFACE {
         return Err(refused(format!(
-            "a link of another version begins with \"{}\"",
+            "the peer uses another protocol version: its connection begins with \"{}\"",
             preface.escape_ascii()
         )));
     }
@@ -98,14 +98,13 @@ async fn read_opening<S: AsyncRead + Unpin, M: prost::Message + Default>(
     let length = stream.read_u32().await?;
     if length > OPENING_BYTES_MAX {
         return Err(refused(format!(
-            "an opening of {length} bytes, the limit is {OPENING_BYTES_MAX}"
+            "the handshake has {length} bytes, above the limit of {OPENING_BYTES_MAX}"
         )));
     }
 
     let mut message = vec![0; length as usize];
     stream.read_exact(&mut message).await?;
-    M::decode(message.as_slice())
-        .map_err(|error| refused(format!("an opening that is no message: {error}")))
+    M::decode(message.as_slice()).map_err(|error| refused(format!("malformed handshake: {error}")))
 }
 
 /// Writes the messages of a stream until it ends.
@@ -167,7 +166,7 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
             }
             return Err(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
-                "the link ended inside a message",
+                "the connection closed in the middle of a message",
             ));
         }
     }
@@ -191,7 +190,8 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
         let message = self.buffer.split_to(length).freeze();
         // Check first, since a small message can take up very much memory once it is decoded.
         check_link_message(&message).map_err(|failure| refused(failure.message))?;
-        pb::LinkMessage::decode(message).map_err(|error| refused(format!("not a message: {error}")))
+        pb::LinkMessage::decode(message)
+            .map_err(|error| refused(format!("malformed message: {error}")))
     }
 }
 
@@ -280,8 +280,8 @@ mod tests {
                 b"\xff\xff\xff\xff",
                 "4294967295 bytes, the limit is 67108864",
             ),
-            (b"\0\0\0\x01\xff", "not a message"),
-            (b"\0\0\0\x05ab", "ended inside"),
+            (b"\0\0\0\x01\xff", "malformed message"),
+            (b"\0\0\0\x05ab", "closed in the middle"),
         ];
         for (bytes, expected) in cases {
             let error = MessageReader::new(bytes)

@@ -653,7 +653,8 @@ impl SqlCommands {
             return Ok(());
         }
         let problem = format!(
-            "schema version {version} was withdrawn during the transaction; nothing of it is written"
+            "schema version {version} was withdrawn during the transaction, so the transaction was \
+             rolled back; retry the transaction"
         );
         Err(Failure::new(Reason::TransactionAborted, problem))
     }

@@ -86,7 +86,7 @@ impl DatabaseEngine for SqlCommands {
 fn database_of_user(database: Option<&SqlDatabase>, user: &[u8]) -> Result<DatabaseId, Failure> {
     let database = named_database(database)?;
     if database.user[..] != *user {
-        let problem = "must belong to the user";
+        let problem = "must belong to the user that is being restored";
         return Err(Failure::invalid_field("database", problem));
     }
     Ok(database_id(database))

@@ -63,7 +63,7 @@ fn cells(messages: &[SqlCell]) -> Result<Vec<Cell>, Failure> {
 }
 
 fn no_kind() -> Failure {
-    Failure::invalid_field("parameters", "has a cell without a kind")
+    Failure::invalid_field("parameters", "contains a value without a type")
 }
 
 fn cell(cell: &SqlCell) -> Result<Cell, Failure> {

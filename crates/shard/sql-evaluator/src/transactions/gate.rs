@@ -50,7 +50,7 @@ impl Gate {
     pub(crate) fn rollout_limit() -> WaitLimit {
         let failure = Failure::new(
             Reason::ChangeRefused,
-            "the database is in a long transaction",
+            "the database is locked by a long-running transaction",
         );
         WaitLimit::Timeout {
             after: ROLLOUT_PATIENCE,
@@ -130,7 +130,7 @@ impl Gate {
             }
             Ok(false) => Failure::new(
                 Reason::DatabaseBusy,
-                "a database in another shard must be upgraded first",
+                "a database in another shard must be upgraded to the current schema first",
             ),
             Err(failure) => failure,
         }

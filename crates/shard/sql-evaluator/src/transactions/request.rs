@@ -394,7 +394,10 @@ impl ConnectionRequest<'_> {
     fn admit_transaction(&self) -> Result<TransactionPermit, Failure> {
         let shard = &self.target.shard;
         shard.quiescence().admit(self.arrival).ok_or_else(|| {
-            let text = format!("shard {} is being handed over or split", shard.id());
+            let text = format!(
+                "shard {} is changing its leader or being split; retry shortly",
+                shard.id()
+            );
             Failure::new(Reason::NoLeader, text)
         })
     }
@@ -663,8 +666,8 @@ impl ConnectionRequest<'_> {
                 Ok(Some(refusal(self.detached_state(), failure)))
             }
             Err(failure) if failure.reason == Reason::RequestIdExpired && may_commit => {
-                let text = "the transaction has ended long ago: it has only committed if its \
-                            COMMIT was sent before";
+                let text = "the transaction ended too long ago for its outcome to be known; if \
+                            COMMIT was sent earlier, check the data before retrying";
                 let failure = Failure::new(Reason::OutcomeUnknown, text);
                 Ok(Some(refusal(self.detached_state(), failure)))
             }
@@ -682,15 +685,15 @@ impl ConnectionRequest<'_> {
 
         let text = if self.client_in_transaction() {
             format!(
-                "the transaction is rolled back, and nothing of it is written: the shard's leader \
-                 has changed, an operator has killed it, a request was lost or exceeded a limit, \
-                 or it was idle for {idle_ms} ms while others waited, idle for \
-                 {uncontended_idle_ms} ms, or open for {longest_ms} ms"
+                "the transaction is rolled back; retry it. Possible causes: leader change, \
+                     kill by an operator, lost request, exceeded limit, or timeout (idle for \
+                     {idle_ms} ms while others waited, idle for {uncontended_idle_ms} ms, or open \
+                     for {longest_ms} ms)"
             )
         } else {
             format!(
-                "the temporary tables are gone: the shard's leader has changed, or they were not \
-                 used for {longest_ms} ms"
+                "the temporary tables are gone, because the shard's leader changed or the \
+                     tables were unused for {longest_ms} ms; create the tables again"
             )
         };
         Failure::new(Reason::TransactionAborted, text)

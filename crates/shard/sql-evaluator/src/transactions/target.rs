@@ -456,7 +456,7 @@ impl Target {
 fn busy() -> Failure {
     Failure::new(
         Reason::DatabaseBusy,
-        "database is locked: by another transaction, or by its upgrade",
+        "database is locked: another transaction or a schema upgrade holds the lock; retry later",
     )
 }
 

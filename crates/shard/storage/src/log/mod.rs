@@ -472,8 +472,8 @@ fn refuse_earlier_format(disk: &dyn Disk, directory: &Path) -> Result<(), Storag
     // Every RocksDB directory has a file named CURRENT.
     if disk.exists(&directory.join("CURRENT")) {
         return Err(StorageError::Refused(format!(
-            "{} holds the log of an earlier version of Cirrus, in RocksDB, which this one does \
-             not read",
+            "{} holds a RocksDB log from an earlier version of Cirrus, which this version cannot \
+             read",
             directory.display()
         )));
     }

@@ -78,7 +78,7 @@ impl OnDisk {
             // The record's checksum is valid, so this only guards against an absurdly high count.
             let before_last = match distance {
                 Some(distance) if distance < INDEX_DISTANCE_LIMIT => distance,
-                _ => return Err("the bounds make no sense".to_owned()),
+                _ => return Err("the log's index bounds are invalid".to_owned()),
             };
             positions.resize(before_last, Position::missing(UNKNOWN_TERM));
             positions.push_back(Position::missing(last.term));

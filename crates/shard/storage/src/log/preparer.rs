@@ -258,7 +258,7 @@ impl SpareFiles {
             return ControlFlow::Break(());
         };
         if let Err(error) = self.put_away(number, &file) {
-            tracing::warn!(%error, "a freed segment of the log stays for now");
+            tracing::warn!(%error, "could not remove an unused log segment yet");
             self.retired.push_front((number, file));
             return ControlFlow::Break(());
         }

@@ -68,7 +68,10 @@ pub(super) fn list(
                 .file_stem()
                 .and_then(|stem| stem.to_str()?.parse().ok());
             numbers.push(number.ok_or_else(|| {
-                StorageError::Damaged(format!("{}: not a name that the log gives", path.display()))
+                StorageError::Damaged(format!(
+                    "{}: not a valid name for a log segment",
+                    path.display()
+                ))
             })?);
         }
     }

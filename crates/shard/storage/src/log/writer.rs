@@ -107,7 +107,7 @@ impl Batches {
                 true
             }
             Err(error) => {
-                tracing::error!(%error, "the node's log failed; no shard of this node can go on");
+                tracing::error!(%error, "the node's log failed; all shards on this node stop");
                 metrics::counter!("cirrus_log_failures_total").increment(1);
                 let abandoned = core.queue.fail(error.clone());
                 for operation in batch.drain(..).chain(abandoned) {

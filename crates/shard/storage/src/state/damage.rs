@@ -74,7 +74,7 @@ impl Damage {
         tracing::error!(%directory, problem, "a replica has a damaged block");
         metrics::counter!("cirrus_state_damages_total").increment(1);
         if let Err(error) = self.mark(&self.directory) {
-            tracing::warn!(%error, "after a restart, the damage must be found again");
+            tracing::warn!(%error, "could not record the damage; a restart will forget it");
         }
     }
 

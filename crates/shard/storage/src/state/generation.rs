@@ -169,7 +169,8 @@ fn remove(disk: &dyn Disk, path: &Path) {
         tracing::warn!(
             %error,
             path = %path.display(),
-            "a replaced state's directory stays until the next start"
+            "could not remove the directory of a replaced state; the next start will remove the \
+             directory"
         );
     }
 }

@@ -208,7 +208,7 @@ impl Live {
 impl Drop for Live {
     fn drop(&mut self) {
         if let Err(error) = self.write_back() {
-            tracing::warn!(%error, "a state was closed with effects that only the log has");
+            tracing::warn!(%error, "could not flush a state on closing; the log has the changes");
         }
     }
 }

@@ -97,7 +97,10 @@ impl<'a> Harness<'a> {
     pub(super) fn run(&self, name: &str) -> Result<(), Box<TestFailure>> {
         self.with_tests(|tests, record_error| {
             let Some(test) = tests.iter().find(|test| test.name == name) else {
-                let message = format!("{name} is not there when the file runs again");
+                let message = format!(
+                    "the test {name} was missing when the file was loaded again; define the same \
+                     tests on every load"
+                );
                 return Err(Box::new(TestFailure::with_message(message)));
             };
             self.call_protected(&test.function, record_error)?;
@@ -229,7 +232,8 @@ impl<'a> Harness<'a> {
 
         let failure = if self.machine.budget().is_exhausted() {
             let limit_ms = self.settings.test_cpu_ms;
-            let message = format!("it used more than {limit_ms} ms of CPU time and was killed");
+            let message =
+                format!("the test used more than {limit_ms} ms of CPU time and was killed");
             TestFailure::with_message(message)
         } else {
             match outcome {
@@ -267,7 +271,9 @@ impl<'a> Harness<'a> {
         match classify(error, self.file.name) {
             LuaErrorKind::OutOfMemory => {
                 let limit = self.settings.test_memory_bytes;
-                TestFailure::with_message(format!("it used more than {limit} bytes of memory"))
+                TestFailure::with_message(format!(
+                    "the test used more than {limit} bytes of memory"
+                ))
             }
             LuaErrorKind::Raised { message, line } => {
                 TestFailure::at_line(self.file.name, line, &message)
@@ -295,7 +301,7 @@ impl<'a> Harness<'a> {
     fn shards(&self) -> mlua::Result<std::cell::RefMut<'_, Shards<'a>>> {
         self.shards
             .try_borrow_mut()
-            .map_err(|_| mlua::Error::runtime("an operation ran within another"))
+            .map_err(|_| mlua::Error::runtime("test operations cannot be nested"))
     }
 
     /// Returns the file's tests in the order of the source: the global ones, and those in the table
@@ -307,7 +313,8 @@ impl<'a> Harness<'a> {
             other => {
                 let kind = type_name(other);
                 let message = format!(
-                    "it returns a {kind}; a test file returns a table of functions, or nothing"
+                    "the file returns a {kind}; a test file must return a table of functions, or \
+                     nothing"
                 );
                 return Err(Box::new(TestFailure::with_message(message)));
             }

@@ -124,7 +124,8 @@ impl<'a> Shards<'a> {
             if check_budget(budget).is_err() {
                 return Err(Failure::new(
                     Reason::CallTimeout,
-                    "timers and messages keep falling due",
+                    "the test ran out of CPU time while running timers and messages; check for \
+                     handlers that trigger each other endlessly",
                 ));
             }
             self.run_timer(&id)?;

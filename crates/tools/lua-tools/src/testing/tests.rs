@@ -373,7 +373,7 @@ fn a_failure_says_what_where_and_why() {
         ),
         (
             "advance('soon')",
-            "advance takes milliseconds, a whole number from 0, got string",
+            "advance takes a non-negative whole number of milliseconds, got string",
             2,
         ),
         (
@@ -520,14 +520,14 @@ fn a_test_ends() {
     assert_eq!(
         failure(0),
         Some((
-            "it used more than 1000 ms of CPU time and was killed".to_owned(),
+            "the test used more than 1000 ms of CPU time and was killed".to_owned(),
             Some(2)
         ))
     );
     assert_eq!(
         failure(1),
         Some((
-            "it used more than 8388608 bytes of memory".to_owned(),
+            "the test used more than 8388608 bytes of memory".to_owned(),
             Some(4)
         ))
     );
@@ -542,12 +542,12 @@ fn a_file_that_cannot_run_says_why() {
         ("\nerror('at the top')", "at the top", Some(2)),
         (
             "return 5",
-            "it returns a number; a test file returns a table of functions, or nothing",
+            "the file returns a number; a test file must return a table of functions, or nothing",
             None,
         ),
         (
             "while true do end",
-            "it used more than 100 ms of CPU time and was killed",
+            "the test used more than 100 ms of CPU time and was killed",
             Some(1),
         ),
     ] {

@@ -54,7 +54,7 @@ impl Sickness {
     fn warning(self, id: usize) -> String {
         match self {
             Sickness::SlowDisk => format!("the disk of node {id} is slow"),
-            Sickness::Starved => format!("the processor of node {id} is slow"),
+            Sickness::Starved => format!("the CPU of node {id} is slow"),
         }
     }
 }

@@ -193,7 +193,7 @@ fn check_cut_off_leader_promises_nothing(cluster: &mut Cluster) -> Result<()> {
     let request = KillActivityRequest { id: activity.id };
     let answer = cluster.block_on(async move { node.cluster.kill_activity(request).await })?;
     let status = answer.err().context("the kill has not failed")?;
-    ensure!(status.message().contains("may go on"), "{status:?}");
+    ensure!(status.message().contains("may continue"), "{status:?}");
 
     cluster.network().cut(BTreeSet::new());
     cluster.run_for(Duration::from_secs(20))

@@ -70,7 +70,7 @@ impl Redis {
             // The name becomes a hash tag, which ends at the first closing brace.
             ensure!(
                 !user.is_empty() && !user.contains('}'),
-                "--user: must be a name without a }}"
+                "--user: must not be empty or contain }}"
             );
         }
 
@@ -86,7 +86,9 @@ impl Redis {
                 vec![index]
             }
             None if info.contains("# Keyspace") => sizes.iter().map(|size| size.index).collect(),
-            None => bail!("the server does not list its databases: name one in the URL"),
+            None => bail!(
+                "the Redis server does not list its databases; add a database number to the URL"
+            ),
         };
 
         Ok(Redis {
@@ -306,7 +308,10 @@ fn assign_prefixes(
 ) -> Result<VecDeque<Database>> {
     // Under one prefix, the keys of several databases would overwrite each other.
     if user.is_some() && indexes.len() > 1 {
-        bail!("--user: the server has the databases {indexes:?}; name one in the URL");
+        bail!(
+            "--user requires a single database, but Redis has the databases {indexes:?}; add a \
+             database number to the URL"
+        );
     }
 
     let is_redis_cluster = info.contains("cluster_enabled:1");
@@ -318,7 +323,8 @@ fn assign_prefixes(
             None if is_redis_cluster => Bytes::new(),
             None if index < names::DATABASES => names::database_prefix(index),
             None => bail!(
-                "Cirrus has only {} databases: import database {index} by itself, with --user",
+                "Cirrus has only {} numbered databases; import database {index} separately, with \
+                 --user",
                 names::DATABASES
             ),
         };

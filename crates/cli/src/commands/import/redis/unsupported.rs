@@ -27,8 +27,8 @@ fn warnings_in(info: &str) -> Vec<String> {
         && policy != "noeviction"
     {
         warnings.push(format!(
-            "Redis has the eviction policy {policy}, but Cirrus evicts nothing: give a cache's \
-             keys an expiry"
+            "Redis has the eviction policy {policy}, but Cirrus never evicts keys; set a TTL on \
+             cache keys"
         ));
     }
     if let Some(count) = field("number_of_functions:")
@@ -40,8 +40,8 @@ fn warnings_in(info: &str) -> Vec<String> {
         ));
     }
     if has_expiring_fields(info) {
-        let warning = "some fields of hashes have an expiry of their own, which Cirrus lacks: \
-                       they stay for as long as their key";
+        let warning = "some hash fields have their own TTL, which Cirrus does not support; these \
+                       fields are kept as long as their key";
         warnings.push(warning.to_owned());
     }
     warnings
@@ -67,13 +67,13 @@ fn warning_of_notifications(connection: &mut Connection) -> Result<Option<String
 
     // Hosted servers often refuse CONFIG.
     if let Reply::Error(_) = reply {
-        let warning = "Redis refuses CONFIG GET, so check yourself that no program relies on \
-                       keyspace notifications: Cirrus sends none";
+        let warning = "Redis refuses CONFIG GET, so check manually that no application relies on \
+                       keyspace notifications, which Cirrus does not support";
         return Ok(Some(warning.to_owned()));
     }
     Ok(match reply.elements() {
         [_name, Reply::Bulk(events)] if !events.is_empty() => Some(format!(
-            "Redis has keyspace notifications switched on ({}), but Cirrus sends none",
+            "Redis has keyspace notifications switched on ({}), but Cirrus does not support them",
             events.escape_ascii()
         )),
         _ => None,

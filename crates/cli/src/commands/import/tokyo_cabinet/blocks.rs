@@ -40,14 +40,18 @@ impl Blocks {
         let file = File::open(path).map_err(|error| error.to_string())?;
         let metadata = file.metadata().map_err(|error| error.to_string())?;
         if !metadata.is_file() {
-            return Err("is no file; Tokyo Cabinet's cannot be read from a pipe".to_owned());
+            return Err(
+                "is not a regular file; Tokyo Cabinet databases cannot be read from a pipe"
+                    .to_owned(),
+            );
         }
         let blocks = Blocks::new(Box::new(file), metadata.len())?;
 
         let log = transaction_log(path);
         if std::fs::metadata(&log).is_ok_and(|metadata| metadata.len() > 0) {
             return Err(format!(
-                "has an unfinished transaction in {}; open it with its server once",
+                "has an unfinished transaction in {}; open the database with its server once to \
+                 recover it",
                 log.display()
             ));
         }
@@ -58,7 +62,7 @@ impl Blocks {
     pub(super) fn new(contents: Box<dyn Contents>, actual_bytes: u64) -> Result<Self, String> {
         if actual_bytes < HEADER_BYTES as u64 {
             return Err(format!(
-                "has {actual_bytes} bytes, fewer than the header of a file of Tokyo Cabinet"
+                "has only {actual_bytes} bytes, less than a Tokyo Cabinet header"
             ));
         }
 

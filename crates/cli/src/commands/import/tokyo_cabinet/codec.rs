@@ -26,8 +26,8 @@ impl Codec {
     pub(super) fn parse(options: u8, manager: &str) -> Result<Self, String> {
         if options & OTHERS != 0 {
             return Err(format!(
-                "is compressed by TCBS or a codec of its own, which import cannot read; \
-                 `{manager} optimize -tl FILE` rewrites it without"
+                "is compressed by TCBS or a custom codec, which is not supported; decompress the \
+                 file with `{manager} optimize -tl FILE`"
             ));
         }
         if options & DEFLATE != 0 {

@@ -35,12 +35,13 @@ impl Kind {
             0 => Ok(Kind::Hash),
             1 => Ok(Kind::Tree),
             2 => Err(
-                "is a fixed-length database (.tcf); `tcfmgr list -pv` prints it for `import tsv`"
+                "is a fixed-length database (.tcf), which is not supported; dump it with `tcfmgr \
+                 list -pv`, and use `cirrus import tsv`"
                     .to_owned(),
             ),
-            3 => Err("is a table database (.tct), whose records are no plain values".to_owned()),
+            3 => Err("is a table database (.tct), which is not supported".to_owned()),
             other => Err(format!(
-                "is damaged: byte {KIND_AT} is {other}, which is no kind of database"
+                "is damaged: byte {KIND_AT} is {other}, which is not a known database type"
             )),
         }
     }
@@ -83,7 +84,7 @@ impl Header {
     /// Reads the header of a file that is `actual_bytes` long.
     pub(super) fn parse(bytes: &[u8; HEADER_BYTES], actual_bytes: u64) -> Result<Self, String> {
         if !bytes.starts_with(MAGIC) {
-            return Err("is no file of Tokyo Cabinet".to_owned());
+            return Err("is not a Tokyo Cabinet file".to_owned());
         }
         let kind = Kind::parse(bytes[KIND_AT])?;
         let manager = kind.manager();
@@ -102,7 +103,7 @@ impl Header {
         let first_block = number(FIRST_BLOCK_AT);
         if file_bytes > actual_bytes {
             return Err(format!(
-                "is cut off: it has {actual_bytes} bytes of {file_bytes}"
+                "is truncated: it has {actual_bytes} bytes of {file_bytes}"
             ));
         }
         if first_block < HEADER_BYTES as u64 || first_block > file_bytes {
@@ -112,8 +113,8 @@ impl Header {
         }
         if bytes[FLAGS_AT] & (OPEN | FATAL) != 0 {
             return Err(format!(
-                "was not closed. Stop its server, or take a copy made by `tcrmgr copy`. After a \
-                 crash, `{manager} optimize` repairs it"
+                "was not closed cleanly. Stop its server, or import a copy made by `tcrmgr copy`. \
+                 After a crash, repair the file with `{manager} optimize`"
             ));
         }
 

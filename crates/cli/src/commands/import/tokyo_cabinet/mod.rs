@@ -147,7 +147,7 @@ fn variable_number(mut next: impl FnMut() -> Result<u8, String>) -> Result<u64, 
         }
         number |= u64::from(!byte) << shift;
     }
-    Err("a number there has no end".to_owned())
+    Err("a variable-length number is not terminated".to_owned())
 }
 
 #[cfg(test)]

@@ -36,7 +36,7 @@ pub(super) fn records(mut page: &[u8]) -> Result<VecDeque<Result<Pair, String>>,
             let skipped_bytes = take_number(&mut page)?;
             take_bytes(&mut page, skipped_bytes)?;
             records.push_back(Err(format!(
-                "key {} has another value, and a key here has one",
+                "key {} has multiple values, but Cirrus stores only one value per key",
                 cell(key)
             )));
         }

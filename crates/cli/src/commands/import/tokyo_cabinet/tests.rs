@@ -84,7 +84,7 @@ fn a_tree_has_its_records_in_pages() {
     assert_eq!(
         problems,
         [Err(
-            "key ada has another value, and a key here has one".to_owned()
+            "key ada has multiple values, but Cirrus stores only one value per key".to_owned()
         )]
     );
 }
@@ -108,7 +108,8 @@ fn damaged_files_end_with_a_problem_or_their_records() {
                 "{name}, cut to {length} bytes: {problem}"
             );
             assert!(
-                problem.contains("is cut off") || problem.contains("fewer than the header"),
+                problem.contains("is truncated")
+                    || problem.contains("less than a Tokyo Cabinet header"),
                 "{problem}"
             );
         }
@@ -138,14 +139,17 @@ fn a_problem_says_what_and_where() {
         read(&path).1.unwrap()
     };
     for (changes, expected) in [
-        (&[(0, b'x')][..], "is no file of Tokyo Cabinet".to_owned()),
+        (&[(0, b'x')][..], "is not a Tokyo Cabinet file".to_owned()),
         (&[(32, 2)], "is a fixed-length database".to_owned()),
         (&[(32, 3)], "is a table database".to_owned()),
         (&[(32, 9)], "byte 32 is 9".to_owned()),
-        (&[(33, 1)], "was not closed. Stop its server".to_owned()),
+        (
+            &[(33, 1)],
+            "was not closed cleanly. Stop its server".to_owned(),
+        ),
         (
             &[(36, 8)],
-            "`tchmgr optimize -tl FILE` rewrites it".to_owned(),
+            "decompress the file with `tchmgr optimize -tl FILE`".to_owned(),
         ),
         (
             &[(48, 7)],
@@ -178,7 +182,12 @@ fn a_problem_says_what_and_where() {
             .unwrap()
             .contains("has an unfinished transaction in")
     );
-    assert!(read(folder.path()).1.unwrap().contains("is no file"));
+    assert!(
+        read(folder.path())
+            .1
+            .unwrap()
+            .contains("is not a regular file")
+    );
 }
 
 #[test]
@@ -192,5 +201,5 @@ fn numbers_of_the_format_have_seven_bits_a_byte() {
     assert_eq!(number(&[0xff, 1]), Ok(128));
     assert_eq!(number(&[!116, 3]), Ok(500));
     assert_eq!(number(&[0x80]), Err("ended".to_owned()));
-    assert!(number(&[0x80; 20]).unwrap_err().contains("no end"));
+    assert!(number(&[0x80; 20]).unwrap_err().contains("not terminated"));
 }

@@ -64,12 +64,12 @@ impl Connection {
     ) -> Result<Connection, String> {
         let origin: Uri = format!("http://{address}")
             .parse()
-            .map_err(|error| format!("not an address: {error}"))?;
+            .map_err(|error| format!("invalid address: {error}"))?;
         let dialing = Self::dial(address, origin, config, cluster, silent);
         match timeout(config.connect_timeout, dialing).await {
             Ok(dialed) => dialed,
             Err(_) => Err(format!(
-                "no connection within {} ms",
+                "connecting timed out after {} ms",
                 config.connect_timeout.as_millis()
             )),
         }

@@ -42,7 +42,7 @@ impl Connection {
         if head.status != StatusCode::OK {
             return Err(Status::new(
                 code_of(head.status),
-                format!("the answer has the HTTP status {}", head.status),
+                format!("the response has the HTTP status {}", head.status),
             ));
         }
 
@@ -59,7 +59,7 @@ impl Connection {
                 }
                 Ok((head.headers, message.finish()?))
             }
-            _ => Err(Status::unknown("the answer ended without a status")),
+            _ => Err(Status::unknown("the response ended without a gRPC status")),
         }
     }
 

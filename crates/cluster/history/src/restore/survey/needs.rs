@@ -19,8 +19,8 @@ pub(super) fn check_steps(count: usize) -> Result<(), Failure> {
         return Ok(());
     }
     let text = format!(
-        "more than {STEPS_MAX} steps of transactions are later than the time that all shards have \
-         reached. Choose a time that `cirrus backup list` shows"
+        "the shards' archives end too far apart: more than {STEPS_MAX} transaction steps follow \
+         the last time that all shards have reached. Choose a time that `cirrus backup list` shows"
     );
     Err(Failure::new(Reason::ResultTooLarge, text))
 }

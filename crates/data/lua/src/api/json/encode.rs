@@ -64,12 +64,16 @@ impl Encoder<'_> {
             Item::Number(0.0) => self.output.push(b'0'),
             Item::Number(number) if number.is_finite() => self.number(number),
             Item::Number(number) => {
-                return Err(WalkError::refused(format!("{number} has no JSON form")));
+                return Err(WalkError::refused(format!(
+                    "{number} cannot be encoded as JSON"
+                )));
             }
             Item::String(text) => self.string(text)?,
             Item::Table(table) => self.table(reader, table)?,
             Item::Other(name) => {
-                return Err(WalkError::refused(format!("a {name} has no JSON form")));
+                return Err(WalkError::refused(format!(
+                    "a {name} cannot be encoded as JSON"
+                )));
             }
         }
         Ok(())

@@ -89,7 +89,9 @@ fn query(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer 
 /// Parses a script's request, checks that the call may make it, runs it, and converts its results.
 fn run(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value], mode: Mode) -> Answer {
     let Some(sql) = &mut access.sql else {
-        return Err(Raised::Misuse("there are no databases here".to_owned()));
+        return Err(Raised::Misuse(
+            "SQL databases are not available in this context".to_owned(),
+        ));
     };
     // SQL could keep this thread busy for too long. A call that runs out of time here is repeated
     // on a thread of its own.
@@ -110,7 +112,7 @@ fn run(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value], mode: Mode) 
         .scope
         .check_statements(&parsed.database, &parsed.statements)?;
     if writes && access.transaction.is_read_only() {
-        let problem = "a read-only procedure cannot change databases; sql.query reads them";
+        let problem = "a read-only procedure cannot change databases; use sql.query to read";
         return Err(Failure::new(Reason::ReadOnly, problem).into());
     }
 

@@ -69,7 +69,8 @@ impl ParsedRequest {
         let statements = match &arguments[1] {
             Value::Table(list) if parameters.is_empty() => reader.list(list)?,
             Value::Table(_) => {
-                let problem = "a list of statements has the parameters with each statement";
+                let problem = "parameters cannot follow a list of statements; put each statement \
+                               in a table with its parameters: {{sql, parameter, ...}, ...}";
                 return Err(Raised::Misuse(problem.to_owned()));
             }
             text => vec![reader.statement(text, parameters)?],
@@ -102,7 +103,8 @@ fn database(lua: &Lua, key: Option<&Bytes>, argument: &Value) -> Result<SqlDatab
     }
 
     let Some(user) = user else {
-        let problem = "a database needs a user: there is no call whose key tells it";
+        let problem =
+            "a database needs a user outside a procedure call; pass {dbname = ..., user = ...}";
         return Err(Raised::Misuse(problem.to_owned()));
     };
     let Some(dbname) = dbname else {
@@ -145,7 +147,7 @@ impl Reader<'_> {
     fn statement_in_table(&mut self, table: &Table) -> Result<SqlStatement, Raised> {
         let elements = self.elements(table, "a statement with its parameters")?;
         let Some((text, parameters)) = elements.split_first() else {
-            let problem = "a statement with its parameters is empty";
+            let problem = "a table in the list of statements is empty; write {sql, parameter, ...}";
             return Err(Raised::Misuse(problem.to_owned()));
         };
         self.statement(text, parameters)
@@ -160,13 +162,14 @@ impl Reader<'_> {
             self.count_empty_value()?;
             let (key, _) = pair?;
             if !matches!(key, Value::Integer(position) if (1..=length as i64).contains(&position)) {
-                let problem = format!("{label} is no list, or has a hole: json.null can fill it");
+                let problem =
+                    format!("{label} is not a list, or contains nil; use json.null instead of nil");
                 return Err(Raised::Misuse(problem));
             }
             key_count += 1;
         }
         if key_count != length {
-            let problem = format!("{label} has a hole: json.null can fill it");
+            let problem = format!("{label} contains nil; use json.null instead of nil");
             return Err(Raised::Misuse(problem));
         }
 
@@ -206,7 +209,10 @@ impl Reader<'_> {
     /// Reads one field of a table of named parameters.
     fn named_parameter(&mut self, key: &Value, value: &Value) -> Result<SqlNamedParameter, Raised> {
         let Value::String(name) = key else {
-            let problem = format!("a parameter's name is a {}", type_name(key));
+            let problem = format!(
+                "a parameter's name must be a string, got {}",
+                type_name(key)
+            );
             return Err(Raised::Misuse(problem));
         };
         let mut name = self.text(&name.as_bytes(), "a parameter's name")?;
@@ -233,7 +239,10 @@ impl Reader<'_> {
             Value::String(string) => {
                 let bytes = string.as_bytes();
                 let Ok(text) = std::str::from_utf8(&bytes) else {
-                    let problem = format!("{} is no UTF-8: sql.blob makes bytes a blob", label());
+                    let problem = format!(
+                        "{} is not valid UTF-8; wrap binary data in sql.blob()",
+                        label()
+                    );
                     return Err(Raised::Misuse(problem));
                 };
                 self.count(text.len())?;
@@ -244,7 +253,11 @@ impl Reader<'_> {
                 sql_cell::Kind::Blob(buffer.to_vec().into())
             }
             other => {
-                let problem = format!("{} is a {}", label(), type_name(other));
+                let problem = format!(
+                    "{} is a {}, which SQL does not support",
+                    label(),
+                    type_name(other)
+                );
                 return Err(Raised::Misuse(problem));
             }
         };
@@ -274,7 +287,8 @@ impl Reader<'_> {
         if self.bytes > self.bytes_max {
             let actual = self.bytes;
             let limit = self.bytes_max;
-            let problem = format!("{actual} bytes or more in all, above the limit of {limit}");
+            let problem =
+                format!("the total size is {actual} bytes or more, above the limit of {limit}");
             let failure = Failure::invalid_field("statements", problem)
                 .with("actual", actual)
                 .with("limit", limit);

@@ -109,7 +109,7 @@ where
         } else {
             Reason::OutcomeUnknown
         };
-        let text = format!("the leader of shard {shard_id} did not answer before the deadline");
+        let text = format!("the leader of shard {shard_id} did not respond before the deadline");
         let failure = Failure::new(reason, text);
 
         self.conclude(None, pending, response_of_failure(failure));

@@ -134,7 +134,8 @@ where
 
     pub(super) fn answer_overtaken(&mut self, pending: Pending) {
         let text = format!(
-            "the leader of shard {} changed, and a later request came first",
+            "the leader of shard {} changed, and a later request in the pipeline overtook this \
+             request, which was not executed; send the request again",
             pending.shard_id
         );
         self.answer(

@@ -346,7 +346,9 @@ impl Scheduler {
                 }),
                 Ok(Err(join_error)) => Err(Failure::internal(join_error)),
                 Err(_elapsed) => {
-                    let text = "the change is large, and goes on after the request's deadline";
+                    let text =
+                        "the deadline passed, but the large change is still running and may take \
+                         effect; check the outcome before retrying";
                     Err(Failure::new(Reason::OutcomeUnknown, text))
                 }
             };

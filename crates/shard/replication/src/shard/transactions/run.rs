@@ -182,7 +182,10 @@ impl OpenTransaction {
         // From here on, a client that gives up cannot be told that nothing has happened.
         let has_claimed = client.ticket.claim();
         if !has_claimed || handover.is_abandoned() {
-            let failure = Failure::new(Reason::DeadlineExceeded, "the client has given up");
+            let failure = Failure::new(
+                Reason::DeadlineExceeded,
+                "the client cancelled the request or timed out",
+            );
             return RunOutcome::Ended(Box::new(Err(failure)), None);
         }
 

@@ -124,7 +124,7 @@ fn only_nodes_that_are_who_they_should_be_are_met() {
     assert!(
         meet("c", node(2, 2, 9), 999)
             .unwrap_err()
-            .contains("given up")
+            .contains("obsolete data directory")
     );
     assert!(peers.is_replaced(&node(2, 2, 9)) && !peers.is_replaced(&node(2, 7, 1)));
     meet("c", node(2, 7, 1), 1).unwrap();

@@ -261,7 +261,7 @@ fn a_statement_that_fails_leaves_what_was_before_it() {
         .run("local _, problem = pcall(sql.query, 'bank', 'DELETE FROM savings') return problem");
     assert_eq!(
         caught.as_deref(),
-        Ok("SQL_READ_ONLY: a query only reads, and the statement writes")
+        Ok("SQL_READ_ONLY: the statement writes, which is not allowed in a read-only query")
     );
     assert_eq!(shard.accounts(), "90 105 106");
 }

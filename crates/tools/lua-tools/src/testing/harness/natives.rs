@@ -230,7 +230,8 @@ impl Harness<'_> {
             caller.roles = fields.raw_get("roles")?;
         }
         if !caller.roles.is_empty() && self.settings.roles.is_none() {
-            let problem = "set_caller: roles need a project, which defines them";
+            let problem = "set_caller: roles need a project; run the test in a project that \
+                           defines the roles";
             return Err(mlua::Error::runtime(problem));
         }
         self.shards()?.caller = caller;
@@ -240,7 +241,7 @@ impl Harness<'_> {
     /// Implements `advance`, which moves the clock by some milliseconds and returns the new time.
     pub(super) fn advance(&self, lua: &Lua, by: Value) -> Answer {
         let Some(by_ms) = integer(&by).and_then(|by_ms| u64::try_from(by_ms).ok()) else {
-            let problem = "advance takes milliseconds, a whole number from 0, got";
+            let problem = "advance takes a non-negative whole number of milliseconds, got";
             return misuse(lua, problem, &by);
         };
         match self.shards()?.advance(by_ms, self.machine.budget()) {

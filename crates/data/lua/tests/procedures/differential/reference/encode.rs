@@ -39,10 +39,16 @@ impl Encoder<'_> {
             Value::Number(number) if number.is_finite() => {
                 serde_json::to_writer(&mut self.output, number).map_err(mlua::Error::external)?;
             }
-            Value::Number(number) => return Err(self.refused(format!("{number} has no JSON form"))),
+            Value::Number(number) => {
+                return Err(self.refused(format!("{number} cannot be encoded as JSON")));
+            }
             Value::String(text) => self.string(&text.as_bytes())?,
             Value::Table(table) => self.table(table)?,
-            other => return Err(self.refused(format!("a {} has no JSON form", type_name(other)))),
+            other => {
+                return Err(
+                    self.refused(format!("a {} cannot be encoded as JSON", type_name(other)))
+                );
+            }
         }
         Ok(())
     }
@@ -85,7 +91,7 @@ impl Encoder<'_> {
         }
 
         if key_count != length {
-            return Err(self.refused("the array has a hole: json.null can fill it"));
+            return Err(self.refused("the array contains nil; use json.null instead of nil"));
         }
         Ok(())
     }

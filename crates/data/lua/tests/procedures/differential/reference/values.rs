@@ -161,7 +161,7 @@ impl Reader<'_> {
         }
 
         if key_count != length {
-            return Err(self.refused("the list has a hole: json.null can fill it"));
+            return Err(self.refused("the list contains nil; use json.null instead of nil"));
         }
         Ok(())
     }
