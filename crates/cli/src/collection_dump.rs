@@ -54,7 +54,8 @@ pub(crate) async fn execute(
     match replies.last().and_then(Reply::decode) {
         Some((reply, _length)) => Ok(reply),
         None => Err(cirrus_client::Failure::internal(
-            "a node's reply is not valid RESP (the Redis protocol)",
+            "a node's reply is not valid RESP (the Redis protocol); this is a bug in Cirrus, \
+             please report it",
         )
         .into()),
     }
@@ -81,7 +82,10 @@ pub(crate) async fn dump(
         "zset" => dump.scan("ZSCAN", "ZADD", &[1, 0]).await?,
         "stream" => dump.stream().await?,
         other => {
-            bail!("the type {other} belongs to a Redis module, and Cirrus does not support modules")
+            bail!(
+                "the type {other} belongs to a Redis module, and Cirrus does not support \
+                 modules; delete the key, or convert it to a standard Redis type"
+            )
         }
     }
     Ok(dump.commands)
@@ -154,9 +158,12 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
     }
 
     async fn ask(&mut self, template: &str, values: &[Bytes]) -> Result<Reply> {
-        self.try_ask(template, values)
-            .await?
-            .with_context(|| format!("the reply to {template} is too large"))
+        self.try_ask(template, values).await?.with_context(|| {
+            format!(
+                "the reply to {template} is too large to read, so this key cannot be copied; \
+                 make the key's largest elements smaller, and try again"
+            )
+        })
     }
 
     /// Asks for a page of `count` elements, and halves `count` until they fit into a reply.
@@ -268,7 +275,10 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
         loop {
             let reply = self.ask(&template, &[cursor]).await?;
             let [next_cursor, elements] = reply.elements() else {
-                bail!("the reply to {scan} is malformed")
+                bail!(
+                    "the server's reply to {scan} is malformed, so this key cannot be copied; \
+                     check that the server is Redis or Cirrus, and if so, report this bug"
+                )
             };
 
             for element in strings(elements).chunks_exact(order.len()) {
@@ -296,8 +306,10 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
             self.group(group, &mut groups).await?;
         }
         let info = self.ask("XINFO STREAM", &[]).await?;
-        let last_id =
-            field(&info, "last-generated-id").context("XINFO STREAM lacks the last id")?;
+        let last_id = field(&info, "last-generated-id").context(
+            "the server's reply to XINFO STREAM lacks the last id, so this stream cannot be \
+             copied; check that the server is Redis or Cirrus, and if so, report this bug",
+        )?;
         let mut entries = self.stream_entries(&last_id).await?;
 
         // An entry can be pending although it was deleted. It must exist while it is claimed, so a
@@ -346,7 +358,11 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
 
             for entry in page.elements() {
                 let [Reply::Bulk(id), fields] = entry.elements() else {
-                    bail!("the reply to XRANGE is malformed")
+                    bail!(
+                        "the server's reply to XRANGE is malformed, so this stream cannot be \
+                         copied; check that the server is Redis or Cirrus, and if so, report \
+                         this bug"
+                    )
                 };
                 entries.push(StreamEntry {
                     id: id.clone(),
@@ -420,7 +436,11 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
                 let Ok([id, consumer, idle_ms, deliveries]) =
                     <[Bytes; 4]>::try_from(strings(pending))
                 else {
-                    bail!("the reply to XPENDING is malformed")
+                    bail!(
+                        "the server's reply to XPENDING is malformed, so this stream cannot be \
+                         copied; check that the server is Redis or Cirrus, and if so, report \
+                         this bug"
+                    )
                 };
                 start = format!("({}", id.escape_ascii());
                 groups.pending_ids.insert(id.clone());

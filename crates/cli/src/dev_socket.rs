@@ -86,7 +86,10 @@ impl DevConnection {
                     ErrorKind::NotFound | ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => {
                     }
                     _ => {
-                        let problem = format!("`cirrus dev` does not answer: {error}");
+                        let problem = format!(
+                            "`cirrus dev` does not answer: {error}; restart `cirrus dev`, or \
+                             pass --endpoints"
+                        );
                         return Err(at(&socket, problem));
                     }
                 },
@@ -150,7 +153,8 @@ impl Drop for SocketFile {
 
 /// Makes this process one that other commands find.
 pub(crate) fn listen() -> Result<(UnixListener, SocketFile), String> {
-    let directory = directory().ok_or("neither XDG_STATE_HOME nor HOME is set")?;
+    let directory =
+        directory().ok_or("neither XDG_STATE_HOME nor HOME is set; set one of these variables")?;
     listen_in(&directory).map_err(|error| at(&directory, error))
 }
 
@@ -194,7 +198,9 @@ fn check_private(directory: &Path) -> io::Result<()> {
 
     let others_have_access = metadata.mode() & 0o077 != 0;
     if metadata.uid() != user_id || others_have_access {
-        return Err(io::Error::other("must belong to you, and have mode 0700"));
+        return Err(io::Error::other(
+            "this directory must belong to you, and have mode 0700; fix it with chown and chmod",
+        ));
     }
     Ok(())
 }

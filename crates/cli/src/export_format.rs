@@ -151,7 +151,10 @@ impl TryFrom<String> for MigrationFormat {
     fn try_from(name: String) -> Result<Self, String> {
         match SqlMigrationFormat::from_name(&name) {
             Some(format) => Ok(MigrationFormat(format)),
-            None => Err(format!("{name:?} is not a known migration format")),
+            None => Err(format!(
+                "{name:?} is not a known migration format; import with the version of cirrus \
+                 that made the export, or a newer version"
+            )),
         }
     }
 }

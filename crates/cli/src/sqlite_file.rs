@@ -80,7 +80,9 @@ fn read_database(path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
         let sqlite_error = error.downcast_ref::<rusqlite::Error>();
         match sqlite_error.and_then(rusqlite::Error::sqlite_error_code) {
             None => return Err(error),
-            Some(ErrorCode::DatabaseBusy) => bail!("another program keeps the database locked"),
+            Some(ErrorCode::DatabaseBusy) => {
+                bail!("another program keeps the database locked; stop that program, and try again")
+            }
             // The database needs a recovery, which writes, or it is damaged.
             Some(_) => {}
         }
@@ -164,10 +166,15 @@ impl DatabaseFiles {
         };
 
         let has_database = self.database.as_ref().is_some_and(|file| !file.is_empty());
-        ensure!(has_database, "is empty, but has a -wal file");
+        ensure!(
+            has_database,
+            "is empty, but has a -wal file; copy the database file again, together with its -wal \
+             file"
+        );
         ensure!(
             wal.is_empty() || wal.starts_with(&WAL_MAGIC),
-            "the -wal file beside it is damaged, and the database is incomplete without it"
+            "the -wal file beside it is damaged, and the database is incomplete without it; copy \
+             both files again"
         );
         Ok(())
     }
@@ -224,7 +231,7 @@ fn snapshot(database: &Connection, bytes_max: u64) -> Result<Vec<u8>> {
     let step = Backup::new(&transaction, &mut copy)?.step(ALL_PAGES)?;
     ensure!(
         step == StepResult::Done,
-        "another program keeps the database locked"
+        "another program keeps the database locked; stop that program, and try again"
     );
     Ok(copy.serialize(MAIN_DB)?.to_vec())
 }

@@ -64,7 +64,8 @@ impl Target {
         }
         if choices.len() > 1 {
             return Err(format!(
-                "several clusters run on this machine: {}",
+                "several clusters run on this machine: {}; choose one with --endpoints or \
+                 CIRRUS_ENDPOINTS",
                 choices.join(" and ")
             ));
         }

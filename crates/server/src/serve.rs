@@ -291,7 +291,10 @@ pub fn check(config: &ServerConfig) -> Result<DataSettings, ServeError> {
         && let Some((_cluster_id, owner_id)) = crate::directory_owner(&config.data_dir)?
         && owner_id != node_id
     {
-        let problem = format!("is {node_id}, but the data directory belongs to node {owner_id}");
+        let problem = format!(
+            "is {node_id}, but the data directory belongs to node {owner_id}; correct node_id, \
+             or use another data directory"
+        );
         return Err(Failure::invalid_field("node_id", problem).into());
     }
 

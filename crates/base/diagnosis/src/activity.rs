@@ -141,7 +141,11 @@ impl KillableWork {
         } else {
             Reason::SqlKilled
         };
-        Failure::new(reason, "an operator has killed the request")
+        Failure::new(
+            reason,
+            "an operator has killed the request; nothing was written; ask the operator before you \
+             retry",
+        )
     }
 
     /// Returns the flag that a kill sets, for code that polls one. Nobody else may set it.

@@ -136,8 +136,10 @@ impl Resolver {
 fn evict_one(names: &mut BTreeMap<String, Name>) -> io::Result<()> {
     let idle = names.iter().find(|(_, name)| name.lookup.is_none());
     let Some(address) = idle.map(|(address, _)| address.clone()) else {
-        let problem =
-            format!("{NAMES_MAX} DNS lookups are already in progress, which is the limit");
+        let problem = format!(
+            "{NAMES_MAX} DNS lookups are already in progress, which is the limit; check that the \
+             DNS server responds, and retry"
+        );
         return Err(io::Error::other(problem));
     };
     names.remove(&address);

@@ -12,16 +12,20 @@ use crate::internal::v1::reply;
 /// contain users' data.
 #[cold]
 pub fn mismatched_reply() -> Failure {
-    Failure::internal("a node's response has the wrong type for the request")
+    Failure::internal(
+        "a node's response has the wrong type for the request; this is a bug in Cirrus, please \
+         report it",
+    )
 }
 
 /// Like [`mismatched_reply`], but quotes a stored failure, so that its cause is not lost.
 #[cold]
 pub fn unexpected_reply(kind: Option<reply::Kind>) -> Failure {
     match kind {
-        Some(reply::Kind::Failure(failure)) => {
-            Failure::internal(format!("a shard returned an unexpected error: {failure:?}"))
-        }
+        Some(reply::Kind::Failure(failure)) => Failure::internal(format!(
+            "a shard returned an unexpected error: {failure:?}; this is a bug in Cirrus, please \
+             report it"
+        )),
         _ => mismatched_reply(),
     }
 }

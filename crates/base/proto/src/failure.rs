@@ -93,7 +93,10 @@ impl Failure {
     pub fn too_many_operations(actual: usize, limit: usize) -> Self {
         Failure::new(
             Reason::TooManyOperations,
-            format!("the request has {actual} operations, above the limit of {limit}"),
+            format!(
+                "the request has {actual} operations, above the limit of {limit}; split the \
+                 request"
+            ),
         )
         .with("field", "operations")
         .with("actual", actual)
@@ -109,7 +112,7 @@ impl Failure {
         };
         Failure::new(
             Reason::ConditionFailed,
-            format!("{found}; nothing was written"),
+            format!("the write's condition failed, because {found}; nothing was written"),
         )
         .with("version", found_version)
     }

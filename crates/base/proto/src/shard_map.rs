@@ -121,12 +121,13 @@ impl ShardMap {
             .ok_or_else(|| invalid(format!("must be 1 to {count}, not {shard_id}")))?;
         let [lower, upper] = slots.halves().ok_or_else(|| {
             invalid(format!(
-                "shard {shard_id} has only one slot, so the shard cannot be split"
+                "shard {shard_id} has only one slot, so the shard cannot be split; spread its data \
+                 over more hash tags"
             ))
         })?;
         if count >= SHARDS_MAX {
             return Err(invalid(format!(
-                "the cluster has {count} shards, which is the limit"
+                "the cluster has {count} shards, which is the limit, so no shard can be split"
             )));
         }
 
@@ -169,7 +170,8 @@ impl StoredLayout {
             if actual.new_shard_id != plan.new_shard_id || actual.slots != plan.slots {
                 return Err(Failure::invalid_field(
                     "layout",
-                    "a planned shard split is inconsistent with the earlier splits",
+                    "a planned shard split is inconsistent with the earlier splits; this is a bug \
+                     in Cirrus, please report it",
                 ));
             }
         }

@@ -223,9 +223,10 @@ pub(super) fn url(text: &str) -> Result<String, String> {
         true => text.into(),
         false => std::path::absolute(text).map_err(|error| error.to_string())?,
     };
-    let absolute = absolute
-        .to_str()
-        .ok_or("the working directory's name is not UTF-8")?;
+    let absolute = absolute.to_str().ok_or(
+        "the working directory's name is not UTF-8; pass an absolute path, or use another \
+         directory",
+    )?;
     cirrus_archive::normal_url(absolute).map_err(|failure| failure.message)
 }
 

@@ -387,7 +387,9 @@ async fn cancel(global: &Global, client: &Client, name: &str) -> Outcome {
         }
         Kind::Timers { job_id } => {
             if !admin.cancel_timer_job(job_id).await?.is_cancelled {
-                return Err(CommandError::local("the job had finished already"));
+                return Err(CommandError::local(
+                    "the job had finished already, so there is nothing to cancel",
+                ));
             }
             "The job is cancelled. What it has changed stays so.".to_owned()
         }

@@ -105,7 +105,7 @@ async fn fetch_page(
     answer.torn.ok_or_else(|| {
         CommandError::local(
             "the node runs an older version, which cannot search the logs for partly lost \
-             transactions",
+             transactions; upgrade the node, and run the command again",
         )
     })
 }

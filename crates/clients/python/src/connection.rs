@@ -402,9 +402,11 @@ fn call_request(
     arguments: &Bound<'_, PyTuple>,
 ) -> PyResult<CallRequest> {
     let mut keys = keys.into_iter().map(|key| key.0);
-    let key = keys
-        .next()
-        .ok_or_else(|| PyValueError::new_err("a call needs at least one key"))?;
+    let key = keys.next().ok_or_else(|| {
+        PyValueError::new_err(
+            "a call needs at least one key, which determines the shard that runs the procedure",
+        )
+    })?;
     let more_keys = keys.collect();
 
     let mut values = Vec::with_capacity(arguments.len());

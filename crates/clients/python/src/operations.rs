@@ -253,7 +253,8 @@ pub(crate) fn result_list(
     for operation in operations {
         let Some(answer) = answers.next().flatten() else {
             return Err(PyValueError::new_err(
-                "the response lacks the result of an operation",
+                "the response lacks the result of an operation, although the request may have \
+                 taken effect; this is a bug in Cirrus, please report it",
             ));
         };
         results.push(result(py, operation, answer)?);

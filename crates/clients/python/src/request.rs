@@ -50,7 +50,10 @@ impl Request {
     /// Takes the work out. Fails if it was taken before, or if it belongs to another process.
     fn take(&self) -> PyResult<Work> {
         let Some(work) = self.work.lock().take() else {
-            return Err(PyRuntimeError::new_err("this request was sent already"));
+            return Err(PyRuntimeError::new_err(
+                "this request was sent already; call the client's method again to make a new \
+                 request",
+            ));
         };
         work.take()
     }

@@ -146,7 +146,9 @@ impl BatchResult {
                 version: expire.applied.then_some(expire.version),
             }),
             Some(Answer::Sql(sql)) => StatementResult::only(sql.results).map(BatchResult::Sql),
-            None => Err(ClientError::malformed_answer("lacks the result of a write")),
+            None => Err(ClientError::malformed_answer(
+                "lacks the result of a write; this is a bug in Cirrus, please report it",
+            )),
         }
     }
 }

@@ -124,7 +124,7 @@ impl Client {
         match self.raw().send(request).await?.value {
             Some(value) => Ok(LuaValue::from_message(value)),
             None => Err(ClientError::malformed_answer(
-                "lacks the procedure's result",
+                "lacks the procedure's result; this is a bug in Cirrus, please report it",
             )),
         }
     }

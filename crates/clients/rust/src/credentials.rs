@@ -83,8 +83,12 @@ impl Authorization {
     }
 
     fn set(&self, name: HeaderName, text: &str) -> Result<(), ClientError> {
-        let mut value = HeaderValue::from_str(text)
-            .map_err(|_| Failure::invalid_field("token", "contains a control character"))?;
+        let mut value = HeaderValue::from_str(text).map_err(|_| {
+            Failure::invalid_field(
+                "token",
+                "contains a control character; copy the token again, without line breaks",
+            )
+        })?;
         // A sensitive value is never compressed.
         value.set_sensitive(name == AUTHORIZATION);
         *self.0.write() = Some((name, value));

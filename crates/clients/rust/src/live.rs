@@ -29,7 +29,8 @@ impl<T> Live<T> {
         match (self.convert)(result) {
             Some(converted) => converted,
             None => Err(ClientError::malformed_answer(
-                "does not match the type of the live query",
+                "does not match the type of the live query; this is a bug in Cirrus, please \
+                 report it",
             )),
         }
     }

@@ -105,7 +105,9 @@ impl RawClient {
             }
         }
         if responses.len() != keys.len() {
-            return Err(as_read(ClientError::malformed_answer("lacks a key")));
+            return Err(as_read(ClientError::malformed_answer(
+                "lacks a requested key; this is a bug in Cirrus, please report it",
+            )));
         }
         Ok(responses)
     }
@@ -324,7 +326,7 @@ impl Operation {
             },
             _ => {
                 return Err(ClientError::malformed_answer(
-                    "lacks the result of an operation",
+                    "lacks the result of an operation; this is a bug in Cirrus, please report it",
                 ));
             }
         })

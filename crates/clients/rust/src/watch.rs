@@ -63,11 +63,11 @@ impl Watch {
 
     /// Returns the events of the next message, which may have none, and moves the position.
     async fn receive(&mut self) -> Result<Vec<Event>> {
-        let message = self
-            .changes
-            .next()
-            .await?
-            .ok_or_else(|| ClientError::malformed_answer("ended the watch unexpectedly"))?;
+        let message = self.changes.next().await?.ok_or_else(|| {
+            ClientError::malformed_answer(
+                "ended the watch unexpectedly; start a new watch from the last position",
+            )
+        })?;
         self.position = message.position;
 
         let mut events = Vec::new();

@@ -78,8 +78,9 @@ export function withOutcome(error: CirrusError, outcomeUnknown: boolean): Cirrus
 
 export function conditionFailed(foundVersion: bigint): CirrusError {
   const found = foundVersion === 0n ? "the key has no value" : `the key has a value of version ${foundVersion}`;
+  const message = `the write's condition failed, because ${found}; nothing was written`;
   const details = { reason: "CONDITION_FAILED", metadata: { version: `${foundVersion}` } };
-  return new CirrusError("FAILED_PRECONDITION", `${found}; nothing was written`, details);
+  return new CirrusError("FAILED_PRECONDITION", message, details);
 }
 
 export function uncertainKill(): CirrusError {

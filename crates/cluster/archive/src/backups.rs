@@ -169,7 +169,10 @@ impl Archive {
                     self.url()
                 )
             }
-            None => format!("{} has no complete backup", self.url()),
+            None => format!(
+                "{} has no complete backup; check the URL, or wait until a backup is complete",
+                self.url()
+            ),
         };
         Err(Failure::new(Reason::HistoryPurged, text))
     }
@@ -197,7 +200,8 @@ impl Archive {
             Swap::Conflict => Err(Failure::new(
                 Reason::NotLeader,
                 format!(
-                    "the leader has changed, and another node now writes the backup file {}/{name}",
+                    "the leader has changed, and another node now writes the backup file \
+                     {}/{name}; check the backup with `cirrus backup status`",
                     self.url()
                 ),
             )),

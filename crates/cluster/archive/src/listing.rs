@@ -125,7 +125,10 @@ impl<'a> Listing<'a> {
     pub(crate) fn missing_entry(&self, shard_id: u32, index: u64) -> Failure {
         self.archive.damaged(
             &segment_folder(shard_id),
-            format!("lacks the file with entry {index}"),
+            format!(
+                "lacks the file with entry {index}, so some archived changes are lost; run `cirrus \
+                 backup verify`, and create a new full backup"
+            ),
         )
     }
 }

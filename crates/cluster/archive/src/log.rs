@@ -348,8 +348,8 @@ impl ArchivedLog {
             format!(", after {time}")
         };
         let text = format!(
-            "the archive at {url} lacks entry {} of shard {shard_id}{after}: the entry was \
-             pruned, or never archived",
+            "the archive at {url} lacks entry {} of shard {shard_id}{after}: the changes were \
+             pruned, or never archived. `cirrus backup list` shows which times are available",
             cursor.index + 1
         );
         Failure::new(Reason::HistoryPurged, text)

@@ -248,7 +248,8 @@ impl Walk<'_> {
         if let Some(before_gap) = self.end.before_gap(shard_id, cursor.index) {
             let time = time_with_ms(before_gap.until_ms);
             self.note(Obstacle::Gap(format!(
-                "the archive has a gap: shard {shard_id} was not archived for a time after {time}"
+                "the archive has a gap: shard {shard_id} was not archived for a time after {time}; \
+                 choose a time outside the gap (see `cirrus backup list`)"
             )));
             return Ok(before_gap.until_ms);
         }
@@ -278,8 +279,8 @@ impl Walk<'_> {
             && let Some(backup) = later.iter().find(|backup| resumes_after(backup, cursor))
         {
             return Obstacle::Gap(format!(
-                "the archive has a gap: shard {shard_id} was not archived for a time before \
-                 backup {}",
+                "the archive has a gap: shard {shard_id} was not archived for a time before backup \
+                 {}; choose a time outside the gap (see `cirrus backup list`)",
                 backup.number
             ));
         }

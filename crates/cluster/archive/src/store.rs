@@ -308,7 +308,10 @@ impl Archive {
         let problem = match tokio::time::timeout(OPERATION_BOUND, running).await {
             Ok(Ok(outcome)) => return Ok(outcome),
             Ok(Err(error)) => format!("{:.400}", error.to_string().replace(char::is_control, " ")),
-            Err(_) => format!("no answer in {} s", OPERATION_BOUND.as_secs()),
+            Err(_) => format!(
+                "timed out after {} s; check that the backup store is reachable",
+                OPERATION_BOUND.as_secs()
+            ),
         };
         Err(self.unavailable(&problem))
     }

@@ -310,7 +310,7 @@ async fn the_log_of_a_shard_that_was_split_off_after_the_backup_is_checked() {
     archive.delete(&[childs.path()]).await.unwrap();
     let damage = archive.verify(|_, _| {}).await.unwrap().damage;
     assert!(
-        damage.len() == 1 && damage[0].ends_with("log/2 lacks the file with entry 5"),
+        damage.len() == 1 && damage[0].contains("log/2 lacks the file with entry 5,"),
         "{damage:?}"
     );
     assert_eq!(

@@ -140,7 +140,10 @@ impl Archive {
         }
 
         if newest_version < needed_version {
-            let problem = format!("lacks the key ring of version {needed_version} or later");
+            let problem = format!(
+                "lacks the key ring of version {needed_version} or later, which is needed to \
+                 decrypt the backups"
+            );
             verified
                 .damage
                 .push(self.damaged(KEY_RINGS, problem).message);
@@ -156,7 +159,10 @@ impl Archive {
         } else if backup_of_chunk(&name).is_some() {
             self.read_if_present::<StatePage>(&name).await.map(drop)
         } else {
-            Err(self.damaged(&name, "is not a backup file"))
+            Err(self.damaged(
+                &name,
+                "is not a backup file; move the file out of the backup location",
+            ))
         };
         CheckedFile { bytes, outcome }
     }

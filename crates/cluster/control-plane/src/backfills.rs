@@ -208,7 +208,8 @@ impl BackfillRunner {
                     message: outcome.message,
                 }),
                 BackfillEffect::Unspecified => {
-                    let text = "the backfill was changed while a batch of users was running";
+                    let text = "the backfill was changed while a batch of users was running; check \
+                                the backfill with `cirrus jobs`";
                     return Err(Failure::new(Reason::NotReady, text));
                 }
             }
@@ -228,7 +229,7 @@ impl BackfillRunner {
                 effect: BackfillEffect::Failed.into(),
                 reason: Reason::InvalidField.as_str().to_owned(),
                 message: "the user's name contains \"}\", so the name cannot be used as the hash \
-                          tag of a procedure call"
+                          tag of a procedure call; this user was skipped"
                     .to_owned(),
                 ..BackfillOutcome::default()
             });

@@ -34,7 +34,8 @@ impl ForwardedCommands {
         if properties.is_leaders_own {
             return Err(Failure::invalid_field(
                 "command",
-                "is internal to a shard's leader, and cannot be forwarded by another node",
+                "is internal to a shard's leader, and cannot be forwarded by another node; this is \
+                 a bug in Cirrus, please report it",
             ));
         }
 
@@ -47,7 +48,10 @@ impl ForwardedCommands {
         }
 
         if !properties.shards.include(shard_id) {
-            let problem = format!("shard {shard_id} does not accept this kind of command");
+            let problem = format!(
+                "shard {shard_id} does not accept this kind of command; this is a bug in Cirrus, \
+                 please report it"
+            );
             return Err(Failure::invalid_field("shard_id", problem));
         }
         Ok(())

@@ -75,8 +75,12 @@ impl IdentityFile {
         let disk = self.disk.clone();
         let data_dir = self.data_dir.clone();
         let change = move || {
-            let stored = load(&*disk, &data_dir)?
-                .ok_or_else(|| Failure::internal("the file IDENTITY is missing"))?;
+            let stored = load(&*disk, &data_dir)?.ok_or_else(|| {
+                Failure::internal(
+                    "the file IDENTITY is missing from the node's data directory; check that the \
+                     disk is still mounted",
+                )
+            })?;
             let changed = NodeIdentity {
                 feature_level,
                 ..stored
@@ -167,8 +171,8 @@ fn check_is_supported(identity: &NodeIdentity, path: &Path) -> Result<(), Failur
             "an earlier, unreleased"
         };
         return Err(Failure::internal(format!(
-            "{} has format version {}, but this program supports format {FORMAT_VERSION}: the \
-             file was written by {age} version",
+            "{} has format version {}, but this program supports format {FORMAT_VERSION}: the file \
+             was written by {age} version. Run the node with the version that wrote the file",
             path.display(),
             identity.format_version
         )));

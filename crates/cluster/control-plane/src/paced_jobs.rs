@@ -96,7 +96,8 @@ impl<J: Job> Rounds<J> {
 
         // Only a position from after the read is certain to include these versions.
         let Some(position) = self.position() else {
-            let text = "this node no longer leads the catalog";
+            let text = "this node no longer leads the catalog (the cluster's metadata); the new \
+                        leader continues the job";
             return Err(Failure::new(Reason::NoLeader, text));
         };
         let deadline = Instant::now() + REQUEST_TIMEOUT;

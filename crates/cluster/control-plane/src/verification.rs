@@ -216,7 +216,10 @@ impl Verifier {
     fn member(&self, node_id: u64) -> Result<Recipient, Failure> {
         let node = self.cluster.members().remove(&node_id);
         node.as_ref().map(Recipient::from).ok_or_else(|| {
-            Failure::internal(format!("node {node_id} is not in this node's catalog"))
+            Failure::internal(format!(
+                "this node does not know node {node_id}, which may have just joined or left the \
+                 cluster; retry the command"
+            ))
         })
     }
 
@@ -239,11 +242,15 @@ impl Verifier {
                 Some(Some(status)) => Ok(status.clone()),
                 Some(None) => Err(Failure::new(
                     Reason::NotReady,
-                    "the node has no replica of this shard yet",
+                    "the node has no replica of this shard yet; retry when the shard has been \
+                     copied to the node",
                 )),
                 None => match descriptions.failures.get(&node_id) {
                     Some(failure) => Err(failure.clone()),
-                    None => Err(Failure::internal("the node is not in this node's catalog")),
+                    None => Err(Failure::internal(
+                        "the node is not a known member of the cluster, and may have just joined \
+                         or left; retry the command",
+                    )),
                 },
             };
             nodes.insert(node_id, status);
@@ -380,7 +387,7 @@ fn verified_replica(
         }
         Ok(other) => format!(
             "the replica's checksum was computed at log entry {} instead of {log_index}, and \
-             cannot be compared",
+             cannot be compared; retry the command",
             other.log_index
         ),
         Err(failure) => format!("{}: {}", failure.reason.as_str(), failure.message),

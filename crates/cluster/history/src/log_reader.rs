@@ -135,7 +135,11 @@ impl LogReader {
         };
         let Some(target) = self.cluster.backups().archive().cloned() else {
             return Err(Failure {
-                message: format!("{}, and the cluster has no archive", purged.message),
+                message: format!(
+                    "{}, and the cluster has no archive; to keep older changes in future, start \
+                     continuous backups with `cirrus backup create URL`",
+                    purged.message
+                ),
                 ..purged
             });
         };

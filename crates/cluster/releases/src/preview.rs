@@ -138,7 +138,8 @@ impl Previewer<'_> {
             && expected != current
         {
             return Some(format!(
-                "the current release of {} is {current}, not {expected}",
+                "the current release of {} is {current}, not {expected}; another deploy or \
+                 rollback may have run, so check `cirrus releases` before you retry",
                 plan.project
             ));
         }

@@ -122,7 +122,8 @@ impl ReleaseRequest {
 fn parse_checks(numbers: &[i32]) -> Result<Vec<ReleaseCheck>, Failure> {
     let parse = |&number| match ReleaseCheck::try_from(number) {
         Ok(ReleaseCheck::Unspecified | ReleaseCheck::Definitions) | Err(_) => {
-            let problem = format!("{number} is not a check that can be skipped");
+            let problem =
+                format!("{number} is not a check that can be skipped; remove it from the list");
             Err(Failure::invalid_field("skip_checks", problem))
         }
         Ok(check) => Ok(check),
@@ -207,7 +208,10 @@ impl Releases {
         deadline: Instant,
     ) -> Result<(), Failure> {
         if request.shadow_id == 0 {
-            return Err(Failure::invalid_field("shadow_id", "must be set"));
+            return Err(Failure::invalid_field(
+                "shadow_id",
+                "must be set to the id of the shadow that should stop",
+            ));
         }
         self.router
             .change_catalog(Kind::StopShadow(request), deadline)
@@ -266,7 +270,7 @@ impl Releases {
             Ok(ended) => ended.map_err(Failure::internal)?,
             Err(_) => Err(Failure::new(
                 Reason::DeadlineExceeded,
-                "the request timed out before the release was checked",
+                "the request timed out before the release was checked; retry with a longer timeout",
             )),
         }
     }

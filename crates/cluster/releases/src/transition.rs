@@ -143,7 +143,8 @@ impl Transition<'_> {
         if self.cancelled.load(Ordering::Relaxed) {
             return Err(Failure::new(
                 Reason::DeadlineExceeded,
-                "the checks were cancelled",
+                "the release's checks were cancelled, because the request timed out or the client \
+                 disconnected; retry with a longer timeout",
             ));
         }
         self.budget.check()

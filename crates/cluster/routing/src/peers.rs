@@ -333,7 +333,8 @@ impl PeerClient {
 
         let mut client = NodeClient::new(self.channel_at(address)?);
         let Ok(response) = tokio::time::timeout(timeout, client.greet(request)).await else {
-            let text = format!("{node} does not answer");
+            let text =
+                format!("{node} does not answer; check the address, and that the node is running");
             return Err(Failure::new(Reason::NoLeader, text));
         };
         answer_of(&node, response)
@@ -400,12 +401,18 @@ fn answer_of<T>(
 }
 
 fn too_late(node: &impl Display) -> Failure {
-    let text = format!("{node} did not answer before the deadline");
+    let text = format!(
+        "{node} did not answer before the deadline, so the outcome is unknown; a retry is safe \
+         only for a read, or with the same request id"
+    );
     Failure::new(Reason::OutcomeUnknown, text)
 }
 
 fn broke_off(node: &impl Display, problem: impl Display) -> Failure {
-    let text = format!("the connection to {node} broke during the request: {problem}");
+    let text = format!(
+        "the connection to {node} broke during the request ({problem}), so the outcome is unknown; \
+         a retry is safe only for a read, or with the same request id"
+    );
     Failure::new(Reason::OutcomeUnknown, text)
 }
 
@@ -414,7 +421,10 @@ fn failure_at(node: &impl Display, failure: Failure) -> Failure {
     match failure.reason {
         // It is not the client's node that stops, so the request can wait there for the next
         // leader.
-        Reason::ShuttingDown => Failure::new(Reason::NoLeader, format!("{node} is stopping")),
+        Reason::ShuttingDown => Failure::new(
+            Reason::NoLeader,
+            format!("{node} is stopping; retry shortly"),
+        ),
         Reason::InvalidField if is_about_kind(&failure) => Failure {
             message: format!(
                 "{node} runs an older version, which does not support this request; finish the \
@@ -443,7 +453,11 @@ fn failure_of(node: &impl Display, status: &Status) -> Failure {
     if was_never_sent(status) || status.code() == Code::Unimplemented {
         return Failure::new(
             Reason::NoLeader,
-            format!("{node} is unreachable: {}", status.message()),
+            format!(
+                "{node} is unreachable: {}; retry shortly, and check `cirrus status` if the error \
+                 persists",
+                status.message()
+            ),
         )
         .retry_after(Duration::from_millis(100));
     }

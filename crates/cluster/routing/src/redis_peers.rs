@@ -124,7 +124,10 @@ impl RedisPeers {
 
         // This node's copy of the catalog may lag.
         let Some(holder) = self.cluster.members().get(&node_id).map(Recipient::from) else {
-            let message = format!("node {node_id}, which holds the reply, is unknown to this node");
+            let message = format!(
+                "the command has run, but the rest of its large reply cannot be fetched from node \
+                 {node_id}, which this node does not know; do not blindly repeat a write"
+            );
             return Err(Failure::new(Reason::NotReady, message));
         };
         let kind = execute_request::Kind::RedisReply(Box::new(request));
@@ -182,7 +185,10 @@ impl RedisPeers {
         let node_id = node.node_id;
         let is_absent = self.absent.lock().contains(&node_id);
         if absent == AbsentNodes::Skip && (is_absent || !self.has_link(node_id)) {
-            return Err(Failure::new(Reason::NoLeader, "the node is unreachable"));
+            return Err(Failure::new(
+                Reason::NoLeader,
+                "the node is unreachable; check `cirrus status`",
+            ));
         }
 
         let response = match self.send(&node, request.clone()).await {

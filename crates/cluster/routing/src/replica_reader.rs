@@ -163,7 +163,9 @@ impl ReplicaReader {
         match task.join_next().await {
             Some(Ok(result)) => result,
             Some(Err(join_error)) => Err(Failure::internal(join_error)),
-            None => Err(Failure::internal("a read has vanished")),
+            None => Err(Failure::internal(
+                "a read ended without a result; this is a bug in Cirrus, please report it",
+            )),
         }
     }
 
@@ -585,6 +587,6 @@ pub fn check_cursor(cursor: &LogCursor) -> Result<(), Failure> {
     }
     Err(Failure::invalid_field(
         "position",
-        "is invalid: the position refers to a shard, slots or a log entry that cannot exist",
+        "is invalid; pass a position exactly as Cirrus returned it",
     ))
 }

@@ -164,7 +164,10 @@ impl ClusterView {
         let requested = node_id.escape_ascii();
         Err(Failure::new(
             Reason::WrongNode,
-            format!("the node at this address is not node {requested} of the caller's cluster"),
+            format!(
+                "the node at this address is not node {requested} of the caller's cluster; check \
+                 the nodes' --advertise addresses and DNS records"
+            ),
         ))
     }
 
@@ -176,7 +179,8 @@ impl ClusterView {
         self.info().ok_or_else(|| {
             Failure::new(
                 Reason::NotReady,
-                "this node does not belong to a cluster yet",
+                "this node does not belong to a cluster yet; retry when the node has joined, or \
+                 create a new cluster with `cirrus cluster init`",
             )
             .retry_after(Duration::from_millis(200))
         })
@@ -479,8 +483,8 @@ impl ClusterView {
             if !is_expected {
                 return Err(Failure::new(
                     Reason::NotReady,
-                    "this restore is no longer the cluster's current restore; another restore may \
-                     have replaced it",
+                    "this restore is no longer the cluster's current restore, and may have been \
+                     cancelled or replaced; check `cirrus jobs`",
                 ));
             }
         }

@@ -165,7 +165,10 @@ impl Certificates {
         if node_id == 0 || self.cluster.was_removed(node_id) {
             return Err(Failure::invalid_field(
                 "node_id",
-                format!("{node_id} cannot be used: node ids start at 1, and are never reused"),
+                format!(
+                    "{node_id} cannot be used: node ids start at 1, and are never reused; choose a \
+                     new id"
+                ),
             ));
         }
         self.records.secrets()?;
@@ -340,7 +343,8 @@ impl Certificates {
             if node.authority != number {
                 return Err(refused(format!(
                     "node {} has no certificate from the new certificate authority (number \
-                     {number}) yet, and would be shut out of the cluster. {}",
+                     {number}) yet, and would be shut out of the cluster; retry when the node has \
+                     renewed its certificate. {}",
                     node.node_id, node.problem
                 )));
             }

@@ -49,7 +49,12 @@ impl KeyService for KeyCommand {
 
 fn parse_key(text: &str) -> Result<SecretKey, Failure> {
     let key = from_hex(text.trim()).and_then(|bytes| bytes.try_into().ok());
-    key.ok_or_else(|| Failure::internal("a cluster key must be 64 hexadecimal digits"))
+    key.ok_or_else(|| {
+        Failure::internal(
+            "a cluster key must be 64 hexadecimal digits; check the output of \
+             `encryption.key_command`, or the file in `encryption.key_dir`",
+        )
+    })
 }
 
 fn checked_id(id: &str) -> Result<&str, Failure> {
@@ -59,7 +64,10 @@ fn checked_id(id: &str) -> Result<&str, Failure> {
     if is_plain && (1..=ID_BYTES_MAX).contains(&id.len()) {
         Ok(id)
     } else {
-        Err(Failure::internal("a cluster key's id is malformed"))
+        Err(Failure::internal(
+            "a cluster key's id is malformed; check the id, or the output of \
+             `encryption.key_command`",
+        ))
     }
 }
 
@@ -156,8 +164,8 @@ impl ClusterKeys {
                 let failure = match self.get(disk, id).await {
                     Ok(stored) if stored == key => return Ok((id.to_owned(), key)),
                     Ok(_) => Failure::internal(format!(
-                        "the key service answers `get {id}` with another key than the one that \
-                         was requested"
+                        "the key service answers `get {id}` with another key than the one that was \
+                         requested; fix the program in `encryption.key_command`"
                     )),
                     Err(failure) => failure,
                 };

@@ -85,12 +85,14 @@ fn check_certificate_fits(
     let path = tls.files().path().display();
     let Some((cluster_id, holder)) = names else {
         return conflict(format!(
-            "the certificate in {path} lacks the URI cirrus://CLUSTER/node/{node_id}"
+            "the certificate in {path} lacks the URI cirrus://CLUSTER/node/{node_id}; issue a \
+             certificate with that URI as a subject alternative name (docs/security/tls.md)"
         ));
     };
     if holder != Holder::Node(node_id) {
         return conflict(format!(
-            "{path} has the certificate of {holder}, but this is node {node_id}"
+            "{path} has the certificate of {holder}, but this is node {node_id}; use this node's \
+             own certificate, or correct --node-id"
         ));
     }
 

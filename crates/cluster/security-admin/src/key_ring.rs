@@ -93,7 +93,8 @@ impl KeyRingKeeper {
             _ if !record.key_ring_id.is_empty() => {
                 if !self.fetch_key_ring(&record, deadline).await? {
                     return Err(Failure::internal(format!(
-                        "no other node has key ring {}",
+                        "no other node has key ring {}, which this node needs to decrypt data; \
+                         start a node that has the key ring",
                         record.key_ring_id
                     )));
                 }

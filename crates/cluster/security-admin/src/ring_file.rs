@@ -59,8 +59,12 @@ pub(crate) async fn unwrapped(
 ) -> Result<(Arc<KeyRing>, SecretKey), Failure> {
     let key = keys.get(disk, &wrapping.cluster_key_id).await?;
     let plain = unwrap(&key, CONTEXT, &wrapping.wrapped);
-    let plain =
-        plain.ok_or_else(|| Failure::internal("the cluster key does not decrypt the key ring"))?;
+    let plain = plain.ok_or_else(|| {
+        Failure::internal(
+            "the cluster key does not decrypt the key ring; check that `encryption.key_dir` or \
+             `encryption.key_command` provides this cluster's keys",
+        )
+    })?;
     let stored = StoredKeyRing::decode(&plain[..]).map_err(Failure::internal)?;
     Ok((Arc::new(KeyRing::from_stored(&stored)?), key))
 }

@@ -244,7 +244,9 @@ impl KeyRings {
                     Err(Failure::invalid_field(
                         "cluster_key_id",
                         format!(
-                            "the key {id} is still used by node {node_id}, and is not abandoned"
+                            "the key {id} is still used by node {node_id}, and is not abandoned; \
+                             only a key that `cirrus key status` shows as abandoned can be \
+                             forgotten"
                         ),
                     ))
                 }

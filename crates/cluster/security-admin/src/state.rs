@@ -123,7 +123,8 @@ impl SecurityState {
         let Some((keys, _)) = &self.config.encryption else {
             return Err(Failure::new(
                 Reason::ChangeRefused,
-                "encryption at rest is disabled on this node",
+                "encryption at rest is disabled on this node; set `encryption.key_dir` or \
+                 `encryption.key_command` to read encrypted backups",
             ));
         };
         let (ring, _key) = unwrapped(keys, &self.disk, wrapped).await?;

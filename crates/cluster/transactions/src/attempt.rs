@@ -167,7 +167,8 @@ impl<'a> Attempt<'a> {
         }
 
         Ending::failed(Failure::internal(
-            "the command still needs other shards, although its procedure no longer runs",
+            "the command still needs other shards, although its procedure no longer runs; this is \
+             a bug in Cirrus, please report it",
         ))
     }
 
@@ -189,7 +190,7 @@ impl<'a> Attempt<'a> {
             RunOutcome::Conflict => Err(Ending::Conflict(None)),
             RunOutcome::Closed => {
                 let text = "the transaction's shard has lost its leader, or a user in the \
-                            transaction is being erased";
+                            transaction is being erased; retry shortly";
                 Err(Ending::Unavailable(Failure::new(Reason::NotReady, text)))
             }
             RunOutcome::Ended(result, commit) => {
@@ -252,7 +253,8 @@ impl<'a> Attempt<'a> {
             actual,
             limit,
             text: format!(
-                "the request reads {actual} bytes from other shards, above the limit of {limit}"
+                "the request reads {actual} bytes from other shards, above the limit of {limit}; \
+                 read less, or give the keys a common hash tag"
             ),
         })
     }

@@ -50,7 +50,8 @@ impl ConcurrencyLimit {
         let Ok(acquired) = tokio::time::timeout_at(deadline, self.places.acquire(user)).await
         else {
             let text = "the request had no effect, since its deadline passed while it waited for \
-                        other transactions of this node";
+                        other transactions of this node; retry with a longer timeout, or send \
+                        fewer transactions at a time";
             return Err(Failure::new(Reason::DeadlineExceeded, text));
         };
         let permit = acquired?;

@@ -215,7 +215,7 @@ impl Coordinator {
             if handover.is_abandoned() {
                 return Err(Failure::new(
                     Reason::DeadlineExceeded,
-                    "the client has cancelled the request",
+                    "the client has cancelled the request before its transaction committed",
                 ));
             }
         }
@@ -242,6 +242,9 @@ async fn pause_before_restart(cause: &RestartCause, retries: &mut Retries) -> Re
 }
 
 fn deadline_passed(activity: &str) -> Failure {
-    let text = format!("the request had no effect, since its deadline passed while {activity}");
+    let text = format!(
+        "the request had no effect, since its deadline passed while {activity}; retry with a \
+         longer timeout"
+    );
     Failure::new(Reason::DeadlineExceeded, text)
 }

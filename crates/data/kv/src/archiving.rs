@@ -41,7 +41,8 @@ fn decode<M: Message + Default>(stored: Option<Bytes>) -> Result<Option<M>, Fail
     match M::decode(stored) {
         Ok(message) => Ok(Some(message)),
         Err(error) => Err(Failure::internal(format!(
-            "cannot decode the stored progress of an archive: {error}"
+            "cannot decode the stored progress of an archive: {error}; stored data may be corrupt, \
+             report this to the operator"
         ))),
     }
 }
@@ -219,7 +220,8 @@ fn check_not_behind(
     }
 
     let problem = format!(
-        "the log is already archived up to entry {}, which is later than the reported entry {}",
+        "the log is already archived up to entry {}, which is later than the reported entry {}; \
+         the outdated progress report was ignored, and no action is needed",
         stored_end.index, noted_end.index
     );
     Err(Failure::new(Reason::NotReady, problem))

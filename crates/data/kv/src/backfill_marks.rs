@@ -45,7 +45,10 @@ pub fn find(
         return Ok(None);
     };
     let Some(after_expiry) = stored.get(size_of::<u64>()..) else {
-        return Err(Failure::internal("the mark of a backfill has no expiry"));
+        return Err(Failure::internal(
+            "a stored backfill record has no expiry time; stored data may be corrupt, report this \
+             to the operator",
+        ));
     };
     let outcome = BackfillOutcome::decode(after_expiry).map_err(Failure::internal)?;
     Ok(Some(outcome))

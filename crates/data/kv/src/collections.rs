@@ -25,7 +25,8 @@ const UNCOUNTED: u32 = 0;
 
 impl Stageable for PageSet<'_> {
     const RECORDS: u8 = collection_keys::RECORDS;
-    const NOT_STAGED: &'static str = "the pages of a collection are not staged";
+    const NOT_STAGED: &'static str = "the temporary data of a large write to a Redis collection is \
+                                      missing, so the write had no effect; retry the request";
 
     fn of_record(key: &[u8]) -> Option<Self> {
         let (set, _) = PageSet::parse(key)?;
@@ -138,7 +139,8 @@ pub fn stage(
         let (set, number) = match PageSet::parse(&page.key) {
             Some((set, Some(number))) if *set.user == *user => (set, number),
             _ => {
-                let problem = "must belong to the user's collections";
+                let problem = "must belong to the user's collections; this is a bug in Cirrus, \
+                               please report it";
                 return Err(Failure::invalid_field("pages", problem));
             }
         };

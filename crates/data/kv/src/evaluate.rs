@@ -21,7 +21,8 @@ pub fn evaluate(command: &Command, transaction: &mut Transaction<'_>) -> Result<
     match try_evaluate(command, transaction)? {
         Some(kind) => Ok(Reply { kind: Some(kind) }),
         None => Err(Failure::internal(
-            "the key-value engine cannot run this type of command",
+            "the key-value engine cannot run this type of command; this is a bug in Cirrus, please \
+             report it",
         )),
     }
 }
@@ -40,7 +41,9 @@ pub fn try_evaluate(
 }
 
 fn no_sql(_: &SqlExecuteRequest, _: &mut Transaction<'_>) -> Result<SqlExecuteResponse, Failure> {
-    Err(Failure::internal("the key-value engine cannot run SQL"))
+    Err(Failure::internal(
+        "the key-value engine cannot run SQL; this is a bug in Cirrus, please report it",
+    ))
 }
 
 fn run(

@@ -138,7 +138,10 @@ pub fn continue_above(version: u64, transaction: &mut Transaction<'_>) -> Result
     if version >= VERSIONS_END {
         return Err(Failure::invalid_field(
             "version",
-            format!("{version} is too high to be a valid key version"),
+            format!(
+                "{version} is too high to be a valid key version; the data to restore may be \
+                 corrupt, so run `cirrus backup verify`"
+            ),
         ));
     }
     let head = transaction.head_mut();
@@ -171,7 +174,7 @@ pub fn publish(
     if !is_still_guarded {
         return Err(Failure::new(
             Reason::ConditionFailed,
-            "the user's data changed concurrently during the restore",
+            "the user's data changed concurrently during the restore; retry the restore",
         ));
     }
 
@@ -181,7 +184,8 @@ pub fn publish(
         if routing_key(&effect.key) != user {
             return Err(Failure::invalid_field(
                 "keys",
-                "must all belong to the user that is being restored",
+                "must all belong to the user that is being restored; this is a bug in Cirrus, \
+                 please report it",
             ));
         }
         restore_key(user, token, effect, transaction)?;

@@ -69,7 +69,10 @@ impl Item {
     /// Fails with `INTERNAL` if the key is malformed, and so has no slot.
     fn new(table: Table, key: Bytes, bytes: usize) -> Result<Item, Failure> {
         let Some(slot) = tables::slot_of(table, &key) else {
-            return Err(Failure::internal("a stored key names no database"));
+            return Err(Failure::internal(
+                "a stored key names no database; stored data may be corrupt, report this to the \
+                 operator",
+            ));
         };
         Ok(Item {
             table,
@@ -102,7 +105,10 @@ struct Halves {
 /// Divides the slots. Fails with `INVALID_FIELD` if there are fewer than two.
 fn halves(request: &SplitShard, head: &ShardHead) -> Result<Halves, Failure> {
     let Some([lower, upper]) = request.slots.and_then(SlotRange::halves) else {
-        return Err(Failure::invalid_field("slots", "must be two or more"));
+        return Err(Failure::invalid_field(
+            "slots",
+            "must be two or more to split the shard; this is a bug in Cirrus, please report it",
+        ));
     };
 
     let after_split = |slots: SlotRange| OwnSlots {
@@ -133,7 +139,8 @@ pub(crate) fn split(
         }
         if Some(own_slots.range()) != request.slots {
             let problem = format!(
-                "must equal the shard's current slots, {}",
+                "must equal the shard's current slots, {}; this is a bug in Cirrus, please report \
+                 it",
                 own_slots.range()
             );
             return Err(Failure::invalid_field("slots", problem));
@@ -267,7 +274,8 @@ fn sweep_position(transaction: &Transaction<'_>) -> Result<StatePosition, Failur
     let stored = transaction.read(Table::Meta, &SWEPT_KEY)?;
     StatePosition::decode(stored.unwrap_or_default()).map_err(|error| {
         Failure::internal(format!(
-            "cannot decode the stored position of the last cleanup after a split: {error}"
+            "cannot decode the stored position of the last cleanup after a split: {error}; stored \
+             data may be corrupt, report this to the operator"
         ))
     })
 }

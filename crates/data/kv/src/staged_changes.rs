@@ -125,7 +125,11 @@ impl View for ReadSet<'_> {
         _: Visit<'_>,
     ) -> Result<(), ViewError> {
         self.has_scanned.set(true);
-        Err(ViewError("a staged change cannot scan".to_owned()))
+        Err(ViewError(
+            "a large Redis write tried to scan keys while committing; this is a bug in Cirrus, \
+             please report it"
+                .to_owned(),
+        ))
     }
 }
 

@@ -81,7 +81,10 @@ impl TimeLimit for CallTime<'_> {
     /// Fails once the call's budget is used up, however much work the command has done.
     fn check(&self, _work: usize) -> Result<(), Failure> {
         if self.0.is_exhausted() {
-            return Err(Failure::new(Reason::CallTimeout, "out of CPU time"));
+            return Err(Failure::new(
+                Reason::CallTimeout,
+                "out of CPU time; do less work in each call",
+            ));
         }
         Ok(())
     }

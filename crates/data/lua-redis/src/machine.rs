@@ -288,8 +288,10 @@ impl Machine {
         context.note_time_spent(work);
         if self.vm.budget().is_exhausted() {
             let limit_ms = context.transaction().limits().call_cpu_ms * SCRIPT_CPU_FACTOR;
-            let message =
-                format!("the script was killed after {limit_ms} ms, and has changed nothing");
+            let message = format!(
+                "the script was killed after {limit_ms} ms, and has changed nothing; do less work \
+                 in each script"
+            );
             return Err(Failure::new(Reason::CallTimeout, message).into());
         }
         Ok(())

@@ -42,7 +42,8 @@ pub(crate) fn failure(error: mlua::Error) -> Error {
 pub(crate) fn heap_full(limit_bytes: usize) -> Error {
     let message = format!(
         "the script's heap needs more than the limit of {limit_bytes} bytes \
-         (limits.call_memory_bytes, or half of limits.redis_memory_bytes for a large script)"
+         (limits.call_memory_bytes, or half of limits.redis_memory_bytes for a large script); \
+         process less data in each script"
     );
     Failure::new(Reason::ResultTooLarge, message)
         .with("limit", limit_bytes)

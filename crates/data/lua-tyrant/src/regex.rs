@@ -161,7 +161,10 @@ pub(super) fn compiled(
 fn compile(source: &Bytes, text_bytes: usize) -> Result<Pattern, Raised> {
     let fits_text = |class: &SizeClass| text_bytes <= class.text_bytes_max;
     let Some(class) = SIZE_CLASSES.into_iter().find(fits_text) else {
-        let problem = format!("a text of {text_bytes} bytes is too long to be searched");
+        let problem = format!(
+            "a text of {text_bytes} bytes is too long to be searched; search at most 1 MiB at a \
+             time"
+        );
         return Err(Raised::Misuse(problem));
     };
     if source.len() > PATTERN_BYTES_MAX {
@@ -191,7 +194,10 @@ fn compile(source: &Bytes, text_bytes: usize) -> Result<Pattern, Raised> {
 /// Rewords an error of the crate `regex` for the script.
 fn compile_error(error: &regex::Error, text_bytes: usize) -> Raised {
     if let regex::Error::CompiledTooBig(_) = error {
-        let problem = format!("the pattern is too large for a text of {text_bytes} bytes");
+        let problem = format!(
+            "the pattern is too large for a text of {text_bytes} bytes; simplify the pattern, or \
+             search a shorter text"
+        );
         return Raised::Misuse(problem);
     }
 

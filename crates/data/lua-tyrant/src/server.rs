@@ -96,7 +96,8 @@ fn lock(_access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer 
 /// Always fails. It replaces Tokyo Tyrant's file functions, since scripts may not access files.
 fn refuse(_access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answer {
     Err(Raised::Misuse(
-        "refused: a procedure cannot touch the server's files".to_owned(),
+        "refused: a procedure cannot touch the server's files; store the data in keys instead"
+            .to_owned(),
     ))
 }
 
@@ -119,7 +120,9 @@ fn load(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     }
     let Some(environment) = access.expose_environment() else {
         return Err(Raised::Misuse(
-            "the library's global environment is not available yet".to_owned(),
+            "the library's global environment is not available yet; call _eval inside a function, \
+             not in top-level code"
+                .to_owned(),
         ));
     };
 

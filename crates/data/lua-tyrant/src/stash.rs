@@ -36,7 +36,8 @@ fn stash<'a, 'v>(access: &'a mut Access<'_, 'v>) -> Result<&'a mut Transaction<'
     if access.transaction.is_read_only() {
         return Err(Failure::new(
             Reason::ReadOnly,
-            "a read-only procedure cannot use the stash",
+            "a read-only procedure cannot use the stash (Tokyo Tyrant's _stash functions); use \
+             keys instead, or remove @read_only",
         ));
     }
     access.scope.check_stash()?;

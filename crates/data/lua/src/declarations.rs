@@ -97,7 +97,10 @@ pub(crate) fn declarations(
         };
         if declared.iter().any(|known| known.name == declaration.name) {
             let last_line_of_block = number - 1;
-            let problem = format!("{} is declared twice", declaration.name);
+            let problem = format!(
+                "{} is declared twice; remove one of its @procedure comments",
+                declaration.name
+            );
             return Err(invalid(library, last_line_of_block, &problem));
         }
         declared.push(declaration);
@@ -187,7 +190,11 @@ fn parse_block(
     if let Some(number) = find_tag(block, "on")
         && declaration.keys.len() > 1
     {
-        return Err(invalid(library, number, "a handler gets only one key"));
+        return Err(invalid(
+            library,
+            number,
+            "a handler gets only one key; declare at most one @key together with @on",
+        ));
     }
 
     if let Some(number) = find_tag(block, "shared") {
@@ -297,7 +304,8 @@ fn set_name(
     if found.is_err() {
         let shown: String = name.chars().take(QUOTED_NAME_CHARS_MAX).collect();
         return Err(format!(
-            "@procedure {shown:?}, but the library exports no such function"
+            "@procedure {shown:?}, but the library exports no such function; correct the name, or \
+             export the function"
         ));
     }
 
@@ -465,7 +473,8 @@ function read() end
         for (source, message) in [
             (
                 "\n---@procedure gone",
-                "lib:2: @procedure \"gone\", but the library exports no such function",
+                "lib:2: @procedure \"gone\", but the library exports no such function; correct the \
+                 name, or export the function",
             ),
             (
                 "---@procedure read\n---@procedure reserve",
@@ -488,7 +497,7 @@ function read() end
             ("---@procedure read\n---@on mesage", "lib:2: unknown tag"),
             (
                 "---@procedure read\n---@on timer\n---@key a\n---@key b",
-                "lib:2: a handler gets only one key",
+                "lib:2: a handler gets only one key; declare at most one @key together with @on",
             ),
             ("---@procedure read\n---@readonly", "lib:2: unknown tag"),
             (

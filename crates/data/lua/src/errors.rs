@@ -142,8 +142,10 @@ pub(crate) fn syntax_error(library: &str, message: &str) -> Failure {
 /// Returns the failure for a call that used up its CPU time.
 pub(crate) fn call_timeout(library: &str, function: &str, limit: Duration) -> Failure {
     let limit_ms = limit.as_millis();
-    let message =
-        format!("{library}.{function} used more than {limit_ms} ms of CPU time and was killed");
+    let message = format!(
+        "{library}.{function} used more than {limit_ms} ms of CPU time and was killed; nothing was \
+         written; do less work in each call, or raise limits.call_cpu_ms"
+    );
     Failure::new(Reason::CallTimeout, message)
         .with("library", library)
         .with("function", function)
@@ -154,7 +156,10 @@ pub(crate) fn call_timeout(library: &str, function: &str, limit: Duration) -> Fa
 pub(crate) fn call_killed(library: &str, function: &str) -> Failure {
     Failure::new(
         Reason::CallKilled,
-        format!("{library}.{function} was killed"),
+        format!(
+            "{library}.{function} was killed; nothing was written; ask the operator before you \
+             retry"
+        ),
     )
     .with("library", library)
     .with("function", function)
@@ -162,8 +167,10 @@ pub(crate) fn call_killed(library: &str, function: &str) -> Failure {
 
 /// Returns the failure for a call that used up its memory.
 pub fn call_memory(library: &str, function: &str, limit_bytes: usize) -> Failure {
-    let message =
-        format!("{library}.{function} used more than {limit_bytes} bytes of memory and was killed");
+    let message = format!(
+        "{library}.{function} used more than {limit_bytes} bytes of memory and was killed; nothing \
+         was written; process less data in each call, or raise limits.call_memory_bytes"
+    );
     Failure::new(Reason::CallMemory, message)
         .with("library", library)
         .with("function", function)
@@ -174,8 +181,9 @@ pub fn call_memory(library: &str, function: &str, limit_bytes: usize) -> Failure
 /// `returned` describes the result.
 pub(crate) fn returned_nothing(returned: &str) -> Failure {
     let message = format!(
-        "the procedure returned {returned}, which counts as a failure by Tokyo Tyrant's \
-         convention; nothing was written"
+        "the procedure returned {returned}, which counts as a failure with --text-result or \
+         tyrant_result; nothing was written; return a string, a number or true, or call without \
+         that option"
     );
     Failure::new(Reason::ProcedureReturnedNothing, message).with("returned", returned)
 }

@@ -41,8 +41,14 @@ pub fn check_trigger(
             "is not a message handler; declare the function with \"---@procedure NAME\" and \
              \"---@on message\""
         }
-        Trigger::Timer => "is declared \"@on timer\", so only timers can call it",
-        Trigger::Message => "is declared \"@on message\", so only messages can call it",
+        Trigger::Timer => {
+            "is declared \"@on timer\", so only timers can call it; set a timer, or call another \
+             procedure"
+        }
+        Trigger::Message => {
+            "is declared \"@on message\", so only messages can call it; send a message, or call \
+             another procedure"
+        }
     };
     Err(Failure::new(
         Reason::PermissionDenied,

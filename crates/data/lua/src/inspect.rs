@@ -203,7 +203,10 @@ impl Loader<'_> {
             // have caught their errors.
             if machine.budget().is_exhausted() {
                 let limit = Duration::from_millis(self.limits.call_cpu_ms);
-                let message = format!("{file} did not finish loading within {limit:?}");
+                let message = format!(
+                    "{file} did not finish loading within {limit:?}; move slow work from top-level \
+                     code into functions"
+                );
                 return Err(library_invalid(file, message, None));
             }
             let Some(written) = require.missing().map_err(to_failure)? else {
@@ -300,7 +303,10 @@ impl Loader<'_> {
         let LuaModule { path, source } = module;
         if let Some(start) = self.unfinished.iter().position(|other| other == path) {
             let chain = self.unfinished[start..].join(" → ");
-            let message = format!("{path} requires itself: {chain} → {path}");
+            let message = format!(
+                "{path} requires itself: {chain} → {path}; move the shared code to a separate \
+                 module"
+            );
             return Err(library_invalid(self.name, message, None));
         }
         if let Some(line) = first_declaration_line(source) {
@@ -322,7 +328,10 @@ impl Loader<'_> {
 
     fn requires_too_much(&self, limit: usize, unit: &str) -> Failure {
         let name = self.name;
-        let message = format!("{name} requires more than {limit} {unit}, directly or indirectly");
+        let message = format!(
+            "{name} requires more than {limit} {unit}, directly or indirectly; remove some \
+             dependencies"
+        );
         library_invalid(name, message, None).with("limit", limit)
     }
 }
@@ -410,7 +419,10 @@ fn functions_of(
             names.push(name.to_owned());
         }
         if names.len() > EXPORTS_MAX {
-            let message = format!("{library} exports more than {EXPORTS_MAX} functions");
+            let message = format!(
+                "{library} exports more than {EXPORTS_MAX} functions; split the library, or make \
+                 helper functions local"
+            );
             return Err(library_invalid(library, message, None).into());
         }
     }

@@ -88,7 +88,9 @@ pub fn compile(name: &str, source: &[u8]) -> Result<Vec<u8>, Failure> {
     if let Err(error) = std::str::from_utf8(source) {
         let offset = error.valid_up_to();
         let line = compiling::line_number(source, offset) as u32;
-        let message = format!("{name}:{line}: the source is not UTF-8 at byte {offset}");
+        let message = format!(
+            "{name}:{line}: the source is not UTF-8 at byte {offset}; save the file as UTF-8"
+        );
         return Err(library_invalid(name, message, Some(line)).with("offset", offset));
     }
 

@@ -293,7 +293,9 @@ impl Runtime {
         self.cache_library(library)?;
         self.warm_up()?;
         let Some(machine) = &self.machine else {
-            return Err(Failure::internal("the Lua runtime has no virtual machine"));
+            return Err(Failure::internal(
+                "the Lua runtime has no virtual machine; this is a bug in Cirrus, please report it",
+            ));
         };
 
         if let Some(seed) = self.platform.simulated_seed() {
@@ -677,7 +679,8 @@ fn position(libraries: &[Compiled], library: &LibrarySource) -> Result<usize, Fa
     // The call has just cached all its libraries, so one of them must have evicted this one.
     position.ok_or_else(|| {
         Failure::internal(format!(
-            "{} and its dependencies are too large for the cache of compiled libraries",
+            "{} and its dependencies are too large for the cache of compiled libraries; make the \
+             library smaller, or require fewer libraries",
             library.name
         ))
     })
@@ -698,7 +701,8 @@ fn report_panic(invocation: &Invocation<'_>) -> Failure {
     let function = invocation.function;
     tracing::error!(library, function, "a call panicked");
     Failure::internal(format!(
-        "{library}.{function} failed because of an internal error in the Lua runtime"
+        "{library}.{function} failed because of an internal error in the Lua runtime; this is a \
+         bug in Cirrus, please report it"
     ))
 }
 
@@ -765,7 +769,10 @@ fn with_position(mut failure: Failure, library: &LibrarySource, stack: &[Frame])
     let Some(frame) = own_frame(library, stack) else {
         return failure;
     };
-    failure.message = format!("{} at {}:{}", failure.message, frame.source, frame.line);
+    failure.message = format!(
+        "{} (killed at {}:{})",
+        failure.message, frame.source, frame.line
+    );
     with_module(failure, library, &frame.source).with("line", frame.line)
 }
 

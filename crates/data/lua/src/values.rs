@@ -156,7 +156,9 @@ impl Encoder<'_> {
             }
             Item::Table(table) => self.table(reader, table)?,
             Item::Other(name) => {
-                return Err(WalkError::refused(format!("a {name} cannot be converted")));
+                return Err(WalkError::refused(format!(
+                    "a {name} cannot be converted; use only tables, strings, numbers and booleans"
+                )));
             }
         };
         Ok(LuaValue { kind: Some(kind) })

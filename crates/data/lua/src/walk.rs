@@ -121,12 +121,14 @@ impl<'a> Walk<'a> {
     ) -> WalkResult<Shape> {
         let address = reader.address(table);
         if self.ancestors.contains(&address) {
-            return Err(WalkError::refused("the table contains itself".to_owned()));
+            return Err(WalkError::refused(
+                "the table contains itself; remove the circular reference".to_owned(),
+            ));
         }
         let depth_max = self.format.depth_max;
         if self.ancestors.len() == depth_max {
             return Err(WalkError::refused(format!(
-                "nested deeper than {depth_max}"
+                "nested deeper than {depth_max} levels; flatten the tables"
             )));
         }
         self.ancestors.push(address);

@@ -230,7 +230,8 @@ impl<S: Scripts> Runner<S> {
         if mode == RunMode::Read && !self.missing_keys.is_empty() {
             return Err(Failure::new(
                 Reason::ConditionFailed,
-                "only the executor can watch a missing key",
+                "WATCH of a missing key ran on the read-only path; this is a bug in Cirrus, please \
+                 report it",
             ));
         }
         Ok(RedisExecuteResponse { results })
@@ -315,7 +316,8 @@ impl<S: Scripts> Runner<S> {
         if let Some(waiter) = &job.waiter {
             let concerns_place = waiter.ticket != 0 || result.wait.is_some();
             if run.mode == RunMode::Read && concerns_place {
-                let message = "only the executor knows the blocked clients";
+                let message = "a blocking command ran on the read-only path; this is a bug in \
+                               Cirrus, please report it";
                 return Err(Failure::new(Reason::ConditionFailed, message).into());
             }
             queues.update(waiter, notes, &mut result, transaction);
@@ -511,7 +513,8 @@ impl UnitRun<'_> {
         let spec = table::find(words)?;
         if spec.kind == Kind::Write && self.run.request.needs_no_space {
             let problem = format!(
-                "must not be set for {}, which may need disk space",
+                "must not be set for {}, which may need disk space; this is a bug in Cirrus, \
+                 please report it",
                 spec.name
             );
             return Err(Failure::invalid_field("needs_no_space", problem).into());
@@ -545,7 +548,11 @@ impl UnitRun<'_> {
         let run = self.run;
         let Some(scripts) = &mut self.scripts else {
             context.transaction().require_own_thread()?;
-            return Err(Failure::internal("only the executor runs scripts").into());
+            return Err(Failure::internal(
+                "a script ran on a path that does not support scripts; this is a bug in Cirrus, \
+                 please report it",
+            )
+            .into());
         };
 
         // The request's own key may be that of another command, which was only sent together with
@@ -622,7 +629,8 @@ impl UnitRun<'_> {
         context.spend(transaction.write_set_bytes() / 16)?;
         let mut writes = transaction.written_after(self.run.start, Table::Data);
         if writes.any(|(written_key, _)| written_key == stored_key) {
-            let message = "a unit cannot watch a key that it has deleted";
+            let message = "WATCH cannot run in the same batch of commands that deleted the key; \
+                           send WATCH separately";
             return Err(Failure::new(Reason::ConditionFailed, message).into());
         }
 

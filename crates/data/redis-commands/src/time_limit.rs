@@ -79,7 +79,7 @@ impl RequestClock {
 
         let message = format!(
             "the request was stopped after {actual_ms} ms of CPU time, at the limit of {limit_ms} \
-             ms (see limits.call_cpu_ms)"
+             ms (see limits.call_cpu_ms); process less data in each command"
         );
         Failure::new(Reason::ResultTooLarge, message)
             .with("field", "cpu_ms")

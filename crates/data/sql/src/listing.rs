@@ -165,7 +165,8 @@ fn add_if_matching(
 ) -> Result<DatabaseId, Failure> {
     let Some(id) = database_of_entry(key) else {
         return Err(Failure::internal(
-            "the key of a database's entry names no database",
+            "a stored database record has a malformed key; this is a bug in Cirrus, please report \
+             it",
         ));
     };
     if filter.matches(&id) {

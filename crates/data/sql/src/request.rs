@@ -126,7 +126,10 @@ impl<'a> Request<'a> {
         if count > limit {
             let failure = Failure::new(
                 Reason::TooManyOperations,
-                format!("the request has {count} statements, above the limit of {limit}"),
+                format!(
+                    "the request has {count} statements, above the limit of {limit}; split the \
+                     statements across several requests"
+                ),
             );
             return Err(failure
                 .with("field", "statements")

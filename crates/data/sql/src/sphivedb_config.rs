@@ -99,7 +99,7 @@ impl Parser {
             if self.ddl.contains_key(dbname) {
                 return Err(Failure::invalid_field(
                     &self.section,
-                    "the section appears twice",
+                    "the section appears twice; merge the two sections",
                 ));
             }
             self.ddl.insert(dbname.to_owned(), String::new());
@@ -152,7 +152,8 @@ impl Parser {
     fn finish(self) -> Result<SphivedbConfig, Failure> {
         let dbfiles = self.dbfiles()?;
         if dbfiles.is_none() && self.ddl.is_empty() {
-            let problem = "the file has no section [ddl.DBNAME], and no range of dbfiles";
+            let problem = "the file has no section [ddl.DBNAME], and no range of dbfiles; check \
+                           that the file is a SPHiveDB server configuration";
             return Err(Failure::invalid_field("ddl", problem));
         }
 
@@ -268,7 +269,8 @@ create table addrbook ( id INTEGER PRIMARY KEY AUTOINCREMENT, gid int, addr varc
         for (text, message) in [
             (
                 String::new(),
-                "ddl: the file has no section [ddl.DBNAME], and no range of dbfiles",
+                "ddl: the file has no section [ddl.DBNAME], and no range of dbfiles; check that \
+                 the file is a SPHiveDB server configuration",
             ),
             (
                 "[Database]\nDBFileEnd = 9".to_owned(),
@@ -289,7 +291,7 @@ create table addrbook ( id INTEGER PRIMARY KEY AUTOINCREMENT, gid int, addr varc
             (with("[ddl.a]\n\n# nothing\n"), "ddl.a: is empty"),
             (
                 with("[ddl.a]\ncreate table t(x)\n[DDL.A]\ncreate table u(x)"),
-                "ddl.a: the section appears twice",
+                "ddl.a: the section appears twice; merge the two sections",
             ),
         ] {
             assert_eq!(SphivedbConfig::parse(&text).unwrap_err().message, message);

@@ -68,7 +68,8 @@ impl ParserPool {
             let late = || {
                 Failure::new(
                     Reason::DeadlineExceeded,
-                    "the deadline passed before the request was parsed",
+                    "the deadline passed before the request was parsed, so the request was not \
+                     executed; retry with a longer timeout",
                 )
             };
             timeout_at(deadline, self.run(&client.caller, meter, job))

@@ -87,8 +87,14 @@ fn public_message(failure: &Failure) -> Option<&'static str> {
         Reason::CallMemory => {
             Some("the request has exceeded its memory limit; process less data in each request")
         }
-        Reason::CallKilled => Some("the service's operator has stopped the request"),
-        Reason::OutcomeUnknown => Some("the request may or may not have taken effect"),
+        Reason::CallKilled => Some(
+            "the service's operator has stopped the request; nothing was written, so ask the \
+             operator before you retry",
+        ),
+        Reason::OutcomeUnknown => Some(
+            "the request may or may not have taken effect; check the data before you retry, or \
+             retry with the same request id",
+        ),
         Reason::NoLeader
         | Reason::NotLeader
         | Reason::NotReady

@@ -77,10 +77,12 @@ fn error_response(status: Status) -> Response {
 impl Endpoint {
     async fn answer(&self, request: Request) -> Result<Answer, Status> {
         let path = request.uri().path();
-        let method = self
-            .methods
-            .get(path)
-            .ok_or_else(|| Status::unimplemented(format!("there is no method {path:.200}")))?;
+        let method = self.methods.get(path).ok_or_else(|| {
+            Status::unimplemented(format!(
+                "there is no method {path:.200}; check the method's name, and that the node's \
+                 version supports the method"
+            ))
+        })?;
         check_content_type(request.headers())?;
         let compression = Compression::of(request.headers())?;
         let timeout = timeout::of(request.headers())?;

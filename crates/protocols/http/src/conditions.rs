@@ -176,7 +176,10 @@ impl Conditions {
         }
         let failure = Failure::new(
             Reason::ConditionFailed,
-            format!("the key has a value of version {version}"),
+            format!(
+                "the key has a value of version {version}, so the If-Match condition failed; \
+                 read the key again, and use its current version"
+            ),
         );
         Err(failure.with("version", version))
     }

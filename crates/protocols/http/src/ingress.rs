@@ -97,16 +97,22 @@ impl Ingress {
         bytes_max: impl FnOnce(&Gateway) -> usize,
     ) -> Result<Received, Failure> {
         let (parts, body) = request.into_parts();
-        let ConnectInfo(HttpConnection(connection)) = parts
-            .extensions
-            .get()
-            .ok_or_else(|| Failure::internal("the request has no connection"))?;
+        let ConnectInfo(HttpConnection(connection)) = parts.extensions.get().ok_or_else(|| {
+            Failure::internal(
+                "the request has no connection; this is a bug in Cirrus, please report it",
+            )
+        })?;
 
         self.hosts.admit(&parts.headers, connection.certificate())?;
         let gateway = self
             .gateway
             .get()
-            .ok_or_else(|| Failure::new(Reason::NotReady, "the node is starting"))?
+            .ok_or_else(|| {
+                Failure::new(
+                    Reason::NotReady,
+                    "the node is starting; retry shortly, or use another node",
+                )
+            })?
             .clone();
 
         let credentials = HeaderCredentials {

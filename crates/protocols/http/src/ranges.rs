@@ -18,7 +18,10 @@ pub(super) fn answer(headers: &HeaderMap, etag: &HeaderValue, value: Bytes) -> R
         Some(part) if part.is_empty() => {
             let problem = Problem(Failure::invalid_field(
                 RANGE.as_str(),
-                format!("is outside the value, which has {length} bytes"),
+                format!(
+                    "is outside the value, which has {length} bytes; request a range that starts \
+                     within the value"
+                ),
             ));
             ([(CONTENT_RANGE, format!("bytes */{length}"))], problem).into_response()
         }

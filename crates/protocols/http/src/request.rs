@@ -77,8 +77,12 @@ fn take_token(mut parameters: Parameters, request: &mut Request) -> Result<Param
         return Ok(parameters);
     };
 
-    let header = HeaderValue::from_bytes(&[b"Bearer ", &token[..]].concat())
-        .map_err(|_| Failure::invalid_field(ACCESS_TOKEN, "is not a valid token"))?;
+    let header = HeaderValue::from_bytes(&[b"Bearer ", &token[..]].concat()).map_err(|_| {
+        Failure::invalid_field(
+            ACCESS_TOKEN,
+            "is not a valid token; pass a token from `cirrus token create`, or a JWT",
+        )
+    })?;
     let replaced = request.headers_mut().insert(AUTHORIZATION, header);
     if replaced.is_some() {
         return Err(Failure::invalid_field(

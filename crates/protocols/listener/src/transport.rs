@@ -153,7 +153,8 @@ impl AsyncRead for Opened {
             && !tls.still_trusts(certified)
         {
             return Poll::Ready(Err(io::Error::other(
-                "the CA that signed the client's certificate is no longer trusted",
+                "the CA that signed the client's certificate is no longer trusted; get a new \
+                 certificate with `cirrus cert issue`, and connect again",
             )));
         }
 

@@ -247,7 +247,7 @@ fn command_info(names: &[Bytes]) -> Result<Reply, Error> {
     }
     if names.len() > table::COMMANDS.len() {
         return fail(format!(
-            "{} command names were given, but there are only {} commands",
+            "{} command names were given, but there are only {} commands; send fewer names",
             names.len(),
             table::COMMANDS.len()
         ));

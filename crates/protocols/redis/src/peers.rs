@@ -93,7 +93,8 @@ impl Service {
         let outcome = match tokio::time::timeout(WORK_TIMEOUT, work).await {
             Ok(outcome) => outcome,
             Err(_) => fail(format!(
-                "this command exceeded the time limit of {WORK_TIMEOUT:?} on a node"
+                "this command exceeded the time limit of {WORK_TIMEOUT:?} on a node; retry when \
+                 the node is less busy"
             )),
         };
         outcome.unwrap_or_else(|error| RedisPeerResponse {

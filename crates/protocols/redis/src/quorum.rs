@@ -9,7 +9,8 @@ use crate::backend::Backend;
 use crate::command::Command;
 use crate::session::Session;
 
-const EXPLANATION: &str = "this node has no contact with a quorum of its cluster";
+const EXPLANATION: &str = "this node has no contact with a quorum of its cluster; connect to \
+                           another node";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A subscriber that is disconnected misses messages, so a slow election gets this many checks.
 const FAILED_CHECKS_MAX: u32 = 3;

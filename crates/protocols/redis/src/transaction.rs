@@ -129,12 +129,20 @@ impl Transaction {
         self.grow(session.backend(), command)?;
 
         let Ok(result) = session.tenant.lanes.run_one(&pending).await else {
-            return fail("the connection is closing");
+            return fail(
+                "the connection is closing, so WATCH had no effect; reconnect, and start the \
+                 transaction again",
+            );
         };
         let tokens = match Reply::decode(&shape.reply(result)) {
             Some((Reply::Array(tokens), _)) => tokens,
             Some((refusal, _)) => return Ok(refusal),
-            None => return Err(Failure::internal("the reply to WATCH is malformed").into()),
+            None => {
+                return Err(Failure::internal(
+                    "the reply to WATCH is malformed; this is a bug in Cirrus, please report it",
+                )
+                .into());
+            }
         };
 
         for (key, token) in command.keys().zip(tokens) {

@@ -182,7 +182,11 @@ fn add_missing<V: Clone>(present: &mut BTreeMap<String, V>, restored: &BTreeMap<
 pub fn no_account(name: &str) -> Failure {
     Failure::invalid_field(
         "account",
-        format!("there is no account {:?}", format!("{name:.64}")),
+        format!(
+            "there is no account {:?}; create the account with `cirrus account set`, or check \
+             the name",
+            format!("{name:.64}")
+        ),
     )
 }
 
@@ -208,7 +212,7 @@ fn check_own_role(name: &str) -> Result<(), Failure> {
     check_name("role", name)?;
     if is_built_in(name) {
         Err(refused(format!(
-            "the role {name} is built in, and cannot be changed"
+            "the role {name} is built in, and cannot be changed; create a role with another name"
         )))
     } else {
         Ok(())
@@ -272,7 +276,10 @@ fn check_roles(access: &StoredAccess, roles: &[String]) -> Result<(), Failure> {
     {
         Some(role) => Err(Failure::invalid_field(
             "roles",
-            format!("there is no role {:?}", format!("{role:.64}")),
+            format!(
+                "there is no role {:?}; create the role with `cirrus role set`, or check the name",
+                format!("{role:.64}")
+            ),
         )),
         None => Ok(()),
     }

@@ -50,7 +50,11 @@ impl PublicKeys {
             None => Vec::new(),
         };
         if keys.is_empty() {
-            Err("no RSA, ECDSA or EdDSA key in \"keys\"".to_owned())
+            Err(
+                "the identity provider's key set (JWKS) has no RSA, ECDSA or EdDSA key in \
+                 \"keys\"; check the setting jwt.keys"
+                    .to_owned(),
+            )
         } else {
             Ok(PublicKeys(keys))
         }
@@ -81,14 +85,17 @@ impl Provider {
         if issuer != self.issuer {
             return Err(format!(
                 "the provider's OpenID configuration has the issuer \"{issuer:.200}\", but \
-                 jwt.issuer is {:?}",
+                 jwt.issuer is {:?}; correct the setting jwt.issuer",
                 self.issuer
             ));
         }
 
         let url = configuration["jwks_uri"].as_str();
-        url.map(str::to_owned)
-            .ok_or_else(|| "the provider's OpenID configuration has no \"jwks_uri\"".to_owned())
+        url.map(str::to_owned).ok_or_else(|| {
+            "the provider's OpenID configuration has no \"jwks_uri\"; set jwt.keys to the URL of \
+             the provider's public keys"
+                .to_owned()
+        })
     }
 
     /// Returns the caller of a JWT. It may have expired.
@@ -99,7 +106,11 @@ impl Provider {
         let refused = |problem: &dyn std::fmt::Display| {
             unauthenticated(format!("the JWT is refused: {problem}"))
         };
-        let token = SignedToken::parse(jwt).ok_or_else(|| refused(&"it is malformed"))?;
+        let token = SignedToken::parse(jwt).ok_or_else(|| {
+            refused(
+                &"it is malformed; send the whole token, with its three parts separated by dots",
+            )
+        })?;
         let claims = token.verify(&keys.0).map_err(|problem| refused(&problem))?;
         check_claim(&claims, "iss", &self.issuer).map_err(|problem| refused(&problem))?;
         self.check_audience(&claims)
@@ -110,7 +121,10 @@ impl Provider {
             None => Err(refused(&format!("its claim {name:?} must be a number"))),
         };
         if claims.get("nbf").is_some() && time_ms("nbf")? > now_ms + AHEAD_MAX_MS {
-            return Err(refused(&"it is not valid yet"));
+            return Err(refused(
+                &"it is not valid yet (claim nbf); retry later, or check the clocks of the node \
+                  and the identity provider",
+            ));
         }
 
         let name = claim(&claims, &self.name_claim)

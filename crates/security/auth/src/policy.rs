@@ -202,7 +202,10 @@ impl Policy {
 
         // 0 means that the credentials never expire.
         if caller.expires_at_ms != 0 && caller.expires_at_ms <= now_ms() {
-            let problem = format!("the credentials expired at {}", time(caller.expires_at_ms));
+            let problem = format!(
+                "the credentials expired at {}; get a new token or certificate",
+                time(caller.expires_at_ms)
+            );
             return Err(refuse_caller(caller, &problem));
         }
 
@@ -249,7 +252,10 @@ impl Policy {
         }
 
         let Some(account) = account else {
-            return Err(refuse_caller(caller, "there is no such account"));
+            return Err(refuse_caller(
+                caller,
+                "there is no such account; ask an administrator for new credentials",
+            ));
         };
         // The epoch is 0 in certificates from another authority.
         if caller.epoch != 0 && caller.epoch != account.epoch {

@@ -33,13 +33,17 @@ pub fn derive(
     let wider = |what: &str| {
         Err(Failure::new(
             Reason::PermissionDenied,
-            format!("a derived token cannot have {what}"),
+            format!(
+                "a derived token cannot have {what}; create the token with an account's \
+                 certificate or password instead"
+            ),
         ))
     };
     if !matches!(parent.kind(), CallerKind::Account | CallerKind::Jwt) {
         return Err(Failure::invalid_field(
             "account",
-            "must be set, since the caller has no account",
+            "must be set to the name of the account that the token is for (--account in the \
+             CLI), because you are not signed in with an account",
         ));
     }
     if request.ttl_ms > TTL_MAX_MS {

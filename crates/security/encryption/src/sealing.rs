@@ -102,9 +102,12 @@ impl KeyRing {
         plain: &[u8],
     ) -> Result<Bytes, Failure> {
         let leaf = self.leaf(user);
-        let secret = self
-            .prepared_key(leaf)
-            .ok_or_else(|| Failure::internal("the key ring lacks a user's encryption key"))?;
+        let secret = self.prepared_key(leaf).ok_or_else(|| {
+            Failure::internal(
+                "the key ring lacks a user's encryption key; this is a bug in Cirrus, please \
+                 report it",
+            )
+        })?;
         let header = [
             SEALED_MARK,
             &leaf.to_be_bytes(),
@@ -120,8 +123,12 @@ impl KeyRing {
     /// NOT_READY if the value is newer than this key ring; INTERNAL if it is damaged, or was sealed
     /// with another key ring.
     pub fn open(&self, table: Table, key: &[u8], sealed: &[u8]) -> Result<Option<Bytes>, Failure> {
-        let unreadable =
-            || Failure::internal("a value was encrypted with another key ring, or is damaged");
+        let unreadable = || {
+            Failure::internal(
+                "a value cannot be decrypted: it was encrypted with another key ring, or is \
+                 damaged; ask the operator to check `cirrus key status` and the node's log",
+            )
+        };
         let unmarked = sealed.strip_prefix(SEALED_MARK).ok_or_else(unreadable)?;
         let (leaf, after_leaf) = unmarked.split_first_chunk().ok_or_else(unreadable)?;
         let (generation, wrapped) = after_leaf.split_first_chunk().ok_or_else(unreadable)?;

@@ -118,7 +118,8 @@ impl Authority {
                 number,
             }),
             _ => Err(invalid(
-                "the certificate is not the CA certificate of a Cirrus cluster",
+                "the certificate is not the CA certificate of a Cirrus cluster; use a CA that \
+                 `cirrus cert init` created",
             )),
         }
     }

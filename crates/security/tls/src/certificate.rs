@@ -117,7 +117,8 @@ impl Certificate {
                     };
                     if names.is_some() {
                         return Err(invalid(
-                            "the certificate names more than one node or account",
+                            "the certificate names more than one node or account; use a separate \
+                             certificate for each node or account",
                         ));
                     }
                     names = Some(named);

@@ -119,7 +119,8 @@ impl Tls {
         let has_same_holder = renewed.is_some_and(|renewed| renewed.names == previous.names);
         if !has_same_holder {
             return Err(invalid(format!(
-                "{path}: the new certificate names another node or cluster"
+                "{path}: the new certificate names another node or cluster; install a \
+                 certificate that was issued for this node"
             )));
         }
 
@@ -164,10 +165,12 @@ impl Tls {
         // Read the counter before the files, so that a reload in between causes another check.
         let verified_at = AtomicU64::new(self.loads.load(Ordering::Acquire));
         let loaded = self.loaded();
-        let servers = loaded
-            .servers
-            .as_ref()
-            .ok_or_else(|| invalid("a server needs a certificate"))?;
+        let servers = loaded.servers.as_ref().ok_or_else(|| {
+            invalid(
+                "a server needs a certificate; put tls.crt and tls.key into the node's TLS \
+                 directory",
+            )
+        })?;
         let stream = servers[listener as usize]
             .accept(BufReader::with_capacity(READ_BUFFER_BYTES, stream))
             .await
@@ -293,7 +296,9 @@ impl Loaded {
             roots.add(authority).map_err(invalid)?;
         }
         if roots.is_empty() {
-            return Err(invalid("ca.crt contains no certificate"));
+            return Err(invalid(
+                "ca.crt contains no certificate; copy the cluster's ca.crt again",
+            ));
         }
 
         // A client may have no certificate.
@@ -378,7 +383,8 @@ impl Loaded {
             if reached != Some(expected) {
                 let reached = reached.unwrap_or_default();
                 return Err(invalid(format!(
-                    "the peer has the certificate of node {reached}, not of node {expected}"
+                    "the peer has the certificate of node {reached}, not of node {expected}; \
+                     check the nodes' addresses and TLS directories"
                 )));
             }
         }
@@ -457,9 +463,17 @@ pub(crate) fn certified_key(
 ) -> io::Result<CertifiedKey> {
     let chain = certificates(&contents.chain)?;
     if chain.is_empty() {
-        return Err(invalid("tls.crt contains no certificate"));
+        return Err(invalid(
+            "tls.crt contains no certificate; copy the file again, or get a new certificate with \
+             `cirrus cert issue`",
+        ));
     }
     let mut keys = PrivateKeyDer::pem_slice_iter(contents.keys.as_bytes()).flatten();
     keys.find_map(|key| CertifiedKey::from_der(chain.clone(), key, provider).ok())
-        .ok_or_else(|| invalid("tls.key does not contain the private key for tls.crt"))
+        .ok_or_else(|| {
+            invalid(
+                "tls.key does not contain the private key for tls.crt; copy both files from the \
+                 same source",
+            )
+        })
 }

@@ -53,13 +53,18 @@ impl ServerCertVerifier for NodeVerifier {
             Certificate::from_der(end_entity).map_err(|error| Error::General(error.to_string()))?;
         if certificate.node_id().is_none() {
             return Err(Error::General(
-                "the server's certificate is not the certificate of a Cirrus node".to_owned(),
+                "the server's certificate is not the certificate of a Cirrus node; check the \
+                 endpoint's address"
+                    .to_owned(),
             ));
         }
 
         match self.cluster_id.as_deref() {
             Some(expected) if certificate.cluster_id() != Some(expected) => {
-                let problem = format!("the node does not belong to cluster {expected}");
+                let problem = format!(
+                    "the node does not belong to cluster {expected}; check the endpoints, and \
+                     that your credentials are for the cluster that you want"
+                );
                 return Err(Error::General(problem));
             }
             // A node's address may change, so its cluster counts instead of its host name.

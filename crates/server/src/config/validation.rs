@@ -297,7 +297,7 @@ fn encryption(config: &ServerConfig) -> Result<(), ConfigError> {
     require(
         key_ring.is_none() || key_dir.is_some() || key_command.is_some(),
         "encryption.key_ring",
-        "needs key_dir or key_command",
+        "needs key_dir or key_command; set one of them, or remove key_ring",
     )?;
 
     let is_inside = key_dir

@@ -201,7 +201,7 @@ impl NodeService {
                     Box::pin(node.security().peers().answer_security(request, deadline)).await?;
                 execute_response::Kind::Security(response)
             }
-            None => return Err(Failure::invalid_field("kind", "must be set")),
+            None => return Err(Failure::invalid_field("kind", "one must be set")),
         };
 
         // Only the answer to a command has an index.
@@ -236,7 +236,8 @@ fn check_sender(extensions: &http::Extensions, greeting: Option<&Greeting>) -> R
         .map_or(0, |node| node.node_id);
     if stated_id != certified_id {
         let problem = format!(
-            "the peer claims to be node {stated_id}, but has the certificate of node {certified_id}"
+            "the peer claims to be node {stated_id}, but has the certificate of node \
+             {certified_id}; start each node with its own certificate"
         );
         return Err(Failure::new(Reason::PermissionDenied, problem));
     }

@@ -105,7 +105,10 @@ impl CatalogEvaluator {
             }),
             Kind::StopShadow(request) => releases::shadows::stop(request, transaction),
 
-            _ => Err(Failure::internal("this node does not support this command")),
+            _ => Err(Failure::internal(
+                "this node does not support this command; check that all nodes run the same Cirrus \
+                 version, and otherwise report this as a bug",
+            )),
         }
     }
 
@@ -153,7 +156,10 @@ impl CatalogEvaluator {
                 Answer::SqlGetSphivedbSettings(schemas::sphivedb_settings(reads)?)
             }
             _ => {
-                let problem = format!("shard {CATALOG_SHARD} does not support this query");
+                let problem = format!(
+                    "shard {CATALOG_SHARD} does not support this query; check that all nodes run \
+                     the same Cirrus version, and otherwise report this as a bug"
+                );
                 return Err(Failure::internal(problem));
             }
         })

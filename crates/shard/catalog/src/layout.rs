@@ -121,7 +121,8 @@ fn check_splits(
     if !continues_splits(layout, before) || later_splits.any(|split| split.running) {
         return Err(Failure::invalid_field(
             "layout",
-            "shard splits must run one at a time, and cannot be undone",
+            "shard splits must run one at a time, and cannot be undone; see the planned splits \
+             with `cirrus cluster plan`",
         ));
     }
 
@@ -167,13 +168,18 @@ fn check_removals(layout: &StoredLayout, before: &StoredLayout) -> Result<(), Fa
     let removed_before = &before.removed_node_ids[..];
     let Some(newly_removed) = layout.removed_node_ids.strip_prefix(removed_before) else {
         return Err(invalid_layout(
-            "a removed node cannot rejoin the cluster under the same id".to_owned(),
+            "a removed node cannot rejoin the cluster under the same id; get a new id with `cirrus \
+             cluster add`"
+                .to_owned(),
         ));
     };
 
     for node_id in newly_removed {
         if layout.nodes.contains_key(node_id) || !may_be_removed(*node_id, before) {
-            let problem = format!("node {node_id} was not drained before its removal");
+            let problem = format!(
+                "node {node_id} was not drained before its removal; run `cirrus cluster drain` \
+                 first"
+            );
             return Err(invalid_layout(problem));
         }
     }
@@ -204,13 +210,14 @@ fn check_nodes(
     let all_are_leaving = layout.nodes.values().all(|node| node.state().is_leaving());
     if all_are_leaving && !before.nodes.is_empty() {
         return Err(invalid_layout(
-            "at least one node must stay in the cluster".to_owned(),
+            "at least one node must stay in the cluster; add another node first".to_owned(),
         ));
     }
 
     for node_id in layout.nodes.keys() {
         if catalog.get(&node_key(*node_id))?.is_none() {
-            let problem = format!("node {node_id} is not in the cluster");
+            let problem =
+                format!("node {node_id} is not in the cluster; `cirrus status` lists the nodes");
             return Err(invalid_layout(problem));
         }
     }
@@ -223,7 +230,8 @@ fn check_voters(layout: &StoredLayout) -> Result<(), Failure> {
         let are_ascending = shard.voters.is_sorted_by(|a, b| a < b);
         if shard.voters.is_empty() || !are_nodes || !are_ascending {
             return Err(invalid_layout(format!(
-                "the voters of shard {shard_id} must be one or more nodes, in ascending order"
+                "the voters of shard {shard_id} must be one or more nodes, in ascending order; \
+                 this is a bug in Cirrus, please report it"
             )));
         }
     }

@@ -93,7 +93,10 @@ pub(crate) fn in_load_order(
 pub fn version(reads: &dyn Reads, name: &str, version: u64) -> Result<Versioned, Failure> {
     if let Some(header) = reads.get(&version_key(VERSION_PREFIX, name, version))? {
         let Some(source) = reads.get(&version_key(SOURCE_PREFIX, name, version))? else {
-            let text = format!("the catalog has {name} version {version} without its source");
+            let text = format!(
+                "the catalog has {name} version {version} without its source; this is a bug in \
+                 Cirrus, please report it"
+            );
             return Err(Failure::internal(text));
         };
         return Ok(Versioned {
@@ -282,7 +285,7 @@ pub(super) fn headers(reads: &dyn Reads, name: &str) -> Result<Vec<v1::Library>,
 pub(crate) fn library_not_found(name: &str) -> Failure {
     Failure::new(
         Reason::LibraryNotFound,
-        format!("there is no library named {name:?}"),
+        format!("there is no library named {name:?}; `cirrus proc list` lists the libraries"),
     )
     .with("library", name)
 }
@@ -290,7 +293,10 @@ pub(crate) fn library_not_found(name: &str) -> Failure {
 fn version_not_found(name: &str, version: u64) -> Failure {
     Failure::new(
         Reason::LibraryNotFound,
-        format!("library {name} has no version {version}"),
+        format!(
+            "library {name} has no version {version}; `cirrus proc versions {name}` lists the \
+             versions"
+        ),
     )
     .with("library", name)
     .with("version", version)
@@ -357,9 +363,12 @@ impl Active {
     }
 
     pub(super) fn new(stored: pb::StoredLibrary) -> Result<Self, Failure> {
-        let header = stored
-            .library
-            .ok_or_else(|| Failure::internal("the catalog has a library without a header"))?;
+        let header = stored.library.ok_or_else(|| {
+            Failure::internal(
+                "the catalog has a library without a header; this is a bug in Cirrus, please \
+                 report it",
+            )
+        })?;
 
         // An entry without a history has one version, which has been active since its upload.
         let predates_versions = stored.history.is_none();

@@ -153,7 +153,8 @@ fn check_pins_are_required(
             .any(|requirement| requirement.name == pin.name && !requirement.written.contains('@'));
         if !is_required {
             let problem = format!(
-                "library {} does not require {} without a version, so there is nothing to pin",
+                "library {} does not require {} without a version, so there is nothing to pin; \
+                 remove the pin",
                 request.name, pin.name
             );
             return Err(Failure::invalid_field("pins", problem));

@@ -152,7 +152,8 @@ pub fn change(
         Some(rollout) if rollout.state() != State::Done => rollout,
         _ => {
             let text = format!(
-                "dbname {:?} has no unfinished schema rollout",
+                "dbname {:?} has no unfinished schema rollout; check the schema with `cirrus sql \
+                 schema status`",
                 request.dbname
             );
             return Err(Failure::new(Reason::ChangeRefused, text));

@@ -75,7 +75,10 @@ pub(crate) fn last_number(reads: &dyn Reads, dbname: &str) -> Result<u64, Failur
 pub fn not_found(dbname: &str) -> Failure {
     Failure::new(
         Reason::SchemaNotFound,
-        format!("no schema is stored for dbname {dbname:?}"),
+        format!(
+            "no schema is stored for dbname {dbname:?}; check the name, or store a schema with \
+             `cirrus sql schema set`"
+        ),
     )
     .with("dbname", dbname)
 }
@@ -107,7 +110,10 @@ pub fn check_count(reads: &dyn Reads) -> Result<(), Failure> {
         return Ok(());
     }
 
-    let problem = format!("the cluster has {count} schemas, which is the limit");
+    let problem = format!(
+        "the cluster has {count} schemas, which is the limit; add the tables to an existing \
+         dbname's schema"
+    );
     Err(Failure::invalid_field("dbname", problem)
         .with("actual", count)
         .with("limit", SCHEMAS_MAX))

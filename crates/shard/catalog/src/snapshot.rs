@@ -86,9 +86,10 @@ impl CatalogSnapshot {
     #[cold]
     fn explain_damage(&self, failure: Failure) -> Failure {
         match self.replica.upgrade() {
-            Some(replica) if replica.is_repairable_damage(&failure) => {
-                not_ready("this node's catalog has a damaged block, and has not been rebuilt yet")
-            }
+            Some(replica) if replica.is_repairable_damage(&failure) => not_ready(
+                "this node's catalog has a damaged block, and has not been rebuilt yet; retry on \
+                 another node",
+            ),
             _ => failure,
         }
     }

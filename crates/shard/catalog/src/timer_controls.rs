@@ -228,7 +228,7 @@ fn check_pause(pause: &TimerPause) -> Result<(), Failure> {
     let is_no_user = |user: &&Bytes| user.is_empty() || routing_key(user) != &user[..];
     if let Some(user) = pause.users.iter().find(is_no_user) {
         let problem = format!(
-            "must be names without a hash tag, not \"{}\"",
+            "must be plain user names without a hash tag (braces), not \"{}\"",
             user.escape_ascii()
         );
         return Err(Failure::invalid_field("users", problem));
@@ -363,7 +363,8 @@ fn update_job(
     transaction: &mut Transaction<'_>,
 ) -> Result<TimersControlled, Failure> {
     let Some(stored) = find_job(transaction, &job_key(job))? else {
-        let text = "this job to retry or drop timers no longer exists";
+        let text = "this job to retry or drop timers no longer exists; list the jobs with `cirrus \
+                    proc timers jobs`";
         return Err(Failure::new(Reason::ChangeRefused, text));
     };
     if stored.step != job.step || stored.is_done {

@@ -96,7 +96,10 @@ pub fn check_attempt(reads: &dyn Reads, restore_id: u64, attempt: u32) -> Result
     };
     if is_fenced {
         let name = UserRestoreJob::name_of(restore_id);
-        let text = format!("attempt {attempt} of {name} has ended");
+        let text = format!(
+            "attempt {attempt} of {name} has ended, because the restore finished, was cancelled or \
+             was restarted; check `cirrus jobs`"
+        );
         return Err(Failure::new(Reason::ChangeRefused, text));
     }
     Ok(())

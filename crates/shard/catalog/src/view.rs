@@ -96,7 +96,7 @@ impl CatalogHandle {
         self.find_replica(shard_id).ok_or_else(|| {
             Failure::new(
                 Reason::NoLeader,
-                format!("this node has no replica of shard {shard_id}"),
+                format!("this node has no replica of shard {shard_id}; retry on another node"),
             )
         })
     }
@@ -119,7 +119,10 @@ impl CatalogHandle {
         }
         Err(Failure::new(
             Reason::NotReady,
-            format!("the replica of shard {shard_id} is still empty"),
+            format!(
+                "this node's replica of shard {shard_id} is still empty; retry shortly, or use \
+                 another node"
+            ),
         ))
     }
 
@@ -264,7 +267,9 @@ impl CatalogHandle {
         let snapshot = self.current()?;
         // An earlier version's declaration could get a caller refused for good.
         if snapshot.is_behind {
-            return Err(not_ready("this node's catalog is being rebuilt"));
+            return Err(not_ready(
+                "this node's catalog is being rebuilt; retry shortly, or use another node",
+            ));
         }
         let found = match snapshot.runnable(&procedure, key) {
             Ok(found) => found,
@@ -304,7 +309,8 @@ impl CatalogHandle {
 
 fn not_reached(index: u64, wait: Duration) -> Failure {
     not_ready(&format!(
-        "this node's catalog did not catch up to log entry {index} within {} ms; retry the request",
+        "this node's catalog (cluster metadata) did not catch up to log entry {index} within {} \
+         ms; retry the request",
         wait.as_millis()
     ))
 }

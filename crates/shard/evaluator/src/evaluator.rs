@@ -118,7 +118,11 @@ impl ShardEvaluator {
     ) -> Outcome {
         let properties = describe(command).properties();
         if !properties.shards.include(self.shard_id) {
-            let problem = format!("shard {} does not support this command", self.shard_id);
+            let problem = format!(
+                "shard {} does not support this command; check that all nodes run the same Cirrus \
+                 version, and otherwise report this as a bug",
+                self.shard_id
+            );
             return Err(Failure::internal(problem).into());
         }
 

@@ -203,5 +203,8 @@ pub(crate) fn databases_of(features: &mut [Box<dyn ShardFeature>]) -> AttachedDa
 }
 
 pub(crate) fn not_attached() -> Failure {
-    Failure::internal("this node does not support this request")
+    Failure::internal(
+        "this node does not support this request; check that all nodes run the same Cirrus \
+         version, and otherwise report this as a bug",
+    )
 }

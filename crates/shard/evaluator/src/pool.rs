@@ -127,6 +127,8 @@ impl<T: Send + 'static> ReadPool<T> {
 }
 
 fn deadline_passed(name: &str) -> Failure {
-    let problem = format!("the deadline passed while the {name} was queued");
+    let problem = format!(
+        "the deadline passed while the {name} was queued; the node is busy, so retry with backoff"
+    );
     Failure::new(Reason::DeadlineExceeded, problem)
 }

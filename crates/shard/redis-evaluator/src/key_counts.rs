@@ -110,7 +110,7 @@ impl KeyCounts {
 
         let shared = self.baseline_of(&job.subject);
         let Ok(mut baseline) = tokio::time::timeout_at(deadline, shared.lock_owned()).await else {
-            let problem = "the deadline passed while the keys were being counted";
+            let problem = "the deadline passed while the keys were being counted; retry shortly";
             return Err(Failure::new(Reason::DeadlineExceeded, problem));
         };
 

@@ -520,7 +520,12 @@ impl Unit {
         self.activity.begin_commit()?;
         let step = self.step(Step::Finish(Box::new(finish)));
         let executed = self.shard.execute(step, step_deadline()).await?;
-        result_of(executed).ok_or_else(|| Failure::internal("a large unit has no result"))
+        result_of(executed).ok_or_else(|| {
+            Failure::internal(
+                "a large Redis command returned no result; this is a bug in Cirrus, please report \
+                 it",
+            )
+        })
     }
 
     /// Frees the replaced pages at once if they count towards a quota. A removal would otherwise
@@ -578,6 +583,7 @@ fn result_of(executed: Executed) -> Option<RedisResult> {
 }
 
 fn waited_too_long() -> Failure {
-    let message = "the deadline passed while a large command was queued";
+    let message = "the deadline passed while a large command was queued; this attempt had no \
+                   effect, so retry with backoff";
     Failure::new(Reason::DeadlineExceeded, message)
 }

@@ -94,12 +94,13 @@ impl ReplyReader {
 }
 
 fn unknown_reply() -> Failure {
-    let message = "the rest of the reply is no longer available on the node that ran the command";
+    let message = "the rest of the reply is no longer available on the node that ran the command; \
+                   any writes took effect, so repeat the command only if it is read-only";
     Failure::new(Reason::ConditionFailed, message)
 }
 
 fn waited_too_long() -> Failure {
-    let message =
-        "the deadline passed while the request for the next part of a large reply was queued";
+    let message = "the command has already run, but the deadline passed while its large reply was \
+                   being fetched; repeat the command only if it is read-only";
     Failure::new(Reason::DeadlineExceeded, message)
 }

@@ -38,8 +38,9 @@ impl ReplyRights {
         }
 
         let Some(keys) = &self.keys else {
-            let message = "permissions changed while the reply was being sent, and the reply has \
-                           too many keys to check again; the command has already run";
+            let message = "the command has already run, but its reply was cut off because \
+                           permissions changed meanwhile; repeat the command only if it is \
+                           read-only";
             return Err(Failure::new(Reason::ConditionFailed, message));
         };
         rights.check_quietly(&policy, caller, |check| {

@@ -36,7 +36,8 @@ impl ShardRedis {
         transaction: &mut Transaction<'_>,
     ) -> Result<RedisExecuteResponse, Failure> {
         if self.node.rights.erasures_of(routing_key(&step.key))? != step.erasures {
-            let message = "the user was erased while its command ran";
+            let message = "the user was erased while its command ran (`cirrus erase-user`); retry \
+                           only if you want to store new data for that user";
             return Err(Failure::new(Reason::ChangeRefused, message));
         }
         let runner = self.runner.get_or_insert_default();

@@ -31,7 +31,7 @@ impl From<Malformed> for std::io::Error {
 pub(crate) fn not_leader(shard_id: u32) -> Failure {
     Failure::new(
         Reason::NotLeader,
-        format!("this node is not the leader of shard {shard_id}"),
+        format!("this node is not the leader of shard {shard_id}; retry on another node"),
     )
 }
 

@@ -141,7 +141,10 @@ impl<'a> Linker<'a> {
 
         let (name, _) = wanted;
         let chain: Vec<String> = resolving.iter().chain([wanted]).map(as_written).collect();
-        let problem = format!("{name} requires itself: {}", chain.join(" → "));
+        let problem = format!(
+            "{name} requires itself: {}; move the shared code to a separate library",
+            chain.join(" → ")
+        );
         Err(library_invalid(name, problem, None))
     }
 
@@ -275,7 +278,8 @@ mod tests {
         for (name, message) in [
             (
                 "a",
-                "a requires \"b\": b requires \"a\": a requires itself: a → b → a",
+                "a requires \"b\": b requires \"a\": a requires itself: a → b → a; move the shared \
+                 code to a separate library",
             ),
             ("c", "c requires \"nowhere\": there is no library nowhere"),
         ] {

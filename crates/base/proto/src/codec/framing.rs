@@ -120,7 +120,9 @@ impl OneMessage {
         }
 
         let Some(missing_bytes) = (PREFIX_BYTES + length).checked_sub(self.framed.len()) else {
-            return Err(Status::internal("the body has more than one message"));
+            return Err(Status::internal(
+                "the body has more than one message, but this gRPC method takes exactly one",
+            ));
         };
         self.framed.reserve_exact(missing_bytes);
         Ok(())
@@ -134,7 +136,8 @@ impl OneMessage {
         if !self.is_complete() {
             let arrived = self.framed.len();
             return Err(Status::internal(format!(
-                "the body ended after {arrived} bytes, without a complete gRPC message"
+                "the body ended after {arrived} bytes, without a complete gRPC message; check the \
+                 connection and any proxy between client and node"
             )));
         }
 

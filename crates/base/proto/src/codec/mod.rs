@@ -97,8 +97,11 @@ impl<T: Message> Encoder for SizedEncoder<T> {
 
     fn encode(&mut self, item: T, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
         buffer.reserve(item.encoded_len());
-        item.encode(buffer)
-            .map_err(|error| Status::internal(format!("cannot encode the message: {error}")))
+        item.encode(buffer).map_err(|error| {
+            Status::internal(format!(
+                "cannot encode the message: {error}; this is a bug in Cirrus, please report it"
+            ))
+        })
     }
 
     fn buffer_settings(&self) -> BufferSettings {

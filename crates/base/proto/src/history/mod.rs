@@ -243,7 +243,7 @@ impl Failure {
     /// Creates the refusal to restore a user who was erased meanwhile. It has no name, since the
     /// catalog may store it.
     pub fn erased_during_restore() -> Failure {
-        let text = "the user was erased during the restore";
+        let text = "the user was erased during the restore, so the user's data cannot be restored";
         Failure::new(Reason::ChangeRefused, text).with(WAS_ERASED, true)
     }
 

@@ -54,7 +54,10 @@ impl UserRestoreJob {
                 Some(Failure::new(reason, self.problem.clone()))
             }
             RestoreState::Cancelled => {
-                let text = format!("{} was cancelled", self.name());
+                let text = format!(
+                    "{} was cancelled; start a new restore if you still need the data",
+                    self.name()
+                );
                 Some(Failure::new(Reason::ChangeRefused, text))
             }
             _ => None,

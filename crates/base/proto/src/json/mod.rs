@@ -58,7 +58,9 @@ fn integer_or_double<T>(
     match (number.as_i64(), number.as_f64()) {
         (Some(integer), _) => Ok(of_integer(integer)),
         (None, Some(double)) if number.is_f64() => Ok(of_double(double)),
-        _ => Err(format!("{number} does not fit in signed 64 bits")),
+        _ => Err(format!(
+            "{number} does not fit in signed 64 bits; send the number as a string"
+        )),
     }
 }
 

@@ -158,7 +158,10 @@ fn worst_problem(url: &str, verified: &Verified) -> Option<String> {
         ));
     }
     if verified.backups.is_empty() {
-        return Some(format!("{url} has no complete backup"));
+        return Some(format!(
+            "{url} has no complete backup; check the URL, or make a backup with `cirrus backup \
+             create`"
+        ));
     }
     if verified.interruption.is_some() {
         return Some(format!(

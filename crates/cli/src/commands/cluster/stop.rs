@@ -80,7 +80,8 @@ async fn send(client: &Client, target: &Target) -> Result<(), CommandError> {
         Ok(_) => Ok(()),
         Err(error) => Err(CommandError::from(error).map_message(|problem| {
             format!(
-                "node {} may still be running, and other nodes may have stopped: {problem}",
+                "node {} may still be running, and other nodes may have stopped: {problem}; \
+                 check each node, and send SIGTERM to any node that still runs",
                 member.node_id
             )
         })),

@@ -41,7 +41,10 @@ pub(crate) async fn run(global: &Global, arguments: VerifyArgs) -> Outcome {
 fn verdict(shards: &[VerifyResponse]) -> Outcome {
     let different = list_shards(shards, VerifyOutcome::Different);
     if !different.is_empty() {
-        let text = format!("the replicas of these shards differ: {different}");
+        let text = format!(
+            "the replicas of these shards differ: {different}; a replica may return wrong data, \
+             so rebuild its node as docs/operations/troubleshooting.md explains"
+        );
         return Err(CommandError::local(text)
             .with("shards", different)
             .into_answer());
@@ -49,7 +52,10 @@ fn verdict(shards: &[VerifyResponse]) -> Outcome {
 
     let incomplete = list_shards(shards, VerifyOutcome::Incomplete);
     if !incomplete.is_empty() {
-        let text = format!("not all replicas of these shards could be compared: {incomplete}");
+        let text = format!(
+            "not all replicas of these shards could be compared: {incomplete}; check `cirrus \
+             status`, and run the command again when all replicas are up"
+        );
         return Err(CommandError::local(text).with("shards", incomplete));
     }
     Ok(ExitCode::SUCCESS)

@@ -65,7 +65,9 @@ impl Nodes {
     pub(super) fn keep_only(&mut self, node_id: u64) -> Result<(), CommandError> {
         self.addresses.retain(|id, _| *id == node_id);
         if self.addresses.is_empty() {
-            let message = format!("--node: the cluster has no node {node_id}");
+            let message = format!(
+                "--node: the cluster has no node {node_id}; `cirrus status` lists the nodes"
+            );
             return Err(CommandError::local(message));
         }
         Ok(())

@@ -217,7 +217,9 @@ async fn supervise(
     let can_restart_nodes = socket.is_some();
     loop {
         if processes.is_empty() && !can_restart_nodes {
-            return Err(CommandError::local("all nodes have exited"));
+            return Err(CommandError::local(
+                "all nodes have exited; check the nodes' logs, and run `cirrus dev` again",
+            ));
         }
         tokio::select! {
             () = signals.next() => break,

@@ -99,9 +99,9 @@ pub(super) fn find_dev(data_dir: Option<&Path>) -> Result<DevConnection, String>
             directories.join(", ")
         ));
     }
-    running
-        .pop()
-        .ok_or_else(|| "found no running `cirrus dev`".to_owned())
+    running.pop().ok_or_else(|| {
+        "found no running `cirrus dev`; start it first, or check --data-dir".to_owned()
+    })
 }
 
 /// Succeeds once the node answers as a member of the cluster. It need not have a leader, because

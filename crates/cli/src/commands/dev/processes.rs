@@ -54,9 +54,9 @@ impl Process {
             .kill_on_drop(true)
             .spawn()?;
 
-        let pid = child
-            .id()
-            .ok_or_else(|| io::Error::other("the process exited immediately"))?;
+        let pid = child.id().ok_or_else(|| {
+            io::Error::other("the process exited immediately; check the node's log")
+        })?;
         Ok(Process {
             plan: plan.clone(),
             pid,
@@ -142,7 +142,10 @@ impl Processes {
     /// Starts a node, and returns the id of its process.
     pub(crate) fn start(&mut self, plan: &NodePlan) -> Result<u32, String> {
         if let Some(pid) = self.pids.get(&plan.node_id) {
-            return Err(format!("node {} is running (pid {pid})", plan.node_id));
+            return Err(format!(
+                "node {} is running (pid {pid}), so there is nothing to start",
+                plan.node_id
+            ));
         }
 
         let Process {
@@ -166,7 +169,9 @@ impl Processes {
     /// Sends a signal to a node, and returns the id of its process.
     pub(crate) fn signal_node(&self, node_id: u64, signal: Signal) -> Result<u32, String> {
         let Some(&pid) = self.pids.get(&node_id) else {
-            return Err(format!("node {node_id} is not running"));
+            return Err(format!(
+                "node {node_id} is not running, so there is nothing to stop"
+            ));
         };
         kill(Pid::from_raw(pid as i32), signal)
             .map_err(|error| format!("cannot send {signal} to node {node_id}: {error}"))?;

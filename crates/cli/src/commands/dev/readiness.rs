@@ -77,7 +77,10 @@ async fn check_cluster(
             Err(error) => format!("the upgrade is not finalized: {error}"),
         });
     }
-    ready.ok_or_else(|| "all nodes were removed from the cluster".to_owned())
+    ready.ok_or_else(|| {
+        "all nodes were removed from the cluster; use another --data-dir to create a new cluster"
+            .to_owned()
+    })
 }
 
 async fn connect(nodes: &[NodePlan], credentials: &Credentials) -> Result<Client, String> {

@@ -99,7 +99,12 @@ async fn wait(
     following.await.map_err(|error| {
         let name = UserRestoreJob::name_of(restore_id);
         CommandError::from(error)
-            .map_message(|message| format!("the outcome of {name} is not known: {message}"))
+            .map_message(|message| {
+                format!(
+                    "the outcome of {name} is not known: {message}; check with `cirrus jobs \
+                     follow {name}`"
+                )
+            })
             .with("restore_id", transaction_text(restore_id))
     })
 }

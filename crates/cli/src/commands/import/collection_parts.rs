@@ -31,7 +31,8 @@ impl CollectionParts {
             None if part.number == 1 && self.unfinished.is_none() => line,
             None => {
                 return Err(format!(
-                    "part: number {} of key {} is out of order",
+                    "part: number {} of key {} is out of order; import the export's lines in \
+                     their original order",
                     part.number,
                     cell(&line.key)
                 ));
@@ -55,7 +56,8 @@ impl CollectionParts {
             return Ok(());
         };
         Err(format!(
-            "the export is incomplete: part {} of key {} is missing or damaged",
+            "the export is incomplete: part {} of key {} is missing or damaged; export the data \
+             again",
             next.number,
             cell(&collection.key)
         ))

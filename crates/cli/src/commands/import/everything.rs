@@ -266,7 +266,8 @@ impl Definitions {
                 self.leave_library(name, line).await
             }
             LibraryState::Refused => {
-                let problem = "skipped, because an earlier version of this library was refused";
+                let problem = "skipped, because an earlier version of this library was refused; \
+                               fix that version, and repeat the import";
                 Err(Failure::invalid_field("name", problem).into())
             }
         }
@@ -381,7 +382,11 @@ async fn is_present(client: &Client, line: &Line) -> Result<bool, ClientError> {
         | Line::Database { .. }
         | Line::Timer(_)
         | Line::Message(_)
-        | Line::End { .. } => Err(Failure::internal("this line cannot be looked up").into()),
+        | Line::End { .. } => Err(Failure::internal(
+            "the import cannot check whether this line's item already exists; this is a bug in \
+             Cirrus, please report it",
+        )
+        .into()),
     }
 }
 
@@ -505,7 +510,11 @@ async fn define(client: &Client, line: Line) -> Result<Effect, ClientError> {
         | Line::Database { .. }
         | Line::Timer(_)
         | Line::Message(_)
-        | Line::End { .. } => Err(Failure::internal("this line is not a definition").into()),
+        | Line::End { .. } => Err(Failure::internal(
+            "the import mistook this line for a definition; this is a bug in Cirrus, please \
+             report it",
+        )
+        .into()),
     }
 }
 

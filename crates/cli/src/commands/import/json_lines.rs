@@ -107,7 +107,9 @@ impl JsonLines {
                  {FORMAT}; import with a newer version"
             )),
             Line::Begin { .. } if self.in_export => Err(
-                "the export before this line is incomplete: it has no line of type end".to_owned(),
+                "the export before this line is incomplete: it has no line of type end; export \
+                 the data again"
+                    .to_owned(),
             ),
             Line::Begin { .. } => {
                 self.in_export = true;
@@ -202,10 +204,16 @@ impl Source for JsonLines {
 
         self.parts.check_is_finished()?;
         if self.in_array {
-            return Err("the export is incomplete: its JSON array is not closed".to_owned());
+            return Err(
+                "the export is incomplete: its JSON array is not closed; export the data again"
+                    .to_owned(),
+            );
         }
         if self.in_export {
-            return Err("the export is incomplete: it has no line of type end".to_owned());
+            return Err(
+                "the export is incomplete: it has no line of type end; export the data again"
+                    .to_owned(),
+            );
         }
         Ok(None)
     }
@@ -368,7 +376,10 @@ mod tests {
         let (entries, problem) = read("[\n{\"key\":\"a\",\"value\":\"1\"}\n");
         assert_eq!(
             (entries.len(), &*problem.unwrap()),
-            (1, "the export is incomplete: its JSON array is not closed")
+            (
+                1,
+                "the export is incomplete: its JSON array is not closed; export the data again"
+            )
         );
         let (entries, problem) =
             read("{\"key\":\"a\",\"value\":\"1\"}\n{\"error\":{\"reason\":\"NO_LEADER\"}}\n");
@@ -381,7 +392,7 @@ mod tests {
         let (_, problem) = read(r#"{"type":"begin","format":1,"cluster_id":"","at_ms":0}"#);
         assert_eq!(
             problem.unwrap(),
-            "the export is incomplete: it has no line of type end"
+            "the export is incomplete: it has no line of type end; export the data again"
         );
     }
 

@@ -66,7 +66,8 @@ fn converted(pair: Pair) -> Result<Pair, String> {
         let Some(value) = counter(&pair.value) else {
             let key = pair.key.escape_ascii();
             return Err(format!(
-                "{key} is a LightCloud counter, but its value is not a whole number"
+                "{key} is a LightCloud counter, but its value is not a whole number; correct or \
+                 delete the key in the source, and repeat the import"
             ));
         };
         let key = counter_key(name)?.into();

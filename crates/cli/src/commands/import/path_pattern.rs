@@ -123,7 +123,8 @@ fn compile(pattern: &str) -> Result<Regex, &'static str> {
     }
 
     // With these flags, the expression matches any bytes, since a path need not be UTF-8.
-    Regex::new(&format!("(?s-u)^{expression}$")).map_err(|_| "a placeholder occurs twice")
+    Regex::new(&format!("(?s-u)^{expression}$"))
+        .map_err(|_| "a placeholder occurs twice; use each placeholder only once")
 }
 
 /// Parses the field `{dbfile}`, which matches only digits.

@@ -26,7 +26,9 @@ pub(super) async fn run<S: Source>(
             () = signals.next() => return Err(interrupted(&summary)),
         };
         let Some(window) = received else {
-            return Err(CommandError::local("the input reader stopped unexpectedly"));
+            return Err(CommandError::local(
+                "the input reader stopped unexpectedly; this is a bug in Cirrus, please report it",
+            ));
         };
 
         let StoredWindow {

@@ -167,8 +167,8 @@ impl Timers {
         let mut stored = Stored::default();
         for batch in batches(timers) {
             if self.refused_users.borrow().contains(&user) {
-                let problem =
-                    "skipped, because an earlier timer or message of this user was refused";
+                let problem = "skipped, because an earlier timer or message of this user was \
+                               refused; fix that error, and repeat the import";
                 let error = ClientError::from(Failure::invalid_field("user", problem));
                 refuse_all(&mut stored, &batch, &error);
                 continue;

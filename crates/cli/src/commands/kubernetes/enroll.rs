@@ -31,7 +31,10 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) async fn run(global: &Global, pod: &Pod, data_dir: &Path) -> Result<(), CommandError> {
     let files = Files::at(data_dir.join("tls"));
     let Some(secret) = global.target()?.credentials.clone() else {
-        return Err(CommandError::local("--credentials is missing"));
+        return Err(CommandError::local(
+            "--credentials is missing; pass the directory in which the administrator's Secret is \
+             mounted",
+        ));
     };
     let administrator = Tls::load(Files::at(&secret))?.certificate();
     let secret_cluster_id = administrator.as_ref().and_then(Certificate::cluster_id);

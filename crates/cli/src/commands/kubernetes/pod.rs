@@ -19,7 +19,8 @@ impl Pod {
     pub(super) fn named(name: &str) -> Result<Pod, CommandError> {
         Pod::parse(name).ok_or_else(|| {
             CommandError::local(format!(
-                "pod: {name:?} does not end with an ordinal from -0 to -{}",
+                "pod: {name:?} does not end with an ordinal from -0 to -{}; use the name of a \
+                 pod of the Cirrus StatefulSet",
                 PODS_MAX - 1
             ))
         })

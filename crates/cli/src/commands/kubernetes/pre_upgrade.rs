@@ -109,7 +109,8 @@ async fn check_enough(client: &Client, staying_count: usize) -> Result<(), Comma
     if (staying_count as u64) < factor {
         let staying = counted(staying_count, "active node");
         return Err(CommandError::local(format!(
-            "replicas: {staying} would be too few for {factor} replicas of each shard"
+            "replicas: {staying} would be too few for {factor} replicas of each shard; keep more \
+             nodes, or lower the cluster's replication factor first"
         )));
     }
     Ok(())

@@ -162,7 +162,12 @@ async fn wait(
     let outcome = client.admin().follow_backfill(backfill_id, show).await;
     outcome.map_err(|error| {
         CommandError::from(error)
-            .map_message(|message| format!("the outcome of {name} is not known: {message}"))
+            .map_message(|message| {
+                format!(
+                    "the outcome of {name} is not known: {message}; check with `cirrus jobs \
+                     follow {name}`"
+                )
+            })
             .with("job", name.as_str())
     })
 }

@@ -112,7 +112,7 @@ fn shipped_library(name: String) -> Result<NamedSource, CommandError> {
             source: source.into(),
         }),
         None => Err(CommandError::local(format!(
-            "there is no built-in library {name:?}"
+            "there is no built-in library {name:?}; check the name, or pass the path of a Lua file"
         ))),
     }
 }

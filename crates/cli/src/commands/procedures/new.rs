@@ -37,7 +37,11 @@ pub(super) fn run(global: &Global, name: &str, directory: &Path) -> Outcome {
     let luau_library = directory.join(format!("{name}.luau"));
     for file in [&luau_library, &library, &tests] {
         if file.symlink_metadata().is_ok() {
-            let problem = at(file, "already exists; nothing was written");
+            let problem = at(
+                file,
+                "already exists; nothing was written; choose another name, or move the existing \
+                 file away",
+            );
             return Err(CommandError::local(problem));
         }
     }

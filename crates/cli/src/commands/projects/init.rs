@@ -61,7 +61,8 @@ pub(super) fn run(format: Format, directory: &Path, name: Option<String>) -> Out
         if path.symlink_metadata().is_ok() {
             return Err(CommandError::local(at(
                 &path,
-                "already exists; nothing was written",
+                "already exists; nothing was written; use an empty directory, or move the \
+                 existing file away",
             )));
         }
     }

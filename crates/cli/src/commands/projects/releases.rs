@@ -18,7 +18,9 @@ pub(super) async fn list(global: &Global, project: Option<String>) -> Outcome {
 
     let listing = client.admin().list_releases(&project).await?;
     if listing.releases.is_empty() {
-        let problem = format!("project {project} has no releases");
+        let problem = format!(
+            "project {project} has no releases; check the name, or run `cirrus deploy` first"
+        );
         return Err(with_projects(&problem, &listing.projects).into_answer());
     }
 
@@ -49,7 +51,9 @@ pub(super) async fn choose_project(
 
 fn with_projects(problem: &str, projects: &[String]) -> CommandError {
     if projects.is_empty() {
-        return CommandError::local("nothing has been deployed to this cluster");
+        return CommandError::local(
+            "nothing has been deployed to this cluster; run `cirrus deploy` first",
+        );
     }
     CommandError::local(format!(
         "{problem}; the cluster has {}",

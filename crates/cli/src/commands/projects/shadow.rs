@@ -101,7 +101,9 @@ impl ShadowedDeploy<'_> {
         loop {
             let findings = admin.get_shadow(self.project).await?;
             if findings.shadow.as_ref().map(|shadow| shadow.id) != Some(shadow_id) {
-                let problem = "nothing was deployed: another shadow has replaced this one";
+                let problem = "nothing was deployed: another shadow has replaced this one; wait \
+                               until `cirrus shadow` shows that the other shadow has ended, and \
+                               deploy again";
                 return Err(CommandError::local(problem).into_answer());
             }
             let Some(verdict) = &findings.verdict else {
@@ -198,7 +200,11 @@ pub(super) async fn show(global: &Global, project: Option<String>, stop: bool) -
     }
 
     let Some(shadow) = &findings.shadow else {
-        return Err(CommandError::local(format!("project {project} has no shadow")).into_answer());
+        return Err(CommandError::local(format!(
+            "project {project} has no shadow (a trial of new code on live calls); start one with \
+             `cirrus deploy --shadow`"
+        ))
+        .into_answer());
     };
     if global.output == Format::Json {
         output::json(&findings_object(&findings))?;

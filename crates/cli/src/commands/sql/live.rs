@@ -23,7 +23,8 @@ pub(super) async fn run(global: &Global, request: SqlQueryRequest) -> Outcome {
         match result {
             Ok(LiveResult::Sql(response)) => results::print(global.output, &response.results)?,
             Ok(LiveResult::Call(_)) => {
-                let problem = "the node sent a procedure's result instead of a SQL result";
+                let problem = "the node sent a procedure's result instead of a SQL result; this \
+                               is a bug in Cirrus, please report it";
                 return Err(CommandError::local(problem));
             }
             Err(error) if live.has_ended() => return Err(error.into()),

@@ -64,7 +64,9 @@ pub(super) async fn run(
     }
 
     let Some(rollout) = watch(&client, &dbname, arguments.no_wait).await? else {
-        return Err(CommandError::local(format!("{dbname} has no rollout")));
+        return Err(CommandError::local(format!(
+            "{dbname} has no rollout; start one with `cirrus sql schema set --rollout`"
+        )));
     };
     match global.output {
         Format::Json => output::json(&object(&rollout))?,

@@ -112,7 +112,10 @@ fn put_request(arguments: &SetSchemaArguments) -> Result<SqlPutSchemaRequest, Co
         });
     }
     if is_folder && request.migrations.is_empty() {
-        let problem = output::at(ddl_path, "the folder has no migrations");
+        let problem = output::at(
+            ddl_path,
+            "the folder has no migrations; pass the folder that contains the migration files",
+        );
         return Err(CommandError::local(problem));
     }
     request.migrations.sort_by_key(|migration| migration.number);

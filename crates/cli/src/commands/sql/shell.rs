@@ -297,7 +297,8 @@ impl Shell {
 
         if self.awaits_commit() {
             self.report(CommandError::local(
-                "the transaction has no COMMIT, so none of its statements takes effect",
+                "the transaction has no COMMIT, so none of its statements takes effect; end the \
+                 script with COMMIT",
             ));
         }
         Ok(self.connection.close().await?)

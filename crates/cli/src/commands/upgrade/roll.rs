@@ -273,7 +273,8 @@ fn check_versions(reports: &NodeReports, version: &str) -> Result<(), CommandErr
             && details.version != version
         {
             return Err(CommandError::local(format!(
-                "node {} runs version {} instead of {version}",
+                "node {} runs version {} instead of {version}; install the same version on all \
+                 machines, and run this command again",
                 member.node_id, details.version
             )));
         }

@@ -84,7 +84,8 @@ impl Admin<'_> {
             let ended = || {
                 ClientError::new(
                     Code::Unavailable,
-                    "the node ended the stream of progress reports",
+                    "the node ended the stream of progress reports, but the backup or restore \
+                     may still be running; check `cirrus jobs`",
                 )
             };
             let error = outcome.err().unwrap_or_else(ended);

@@ -76,9 +76,12 @@ impl Admin<'_> {
                 dbname: dbname.into(),
             })
             .await?;
-        answer
-            .schema
-            .ok_or_else(|| ClientError::new(Code::Internal, "the response has no schema"))
+        answer.schema.ok_or_else(|| {
+            ClientError::new(
+                Code::Internal,
+                "the response has no schema; this is a bug in Cirrus, please report it",
+            )
+        })
     }
 
     /// Returns the schemas of all dbnames, without their DDL.
@@ -138,7 +141,8 @@ impl Admin<'_> {
         }
         Err(ClientError::new(
             Code::Unavailable,
-            "the migration's progress stream ended before the migration was complete",
+            "the migration's progress stream ended before the migration was complete; run the \
+             migration again to upgrade the remaining databases",
         ))
     }
 

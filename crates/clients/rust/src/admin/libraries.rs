@@ -29,9 +29,12 @@ impl Admin<'_> {
             ..Default::default()
         };
         let answer = self.upload_library_with(request).await?;
-        answer
-            .library
-            .ok_or_else(|| ClientError::new(Code::Internal, "the response has no library"))
+        answer.library.ok_or_else(|| {
+            ClientError::new(
+                Code::Internal,
+                "the response has no library; this is a bug in Cirrus, please report it",
+            )
+        })
     }
 
     /// Stores source code as the next version of a library, with the options of the request.
@@ -65,9 +68,12 @@ impl Admin<'_> {
         request: SetLibraryLimitsRequest,
     ) -> Result<LibraryLimits, ClientError> {
         let answer = self.raw.send(request).await?;
-        answer
-            .limits
-            .ok_or_else(|| ClientError::new(Code::Internal, "the response has no limits"))
+        answer.limits.ok_or_else(|| {
+            ClientError::new(
+                Code::Internal,
+                "the response has no limits; this is a bug in Cirrus, please report it",
+            )
+        })
     }
 
     /// Returns every version of a library, and the history of its activations.

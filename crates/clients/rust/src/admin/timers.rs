@@ -47,7 +47,8 @@ impl Admin<'_> {
             let progress = self.raw.send(request.clone()).await?;
             if progress.is_cancelled {
                 let message = format!(
-                    "the job was cancelled after it had changed up to {} timers and messages",
+                    "the job was cancelled after it had changed up to {} timers and messages; \
+                     start a new job to change the rest",
                     progress.changed
                 );
                 return Err(ClientError::new(Code::Cancelled, message));

@@ -97,10 +97,13 @@ impl PipelineSender {
     /// Queues a request. If the queue is full, waits until there is room. Fails if the stream has
     /// ended. In that case, the request was not sent.
     pub async fn send(&self, request: PipelineRequest) -> Result<(), ClientError> {
-        self.requests
-            .send(request)
-            .await
-            .map_err(|_| ClientError::new(Code::Unavailable, "the pipeline's stream has ended"))
+        self.requests.send(request).await.map_err(|_| {
+            ClientError::new(
+                Code::Unavailable,
+                "the pipeline's stream has ended, so the request was not sent; open a new \
+                 pipeline, and send the request again",
+            )
+        })
     }
 }
 

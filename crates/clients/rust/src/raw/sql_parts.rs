@@ -81,7 +81,8 @@ impl Progress {
             Ok(None) if self.complete == self.request.statements.len() => return None,
             Ok(None) => Err(ClientError::new(
                 Code::DataLoss,
-                "the stream ended before the results did",
+                "the stream ended before the results did, so the rows are incomplete; run the \
+                 query again",
             )),
             Err(error) => Err(error),
         };

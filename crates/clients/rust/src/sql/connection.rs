@@ -64,7 +64,8 @@ impl Connection {
         if self.in_transaction() {
             return Ok(());
         }
-        let problem = "the transaction has ended already";
+        let problem = "the transaction has ended already, so the statement was not run; begin a \
+                       new transaction";
         Err(Failure::new(Reason::TransactionAborted, problem).into())
     }
 
@@ -115,9 +116,11 @@ impl Connection {
     /// even if the action has failed.
     async fn run(&mut self, action: Option<Action>) -> Result<SqlResult> {
         let response = self.client.raw().send(self.request(action)).await?;
-        self.state = response
-            .connection
-            .ok_or_else(|| ClientError::malformed_answer("lacks the connection"))?;
+        self.state = response.connection.ok_or_else(|| {
+            ClientError::malformed_answer(
+                "lacks the state of the SQL connection; this is a bug in Cirrus, please report it",
+            )
+        })?;
 
         let Some(failure) = response.failure else {
             return Ok(response.result.unwrap_or_default());

@@ -45,7 +45,8 @@ impl Row {
         let Some(converted) = T::from_value(value) else {
             let wanted = std::any::type_name::<T>();
             let problem = format!(
-                "the {} value in column {name:?} cannot be converted to {wanted}",
+                "the {} value in column {name:?} cannot be converted to {wanted}; read the \
+                 column as another type, or as an Option if it can be NULL",
                 value.type_name()
             );
             return Err(Failure::invalid_field("column", problem).into());

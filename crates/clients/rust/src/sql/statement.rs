@@ -78,9 +78,11 @@ impl StatementResult {
 
     /// Converts the results of a request with one statement.
     pub(crate) fn only(mut results: Vec<SqlResult>) -> Result<Self> {
-        let result = results
-            .pop()
-            .ok_or_else(|| ClientError::malformed_answer("lacks the statement's result"))?;
+        let result = results.pop().ok_or_else(|| {
+            ClientError::malformed_answer(
+                "lacks the statement's result; this is a bug in Cirrus, please report it",
+            )
+        })?;
         Ok(StatementResult::from_message(result))
     }
 }

@@ -205,7 +205,11 @@ impl AttemptError {
             ),
             AttemptError::TimedOut(limit) => ClientError::new(
                 Code::DeadlineExceeded,
-                format!("node {node} did not answer within {} ms", limit.as_millis()),
+                format!(
+                    "node {node} did not answer within {} ms; check `cirrus status`, or set a \
+                     longer timeout",
+                    limit.as_millis()
+                ),
             ),
             AttemptError::Failed(failure) => ClientError::from(failure),
             AttemptError::Foreign(code, message) => ClientError::new(code, message),

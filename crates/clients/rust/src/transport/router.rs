@@ -126,7 +126,10 @@ impl Router {
             let value = HeaderValue::from_str(cluster_id).map_err(|_| {
                 ClientError::new(
                     tonic::Code::InvalidArgument,
-                    format!("{cluster_id:?} is not a valid cluster id"),
+                    format!(
+                        "{cluster_id:?} is not a valid cluster id; copy the id from `cirrus \
+                         status`"
+                    ),
                 )
             })?;
             // This cannot fail, since the cell is new and still empty.
@@ -154,7 +157,7 @@ impl Router {
         if table.order.is_empty() {
             return Err(ClientError::new(
                 tonic::Code::InvalidArgument,
-                "no endpoints given",
+                "no endpoints given; pass the address of at least one node, such as 127.0.0.1:7100",
             ));
         }
 

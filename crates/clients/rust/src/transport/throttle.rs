@@ -179,8 +179,8 @@ impl Throttle {
             None => "the cluster".to_owned(),
         };
         let text = format!(
-            "the request was not sent: it timed out after {} ms in the client's queue, waiting for \
-             {server} to respond to earlier requests",
+            "the request was not sent: it timed out after {} ms in the client's queue, waiting \
+             for {server} to respond to earlier requests; send fewer requests at a time",
             waited.as_millis()
         );
         ClientError::from(Failure::new(Reason::MailboxFull, text).retry_after(ASK_AGAIN_MAX))

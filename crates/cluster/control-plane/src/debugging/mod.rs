@@ -156,7 +156,12 @@ impl Debugging {
 
     fn telemetry(&self) -> Result<Arc<dyn Telemetry>, Failure> {
         let telemetry = self.telemetry.get().cloned();
-        telemetry.ok_or_else(|| Failure::internal("this node has no process of its own"))
+        telemetry.ok_or_else(|| {
+            Failure::internal(
+                "log levels and diagnostics are unavailable, because this node does not run as its \
+                 own `cirrus serve` process",
+            )
+        })
     }
 
     /// Returns the node that a request concerns; `None` if that is this one.
@@ -167,11 +172,15 @@ impl Debugging {
         }
 
         let Some(node) = self.cluster.members().remove(&node_id) else {
-            let problem = format!("the cluster has no node {node_id}");
+            let problem =
+                format!("the cluster has no node {node_id}; `cirrus status` lists the nodes");
             return Err(Failure::invalid_field("node_id", problem));
         };
         if !self.replication.can_call(node_id) {
-            let text = format!("node {local_id} does not reach node {node_id}");
+            let text = format!(
+                "node {local_id} does not reach node {node_id}; send the request directly to node \
+                 {node_id}, or check `cirrus status`"
+            );
             return Err(Failure::new(Reason::NotReady, text));
         }
         Ok(Some(Recipient::from(&node)))

@@ -102,7 +102,12 @@ impl Definitions {
         let answer = self.router.ask_catalog(query, deadline).await?;
         let result = pb::SqlGetSchemaResult::try_from(answer)?;
 
-        let missing = || Failure::internal("the catalog has answered without a schema");
+        let missing = || {
+            Failure::internal(
+                "the cluster's response lacks the requested schema; this is a bug in Cirrus, \
+                 please report it",
+            )
+        };
         result.schema.ok_or_else(missing)
     }
 

@@ -98,7 +98,8 @@ impl Membership {
                 return Ok(());
             }
             return Err(conflict(format!(
-                "node {} belongs to cluster {}",
+                "node {} belongs to cluster {} already, and cannot be part of a new cluster; \
+                 remove the node from --join",
                 self.cluster.node_id(),
                 membership.cluster_id
             )));
@@ -110,7 +111,8 @@ impl Membership {
             .any(|founder| has_same_data(founder, local));
         if !is_founder {
             return Err(conflict(format!(
-                "cluster {} was created without node {}",
+                "cluster {} was created without node {}; restart the node with --join and without \
+                 --expect to add it to that cluster",
                 founding.cluster_id, local.node_id
             )));
         }

@@ -86,7 +86,8 @@ impl Membership {
         let silent = found.silent();
         if !silent.is_empty() {
             let text = format!(
-                "node {} gets no answer from {}{}",
+                "node {} gets no answer from {}{}; check that all nodes in --join are running and \
+                 reachable",
                 local.node_id,
                 silent.join(", "),
                 found.tls_hint()

@@ -99,7 +99,7 @@ impl Membership {
             if !is_expected && self.cluster.info().is_none() {
                 let text = format!(
                     "node {} was started with an --expect that does not match the size of the new \
-                     cluster",
+                     cluster; restart that node with the correct number, or without --expect",
                     self.cluster.node_id()
                 );
                 return Err(Failure::new(Reason::NodeConflict, text));

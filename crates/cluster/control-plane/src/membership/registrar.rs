@@ -66,7 +66,8 @@ impl Registrar {
         let has_cluster = !greeting.cluster_id.is_empty();
         if has_cluster && greeting.cluster_id != membership.cluster_id {
             return Err(conflict(format!(
-                "the node belongs to cluster {}, not to {}",
+                "the node belongs to cluster {}, not to {}; correct --join, or start the node with \
+                 an empty data directory",
                 greeting.cluster_id, membership.cluster_id
             )));
         }

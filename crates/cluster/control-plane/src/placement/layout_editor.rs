@@ -165,7 +165,8 @@ impl LayoutEditor {
         if moves_replicas || removes_nodes || runs_splits {
             return Err(Failure::invalid_field(
                 "layout",
-                "only the catalog's leader moves replicas, runs splits and removes nodes",
+                "only the catalog's leader moves replicas, runs splits and removes nodes; this is \
+                 a bug in Cirrus, please report it",
             ));
         }
         Ok(())

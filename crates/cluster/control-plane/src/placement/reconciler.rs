@@ -324,13 +324,19 @@ async fn quiesce_for(
 
     // A hand-over to a node that has gone in the meantime would stall the shard's writes.
     if !replication.is_connected(node_id) {
-        let text = format!("node {node_id} is no longer reachable");
+        let text = format!(
+            "node {node_id} is no longer reachable, so it cannot become the shard's leader; check \
+             `cirrus status`"
+        );
         return Err(Failure::new(Reason::NoLeader, text));
     }
     // One that has begun to stop in the meantime may already have handed over its own shards.
     let was_fit = !observations.unfit.contains(&node_id);
     if was_fit && replication.unfit_to_lead().contains(&node_id) {
-        let text = format!("node {node_id} is no longer fit to lead");
+        let text = format!(
+            "node {node_id} is stopping or unhealthy, so it cannot become the shard's leader; \
+             check `cirrus status`"
+        );
         return Err(Failure::new(Reason::NoLeader, text));
     }
     Ok(Some(quiesced))
@@ -345,11 +351,11 @@ async fn take_step(
 ) -> Result<(), Failure> {
     tracing::info!(shard = shard.id(), ?step, "placement");
     let member = |id| {
-        observations
-            .members
-            .get(&id)
-            .cloned()
-            .ok_or_else(|| Failure::internal(format!("node {id} is unknown")))
+        observations.members.get(&id).cloned().ok_or_else(|| {
+            Failure::internal(format!(
+                "node {id} is not a known member of the cluster; check `cirrus status`"
+            ))
+        })
     };
 
     let follows_layout = matches!(

@@ -72,7 +72,10 @@ impl Draft {
 
         if wanted < planned {
             let text = if self.layout.planned_splits.is_empty() {
-                format!("the cluster has {planned} shards already, and shards cannot be merged")
+                format!(
+                    "the cluster has {planned} shards already, and shards cannot be merged; ask \
+                     for a larger number of shards"
+                )
             } else {
                 format!(
                     "{planned} shards are planned already; to cancel the waiting splits, run \
@@ -360,7 +363,8 @@ fn wanted_shard_count(request: &SplitShardsRequest, planned: u32) -> Result<u32,
     // With a named shard, only one number is right, which a later check names.
     let is_too_high = !names_shard && wanted > SHARDS_MAX;
     if wanted == 0 || is_too_high {
-        let problem = format!("must be {planned} to {SHARDS_MAX}, not {wanted}");
+        let problem =
+            format!("the total number of shards must be {planned} to {SHARDS_MAX}, not {wanted}");
         return Err(Failure::invalid_field("shard_count", problem));
     }
     Ok(wanted)

@@ -348,8 +348,7 @@ impl Recovery {
                 listed(silent)
             };
             return Err(refused(format!(
-                "the list of lost nodes must match the nodes that do not answer, which are: \
-                 {expected}"
+                "--lost must list exactly the nodes that do not answer, which are: {expected}"
             )));
         }
 
@@ -359,7 +358,8 @@ impl Recovery {
             let has_broken_link = !links.cut_off_from(node_id).is_empty();
             if self.replication.can_call(node_id) || has_broken_link {
                 return Err(refused(format!(
-                    "node {node_id} is running, so the node cannot be declared lost"
+                    "node {node_id} is running, so the node cannot be declared lost; check `cirrus \
+                     status`, and stop the node or repair its network first"
                 )));
             }
         }
@@ -388,7 +388,9 @@ impl Recovery {
         let found = self.find_broken().await;
         let steps = &self.steps;
         if let Some(node_id) = found.silent.first() {
-            return Err(refused(format!("node {node_id} does not answer")));
+            return Err(refused(format!(
+                "node {node_id} does not answer; start the node, or add it to --lost"
+            )));
         }
         found.check_all_survived()?;
         self.force(&found, |_| true, deadline).await?;
@@ -519,7 +521,12 @@ impl Recovery {
             if !is_wanted(*shard_id) {
                 continue;
             }
-            let no_survivor = || refused(format!("no replica of shard {shard_id} has survived"));
+            let no_survivor = || {
+                refused(format!(
+                    "no replica of shard {shard_id} has survived: start one of the lost nodes, or \
+                     restore a backup"
+                ))
+            };
             let best = best.as_ref().ok_or_else(no_survivor)?;
             let node = found.answering.get(&best.node_id).ok_or_else(no_survivor)?;
 

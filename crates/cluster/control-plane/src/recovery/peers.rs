@@ -169,7 +169,8 @@ impl RecoveryPeers {
     async fn give_up(&self, lost: &LostNodes, deadline: Instant) -> Result<(), Failure> {
         if lost.node_ids.contains(&self.cluster.node_id()) {
             return Err(refused(format!(
-                "node {} is running, so the node cannot be declared lost",
+                "node {} is running, so the node cannot be declared lost; check `cirrus status`, \
+                 and remove the node from --lost",
                 self.cluster.node_id()
             )));
         }

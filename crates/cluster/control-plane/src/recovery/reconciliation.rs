@@ -138,7 +138,10 @@ impl Reconciliation {
 
         let shard_count = heads.shard_count();
         if shard_count > self.router.shard_count() {
-            let text = format!("the catalog does not have shard {shard_count} yet");
+            let text = format!(
+                "the cluster's metadata does not list shard {shard_count} yet, which a recent \
+                 split created; retry shortly"
+            );
             return Err(Failure::new(Reason::NotReady, text));
         }
         Ok(())
@@ -148,7 +151,10 @@ impl Reconciliation {
     pub(super) async fn check_slots(&self) -> Result<(), Failure> {
         for (shard_id, slots) in self.router.shard_map()?.shards().collect::<Vec<_>>() {
             if self.reader.log_end(shard_id).await?.slots != Some(slots) {
-                let text = format!("shard {shard_id} and the catalog disagree about a split");
+                let text = format!(
+                    "a split of shard {shard_id} was interrupted, and the cluster's metadata does \
+                     not match the shard yet; retry shortly"
+                );
                 return Err(Failure::new(Reason::NotReady, text));
             }
         }

@@ -217,7 +217,10 @@ impl Surveyor {
     ) -> Answers<GetMetricsResponse> {
         let ask = |node: Node| async move {
             if !self.replication.can_call(node.node_id) {
-                return Err(Failure::new(Reason::NoLeader, "the node is unreachable"));
+                return Err(Failure::new(
+                    Reason::NoLeader,
+                    "the node is unreachable; check `cirrus status`",
+                ));
             }
             let recipient = Recipient::from(&node);
             let asking = self.peers.metrics(&recipient, request.clone());

@@ -120,8 +120,8 @@ impl StopOrders {
 
         let restarting = self.check_and_restart(request);
         timeout_at(deadline, restarting).await.map_err(|_| {
-            let text = "the request timed out while the node checked its installed program and \
-                        the other nodes; the node does not restart";
+            let text = "the request timed out while the node checked its installed program and the \
+                        other nodes; the node does not restart. Retry with a longer timeout";
             Failure::new(Reason::DeadlineExceeded, text)
         })?
     }
@@ -153,7 +153,10 @@ impl StopOrders {
         let level = self.replication.feature_level();
         level.require(feature_level::MIN)?;
         let Some(program) = self.program.get() else {
-            return Err(Failure::new(Reason::NotReady, "the node is still starting"));
+            return Err(Failure::new(
+                Reason::NotReady,
+                "the node is still starting; retry when the node is ready",
+            ));
         };
 
         let installed = program.check().await?;
@@ -182,7 +185,7 @@ impl StopOrders {
         if self.status.is_stopping() {
             return Err(Failure::new(
                 Reason::ChangeRefused,
-                "the node is stopping already",
+                "the node is stopping already; wait until the node has stopped",
             ));
         }
         Ok(())
@@ -201,8 +204,8 @@ impl StopOrders {
         }
         if starts != local.starts {
             let text = format!(
-                "the node has restarted: the request is for start {starts} of node {node_id}, but \
-                 the node is at start {}; read its status again",
+                "node {node_id} has restarted since its status was read (start count {}, expected \
+                 {starts}); check whether the node still needs this request",
                 local.starts
             );
             return Err(Failure::new(Reason::ChangeRefused, text));

@@ -62,7 +62,10 @@ impl Timers {
             .propagate(controlled.catalog_index, deadline)
             .await
             .map_err(|failure| {
-                failure.unfinished("the pause is stored, but not every shard has confirmed it")
+                failure.unfinished(
+                    "the pause is stored, but not every shard has confirmed it, so some timers may \
+                     still run; repeat the command",
+                )
             })?;
 
         self.await_own_catalog(&controlled, deadline).await;
@@ -110,8 +113,8 @@ impl Timers {
             )
         })?;
         if job.is_cancelled && job.changed == 0 {
-            let text =
-                "the job was cancelled, or could not reach its shards, and has changed nothing";
+            let text = "the job was cancelled, or could not reach its shards, and has changed \
+                        nothing; check `cirrus status`, and repeat the command if necessary";
             return Err(Failure::new(Reason::ChangeRefused, text));
         }
 

@@ -222,7 +222,8 @@ impl Coordinator {
         let Some(catalog) = self.archivers.led_shards().remove(&CATALOG_SHARD) else {
             return Err(Failure::new(
                 Reason::NotLeader,
-                "this node no longer leads the catalog",
+                "this node no longer leads the catalog (the cluster's metadata); the new leader \
+                 continues the backups",
             ));
         };
         self.coverage
@@ -333,8 +334,8 @@ impl Coordinator {
         }
 
         let text = format!(
-            "no node has stored version {version} of the encryption key ring at {} yet: see \
-             `cirrus key status`",
+            "no node has stored version {version} of the encryption key ring at {} yet, so the \
+             backup cannot complete: see `cirrus key status`",
             archive.url()
         );
         Err(Failure::new(Reason::ArchiveUnavailable, text))

@@ -220,11 +220,16 @@ fn conflict(url: &str, count: u32) -> Failure {
     if count <= EXPECTED_CONFLICTS_MAX {
         return Failure::new(
             Reason::NotLeader,
-            format!("another leader has written {url}/END"),
+            format!(
+                "another leader has written {url}/END; this is normal after a failover, and the \
+                 write is retried automatically"
+            ),
         );
     }
     let text = format!(
-        "{url}/END: {count} conditional writes in a row were refused (docs/operations/backups.md)"
+        "{url}/END: {count} conditional writes in a row were refused, so the archive's progress is \
+         not recorded; check that the store supports conditional writes \
+         (docs/operations/backups.md)"
     );
     Failure::new(Reason::ArchiveUnavailable, text)
 }

@@ -250,7 +250,10 @@ impl Backups {
         is_archive(&self.cluster.backups(), &url, once)?;
 
         let Ok(claimed) = tokio::time::timeout_at(deadline, self.claim(&url, full)).await else {
-            let text = format!("{url} does not answer");
+            let text = format!(
+                "{url} does not answer; check that the nodes can reach the backup location, and \
+                 retry"
+            );
             return Err(Failure::new(Reason::ArchiveUnavailable, text));
         };
         let claim = claimed?;

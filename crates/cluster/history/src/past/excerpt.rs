@@ -162,7 +162,12 @@ impl Excerpt {
         self.owners
             .get(owner)
             .map(|owner| &owner.data)
-            .ok_or_else(|| Failure::internal("an excerpt lacks its owner"))
+            .ok_or_else(|| {
+                Failure::internal(
+                    "the past data of a requested user was not loaded; this is a bug in Cirrus, \
+                     please report it",
+                )
+            })
     }
 
     /// Returns the owners in these slots.

@@ -149,11 +149,16 @@ impl Past {
         // Until a restore is complete, the history is that of its loading.
         self.cluster.check_not_restoring(None)?;
 
-        let moment = moment.ok_or_else(|| Failure::invalid_field("moment", "must be set"))?;
+        let moment = moment.ok_or_else(|| {
+            Failure::invalid_field(
+                "moment",
+                "must be set to the point in the past whose data you want",
+            )
+        })?;
         let now_ms = self.cluster.now_ms();
         if moment.before.is_none() && moment.at_ms > now_ms + FUTURE_MS_MAX {
             let problem = format!(
-                "{} is in the future; the cluster's current time is {}",
+                "{} is in the future; the cluster's current time is {}. Check the time zone",
                 time_with_ms(moment.at_ms),
                 time_with_ms(now_ms)
             );
@@ -197,9 +202,11 @@ impl Past {
                 return Ok(manifest);
             }
             let too_late = archive.manifest_until(until_ms).await?;
-            until_ms = usable_from_ms(&too_late)
-                .checked_sub(1)
-                .ok_or_else(|| Failure::internal("a backup has no time"))?;
+            until_ms = usable_from_ms(&too_late).checked_sub(1).ok_or_else(|| {
+                Failure::internal(
+                    "a backup has no timestamp; check the backups with `cirrus backup verify`",
+                )
+            })?;
         }
     }
 

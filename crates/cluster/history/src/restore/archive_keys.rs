@@ -46,7 +46,8 @@ impl ArchiveKeys {
             Err(failure) if failure.reason == Reason::NotReady => Err(failure),
             Err(failure) => {
                 let text = format!(
-                    "the archive's key ring does not decrypt the archived data: {}",
+                    "the archive's key ring does not decrypt the archived data ({}); run `cirrus \
+                     backup verify`, or choose another backup",
                     failure.message
                 );
                 Err(Failure::new(Reason::ChangeRefused, text))
@@ -239,7 +240,11 @@ async fn newer_record(
 ) -> Result<StoredEncryption, Failure> {
     let other = latest_erasures(ring_archive).await?;
     if other.key_ring_id != record.key_ring_id {
-        let problem = format!("{} has no backups with this key ring", ring_archive.url());
+        let problem = format!(
+            "the backups at {} use another encryption key ring, or none; pass newer backups of the \
+             same cluster",
+            ring_archive.url()
+        );
         return Err(Failure::invalid_field("key_ring_url", problem));
     }
     if other.version > record.version {

@@ -219,7 +219,8 @@ impl ChunkLoader {
         let layout = self.cluster.layout();
         let is_current = layout.restore_token() == request.restore_token;
         let Some(job) = layout.unfinished_restore().filter(|_| is_current) else {
-            let text = "this node has not learned of the restore's latest attempt yet";
+            let text = "this node has not learned of the restore's latest attempt yet; retry \
+                        shortly";
             return Err(Failure::new(Reason::NotReady, text));
         };
 

@@ -84,7 +84,10 @@ fn update_latest(latest: &mut StoredEncryption, effects: &[Effect]) -> Result<()
         };
 
         let record = StoredEncryption::decode(stored.clone()).map_err(|error| {
-            let text = format!("the record of erasures: {error}");
+            let text = format!(
+                "the backup's list of erased users is damaged ({error}); run `cirrus backup \
+                 verify`, and choose another backup"
+            );
             Failure::new(Reason::ArchiveDamaged, text)
         })?;
         // The nodes register their new cluster keys without raising the version.

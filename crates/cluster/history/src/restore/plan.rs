@@ -126,7 +126,10 @@ impl RestorePlan {
         if number != ANY_BACKUP && !numbers.contains(&number) {
             return Err(Failure::invalid_field(
                 "backup_number",
-                format!("{} has no backup {number}", archive.url()),
+                format!(
+                    "{} has no backup {number}; `cirrus backup list` shows the available backups",
+                    archive.url()
+                ),
             ));
         }
 
@@ -315,7 +318,9 @@ impl RestorePlan {
         let end = self.end.shards.get(&shard_id).copied().unwrap_or_default();
         if cursor.index < end.index.max(self.backup_end(shard_id)) {
             let text = format!(
-                "{} lacks the file with entry {} of shard {shard_id}",
+                "{} lacks the file with entry {} of shard {shard_id}, so later changes cannot be \
+                 restored; run `cirrus backup verify`, and choose an earlier time or another \
+                 backup",
                 self.archive.url(),
                 cursor.index + 1
             );
@@ -361,7 +366,8 @@ async fn choose_backup(
     };
     if manifest.at_ms > latest_ms {
         let problem = format!(
-            "backup {number} dates from {}, which is after the requested time",
+            "backup {number} dates from {}, which is after the requested time; choose an earlier \
+             backup or a later time",
             time_with_ms(manifest.at_ms)
         );
         return Err(Failure::invalid_field("backup_number", problem));
@@ -405,7 +411,8 @@ async fn moment_before(archive: &Archive, id: &RequestId) -> Result<Moment, Fail
     }
 
     let text = format!(
-        "{} has no change by this request after its oldest backup",
+        "{} has no change by this request after its oldest backup; check the request's id with \
+         `cirrus history`, or restore to a time with --at",
         archive.url()
     );
     Err(Failure::new(Reason::HistoryPurged, text))

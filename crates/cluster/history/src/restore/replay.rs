@@ -360,7 +360,13 @@ fn catalog_among(old_shards: &[OldShard]) -> Result<&MemoryView, Failure> {
     let catalog = old_shards
         .iter()
         .find(|shard| shard.cursor.shard_id == CATALOG_SHARD)
-        .ok_or_else(|| Failure::new(Reason::ArchiveDamaged, "the manifest lacks the catalog"))?;
+        .ok_or_else(|| {
+            Failure::new(
+                Reason::ArchiveDamaged,
+                "the backup lacks the catalog (the cluster's metadata); run `cirrus backup \
+                 verify`, and choose another backup",
+            )
+        })?;
     Ok(&catalog.collected)
 }
 
@@ -427,7 +433,8 @@ fn definitions_in(old_catalog: &MemoryView, keys: &ArchiveKeys) -> Result<Vec<Ef
 /// Whether an entry of the old cluster's state goes into memory, from where it is loaded last.
 fn is_collected(effect: &Effect) -> Result<bool, Failure> {
     let Some(description) = tables::describe(effect.table()) else {
-        let text = "the archive has a table that this version lacks";
+        let text = "the backup contains a kind of data that this version of Cirrus does not know; \
+                    restore with the version that wrote the backup, or a newer version";
         return Err(Failure::new(Reason::ArchiveDamaged, text));
     };
 

@@ -286,7 +286,9 @@ impl ClusterRestore {
             let job_id = request.job_id;
             let job = job_with_id(&layout, job_id).ok_or_else(|| unknown_job(job_id))?;
             if job.state() == RestoreState::Done {
-                return Err(refused("the restore is complete already"));
+                return Err(refused(
+                    "the restore is complete already, and can no longer be cancelled",
+                ));
             }
             let is_open = layout.restore_token() == NO_TOKEN;
             if is_open || job.state() == RestoreState::Cancelling {

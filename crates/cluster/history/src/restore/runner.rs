@@ -78,7 +78,11 @@ impl ClusterRestore {
         loop {
             tokio::time::sleep(CHECKPOINT_INTERVAL).await;
             if !self.cluster.leads_catalog() {
-                return Failure::new(Reason::NotLeader, "this node no longer leads the catalog");
+                return Failure::new(
+                    Reason::NotLeader,
+                    "this node no longer leads the catalog (the cluster's metadata); the new \
+                     leader continues the restore",
+                );
             }
             match attempt.checkpoint().await {
                 Ok(()) => {}

@@ -102,7 +102,7 @@ impl TornUsers {
             if self.bytes > NAMES_BYTES_MAX {
                 return Err(Failure::too_large(
                     Reason::ResultTooLarge,
-                    "the list of users",
+                    "the list of users with partly restored transactions",
                     self.bytes,
                     NAMES_BYTES_MAX,
                 ));

@@ -290,7 +290,7 @@ impl Comparison {
         if self.bytes > COMPARED_BYTES_MAX {
             return Err(Failure::too_large(
                 Reason::ResultTooLarge,
-                "the list of transactions",
+                "the list of transactions to check for lost writes",
                 self.bytes,
                 COMPARED_BYTES_MAX,
             ));

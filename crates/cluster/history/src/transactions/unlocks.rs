@@ -52,7 +52,8 @@ pub(crate) async fn await_unlocks(
 
         if !retries.can_retry() {
             let text = format!(
-                "transaction {} still holds a lock: see `cirrus status`",
+                "timed out waiting for transaction {}, which still holds a lock; retry the \
+                 request, and see `cirrus status` if the error persists",
                 transaction_text(first_lock.transaction_id)
             );
             return Err(Failure::new(Reason::DeadlineExceeded, text));

@@ -404,7 +404,10 @@ impl Attempt<'_> {
     fn check_restorable(&self, moments: &BTreeMap<Bytes, Moment>) -> Result<(), Failure> {
         let count = moments.len();
         if count > USERS_MAX {
-            let problem = format!("would restore {count} users, the limit is {USERS_MAX}");
+            let problem = format!(
+                "would restore {count} users, the limit is {USERS_MAX}; choose a later time, or \
+                 restore the whole cluster with `cirrus restore`"
+            );
             return Err(Failure::invalid_field("with_partners", problem));
         }
         moments

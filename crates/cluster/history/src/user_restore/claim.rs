@@ -294,7 +294,11 @@ impl<'a> Claim<'a> {
     }
 
     fn ended(&self) -> Failure {
-        let text = format!("attempt {} of the restore has ended", self.attempt);
+        let text = format!(
+            "attempt {} of the restore has ended, because the restore was cancelled, finished or \
+             taken over by another node; check `cirrus jobs`",
+            self.attempt
+        );
         Failure::new(Reason::ChangeRefused, text)
     }
 

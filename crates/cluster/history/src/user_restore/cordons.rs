@@ -125,7 +125,8 @@ impl<'a> Cordons<'a> {
             let has_users = !self.state.lock().users.is_empty();
             if has_users {
                 let text = format!(
-                    "the restore has not reached the shards of all its users for {} s",
+                    "the restore has not reached the shards of all its users for {} s; check \
+                     `cirrus status`, and the restore's state with `cirrus jobs`",
                     CORDON_LEASE.as_secs()
                 );
                 return Failure::new(Reason::OutcomeUnknown, text);

@@ -246,10 +246,12 @@ impl DesiredState {
 
     /// Returns a wanted database's pages, in parts.
     pub(super) fn parts(&self, id: &DatabaseId) -> Result<Vec<StagedPages>, Failure> {
-        let DesiredDatabase { source_id, entry } = self
-            .databases
-            .get(id)
-            .ok_or_else(|| Failure::internal("the database is not wanted"))?;
+        let DesiredDatabase { source_id, entry } = self.databases.get(id).ok_or_else(|| {
+            Failure::internal(
+                "the restore tried to load a database that it had not selected; this is a bug in \
+                 Cirrus, please report it",
+            )
+        })?;
         let prefix = cirrus_sql::page_prefix(source_id, entry.page_set);
 
         let mut pages = Vec::new();
@@ -257,7 +259,11 @@ impl DesiredState {
             let lost = || {
                 Failure::new(
                     Reason::DatabaseDamaged,
-                    format!("the history lacks page {number} of database {}", id.dbname),
+                    format!(
+                        "the backup of database {} is damaged: page {number} is missing; run \
+                         `cirrus backup verify`, and choose another time",
+                        id.dbname
+                    ),
                 )
             };
             let page = self
@@ -459,7 +465,7 @@ impl DesiredState {
 
     fn check_size(&self, parts: &str, bytes: usize, bytes_max: usize) -> Result<(), Failure> {
         let field = format!(
-            "the difference in the {parts} of {}",
+            "the data to restore ({parts}) for user {}",
             self.user.escape_ascii()
         );
         Failure::check_size(Reason::WriteSetTooLarge, &field, bytes, bytes_max)

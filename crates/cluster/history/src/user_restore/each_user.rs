@@ -212,7 +212,8 @@ impl Attempt<'_> {
         let data = sources.excerpt.data(&user.user)?;
         if user.is_copy() && !has_data(data, self.service.cluster.now_ms()) {
             let text = format!(
-                "user {} has no keys and no databases at the requested time",
+                "user {} has no keys and no databases at the requested time, so there is nothing \
+                 to copy; check the user's name and the time",
                 user.user.escape_ascii()
             );
             return Err(Failure::new(Reason::ChangeRefused, text));

@@ -95,7 +95,8 @@ fn restore_undone_by(search: &ChangeSearch) -> Option<u64> {
 fn client_has_left() -> Failure {
     Failure::new(
         Reason::OutcomeUnknown,
-        "the client has stopped reading the responses",
+        "the client has stopped reading the restore's responses, so the outcome is unknown; check \
+         `cirrus jobs`",
     )
 }
 
@@ -178,7 +179,8 @@ impl UserRestore {
             None => Err(UserRestoreJob::unknown(request.restore_id)),
             Some(RestoreState::Done) => Err(Failure::new(
                 Reason::ChangeRefused,
-                "the restore is complete already",
+                "the restore is complete already, and can no longer be cancelled; to revert the \
+                 restore, use `cirrus restore-user --undo`",
             )),
             Some(_) => Ok(CancelUserRestoreResponse {}),
         }
@@ -232,7 +234,8 @@ impl UserRestore {
         let found = self.search(search).await?;
         let has_single_databases = found.users.iter().any(|user| user.only_database.is_some());
         if request.with_partners && has_single_databases {
-            let problem = "cannot be used to undo the restore of single databases";
+            let problem = "cannot be used to undo the restore of single databases; omit this \
+                           option";
             return Err(Failure::invalid_field("with_partners", problem));
         }
 
@@ -312,7 +315,8 @@ impl UserRestore {
         let mut has_copies = !request.users.iter().all(returns_to_own_past);
         match &request.search {
             Some(_) if !request.users.is_empty() => {
-                let problem = "cannot be combined with users";
+                let problem = "cannot be combined with users; either list the users, or search for \
+                               them";
                 return Err(Failure::invalid_field("search", problem));
             }
             Some(search) => has_copies |= !search.as_user.is_empty(),
@@ -320,7 +324,8 @@ impl UserRestore {
         }
 
         if request.with_partners && has_copies {
-            let problem = "cannot be combined with as_user or only_database";
+            let problem = "cannot be combined with as_user or only_database; omit one of these \
+                           options";
             return Err(Failure::invalid_field("with_partners", problem));
         }
         Ok(())
@@ -354,7 +359,8 @@ impl UserRestore {
             if let Some(database) = &user.only_database
                 && (database.user != user.user || user.is_copy())
             {
-                let problem = "must belong to the user, and cannot be combined with as_user";
+                let problem = "must name a database of the user that is restored, and cannot be \
+                               combined with as_user";
                 return Err(Failure::invalid_field("only_database", problem));
             }
         }

@@ -315,7 +315,10 @@ impl UserRestore {
                 Ok(Author::Request(id.clone()))
             }
             Some(MadeBy::RestoreId(id)) if *id != 0 => Ok(Author::Restore(*id)),
-            _ => Err(Failure::invalid_field("search.made_by", "must be set")),
+            _ => Err(Failure::invalid_field(
+                "search.made_by",
+                "must be set to the procedure, request or restore whose changes should be undone",
+            )),
         }
     }
 
@@ -355,7 +358,8 @@ impl UserRestore {
         let number = backup_number_of(restore_id);
         if !archive.backup_numbers().await?.contains(&number) {
             let text = format!(
-                "restore {} is unknown: its id refers to backup {number}, which {} does not have",
+                "restore {} is unknown: its id refers to backup {number}, which {} does not have; \
+                 check the id with `cirrus history`",
                 transaction_text(restore_id),
                 archive.url()
             );
@@ -492,7 +496,10 @@ impl Found {
                 Ok(())
             }
             users => {
-                let problem = format!("requires exactly one user to copy, not {}", users.len());
+                let problem = format!(
+                    "requires exactly one user to copy, not {}; name a single user",
+                    users.len()
+                );
                 Err(Failure::invalid_field("as_user", problem))
             }
         }

@@ -91,7 +91,8 @@ impl Calls {
                     .await
             }
             None => Err(Failure::internal(format!(
-                "node {node_id} is no longer in the cluster"
+                "node {node_id} is no longer in the cluster; `cirrus status` lists the current \
+                 nodes"
             ))),
         }
     }
@@ -306,8 +307,18 @@ async fn follow_once(
     updates: &mpsc::Sender<(u64, NodeUpdate)>,
     has_begun: &mut bool,
 ) -> Result<(), Failure> {
-    let silent = |_| Failure::internal(format!("node {node_id} does not answer"));
-    let ended = || Failure::internal(format!("node {node_id} ended the stream"));
+    let silent = |_| {
+        Failure::internal(format!(
+            "node {node_id} does not answer, so its procedure logs are missing; check `cirrus \
+             status`"
+        ))
+    };
+    let ended = || {
+        Failure::internal(format!(
+            "node {node_id} ended the stream, so its procedure logs are missing; check `cirrus \
+             status`"
+        ))
+    };
 
     let opening = tokio::time::timeout(BEGIN_TIMEOUT, calls.follow_logs_of(node_id, request));
     // The outer error is the timeout, the inner one a failure to open the stream.

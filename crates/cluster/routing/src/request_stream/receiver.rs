@@ -79,8 +79,10 @@ impl<S, H: RequestHandler> RequestReceiver<S, H> {
 
         let unanswered = self.running.len() + self.unsent.len() + batch.requests.len();
         if unanswered > REQUESTS_MAX {
-            let problem =
-                format!("{unanswered} requests are pending, above the limit of {REQUESTS_MAX}");
+            let problem = format!(
+                "another node has sent {unanswered} pending requests, above the limit of \
+                 {REQUESTS_MAX}; this is a bug in Cirrus, please report it"
+            );
             return Err(Failure::invalid_field("requests", problem));
         }
         if self.phase == Phase::Open && !self.handler.admit(batch.requests.len()) {
@@ -89,7 +91,11 @@ impl<S, H: RequestHandler> RequestReceiver<S, H> {
 
         for request in batch.requests {
             if self.running.contains_key(&request.id) {
-                let problem = format!("request {} is running already", request.id);
+                let problem = format!(
+                    "request {} from another node is running already; this is a bug in Cirrus, \
+                     please report it",
+                    request.id
+                );
                 return Err(Failure::invalid_field("id", problem));
             }
             self.start(request);
@@ -208,7 +214,8 @@ async fn respond<H: RequestHandler>(handler: Arc<H>, request: StreamedRequest) -
         Ok(Ok(response)) => Kind::LastPart(response),
         Ok(Err(failure)) => Kind::Failure(failure.into()),
         Err(_panic) => {
-            let text = "the node has panicked while it ran the request";
+            let text = "the node has panicked while it ran the request, so a write may or may not \
+                        have taken effect; this is a bug in Cirrus, please report it";
             Kind::Failure(Failure::new(Reason::OutcomeUnknown, text).into())
         }
     };

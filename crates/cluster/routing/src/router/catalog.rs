@@ -53,8 +53,8 @@ impl Router {
             .await
             .map_err(|failure| {
                 failure.unfinished(
-                    "the change is stored, but not every shard has confirmed that the change is \
-                     in effect",
+                    "the change is stored, but not every shard has confirmed that the change is in \
+                     effect; check `cirrus status`",
                 )
             })
     }

@@ -242,7 +242,10 @@ impl Router {
         if self.is_stopping.load(Ordering::Relaxed) {
             return Err(Failure::new(
                 Reason::ShuttingDown,
-                format!("the node is stopping; {}", failure.message),
+                format!(
+                    "the node is stopping, so retry on another node; {}",
+                    failure.message
+                ),
             ));
         }
         self.cluster.check_speaks_for_cluster()?;
@@ -250,7 +253,10 @@ impl Router {
         // The replicas of a node whose log has failed never learn of a new leader.
         if failure.reason == Reason::NoLeader && self.replication.disk().has_failed {
             return Err(Failure {
-                message: format!("the node's disk has failed; {}", failure.message),
+                message: format!(
+                    "the node's disk has failed, so retry on another node; {}",
+                    failure.message
+                ),
                 ..failure
             });
         }

@@ -507,7 +507,10 @@ impl Router {
         missed: Vec<RemoteRead>,
     ) -> Result<Command, Failure> {
         let Some(query::Kind::Call(request)) = &query.kind else {
-            return Err(Failure::internal("only calls can be deferred"));
+            return Err(Failure::internal(
+                "a read that is not a procedure call was deferred; this is a bug in Cirrus, please \
+                 report it",
+            ));
         };
 
         let read_call = ReadCall {
@@ -571,7 +574,10 @@ impl Router {
             answered = self.peers.execute(leader, request, deadline) => answered,
             () = self.deposed(shard_id, leader.node_id, command) => Err(Failure::new(
                 Reason::OutcomeUnknown,
-                format!("{leader} no longer leads shard {shard_id} and does not answer"),
+                format!(
+                    "{leader} no longer leads shard {shard_id} and does not answer, so the outcome \
+                     is unknown; a retry is safe only for a read, or with the same request id"
+                ),
             )),
         }
     }

@@ -224,7 +224,10 @@ fn parent_of(shard_id: u32, layout: &StoredLayout, first_shard_count: u32) -> Op
 #[inline]
 fn home_shard(command: &Command, map: &ShardMap) -> Result<u32, Failure> {
     let Some(home_slots) = slots_of_command(command).next() else {
-        return Err(Failure::invalid_field("operations", "must name a key"));
+        return Err(Failure::invalid_field(
+            "operations",
+            "must include at least one operation on a key",
+        ));
     };
     let (shard_id, _) = map.find(home_slots.first);
     Ok(shard_id)

@@ -245,7 +245,8 @@ impl Top {
             let node = match members.get(&node_id) {
                 Some(node) if may_forward => node,
                 _ => {
-                    let problem = format!("there is no node {node_id}");
+                    let problem =
+                        format!("there is no node {node_id}; `cirrus status` lists the nodes");
                     return Err(Failure::invalid_field(field, problem));
                 }
             };
@@ -293,7 +294,8 @@ fn deadline_for_nodes(request: TopRequest, deadline: Instant) -> Result<Instant,
     let answer_time = deadline.saturating_duration_since(window_end);
     if request.window_ms > 0 && answer_time < ANSWER_TIME_MIN {
         let problem = format!(
-            "{} must be at least {} less than the request's timeout, which is {} ms",
+            "{} ms must be at least {} ms less than the request's timeout, which is {} ms; shorten \
+             the window, or raise the timeout",
             request.window_ms,
             ANSWER_TIME_MIN.as_millis(),
             deadline.saturating_duration_since(now).as_millis()

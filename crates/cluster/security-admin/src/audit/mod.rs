@@ -262,7 +262,8 @@ impl AuditLog {
                 batch = batches.recv() => match batch {
                     Ok(events) => send_wanted(&events).await?,
                     Err(RecvError::Lagged(_)) => {
-                        let text = "the client reads too slowly, and has missed events";
+                        let text = "the client reads too slowly, and has missed audit events; \
+                                    follow the audit log again, and read without pauses";
                         return Err(Failure::new(Reason::StreamIdle, text));
                     }
                     Err(RecvError::Closed) => return Ok(()),

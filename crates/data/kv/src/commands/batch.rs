@@ -133,7 +133,10 @@ fn check_operation(operation: Option<&Operation>, limits: &Limits) -> Result<usi
             // The size of its writes is checked when the statements run.
             Ok(0)
         }
-        None => Err(Failure::invalid_field("operation", "must be set")),
+        None => Err(Failure::invalid_field(
+            "operation",
+            "must be set to put, delete, increment, expire or sql",
+        )),
     }
 }
 
@@ -232,7 +235,10 @@ fn run_operation(
             Ok(write_result::Result::Expire(response))
         }
         Some(Operation::Sql(request)) => Ok(write_result::Result::Sql(sql(request, transaction)?)),
-        None => Err(Failure::invalid_field("operation", "must be set")),
+        None => Err(Failure::invalid_field(
+            "operation",
+            "must be set to put, delete, increment, expire or sql",
+        )),
     }
 }
 

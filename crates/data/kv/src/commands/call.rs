@@ -49,7 +49,10 @@ impl Description for CallRequest {
             check_key(key, limits).map_err(|failure| at_operation("more_keys", index, failure))?;
         }
         if ReadConsistency::try_from(self.consistency).is_err() {
-            let problem = format!("{} is not a ReadConsistency", self.consistency);
+            let problem = format!(
+                "{} is not a ReadConsistency; use a value of that enum, or omit the field",
+                self.consistency
+            );
             return Err(Failure::invalid_field("consistency", problem));
         }
         check_arguments(self, limits)
@@ -96,7 +99,7 @@ fn check_arguments(request: &CallRequest, limits: &Limits) -> Result<(), Failure
     if count > ARGUMENTS_MAX {
         let problem = format!(
             "the call has {count} keys and arguments after the first key, above the limit of \
-             {ARGUMENTS_MAX}"
+             {ARGUMENTS_MAX}; pass the data in one list, or make several calls"
         );
         return Err(Failure::invalid_field("args", problem)
             .with("actual", count)

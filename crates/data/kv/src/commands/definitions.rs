@@ -149,7 +149,8 @@ fn check_upload(request: &UploadLibraryRequest, limits: &Limits) -> Result<(), F
     check_pins(&request.pins)?;
     check_canary_percent(request.canary_percent)?;
     if request.stage_only && request.canary_percent != 0 {
-        let problem = "cannot be combined with stage_only";
+        let problem = "cannot be combined with stage_only, because a staged version gets no canary \
+                       traffic; set only one of the two fields";
         return Err(Failure::invalid_field("canary_percent", problem));
     }
     check_author("uploaded_by", &request.uploaded_by)
@@ -273,7 +274,10 @@ fn check_pin(pin: &LibraryPin, earlier_pins: &[LibraryPin]) -> Result<(), Failur
         return Err(Failure::invalid_field("version", "must be at least 1"));
     }
     if earlier_pins.iter().any(|earlier| earlier.name == pin.name) {
-        let problem = format!("{} is pinned twice", pin.name);
+        let problem = format!(
+            "{} is pinned twice; list each required library only once",
+            pin.name
+        );
         return Err(Failure::invalid_field("name", problem));
     }
     Ok(())

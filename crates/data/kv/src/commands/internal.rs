@@ -342,7 +342,10 @@ impl Internal for ChangeUserRestore {
 
     fn check(&self) -> Result<(), Failure> {
         if self.restore_id == 0 {
-            return Err(Failure::invalid_field("restore_id", "must be set"));
+            return Err(Failure::invalid_field(
+                "restore_id",
+                "must be set; this is a bug in Cirrus, please report it",
+            ));
         }
         Ok(())
     }
@@ -364,13 +367,18 @@ impl Internal for CordonUsers {
 
     fn check(&self) -> Result<(), Failure> {
         if self.restore_id == 0 {
-            return Err(Failure::invalid_field("restore_id", "must be set"));
+            return Err(Failure::invalid_field(
+                "restore_id",
+                "must be set; this is a bug in Cirrus, please report it",
+            ));
         }
 
         let count = self.users.len();
         let limit = crate::restoring::USERS_MAX;
         if count > limit {
-            let problem = format!("has {count} entries, above the limit of {limit}");
+            let problem = format!(
+                "has {count} entries, above the limit of {limit}; restore fewer users at a time"
+            );
             return Err(Failure::invalid_field("users", problem));
         }
         Ok(())

@@ -203,7 +203,10 @@ fn outcome_without_item(status: Status) -> ItemOutcome {
 }
 
 fn missing_mode() -> Failure {
-    Failure::invalid_field("mode", "must be set")
+    Failure::invalid_field(
+        "mode",
+        "must be set; this is a bug in Cirrus, please report it",
+    )
 }
 
 /// Converts memcached's exptime, in seconds, to an expiry in Unix milliseconds.
@@ -229,6 +232,7 @@ fn parse_counter(value: &[u8]) -> Result<u64, Failure> {
     }
     Err(Failure::new(
         Reason::NotANumber,
-        "the value is not a decimal unsigned 64-bit number",
+        "the value is not a decimal unsigned 64-bit number, so incr and decr cannot change the \
+         value",
     ))
 }

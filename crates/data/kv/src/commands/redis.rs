@@ -74,7 +74,8 @@ impl Description for RedisExecute {
         if self.within_user && !begins_with_hash_tag(&self.key) {
             return Err(Failure::invalid_field(
                 "key",
-                "must begin with a hash tag, since within_user is set",
+                "must begin with a hash tag, since within_user is set; this is a bug in Cirrus, \
+                 please report it",
             ));
         }
 

@@ -70,7 +70,10 @@ impl Description for ChangeRelease {
             Some(Change::Deploy(project)) => check_project(project, limits),
             Some(Change::Promote(promotion)) => check_name("project", &promotion.project),
             Some(Change::RollBack(rollback)) => check_name("project", &rollback.project),
-            None => Err(Failure::invalid_field("project", "must be set")),
+            None => Err(Failure::invalid_field(
+                "project",
+                "must be set to the project to deploy, promote or roll back",
+            )),
         }
     }
 

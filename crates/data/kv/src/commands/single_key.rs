@@ -414,7 +414,10 @@ impl Counter {
     fn add(&mut self, delta: i64) -> Result<(), Failure> {
         let number = self.number;
         let Some(sum) = number.checked_add(delta) else {
-            let message = format!("{number} plus {delta} does not fit in a signed 64-bit number");
+            let message = format!(
+                "{number} plus {delta} does not fit in a signed 64-bit number; use a smaller \
+                 increment, or reset the counter"
+            );
             return Err(Failure::new(Reason::IntegerOverflow, message));
         };
         self.number = sum;
@@ -450,6 +453,7 @@ pub(crate) fn get_response(value: Option<Value>) -> GetResponse {
 fn not_a_number() -> Failure {
     Failure::new(
         Reason::NotANumber,
-        "the value is not a decimal signed 64-bit number",
+        "the value is not a decimal signed 64-bit number; store counters as decimal text, such as \
+         42",
     )
 }

@@ -322,7 +322,12 @@ fn require_write_and_read(
 }
 
 fn required<R>(request: Option<&R>) -> Result<&R, Failure> {
-    request.ok_or_else(|| Failure::invalid_field("request", "must be set"))
+    request.ok_or_else(|| {
+        Failure::invalid_field(
+            "request",
+            "must be set; this is a bug in Cirrus, please report it",
+        )
+    })
 }
 
 pub(super) fn check_execute(request: &SqlExecuteRequest, limits: &Limits) -> Result<(), Failure> {
@@ -334,7 +339,10 @@ pub(super) fn check_execute(request: &SqlExecuteRequest, limits: &Limits) -> Res
 /// runs.
 pub fn named_database(database: Option<&SqlDatabase>) -> Result<&SqlDatabase, Failure> {
     match database {
-        None => Err(Failure::invalid_field("database", "must be set")),
+        None => Err(Failure::invalid_field(
+            "database",
+            "must be set to the database's user and dbname",
+        )),
         Some(database) if database.user.is_empty() => {
             Err(Failure::invalid_field("database.user", "must not be empty"))
         }

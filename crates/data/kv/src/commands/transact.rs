@@ -175,7 +175,10 @@ fn check_operation(operation: &TransactOperation, limits: &Limits) -> Result<usi
             check_nested(expire, limits)?;
             Ok(0)
         }
-        None => Err(Failure::invalid_field("operation", "must be set")),
+        None => Err(Failure::invalid_field(
+            "operation",
+            "must be set to get, put, delete, increment or expire",
+        )),
     }
 }
 
@@ -271,7 +274,10 @@ fn compare_holds(compare: &Compare, transaction: &Transaction<'_>) -> Result<boo
         Operator::LessOrEqual => Ok(ordering.is_le()),
         Operator::Greater => Ok(ordering.is_gt()),
         Operator::GreaterOrEqual => Ok(ordering.is_ge()),
-        Operator::Unspecified => Err(Failure::invalid_field("operator", "must be set")),
+        Operator::Unspecified => Err(Failure::invalid_field(
+            "operator",
+            "must be set to a comparison operator, such as OPERATOR_EQUAL",
+        )),
     }
 }
 
@@ -307,6 +313,9 @@ fn run_operation(
             let response = single_key::expire_or_fail(expire, transaction)?;
             Ok(OperationResult::Expire(response))
         }
-        None => Err(Failure::invalid_field("operation", "must be set")),
+        None => Err(Failure::invalid_field(
+            "operation",
+            "must be set to get, put, delete, increment or expire",
+        )),
     }
 }

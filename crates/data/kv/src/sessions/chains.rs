@@ -44,7 +44,7 @@ pub(super) fn check_order(
 
     let message = format!(
         "the request was not run, because the preceding request (sequence {predecessor}) has not \
-         succeeded"
+         succeeded; send both requests again, in order"
     );
     Err(Failure::new(Reason::ConditionFailed, message))
 }

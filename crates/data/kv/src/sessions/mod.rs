@@ -179,7 +179,8 @@ pub fn remember(
     };
     let Some(found) = take_admitted(transaction, id, command)? else {
         return Err(Failure::internal(
-            "a response is already stored for this request id",
+            "a response is already stored for this request id; this is a bug in Cirrus, please \
+             report it",
         ));
     };
 
@@ -301,7 +302,8 @@ pub fn check_request_id(id: &RequestId) -> Result<(), Failure> {
     }
     if id.acknowledged_below > id.sequence {
         let problem = format!(
-            "{} is above the request's own sequence {}",
+            "{} is above the request's own sequence {}; acknowledge only responses that you have \
+             received",
             id.acknowledged_below, id.sequence
         );
         return Err(Failure::invalid_field(
@@ -351,7 +353,8 @@ fn check_sent_at(transaction: &Transaction<'_>, id: &RequestId) -> Result<(), Fa
     let message = format!(
         "request_id.sent_at_ms is {sent_at_ms}, and the shard's clock shows {clock_ms}; a new \
          request may be at most {behind_max_ms} ms behind this clock and {ahead_max_ms} ms ahead \
-         of it; an earlier attempt may have taken effect"
+         of it; an earlier attempt may have taken effect, so check your data and the client's \
+         clock"
     );
     Err(Failure::new(Reason::RequestIdExpired, message).with("clock_ms", clock_ms))
 }
@@ -539,7 +542,10 @@ fn repeat(stored: StoredReply, id: &RequestId, command: &Command) -> Result<Repl
 }
 
 fn damaged_reply(error: prost::DecodeError) -> Failure {
-    Failure::internal(format!("cannot decode a stored response: {error}"))
+    Failure::internal(format!(
+        "cannot decode a stored response: {error}; stored data may be corrupt, report this to the \
+         operator"
+    ))
 }
 
 fn put(transaction: &mut Transaction<'_>, key: Bytes, message: &impl Message) {
@@ -559,7 +565,8 @@ fn expired(id: &RequestId, session: &Session) -> Failure {
     let below = session.acknowledged_below;
     let message = format!(
         "the request id with sequence {} has expired, because the client acknowledged all \
-         responses below sequence {below}; an earlier attempt may have taken effect",
+         responses below sequence {below}; an earlier attempt may have taken effect, so check your \
+         data before you repeat the write",
         id.sequence
     );
     Failure::new(Reason::RequestIdExpired, message).with("acknowledged_below", below)

@@ -52,8 +52,12 @@ pub(crate) fn decode_value(stored: impl bytes::Buf) -> Result<Value, Failure> {
         is_cache_item,
         value,
         collection,
-    } = StoredValue::decode(stored)
-        .map_err(|error| Failure::internal(format!("cannot decode a stored value: {error}")))?;
+    } = StoredValue::decode(stored).map_err(|error| {
+        Failure::internal(format!(
+            "cannot decode a stored value: {error}; stored data may be corrupt, report this to the \
+             operator"
+        ))
+    })?;
     Ok(Value {
         value,
         version,
@@ -89,14 +93,21 @@ pub(crate) struct CollectionHeader {
 
 pub(crate) fn decode_header(stored: &[u8]) -> Result<ValueHeader, Failure> {
     ValueHeader::decode(stored).map_err(|error| {
-        Failure::internal(format!("cannot decode a stored value's header: {error}"))
+        Failure::internal(format!(
+            "cannot decode a stored value's header: {error}; stored data may be corrupt, report \
+             this to the operator"
+        ))
     })
 }
 
 /// Decodes a value in one pass, and copies nothing: the value's bytes are a part of `stored`.
 pub(crate) fn decode_borrowed(stored: &[u8]) -> Result<(ValueHeader, &[u8]), Failure> {
-    let damaged =
-        |error: DecodeError| Failure::internal(format!("cannot decode a stored value: {error}"));
+    let damaged = |error: DecodeError| {
+        Failure::internal(format!(
+            "cannot decode a stored value: {error}; stored data may be corrupt, report this to the \
+             operator"
+        ))
+    };
 
     let mut header = ValueHeader::default();
     let mut value: &[u8] = &[];
@@ -113,7 +124,8 @@ pub(crate) fn decode_borrowed(stored: &[u8]) -> Result<(ValueHeader, &[u8]), Fai
         let length = decode_varint(&mut rest).map_err(damaged)?;
         if wire_type != WireType::LengthDelimited || length > rest.len() as u64 {
             return Err(Failure::internal(
-                "cannot decode a stored value: its bytes are malformed",
+                "cannot decode a stored value: its bytes are malformed; stored data may be \
+                 corrupt, report this to the operator",
             ));
         }
         (value, rest) = rest.split_at(length as usize);
@@ -159,7 +171,8 @@ pub(crate) fn decode_expiry_key(encoded: &[u8]) -> Result<(u64, &[u8]), Failure>
     match encoded.split_first_chunk::<8>() {
         Some((expires_at_ms, key)) => Ok((u64::from_be_bytes(*expires_at_ms), key)),
         None => Err(Failure::internal(format!(
-            "an expiry index key has {} bytes, but needs at least 8",
+            "an expiry index key has {} bytes, but needs at least 8; stored data may be corrupt, \
+             report this to the operator",
             encoded.len()
         ))),
     }

@@ -97,7 +97,8 @@ impl ShardHead {
     fn decode(stored: Bytes) -> Result<ShardHead, Failure> {
         let stored = StoredHead::decode(stored).map_err(|error| {
             Failure::internal(format!(
-                "cannot decode the shard's stored metadata: {error}"
+                "cannot decode the shard's stored metadata: {error}; stored data may be corrupt, \
+                 report this to the operator"
             ))
         })?;
         Ok(ShardHead {

@@ -935,7 +935,8 @@ impl<'v> Transaction<'v> {
         if self.read_only {
             return Err(Failure::new(
                 Reason::ReadOnly,
-                "a read-only procedure cannot write",
+                "a read-only procedure cannot write; remove the write, or the procedure's \
+                 @read_only declaration",
             ));
         }
         if let Some(isolation) = self.isolation {

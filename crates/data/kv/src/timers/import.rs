@@ -40,7 +40,7 @@ pub fn check_import(user: &[u8], request: &ImportTimersRequest) -> Result<(), Fa
         if timer.id.as_ref().is_none_or(|id| id.user != user) {
             return Err(Failure::invalid_field(
                 "timers",
-                "must all belong to the same user",
+                "must all belong to the same user; import each user's timers in a separate request",
             ));
         }
     }
@@ -74,7 +74,10 @@ pub fn check_imported(timer: &v1::Timer) -> Result<(), Failure> {
     }
 
     let Some(value) = &timer.value else {
-        return Err(Failure::invalid_field("value", "must be set"));
+        return Err(Failure::invalid_field(
+            "value",
+            "must be set to the value that the timer's or message's handler receives",
+        ));
     };
     Failure::check_size(
         Reason::ValueTooLarge,
@@ -84,10 +87,16 @@ pub fn check_imported(timer: &v1::Timer) -> Result<(), Failure> {
     )?;
 
     if timer.state() == TimerState::Unspecified {
-        return Err(Failure::invalid_field("state", "must be set"));
+        return Err(Failure::invalid_field(
+            "state",
+            "must be set to WAITING, RETRYING, FAILED or PAUSED",
+        ));
     }
     if timer.exported_at_ms == 0 {
-        return Err(Failure::invalid_field("exported_at_ms", "must be above 0"));
+        return Err(Failure::invalid_field(
+            "exported_at_ms",
+            "must be above 0; set the time of the export, in Unix milliseconds",
+        ));
     }
     Ok(())
 }
@@ -107,7 +116,11 @@ fn check_owners(id: &TimerId, key: &[u8]) -> Result<(), Failure> {
         &id.receiver
     };
     if routing_key(key) != &owner[..] {
-        let problem = format!("must belong to the user {}", owner.escape_ascii());
+        let problem = format!(
+            "must belong to the user {}, who runs the handler; use that user's name as the key's \
+             hash tag",
+            owner.escape_ascii()
+        );
         return Err(Failure::invalid_field("key", problem));
     }
     Ok(())

@@ -36,7 +36,10 @@ pub(crate) fn index_key_of(key: &[u8], stored: &[u8]) -> Result<Option<Bytes>, F
         return Ok(None);
     }
     let Some(expiry) = stored.first_chunk::<8>() else {
-        return Err(Failure::internal("the mark of an import has no expiry"));
+        return Err(Failure::internal(
+            "a stored record of a timer import has no expiry time; stored data may be corrupt, \
+             report this to the operator",
+        ));
     };
     Ok(Some(mark_expiry_key(u64::from_be_bytes(*expiry), key)))
 }
@@ -63,7 +66,10 @@ pub(crate) fn sweep(
 /// Removes an entry of the index, and its mark.
 pub(crate) fn remove(index_key: Bytes, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
     let Some(mark_key) = mark_of_expiry(&index_key) else {
-        return Err(Failure::internal("the index of marks has a malformed key"));
+        return Err(Failure::internal(
+            "the stored index of timer imports has a malformed key; stored data may be corrupt, \
+             report this to the operator",
+        ));
     };
     transaction.write_unlimited(Table::Objects, mark_key, None);
     transaction.write_unlimited(Table::Objects, index_key, None);

@@ -379,7 +379,8 @@ fn user_of(key: &Bytes) -> Bytes {
 fn timer_id(key: &Bytes, name: Bytes) -> Result<TimerId, Failure> {
     // Replacing or cancelling that timer would leave its user half deleted.
     if name == DELETION_TIMER {
-        let problem = format!("{DELETION_TIMER} is reserved for kv.delete_user");
+        let problem =
+            format!("{DELETION_TIMER} is reserved for kv.delete_user; choose another timer name");
         return Err(Failure::invalid_field("name", problem));
     }
 

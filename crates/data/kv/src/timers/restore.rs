@@ -232,7 +232,11 @@ fn desired_entries(
 
     for entry in &restored.entries {
         if !entry.key.starts_with(prefix) {
-            return Err(Failure::invalid_field("timers", "must belong to the user"));
+            return Err(Failure::invalid_field(
+                "timers",
+                "must belong to the user that is being restored; this is a bug in Cirrus, please \
+                 report it",
+            ));
         }
         match effect::value_after(entry) {
             Some(stored) => desired.insert(entry.key.clone(), stored.clone()),
@@ -243,7 +247,7 @@ fn desired_entries(
     if has_only_differences && checksum(&desired) != restored.checksum {
         return Err(Failure::new(
             Reason::ConditionFailed,
-            "the user's timers changed concurrently during the restore",
+            "the user's timers changed concurrently during the restore; retry the restore",
         ));
     }
     Ok(desired)

@@ -180,7 +180,10 @@ fn check_limit(
     }
 
     let user = user.escape_ascii();
-    let text = format!("user {user} would have {actual} {unit}, above the limit of {limit}");
+    let text = format!(
+        "user {user} would have {actual} {unit}, above the limit of {limit}; cancel timers, or \
+         look for a failing handler with `cirrus proc timers`"
+    );
     Err(Failure::new(Reason::TimersFull, text)
         .with("actual", actual)
         .with("limit", limit))

@@ -101,7 +101,11 @@ impl<'b> DeliveryView<'b> {
     /// Discards the delivery, and returns the error that unwinds its handler.
     fn discard(&self) -> ViewError {
         self.is_discarded.set(true);
-        ViewError("the message needs a transaction of its own".to_owned())
+        ViewError(
+            "the message cannot be delivered in a batch, and will be delivered separately; no \
+             action is needed"
+                .to_owned(),
+        )
     }
 
     /// Whether reading an entry cannot discard the batch's run.

@@ -753,7 +753,11 @@ impl View for Isolation<'_> {
 
         // SQLite would keep a page that reads as absent in its cache.
         if table == Table::Objects && database_keys::database_of_page(key).is_some() {
-            return Err(ViewError("the page is in another shard".to_owned()));
+            return Err(ViewError(
+                "a page of the database has not been fetched from another shard yet; retry the \
+                 request"
+                    .to_owned(),
+            ));
         }
         Ok(None)
     }

@@ -108,7 +108,8 @@ pub fn decode(stored: Bytes) -> Result<Vec<StoredLock>, Failure> {
     match StoredLocks::decode(stored) {
         Ok(bucket) => Ok(bucket.locks),
         Err(error) => Err(Failure::internal(format!(
-            "cannot decode the stored locks: {error}"
+            "cannot decode the stored locks: {error}; stored data may be corrupt, report this to \
+             the operator"
         ))),
     }
 }

@@ -208,5 +208,7 @@ impl Search<'_> {
 }
 
 fn malformed_key() -> Failure {
-    Failure::internal("a stored key names no user")
+    Failure::internal(
+        "a stored key names no user; stored data may be corrupt, report this to the operator",
+    )
 }

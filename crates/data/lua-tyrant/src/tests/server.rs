@@ -119,19 +119,23 @@ fn the_server_as_a_script_sees_it() {
     misuses(&[
         (
             "_stat('/')",
-            "_stat: refused: a procedure cannot touch the server's files",
+            "_stat: refused: a procedure cannot touch the server's files; store the data in keys \
+             instead",
         ),
         (
             "_glob('/*')",
-            "_glob: refused: a procedure cannot touch the server's files",
+            "_glob: refused: a procedure cannot touch the server's files; store the data in keys \
+             instead",
         ),
         (
             "_remove('/')",
-            "_remove: refused: a procedure cannot touch the server's files",
+            "_remove: refused: a procedure cannot touch the server's files; store the data in keys \
+             instead",
         ),
         (
             "_mkdir('/x')",
-            "_mkdir: refused: a procedure cannot touch the server's files",
+            "_mkdir: refused: a procedure cannot touch the server's files; store the data in keys \
+             instead",
         ),
         ("_time(1)", "_time: expected 0 arguments, got 1"),
         ("_sleep('x')", "_sleep: expected a number, got string"),

@@ -53,7 +53,8 @@ fn describe(access: &mut Access<'_, '_>, lua: &Lua, _: &[Value]) -> Answer {
 fn claims(caller: &Caller, context: &Context, lua: &Lua) -> Result<Value, Raised> {
     if caller.claims.is_empty() {
         return Err(Raised::Misuse(format!(
-            "the JWT's claims are not available: they are above the limit of {} bytes",
+            "the JWT's claims are not available: they are above the limit of {} bytes; issue \
+             tokens with fewer or shorter claims",
             Caller::CLAIMS_BYTES_MAX
         )));
     }

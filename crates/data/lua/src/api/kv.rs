@@ -328,7 +328,11 @@ fn change_expiry(
     let command = Command::own(command::Kind::Expire(request));
     match cirrus_kv::evaluate(&command, access.transaction)?.kind {
         Some(reply::Kind::Expire(response)) => one(Value::Boolean(response.applied)),
-        _ => Err(Failure::internal("a TTL change returned the wrong type of result").into()),
+        _ => Err(Failure::internal(
+            "a TTL change returned the wrong type of result; this is a bug in Cirrus, please \
+             report it",
+        )
+        .into()),
     }
 }
 
@@ -383,7 +387,11 @@ fn increment(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Ans
     let command = Command::own(command::Kind::Increment(request));
     match cirrus_kv::evaluate(&command, access.transaction)?.kind {
         Some(reply::Kind::Increment(response)) => one(exact_integer(lua, response.value)?),
-        _ => Err(Failure::internal("an increment returned the wrong type of result").into()),
+        _ => Err(Failure::internal(
+            "an increment returned the wrong type of result; this is a bug in Cirrus, please \
+             report it",
+        )
+        .into()),
     }
 }
 
@@ -696,5 +704,7 @@ fn boolean(name: &str, value: &Value) -> Result<bool, Raised> {
 }
 
 pub(super) fn unknown_option(name: &str) -> Raised {
-    Raised::Misuse(format!("there is no option {name}"))
+    Raised::Misuse(format!(
+        "there is no option {name}; see docs/reference/lua.md for the function's options"
+    ))
 }

@@ -241,7 +241,9 @@ impl<'a, 'v> Access<'a, 'v> {
                 return Ok(state);
             }
         }
-        Err(Failure::internal("the runtime lacks an extension's state"))
+        Err(Failure::internal(
+            "the runtime lacks an extension's state; this is a bug in Cirrus, please report it",
+        ))
     }
 
     /// Returns the call's key, whose user owns what the call stores besides keys. `None` if it
@@ -283,7 +285,9 @@ impl<'a, 'v> Access<'a, 'v> {
             _ => None,
         };
         let Some(operation) = operation else {
-            return Err(mlua::Error::runtime("no such operation"));
+            return Err(mlua::Error::runtime(
+                "no such operation in the Lua runtime; this is a bug in Cirrus, please report it",
+            ));
         };
         let arguments = arguments.make_contiguous();
 
@@ -547,7 +551,9 @@ pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
 #[inline]
 pub fn check_budget(budget: &CpuBudget) -> mlua::Result<()> {
     if budget.is_exhausted() {
-        return Err(mlua::Error::runtime("out of CPU time"));
+        return Err(mlua::Error::runtime(
+            "out of CPU time; do less work in each call",
+        ));
     }
     Ok(())
 }

@@ -58,7 +58,8 @@ pub struct Levels {
 pub fn bytecode(source: &[u8], levels: Levels) -> mlua::Result<Vec<u8>> {
     // With this attribute, the compiler would inline functions, which can fill the memory.
     if let Some(position) = native_attribute(source) {
-        let problem = "@native is not supported, nor are strings and comments that contain it";
+        let problem = "@native is not supported, nor are strings and comments that contain it; \
+                       remove that text from the source";
         return Err(refusal(source, position, problem));
     }
     let shape = shape::measure(source).map_err(|TooDeep { position }| {

@@ -218,8 +218,12 @@ impl Instruction {
 /// Returns the bytecode with safepoints. It must not have the names of local variables, whose
 /// ranges are not adjusted.
 pub(super) fn insert(bytecode: &[u8], safepoints: Safepoints) -> mlua::Result<Vec<u8>> {
-    let unknown =
-        |Unreadable| mlua::Error::runtime("the bytecode of this Luau version is not supported");
+    let unknown = |Unreadable| {
+        mlua::Error::runtime(
+            "the bytecode of this Luau version is not supported; this is a bug in Cirrus, please \
+             report it",
+        )
+    };
     let chunk = Chunk::read(bytecode).map_err(unknown)?;
 
     let mut output = Vec::with_capacity(bytecode.len());

@@ -574,8 +574,10 @@ impl VirtualMachine {
             value = table.raw_get(1)?;
         }
 
-        let message =
-            format!("the procedure returned tables nested deeper than {RESULT_DEPTH_MAX}");
+        let message = format!(
+            "the procedure returned tables nested deeper than {RESULT_DEPTH_MAX}; return a flatter \
+             result"
+        );
         Err(Failure::new(Reason::ProcedureFailed, message).into())
     }
 
@@ -601,7 +603,8 @@ impl VirtualMachine {
                     return Ok(bytes);
                 }
                 let message = format!(
-                    "the procedure returned a {}, which cannot be converted to text",
+                    "the procedure returned a {}, which cannot be converted to text; return a \
+                     string, a number or true",
                     type_name(other)
                 );
                 Failure::new(Reason::ProcedureFailed, message)

@@ -149,23 +149,32 @@ fn what_was_decoded_encodes_to_the_same_text() {
 #[test]
 fn what_has_no_json_form_is_refused_by_its_path() {
     let cases = [
-        ("0/0", "$: NaN cannot be encoded as JSON"),
+        (
+            "0/0",
+            "$: NaN cannot be encoded as JSON; use a finite number, or json.null",
+        ),
         (
             "{a = {1, math.huge}}",
-            "$.a[2]: inf cannot be encoded as JSON",
+            "$.a[2]: inf cannot be encoded as JSON; use a finite number, or json.null",
         ),
         (
             "{['a b'] = -math.huge}",
-            "$[\"a b\"]: -inf cannot be encoded as JSON",
+            "$[\"a b\"]: -inf cannot be encoded as JSON; use a finite number, or json.null",
         ),
-        ("print", "$: a function cannot be encoded as JSON"),
+        (
+            "print",
+            "$: a function cannot be encoded as JSON; use only tables, strings, numbers, booleans \
+             and json.null",
+        ),
         (
             "{x = {y = coroutine.create(print)}}",
-            "$.x.y: a thread cannot be encoded as JSON",
+            "$.x.y: a thread cannot be encoded as JSON; use only tables, strings, numbers, \
+             booleans and json.null",
         ),
         (
             "{buffer.create(1)}",
-            "$[1]: a buffer cannot be encoded as JSON",
+            "$[1]: a buffer cannot be encoded as JSON; use only tables, strings, numbers, booleans \
+             and json.null",
         ),
         (
             "{1, 2, x = 3}",
@@ -201,18 +210,25 @@ fn what_has_no_json_form_is_refused_by_its_path() {
             "$: the table would be an array, but has the key \"a\"; \
              use only the keys 1 to n, or only strings",
         ),
-        ("{a = 'x\\255'}", "$.a: the string is not UTF-8 at byte 2"),
+        (
+            "{a = 'x\\255'}",
+            "$.a: the string is not UTF-8 at byte 2; encode binary data as base64 or hex first",
+        ),
         (
             "{['\\255'] = 1}",
-            "$[\"\u{fffd}\"]: the string is not UTF-8 at byte 1",
+            "$[\"\u{fffd}\"]: the string is not UTF-8 at byte 1; encode binary data as base64 or \
+             hex first",
         ),
         (
             "(function() local t = {} t.a = {t} return t end)()",
-            "$.a[1]: the table contains itself",
+            "$.a[1]: the table contains itself; remove the circular reference",
         ),
         (
             "(function() local t = 1 for i = 1, 65 do t = {t} end return t end)()",
-            &format!("${}: nested deeper than 64", "[1]".repeat(64)),
+            &format!(
+                "${}: nested deeper than 64 levels; flatten the tables",
+                "[1]".repeat(64)
+            ),
         ),
     ];
     let mut shard = Shard::new();
@@ -289,11 +305,11 @@ fn misuse_is_an_error() {
         ("json.array('x')", "array: expected a table, got string"),
         (
             "json.array(table.freeze({}))",
-            "array: the table is read-only",
+            "array: the table is read-only; pass a copy from table.clone",
         ),
         (
             "json.array(setmetatable({}, {}))",
-            "array: the table has a metatable already",
+            "array: the table has a metatable already; pass a plain table",
         ),
     ];
     let mut shard = Shard::new();

@@ -206,7 +206,7 @@ fn misuse_is_an_error_that_names_the_callers_line() {
         ),
         (
             "kv.put('a', 1, {tll_ms = 5})",
-            "put: there is no option tll_ms",
+            "put: there is no option tll_ms; see docs/reference/lua.md for the function's options",
         ),
         (
             "kv.put('a', 1, {ttl_ms = 0.5})",
@@ -249,7 +249,8 @@ fn misuse_is_an_error_that_names_the_callers_line() {
         ),
         (
             "kv.cas('a', 1, 2, {if_absent = true})",
-            "cas: there is no option if_absent",
+            "cas: there is no option if_absent; see docs/reference/lua.md for the function's \
+             options",
         ),
         (
             "kv.append('a', nil)",

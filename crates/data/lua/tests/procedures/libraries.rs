@@ -76,7 +76,7 @@ fn broken_utf8_names_its_offset() {
     );
     assert_eq!(
         failure.message,
-        "counters:2: the source is not UTF-8 at byte 20"
+        "counters:2: the source is not UTF-8 at byte 20; save the file as UTF-8"
     );
     let failure = exports(b"return '\xc3").unwrap_err();
     assert_eq!(failure.metadata["offset"], "8");
@@ -131,7 +131,8 @@ fn unusable_libraries_are_refused() {
         (
             b"while true do end",
             Reason::LibraryInvalid,
-            "counters did not finish loading within 1s",
+            "counters did not finish loading within 1s; move slow work from top-level code into \
+             functions",
         ),
         (
             b"x = ('x'):rep(1e9)",

@@ -292,10 +292,13 @@ fn misuse_says_what_is_wrong() {
             "sql.exec(nil, 'x')",
             "exec: dbname must be a string or a number, got nil",
         ),
-        ("sql.exec({}, 'x')", "exec: a database needs a dbname"),
+        (
+            "sql.exec({}, 'x')",
+            "exec: a database needs a dbname; pass the name as a string, or as {dbname = ...}",
+        ),
         (
             "sql.exec({dbname = 'd', dbfil = 1}, 'x')",
-            "exec: there is no option dbfil",
+            "exec: there is no option dbfil; see docs/reference/lua.md for the function's options",
         ),
         ("sql.exec('\\xff', 'x')", "exec: dbname must be UTF-8"),
         (
@@ -305,11 +308,13 @@ fn misuse_says_what_is_wrong() {
         ("sql.exec('d', '\\xff')", "exec: a statement must be UTF-8"),
         (
             "sql.exec('d', 'x', 1, {})",
-            "exec: parameter 2 is a table, which SQL does not support",
+            "exec: parameter 2 is a table, which SQL does not support; pass a string, a number, \
+             sql.blob() or json.null",
         ),
         (
             "sql.exec('d', 'x', print)",
-            "exec: parameter 1 is a function, which SQL does not support",
+            "exec: parameter 1 is a function, which SQL does not support; pass a string, a number, \
+             sql.blob() or json.null",
         ),
         (
             "sql.exec('d', 'x', '\\xff')",
@@ -321,7 +326,8 @@ fn misuse_says_what_is_wrong() {
         ),
         (
             "sql.exec('d', 'x', {name = {}})",
-            "exec: parameter name is a table, which SQL does not support",
+            "exec: parameter name is a table, which SQL does not support; pass a string, a number, \
+             sql.blob() or json.null",
         ),
         (
             "sql.exec('d', {'x'}, 1)",
@@ -362,7 +368,8 @@ fn misuse_says_what_is_wrong() {
     let (_, message) = failed(without.run("sql.exec('d', 'x')"));
     assert_eq!(
         message,
-        "lib:2: exec: SQL databases are not available in this context"
+        "lib:2: exec: SQL databases are not available in this context; use sql.query and sql.exec \
+         inside a procedure"
     );
     let (reason, message) = failed(shard().0.run("sql.exec({dbname = 'd', dbfile = -1}, 'x')"));
     assert_eq!(reason, Reason::InvalidField);

@@ -51,6 +51,6 @@ fn a_killed_call_names_the_line_at_which_it_was_even_if_it_catches_the_error() {
         let failure = Shard::hurried().main(&source(body), &[]).expect_err(body);
         assert_eq!(failure.reason, Reason::CallTimeout);
         assert_eq!(failure.metadata["line"], "2");
-        assert!(failure.message.ends_with("killed at lib:2"), "{failure}");
+        assert!(failure.message.ends_with("(killed at lib:2)"), "{failure}");
     }
 }

@@ -190,10 +190,14 @@ fn a_nil_inside_is_json_null() {
 fn what_is_no_value_is_refused_with_its_path() {
     let mut shard = Shard::new();
     for (body, problem) in [
-        ("return print", "$: a function cannot be converted"),
+        (
+            "return print",
+            "$: a function cannot be converted; use only tables, strings, numbers and booleans",
+        ),
         (
             "return {a = {1, print}}",
-            "$.a[2]: a function cannot be converted",
+            "$.a[2]: a function cannot be converted; use only tables, strings, numbers and \
+             booleans",
         ),
         ("return {1, nil, 3}", "the list contains nil"),
         (
@@ -206,11 +210,11 @@ fn what_is_no_value_is_refused_with_its_path() {
         ),
         (
             "local t = {} t.t = t return t",
-            "$.t: the table contains itself",
+            "$.t: the table contains itself; remove the circular reference",
         ),
         (
             "local t = {} for i = 1, 100 do t = {t} end return t",
-            "nested deeper than 24",
+            "nested deeper than 24 levels; flatten the tables",
         ),
     ] {
         let failure = run(&mut shard, body, &[]).unwrap_err();

@@ -92,7 +92,10 @@ impl Replies {
         let Some(part) = self.next_part.take_if(|part| part.index == index) else {
             return Err(Failure::invalid_field(
                 "index",
-                format!("part {index} is not the next"),
+                format!(
+                    "part {index} is not the next part of the large response; the command has run, \
+                     but its response is incomplete"
+                ),
             ));
         };
 

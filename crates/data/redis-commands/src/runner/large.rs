@@ -33,7 +33,10 @@ impl<S: Scripts> Runner<S> {
         supervisor: &dyn ScriptSupervisor,
     ) -> Result<Answer, Failure> {
         let [unit] = &request.units[..] else {
-            return Err(Failure::internal("a large request must have one unit"));
+            return Err(Failure::internal(
+                "a large request must have exactly one command or transaction; this is a bug in \
+                 Cirrus, please report it",
+            ));
         };
         let run = RequestRun::begin(request, transaction, scope, RunMode::OwnThread, supervisor);
         run.clock.allow(run.unit_time(transaction.limits()));

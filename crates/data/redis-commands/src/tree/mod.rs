@@ -835,7 +835,10 @@ impl Tree {
         let Some(page) = context.transaction.read(Table::Objects, &page_key)? else {
             // Another shard's page is missing until it is fetched. That run is discarded, whatever
             // its failure.
-            let problem = format!("page {number} of a collection is missing");
+            let problem = format!(
+                "page {number} of a collection is missing; stored data may be corrupt, report this \
+                 to the operator"
+            );
             return Err(Failure::internal(problem).into());
         };
 

@@ -90,7 +90,12 @@ impl PendingChange {
         let page = self
             .snapshot
             .get(Table::Objects, &page_key(prefix, number))?;
-        page.ok_or_else(|| Failure::internal(format!("page {number} of a database is not stored")))
+        page.ok_or_else(|| {
+            Failure::internal(format!(
+                "page {number} of a database is not stored; the database may be damaged, so tell \
+                 the operator"
+            ))
+        })
     }
 
     /// Returns the database's next pages; `None` after the last one. Blocks.

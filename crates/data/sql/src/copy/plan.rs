@@ -72,7 +72,11 @@ impl<'s> Plan<'s> {
             Plan::Skip => Ok(ResultSet::default()),
             Plan::BeginReadOnly => session.internal("BEGIN").map(no_rows),
             Plan::BeginForReader => session.run_alone(statement, false),
-            Plan::RefuseAlteration => Err(Failure::new(Reason::SqlReadOnly, "ALTER TABLE writes")),
+            Plan::RefuseAlteration => Err(Failure::new(
+                Reason::SqlReadOnly,
+                "ALTER TABLE writes, which is not allowed in a read-only query or transaction; \
+                 send the statement as a write",
+            )),
             Plan::Read => session.run_alone(statement, true),
             Plan::Vacuum => session.vacuum().map(no_rows),
             Plan::GuardedDrop => table_drop::run(session, statement),

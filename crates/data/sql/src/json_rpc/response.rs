@@ -216,7 +216,8 @@ fn string_json_bytes(text: &[u8]) -> usize {
 
 /// Returns the answer to a valid call that has no outcome.
 fn not_made(identified: &Identified) -> Vec<u8> {
-    let failure = Failure::internal("the call was not made");
+    let failure =
+        Failure::internal("the call was not made; this is a bug in Cirrus, please report it");
     response(identified, Err(failure.into()))
 }
 
@@ -247,7 +248,8 @@ fn to_outcome(call: &Call, answer: Answer) -> Result<Outcome, Failure> {
         }
         (Call::Remove { .. }, Answer::Removed) => Ok(Outcome::Removed(0)),
         _ => Err(Failure::internal(
-            "the call returned a response of the wrong type",
+            "the call returned a response of the wrong type; this is a bug in Cirrus, please \
+             report it",
         )),
     }
 }

@@ -240,7 +240,7 @@ impl<'f> Script<'f> {
             return Ok(());
         }
         let problem = format!(
-            "{} only runs files with names like {example}",
+            "{} only runs files with names like {example}; rename the file",
             format.name()
         );
         Err(refused(self.path, problem))

@@ -135,7 +135,8 @@ fn listed_in_journal<'f>(
         let Some((path, text)) = files.get_key_value(&listed_path) else {
             return Err(refused(
                 &listed_path,
-                "the Drizzle journal lists this file, but the file is missing",
+                "the Drizzle journal lists this file, but the file is missing; add the file to the \
+                 folder",
             ));
         };
         let migration = SqlMigration {
@@ -184,6 +185,9 @@ fn in_subfolders<'f>(
 fn for_other_database(path: &str, database: &str) -> Failure {
     refused(
         path,
-        format!("these migrations are for {database}, not for SQLite"),
+        format!(
+            "these migrations are for {database}, not for SQLite; generate the migrations for \
+             SQLite"
+        ),
     )
 }

@@ -261,7 +261,9 @@ impl<'s> AlterColumn<'s> {
             has_keyword(definition, "primary") == has_keyword(self.definition, "primary");
         if !keeps_name || !keeps_primary_key {
             return Err(invalid(
-                "ALTER COLUMN cannot change a column's name or the primary key".to_owned(),
+                "ALTER COLUMN cannot change a column's name or the primary key; use RENAME COLUMN, \
+                 or copy the rows to a new table"
+                    .to_owned(),
             ));
         }
 

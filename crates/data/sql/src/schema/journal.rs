@@ -206,7 +206,8 @@ fn run_by_goose(session: &Session<'_>, migrations: &[&SqlMigration]) -> Result<V
     let is_missing = |version: &u64| *version < last_version && !versions.contains(version);
     if let Some(missing) = all_versions.find(is_missing) {
         let problem = format!(
-            "{} has version {last_version}, but not {missing}, and goose refuses such a gap",
+            "table {} has version {last_version}, but not {missing}, and goose refuses such a gap; \
+             apply the missing migration, and record it in that table",
             GOOSE.table
         );
         return Err(Failure::new(Reason::SqlInvalid, problem));

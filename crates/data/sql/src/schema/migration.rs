@@ -96,10 +96,11 @@ fn run_in_callers_transaction(
         if matches!(kind, StatementKind::Commit | StatementKind::Rollback) {
             // A BEGIN before this would have failed.
             let problem = if migration.in_transaction {
-                "the migration ends the migration tool's transaction, so the migration must not \
-                 depend on tables or columns that the schema's DDL adds"
+                "the migration ends the migration tool's transaction, but depends on tables or \
+                 columns that the schema's DDL adds; remove the COMMIT or ROLLBACK from the \
+                 migration"
             } else {
-                "the migration's BEGIN and COMMIT do not match"
+                "the migration's BEGIN and COMMIT do not match; give each BEGIN exactly one COMMIT"
             };
             return Err(Failure::new(Reason::SqlInvalid, problem));
         }
@@ -135,9 +136,10 @@ fn run_statements(
     if session.connection().is_autocommit() != was_autocommit {
         let problem = if migration.in_transaction {
             "the migration's BEGIN and COMMIT do not match: the migration ends the migration \
-             tool's transaction without beginning a new transaction"
+             tool's transaction without beginning a new transaction; remove the extra COMMIT, or \
+             add a BEGIN after it"
         } else {
-            "the migration's BEGIN and COMMIT do not match"
+            "the migration's BEGIN and COMMIT do not match; give each BEGIN exactly one COMMIT"
         };
         return Err(Failure::new(Reason::SqlInvalid, problem));
     }

@@ -744,7 +744,8 @@ fn check_columns_are_parsed(session: &Session<'_>, table: &SqlSchemaObject) -> R
     let actual_count = introspection::columns(session, name)?.len();
     if parsed_count != actual_count {
         let problem = format!(
-            "cannot parse the column definitions in the CREATE TABLE statement of table {name}"
+            "cannot parse the column definitions in the CREATE TABLE statement of table {name}; \
+             simplify the statement, and report this as a bug in Cirrus"
         );
         return Err(invalid("ddl", problem));
     }

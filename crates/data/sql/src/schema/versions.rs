@@ -147,7 +147,8 @@ impl SchemaVersions {
         let mut numbers = self.line();
         if !numbers.contains(&version) {
             return Err(refused(format!(
-                "there is no version {version} to withdraw"
+                "there is no version {version} to withdraw; `cirrus sql schema list` shows the \
+                 current version"
             )));
         }
         numbers.retain(|number| *number >= version);
@@ -205,7 +206,8 @@ impl SchemaVersions {
         plan.and_then(|plan| plan.previous_version).ok_or_else(|| {
             refused(format!(
                 "schema version {version} was stored by Cirrus 0.2, which did not keep the \
-                 previous version, so there is no version to return to"
+                 previous version, so there is no version to return to; store a corrected schema \
+                 as a new version instead"
             ))
         })
     }
@@ -253,7 +255,10 @@ impl SchemaVersions {
 
         let mut records = plan.withdrawn.iter_mut();
         let Some(record) = records.find(|record| number_of(record) == version) else {
-            return Err(refused(format!("version {version} is not withdrawn")));
+            return Err(refused(format!(
+                "version {version} is not withdrawn, so it cannot have an undo script; see `cirrus \
+                 sql schema withdraw`"
+            )));
         };
         let way_back = WayBack::Undo(undo.to_owned());
         if record.way_back.as_ref() == Some(&way_back) {

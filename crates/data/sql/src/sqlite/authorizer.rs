@@ -376,8 +376,12 @@ impl Authorizer {
             AuthAction::CreateVtable { module_name, .. } => {
                 facts.virtual_table = true;
                 let is_unknown = find_name(MODULES, module_name).is_none();
-                is_unknown
-                    .then(|| format!("virtual tables of the module {module_name} are not allowed"))
+                is_unknown.then(|| {
+                    format!(
+                        "virtual tables of the module {module_name} are not allowed; supported \
+                         modules include fts5, fts4 and rtree"
+                    )
+                })
             }
             AuthAction::DropTable { table_name } => {
                 // A virtual table drops the tables behind it while its own statement runs.
@@ -388,7 +392,12 @@ impl Authorizer {
             }
             AuthAction::Function { function_name } => {
                 let is_refused = find_name(REFUSED_FUNCTIONS, function_name).is_some();
-                is_refused.then(|| format!("the function {function_name} is not allowed"))
+                is_refused.then(|| {
+                    format!(
+                        "the function {function_name} is not allowed, for security reasons; remove \
+                         the call"
+                    )
+                })
             }
             AuthAction::Unknown { code, .. } => Some(format!(
                 "the statement is not allowed, because it needs the unknown SQLite authorizer \

@@ -53,19 +53,25 @@ fn of_stop(stop: Stop, running: &Running<'_>) -> Failure {
     match stop {
         Stop::Time => {
             let limit_ms = running.budget.limit().as_millis();
-            let problem = format!("the statements used more than {limit_ms} ms of CPU time");
+            let problem = format!(
+                "the statements used more than {limit_ms} ms of CPU time; add an index, or process \
+                 fewer rows per request"
+            );
             Failure::new(Reason::SqlTimeout, problem).with("limit", limit_ms)
         }
         Stop::Depth => {
             let problem = format!(
                 "the statement is nested too deeply: it used more than {STACK_BYTES_MAX} bytes of \
-                 stack"
+                 stack; simplify its expressions, views or triggers"
             );
             Failure::new(Reason::SqlMemory, problem)
                 .with("field", "stack")
                 .with("limit", STACK_BYTES_MAX)
         }
-        Stop::Killed => Failure::new(Reason::SqlKilled, "the request was killed"),
+        Stop::Killed => Failure::new(
+            Reason::SqlKilled,
+            "the request was killed by an operator; ask the operator before retrying",
+        ),
         Stop::Yielded => Failure::deferred(),
     }
 }
@@ -77,7 +83,10 @@ fn of_code(extended_code: i32, message: &str, limits: &SqlLimits) -> Failure {
         ffi::SQLITE_CONSTRAINT => Failure::new(Reason::SqlConstraint, message),
         ffi::SQLITE_NOMEM => {
             let limit = limits.memory_bytes;
-            let problem = format!("the statements used more than {limit} bytes of memory");
+            let problem = format!(
+                "the statements used more than {limit} bytes of memory; simplify the statements, \
+                 or process fewer rows per request"
+            );
             Failure::new(Reason::SqlMemory, problem).with("limit", limit)
         }
         ffi::SQLITE_TOOBIG => too_big(message, limits),
@@ -105,7 +114,10 @@ fn too_big(message: &str, limits: &SqlLimits) -> Failure {
 /// Returns the failure of a request after which its database would be too large.
 pub(crate) fn database_too_large(limits: &SqlLimits) -> Failure {
     let limit = limits.database_bytes;
-    let problem = format!("the database would be larger than the limit of {limit} bytes");
+    let problem = format!(
+        "the database would be larger than the limit of {limit} bytes; delete rows, or ask an \
+         operator to raise sql.database_bytes"
+    );
     Failure::new(Reason::DatabaseTooLarge, problem)
         .with("limit", limit)
         .with(SQLITE_CODE, ffi::SQLITE_FULL)
@@ -113,14 +125,18 @@ pub(crate) fn database_too_large(limits: &SqlLimits) -> Failure {
 
 /// Returns the failure of a request during which this crate's code has panicked.
 pub(crate) fn panicked() -> Failure {
-    Failure::internal("the request failed because of an internal error in the SQL runtime")
+    Failure::internal(
+        "the request failed because of an internal error in the SQL runtime; this is a bug in \
+         Cirrus, please report it",
+    )
 }
 
 /// Returns the failure of a query that has a statement which writes.
 pub(crate) fn query_writes() -> Failure {
     Failure::new(
         Reason::SqlReadOnly,
-        "the statement writes, which is not allowed in a read-only query",
+        "the statement writes, which is not allowed in a read-only query; send the statement as a \
+         write (Execute, sql.exec or `cirrus sql exec`)",
     )
 }
 

@@ -537,7 +537,7 @@ impl<'s> Session<'s> {
         let expected = statement.parameter_count();
         if cells.len() != expected {
             let problem = format!(
-                "the statement has {}, and got {}",
+                "the statement has {}, and got {}; pass exactly one value for each parameter",
                 counted(expected, "parameter"),
                 counted(cells.len(), "value")
             );
@@ -681,7 +681,8 @@ impl<'s> Session<'s> {
         if flow.is_break() {
             return Err(Failure::new(
                 Reason::DeadlineExceeded,
-                "the client has stopped reading the rows",
+                "the client has stopped reading the rows, so the result is incomplete; run the \
+                 query again",
             ));
         }
         Ok(())

@@ -52,7 +52,8 @@ impl DatabaseSet {
 
 impl Stageable for DatabaseSet {
     const RECORDS: u8 = UNUSED_SETS;
-    const NOT_STAGED: &'static str = "the pages of a database are not staged";
+    const NOT_STAGED: &'static str = "the data that this large write had prepared is no longer \
+                                      available; retry the request";
 
     fn of_record(key: &[u8]) -> Option<Self> {
         let (database, id) = set_of_record(key)?;
@@ -210,7 +211,7 @@ fn check_unchanged(
         return Ok(());
     }
     let problem = "the database was restored, erased or changed during the transaction, so the \
-                   transaction was rolled back";
+                   transaction was rolled back; retry the transaction";
     Err(Failure::new(Reason::TransactionAborted, problem))
 }
 

@@ -49,7 +49,7 @@ pub(crate) fn live_entry(
     };
     Err(Failure::new(
         Reason::DatabaseBusy,
-        format!("the database is being {doing}"),
+        format!("the database is being {doing}; retry when that has finished"),
     ))
 }
 
@@ -77,7 +77,8 @@ pub(crate) fn not_found(id: &DatabaseId) -> Failure {
     Failure::new(
         Reason::DatabaseNotFound,
         format!(
-            "there is no database {:?} of user {user:?} in dbfile {}",
+            "there is no database {:?} of user {user:?} in dbfile {}; check the names with `cirrus \
+             sql list`",
             id.dbname, id.dbfile
         ),
     )

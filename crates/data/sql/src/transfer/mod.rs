@@ -314,7 +314,8 @@ fn check_part(part: &ImportPart, limits: &SqlLimits) -> Result<(), Failure> {
         return Err(Failure::invalid_field(
             "pages",
             format!(
-                "the import goes beyond the database's page count of {}",
+                "the import goes beyond the database's page count of {}; send fewer pages, or \
+                 correct page_count",
                 part.page_count
             ),
         ));
@@ -359,7 +360,9 @@ fn check_header(file: &[u8]) -> Result<usize, Failure> {
     }
     let Some(page_bytes) = page_bytes(file) else {
         return Err(invalid(
-            "the file's SQLite header has an invalid page size".to_owned(),
+            "the file's SQLite header has an invalid page size; the file may be damaged, so check \
+             it with PRAGMA integrity_check in sqlite3"
+                .to_owned(),
         ));
     };
     if !file.len().is_multiple_of(page_bytes) {
@@ -394,7 +397,8 @@ fn as_invalid(failure: Failure) -> Failure {
         // cannot be decoded.
         Reason::SqlNotAllowed => Failure::new(
             Reason::DatabaseInvalid,
-            "the name of a table, column, index or view is not UTF-8",
+            "the name of a table, column, index or view is not UTF-8; rename that object, and \
+             import the file again",
         ),
         _ => Failure {
             reason: Reason::DatabaseInvalid,

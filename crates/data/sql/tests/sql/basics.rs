@@ -169,12 +169,14 @@ fn parameters_are_all_given_and_none_too_many() {
         (
             "SELECT ?, ?",
             positional(1),
-            "the statement has 2 parameters, and got 1 value",
+            "the statement has 2 parameters, and got 1 value; pass exactly one value for each \
+             parameter",
         ),
         (
             "SELECT 1",
             positional(1),
-            "the statement has 0 parameters, and got 1 value",
+            "the statement has 0 parameters, and got 1 value; pass exactly one value for each \
+             parameter",
         ),
         (
             "SELECT :a, :b",

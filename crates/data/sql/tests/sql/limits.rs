@@ -98,15 +98,16 @@ fn what_no_request_may_do_is_refused_by_name() {
         ),
         (
             "SELECT load_extension('/tmp/x.so')",
-            "the function load_extension is not allowed",
+            "the function load_extension is not allowed, for security reasons; remove the call",
         ),
         (
             "SELECT fts3_tokenizer('simple')",
-            "the function fts3_tokenizer is not allowed",
+            "the function fts3_tokenizer is not allowed, for security reasons; remove the call",
         ),
         (
             "CREATE VIRTUAL TABLE c USING csv(filename='/etc/passwd')",
-            "virtual tables of the module csv are not allowed",
+            "virtual tables of the module csv are not allowed; supported modules include fts5, \
+             fts4 and rtree",
         ),
         (
             "PRAGMA writable_schema = ON",
@@ -362,7 +363,8 @@ fn what_never_ends_is_stopped() {
         assert_eq!(failure.reason, Reason::SqlTimeout, "{sql}: {failure}");
         assert_eq!(
             failure.message,
-            "statements[1]: the statements used more than 500 ms of CPU time"
+            "statements[1]: the statements used more than 500 ms of CPU time; add an index, or \
+             process fewer rows per request"
         );
         assert_eq!(failure.metadata["limit"], "500");
     }
@@ -403,7 +405,8 @@ fn what_never_ends_is_stopped() {
         .unwrap_err();
     assert_eq!(
         failure.message,
-        "the statements used more than 5 ms of CPU time"
+        "the statements used more than 5 ms of CPU time; add an index, or process fewer rows per \
+         request"
     );
 }
 
@@ -580,7 +583,8 @@ fn sizes_are_bounded() {
     let failure = refused(&mut shard, &vec![Statement::new("SELECT 1"); 6]);
     assert_eq!(
         failure.message,
-        "the request has 6 statements, above the limit of 5"
+        "the request has 6 statements, above the limit of 5; split the statements across several \
+         requests"
     );
     let failure = refused(&mut shard, &[]);
     assert_eq!(
@@ -670,7 +674,8 @@ fn a_read_gets_time_by_the_size_of_its_database_unless_the_shard_waits_for_it() 
     let alone = shard.query(&book(), endless).unwrap_err();
     assert_eq!(
         alone.message,
-        "the statements used more than 20 ms of CPU time"
+        "the statements used more than 20 ms of CPU time; add an index, or process fewer rows per \
+         request"
     );
 
     let statements = [Statement::new(endless)];
@@ -679,6 +684,7 @@ fn a_read_gets_time_by_the_size_of_its_database_unless_the_shard_waits_for_it() 
     });
     assert_eq!(
         within.unwrap_err().message,
-        "the statements used more than 10 ms of CPU time"
+        "the statements used more than 10 ms of CPU time; add an index, or process fewer rows per \
+         request"
     );
 }

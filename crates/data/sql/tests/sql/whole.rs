@@ -195,7 +195,8 @@ fn a_description_tells_size_and_schema() {
         .unwrap_err();
     assert_eq!(
         failure.message,
-        "there is no database \"addrbook\" of user \"nobody\" in dbfile 0"
+        "there is no database \"addrbook\" of user \"nobody\" in dbfile 0; check the names with \
+         `cirrus sql list`"
     );
 }
 

@@ -334,7 +334,8 @@ impl Authenticator {
             _ => {
                 return Err(Failure::new(
                     Reason::PermissionDenied,
-                    "this method is only for the cluster's nodes",
+                    "this method is only for the cluster's nodes; applications must use the \
+                     client API",
                 ));
             }
         };
@@ -346,7 +347,7 @@ impl Authenticator {
                 Reason::PermissionDenied,
                 format!(
                     "the certificate belongs to node {node_id}, but the sender claims to be \
-                     another node"
+                     another node; start each node with its own certificate"
                 ),
             ));
         }
@@ -361,7 +362,10 @@ impl Authenticator {
         if !passes {
             return Err(Failure::new(
                 Reason::WrongCluster,
-                format!("node {node_id} is not a member of this cluster"),
+                format!(
+                    "node {node_id} is not a member of this cluster; check that node's join \
+                     addresses, and see `cirrus status`"
+                ),
             ));
         }
         Ok(())

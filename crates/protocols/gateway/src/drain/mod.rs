@@ -136,7 +136,10 @@ impl Drain {
 
 /// Returns the failure of a request that a stopping node does not begin.
 pub fn refusal() -> Failure {
-    Failure::new(Reason::ShuttingDown, "the node is stopping")
+    Failure::new(
+        Reason::ShuttingDown,
+        "the node is stopping; retry on another node",
+    )
 }
 
 /// Delays a stop until it is dropped, within the stop's time limits.

@@ -41,7 +41,12 @@ impl Definition {
         let kind = match &live.query {
             Some(live_query::Query::Sql(request)) => validate_sql(request, shards, limits)?,
             Some(live_query::Query::Call(request)) => validate_call(request, format, shards)?,
-            None => return Err(Failure::invalid_field("query", "must be sql or call")),
+            None => {
+                return Err(Failure::invalid_field(
+                    "query",
+                    "must be set to either a SQL query (sql) or a procedure call (call)",
+                ));
+            }
         };
         let mut query = Query::own(kind, ReadConsistency::Linearizable);
         query.reports_reads = true;

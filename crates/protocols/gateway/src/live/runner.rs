@@ -476,7 +476,8 @@ impl Runner {
             Ok(Err(failure)) => failure,
             Err(_) => Failure::new(
                 Reason::DeadlineExceeded,
-                "the live query timed out while subscribing to changes",
+                "the live query timed out while subscribing to changes; check `cirrus status` if \
+                 the error persists",
             ),
         };
         match failure.reason {

@@ -276,7 +276,8 @@ impl ArrivingBody {
         let bytes = self.bytes;
         let limit_ms = allowed.as_millis();
         let message = format!(
-            "the request timed out: only {bytes} bytes of the request arrived within {limit_ms} ms"
+            "the request timed out: only {bytes} bytes of the request arrived within {limit_ms} \
+             ms; the request was not executed, so check the network, and retry"
         );
         Poll::Ready(Failure::new(Reason::DeadlineExceeded, message).with("limit", limit_ms))
     }

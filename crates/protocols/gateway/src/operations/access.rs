@@ -21,7 +21,7 @@ operations! {
     v1::ChangeAccessRequest => one, Need::Right(Action::Access),
         |gateway, context, request| {
             let Some(change) = request.change else {
-                return Err(Failure::invalid_field("change", "must be set"));
+                return Err(Failure::invalid_field("change", "must be set to the change to make"));
             };
             check_keeps_roles_of_jwts(gateway, &change)?;
             let access = gateway.node.security().access();
@@ -197,7 +197,8 @@ fn check_only_user(policy: &Policy, parent: &Caller, user: &[u8]) -> Result<(), 
         return Ok(());
     }
     let problem = format!(
-        "{} may not create a token for {}: no rule gives the caller access to that user's data",
+        "{} may not create a token for {}: no rule gives the caller access to that user's data; \
+         use an account that has this access",
         parent.label(),
         Resource::User(user)
     );
@@ -210,7 +211,11 @@ fn check_roles(gateway: &Gateway, parent: &Caller, roles: &[String]) -> Result<(
         let policy = gateway.authorizer.rights().policy();
         if !policy.roles_of(parent).contains(role) {
             let shortened = format!("{role:.64}");
-            let problem = format!("{} does not have the role {shortened:?}", parent.label());
+            let problem = format!(
+                "{} does not have the role {shortened:?}; a token can only be limited to roles \
+                 that its account has",
+                parent.label()
+            );
             return Err(Failure::invalid_field("only_roles", problem));
         }
     }
@@ -291,7 +296,10 @@ fn resource_of<'r>(
     }
 
     if request.key.is_empty() {
-        return Err(Failure::invalid_field("key", "must be set"));
+        return Err(Failure::invalid_field(
+            "key",
+            "must be set to the key whose permissions you want to test",
+        ));
     }
     if action != Action::Call {
         return Ok(Resource::Key(&request.key));

@@ -32,7 +32,12 @@ impl Operation {
             Some(Request::Increment(increment)) => command::Kind::Increment(increment),
             Some(Request::Batch(batch)) => command::Kind::Batch(batch),
             Some(Request::Transact(transact)) => command::Kind::Transact(transact),
-            None => return Err(Failure::invalid_field("request", "must be set")),
+            None => {
+                return Err(Failure::invalid_field(
+                    "request",
+                    "must be set to one of get, put, delete, increment, batch and transact",
+                ));
+            }
         };
         Ok(Operation::Command(Arc::new(Command::of(caller, kind))))
     }

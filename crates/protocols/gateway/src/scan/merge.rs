@@ -310,7 +310,7 @@ impl<S: PageSource> Merge<S> {
                 .is_le()
         {
             return Err(Failure::internal(format!(
-                "a scan of shard {} makes no progress",
+                "a scan of shard {} makes no progress; this is a bug in Cirrus, please report it",
                 cursor.shard_id
             )));
         }

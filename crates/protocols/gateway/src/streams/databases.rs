@@ -106,7 +106,8 @@ impl<T: Send + 'static> StreamSender<T> {
         }
         let limit_ms = self.idle.as_millis();
         let problem = format!(
-            "the {} was cancelled because the client read no data for more than {limit_ms} ms",
+            "the {} was cancelled because the client read no data for more than {limit_ms} ms; \
+             start again, and read without long pauses",
             self.subject
         );
         Failure::new(Reason::StreamIdle, problem).with("limit", limit_ms)
@@ -327,7 +328,10 @@ fn broken(subject: &str, BrokenStream { failure, message }: BrokenStream) -> Fai
     failure.unwrap_or_else(|| {
         Failure::new(
             Reason::NoLeader,
-            format!("the connection to the shard's leader broke during the {subject}: {message}"),
+            format!(
+                "the connection to the shard's leader broke during the {subject}: {message}; \
+                 retry the request"
+            ),
         )
     })
 }

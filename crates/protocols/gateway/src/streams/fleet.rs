@@ -91,7 +91,11 @@ pub(crate) fn start(
         let outcome = AssertUnwindSafe(stopping.or(query.run()))
             .catch_unwind()
             .await
-            .unwrap_or_else(|_| Err(Failure::internal("the query has panicked")));
+            .unwrap_or_else(|_| {
+                Err(Failure::internal(
+                    "the query has panicked; this is a bug in Cirrus, please report it",
+                ))
+            });
         stopwatch.stop(&outcome);
         drop(permit);
         if let Err(failure) = outcome {
@@ -235,7 +239,10 @@ impl FleetQuery {
     async fn finish(&self, table: Option<Summary>, databases: u64) -> Result<(), Failure> {
         let (Some(table), Some(summary)) = (table, self.summary.clone()) else {
             if databases == 0 {
-                let problem = format!("no user has a database {:?}", self.request.dbname);
+                let problem = format!(
+                    "no user has a database {:?}; check the database name",
+                    self.request.dbname
+                );
                 return Err(Failure::new(Reason::DatabaseNotFound, problem));
             }
             return Ok(());
@@ -302,7 +309,10 @@ impl FleetQuery {
         let failure = match (&of_user.failure, shape) {
             (Some(failure), _) => Some(Failure::from(failure.clone())),
             (None, Some(shape)) => shape.check(&of_user).err(),
-            (None, None) => Some(Failure::internal("a database has no result and no failure")),
+            (None, None) => Some(Failure::internal(
+                "a database has no result and no failure; this is a bug in Cirrus, please report \
+                 it",
+            )),
         };
         let user = of_user.user;
         let result = of_user.result.unwrap_or_default();
@@ -414,7 +424,8 @@ impl FleetQuery {
         sent.map_err(|_| {
             Failure::new(
                 Reason::StreamIdle,
-                "the query was cancelled because the client stopped reading the rows",
+                "the query was cancelled because the client stopped reading the rows; run the \
+                 query again, and read without long pauses",
             )
         })
     }

@@ -40,8 +40,9 @@ pub(crate) async fn run(
         chunk,
         migration,
     } = first;
-    let database = database
-        .ok_or_else(|| Failure::invalid_field("database", "must be set in the first message"))?;
+    let database = database.ok_or_else(|| {
+        Failure::invalid_field("database", "must be set in the first message of an import")
+    })?;
 
     shards.rights().check(&context.caller, |check| {
         let resource = needs::database(Some(&database))?;
@@ -106,7 +107,7 @@ async fn receive_file(
         if message.database.is_some() {
             return Err(Failure::invalid_field(
                 "database",
-                "must be set only in the first message",
+                "must be set only in the first message of an import",
             ));
         }
         chunk = message.chunk;

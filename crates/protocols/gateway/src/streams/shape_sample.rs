@@ -61,8 +61,9 @@ impl Shape {
             return Err(Failure::new(Reason::SqlInvalid, problem).with("schema_version", version));
         }
         if !self.has_columns_of(database) {
-            let problem =
-                "the query returns different columns for this database than for other databases";
+            let problem = "the query returns different columns for this database than for other \
+                           databases; list the columns instead of using *, or give all databases \
+                           the same schema";
             return Err(Failure::new(Reason::SqlInvalid, problem));
         }
         Ok(())

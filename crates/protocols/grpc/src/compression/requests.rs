@@ -150,11 +150,13 @@ enum Message {
 /// Reads a body to its end. It must contain exactly one message.
 async fn only_message(mut body: Body, bytes_max: usize) -> Result<Message, Status> {
     let Some(message) = next_message(&mut body, bytes_max).await? else {
-        return Err(Status::internal("the request body has no gRPC message"));
+        return Err(Status::internal(
+            "the request body has no gRPC message; send exactly one message",
+        ));
     };
     if next_part(&mut body).await?.is_some() {
         return Err(Status::internal(
-            "the request body has more than one gRPC message",
+            "the request body has more than one gRPC message; send exactly one message",
         ));
     }
     Ok(message)

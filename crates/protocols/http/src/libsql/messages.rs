@@ -347,7 +347,8 @@ pub(super) struct Error {
 impl Error {
     pub(super) fn transaction_closed() -> Error {
         Error {
-            message: "the statement was not run, because its transaction was rolled back"
+            message: "the statement was not run, because its transaction was rolled back; run \
+                      the whole transaction again"
                 .to_owned(),
             code: "TRANSACTION_CLOSED",
         }

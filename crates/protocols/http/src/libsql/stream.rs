@@ -166,7 +166,10 @@ impl<'r> Stream<'r> {
 
         self.answer_bytes += REQUEST_BYTES;
         if self.is_closed {
-            return Err(Failure::invalid_field("requests", "the stream is closed"));
+            return Err(Failure::invalid_field(
+                "requests",
+                "the stream is closed; open a new stream by sending a request without a baton",
+            ));
         }
 
         match request {

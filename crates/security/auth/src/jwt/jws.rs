@@ -47,10 +47,16 @@ impl SignedToken<'_> {
         let is_candidate = |key: &&PublicKey| self.key_id.is_none() || key.id == self.key_id;
         let mut candidates = keys.iter().filter(is_candidate).peekable();
         if candidates.peek().is_none() {
-            return Err("the identity provider has no key with the JWT's key id (kid)");
+            return Err(
+                "the identity provider has no key with the JWT's key id (kid); get a new JWT \
+                 from the provider that the cluster is configured for",
+            );
         }
         if !candidates.any(|key| key.has_signed(self)) {
-            return Err("its signature or its algorithm does not match the provider's key");
+            return Err(
+                "its signature or its algorithm does not match the provider's key; get a new JWT \
+                 from the provider that the cluster is configured for",
+            );
         }
         decode_json(self.payload).ok_or("its claims are not valid JSON")
     }

@@ -30,7 +30,9 @@ impl Candidate {
     /// LIBRARY_NOT_FOUND if a version that it requires has been deleted since; INTERNAL.
     pub fn load(catalog: &dyn View, plan: &ReleasePlan) -> Result<Self, Failure> {
         let Some(stored) = Committed(catalog).get(&candidate_key(&plan.project))? else {
-            return Err(Failure::internal("a running shadow has no candidate"));
+            return Err(Failure::internal(
+                "a running shadow has no candidate; this is a bug in Cirrus, please report it",
+            ));
         };
         let stored: StoredCandidate = decode("candidate", stored)?;
         let mut overlay = Overlay::new();

@@ -157,5 +157,8 @@ fn remove(
 }
 
 fn cannot_be_owned(kind: Kind) -> Failure {
-    Failure::internal(format!("no {} belongs to a project", kind.name()))
+    Failure::internal(format!(
+        "no {} belongs to a project; this is a bug in Cirrus, please report it",
+        kind.name()
+    ))
 }

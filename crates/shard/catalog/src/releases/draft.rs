@@ -121,7 +121,8 @@ impl<'a, 'v> Draft<'a, 'v> {
 
             let other = super::origin_of(self.transaction, name)?.project;
             let problem = format!(
-                "library {name} was changed after release {} of {}: see `cirrus releases {other}`",
+                "library {name} was changed after release {} of {}, so that release cannot be \
+                 rolled back; see `cirrus releases {other}`",
                 plan.release_after, plan.project
             );
             return Err(Failure::new(Reason::ChangeRefused, problem));

@@ -192,8 +192,10 @@ fn next_number<'a>(
         highest = highest.max(library_changes::last_version(reads, name)?);
     }
     u32::try_from(highest + 1).map_err(|_| {
-        let problem =
-            format!("project {project} has reached the highest possible release number, {highest}");
+        let problem = format!(
+            "project {project} has reached the highest possible release number, {highest}; deploy \
+             under another project name"
+        );
         Failure::new(Reason::ChangeRefused, problem)
     })
 }
@@ -336,8 +338,10 @@ pub fn roll_back(
     }
     let mut stored = release(transaction, project, number)?;
     if stored.has_unknown_predecessor {
-        let problem =
-            format!("cannot roll back: release {number} is the oldest known release of {project}");
+        let problem = format!(
+            "cannot roll back: release {number} is the oldest known release of {project}; deploy \
+             the code that you want instead"
+        );
         return Err(Failure::new(Reason::NothingToRollBack, problem));
     }
 
@@ -368,9 +372,15 @@ fn check_is_current(project: &str, expected: u64, reads: &dyn Reads) -> Result<u
     let problem = if let Some(owner) = taken_over_by(reads, project)? {
         format!("{project} is a library of the project {owner}; specify that project instead")
     } else if current == 0 {
-        format!("project {project} has no current release")
+        format!(
+            "project {project} has no current release; check the project's name, or deploy the \
+             project first"
+        )
     } else if expected != 0 && expected != current {
-        format!("the current release of {project} is {current}, not {expected}")
+        format!(
+            "the current release of {project} is {current}, not {expected}; check `cirrus releases \
+             {project}` before you retry"
+        )
     } else {
         return Ok(current);
     };

@@ -36,7 +36,11 @@ impl ProjectCode {
         }
         for file in &project.libraries {
             if modules.contains_key(&file.name) {
-                let problem = format!("{:?} is also listed among the libraries", file.name);
+                let problem = format!(
+                    "{:?} is also listed among the libraries; list each file as either a module or \
+                     a library",
+                    file.name
+                );
                 return Err(Failure::invalid_field("modules", problem));
             }
             if shared.contains(&file.name) {

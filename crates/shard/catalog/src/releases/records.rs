@@ -62,7 +62,8 @@ pub(super) fn project(reads: &dyn Reads, name: &str) -> Result<StoredProject, Fa
 pub fn release(reads: &dyn Reads, project: &str, number: u64) -> Result<StoredRelease, Failure> {
     let Some(stored) = find_release(reads, project, number)? else {
         let problem = format!(
-            "release {number} of {project} is too old: only the last {RELEASES_KEPT} are kept"
+            "release {number} of {project} is too old: only the last {RELEASES_KEPT} are kept; \
+             deploy the code that you want instead"
         );
         return Err(Failure::new(Reason::NothingToRollBack, problem));
     };
@@ -240,7 +241,10 @@ pub(super) fn check_project_count(reads: &dyn Reads) -> Result<(), Failure> {
         return Ok(());
     }
 
-    let problem = format!("the cluster has {count} projects, which is the limit");
+    let problem = format!(
+        "the cluster has {count} projects, which is the limit; add the libraries to an existing \
+         project"
+    );
     Err(Failure::invalid_field("name", problem)
         .with("actual", count)
         .with("limit", PROJECTS_MAX))

@@ -99,7 +99,8 @@ fn check_is_no_module(name: &str, reads: &dyn Reads) -> Result<(), Failure> {
 fn check_may_have_canary(name: &str, percent: u32, reads: &dyn Reads) -> Result<(), Failure> {
     if percent != 0 && libraries::find(reads, name)?.is_none_or(|library| library.is_removed()) {
         let problem = format!(
-            "library {name} has no active version yet, so its first version cannot be a canary"
+            "library {name} has no active version yet, so its first version cannot be a canary; \
+             upload the library without a canary percentage"
         );
         return Err(Failure::invalid_field("canary_percent", problem));
     }
@@ -131,7 +132,8 @@ pub fn activate(
     check_may_have_canary(name, percent, transaction)?;
     if percent != 0 && request.version == before.active_version {
         let problem = format!(
-            "version {} is already the active version, so it cannot be a canary",
+            "version {} is already the active version, so it cannot be a canary; choose another \
+             version",
             request.version
         );
         return Err(Failure::invalid_field("version", problem));
@@ -175,7 +177,10 @@ pub fn roll_back(
     let current = records::current_plan(transaction, name)?;
     let mut changes = current.altered(DefinitionKind::Library);
     if !changes.any(|change| change.name == *name && change.version_before != 0) {
-        let problem = format!("cannot roll back: library {name} has no previously active version");
+        let problem = format!(
+            "cannot roll back: library {name} has no previously active version; upload the code \
+             that you want instead"
+        );
         return Err(Failure::new(Reason::NothingToRollBack, problem).with("library", name));
     }
     // A deployed project of this name may have left that release. Restoring its roles and schedules

@@ -173,6 +173,9 @@ fn check_no_cycle(waiting: &[&SourceFile], required: &SourceFile) -> Result<(), 
         .iter()
         .map(|file| file.name.as_str())
         .collect();
-    let problem = format!("{name} requires itself: {} → {name}", chain.join(" → "));
+    let problem = format!(
+        "{name} requires itself: {} → {name}; remove one of these require calls",
+        chain.join(" → ")
+    );
     Err(library_invalid(name, problem, None))
 }

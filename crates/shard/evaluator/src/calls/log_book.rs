@@ -242,7 +242,7 @@ impl LogBook {
         if state.subscribers.len() >= limit {
             let problem = format!(
                 "{limit} clients are following the procedure log on node {}, which is the limit \
-                 (procedures.log_followers)",
+                 (procedures.log_followers); stop another `cirrus logs`, or retry later",
                 self.node_id
             );
             let failure = Failure::new(Reason::TooManyRequests, problem).with("limit", limit);

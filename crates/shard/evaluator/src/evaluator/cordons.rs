@@ -101,7 +101,8 @@ impl Cordons {
             return Ok(());
         }
         let text = format!(
-            "restore {} was stopped by another restore, which undoes it or restores the same users",
+            "restore {} was stopped by another restore, which undoes it or restores the same \
+             users; check `cirrus jobs`",
             transaction_text(restore_id)
         );
         Err(Failure::new(Reason::ChangeRefused, text))

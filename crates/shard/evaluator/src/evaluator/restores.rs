@@ -36,7 +36,8 @@ pub(super) fn load(
             return Err(Failure::invalid_field(
                 "effects",
                 format!(
-                    "a key in {:?} does not belong to this shard",
+                    "a key in {:?} does not belong to this shard; this is a bug in Cirrus, please \
+                     report it",
                     effect.table()
                 ),
             ));

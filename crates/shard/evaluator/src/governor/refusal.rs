@@ -33,7 +33,8 @@ impl Refusal {
             Refusal::Suspended(Suspension { kills, remaining }) => {
                 let problem = format!(
                     "{library}.{function} is suspended on this node, because {kills} of its calls \
-                     were killed; the next trial call is allowed in {} ms",
+                     were killed for exceeding CPU or memory limits; fix the procedure, or retry \
+                     in {} ms",
                     remaining.as_millis()
                 );
                 let failure = Failure::new(reason, problem)

@@ -309,7 +309,8 @@ impl QuotaLimit {
 
     fn refusal(&self, user: &[u8]) -> Failure {
         let text = format!(
-            "user {} has used up its quota of {} {}",
+            "user {} has used up its quota of {} {}; slow down, or ask an administrator to raise \
+             the quota",
             user.escape_ascii(),
             self.value,
             self.name

@@ -69,7 +69,9 @@ impl Reader {
     ) -> Result<reply::Kind, Failure> {
         let command = &*job.read.command;
         let Some(command::Kind::ReadCall(read)) = &command.kind else {
-            return Err(Failure::internal("the job is no call"));
+            return Err(Failure::internal(
+                "the request is not a procedure call; this is a bug in Cirrus, please report it",
+            ));
         };
         let Some(request) = &read.request else {
             return Err(Failure::invalid_field("request", "must be set"));
@@ -91,7 +93,10 @@ impl Reader {
         match query_answer(quarantine.run_with(&suspect, self, call)?)? {
             query_result::Kind::Call(response) => Ok(reply::Kind::Call(response)),
             query_result::Kind::CallWithReads(answer) => Ok(reply::Kind::CallWithReads(answer)),
-            other => Err(Failure::internal(format!("a call has returned {other:?}"))),
+            other => Err(Failure::internal(format!(
+                "a call returned the unexpected response {other:?}; this is a bug in Cirrus, \
+                 please report it"
+            ))),
         }
     }
 }

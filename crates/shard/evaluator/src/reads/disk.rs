@@ -62,7 +62,9 @@ impl<'a> Prefetcher<'a> {
     pub(super) async fn prefetch(&mut self, misses: Vec<Miss>) -> Result<(), Failure> {
         let Some(first_miss) = misses.first() else {
             // Its caller would otherwise repeat the same run until the deadline.
-            return Err(Failure::internal("a read was dropped without a miss"));
+            return Err(Failure::internal(
+                "a read stopped without a result; this is a bug in Cirrus, please report it",
+            ));
         };
         if !self.budget.try_spend(first_miss) {
             return Ok(());
@@ -93,7 +95,8 @@ async fn until<R>(
     reading: impl Future<Output = Result<R, Failure>>,
 ) -> Result<R, Failure> {
     timeout_at(deadline, reading).await.map_err(|_| {
-        let problem = "the deadline passed while the read waited for the disk";
+        let problem = "the deadline passed while the read waited for the disk; retry with a longer \
+                       timeout";
         Failure::new(Reason::DeadlineExceeded, problem)
     })?
 }

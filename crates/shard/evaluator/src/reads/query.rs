@@ -321,7 +321,10 @@ fn query_state(
         }
         Some(kind) if shard_id == CATALOG_SHARD => CatalogEvaluator::answer(kind, view)?,
         _ => {
-            let problem = format!("shard {shard_id} does not support this query");
+            let problem = format!(
+                "shard {shard_id} does not support this query; check that all nodes run the same \
+                 Cirrus version, and otherwise report this as a bug"
+            );
             return Err(Failure::internal(problem));
         }
     };

@@ -125,6 +125,6 @@ impl Lease {
 }
 
 fn replica_stopped(shard_id: u32) -> Failure {
-    let text = format!("the replica of shard {shard_id} has stopped");
+    let text = format!("the replica of shard {shard_id} has stopped; retry on another node");
     Failure::new(Reason::NotLeader, text)
 }

@@ -41,15 +41,20 @@ impl Replication {
             )
         };
         let _one_at_a_time = self.files.lock_replica(shard_id).await;
-        let shard = self
-            .shard(shard_id)
-            .ok_or_else(|| refused("the shard's replica is not running on this node"))?;
+        let shard = self.shard(shard_id).ok_or_else(|| {
+            refused(
+                "the shard's replica is not running on this node; check `cirrus status` and the \
+                 node's log",
+            )
+        })?;
 
         let mut leader = shard.leader();
         let overdue = leader.wait_for(|view| view.is_overdue);
         let is_leaderless = matches!(tokio::time::timeout(LEADER_BOUND, overdue).await, Ok(Ok(_)));
         if !is_leaderless {
-            return Err(refused("the shard still has a leader"));
+            return Err(refused(
+                "the shard still has a leader, so it may not need recovery; check `cirrus status`",
+            ));
         }
         if !are_valid_survivors(&shard, &members) {
             return Err(refused(

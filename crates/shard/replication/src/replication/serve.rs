@@ -104,7 +104,7 @@ fn admit(
     {
         return Err(format!(
             "the caller says that it is node {stated_id}, but has the certificate of node \
-             {certified_id}"
+             {certified_id}; give each node its own certificate"
         ));
     }
 

@@ -219,7 +219,10 @@ impl Executor {
                 // This only wakes the executor.
                 Message::Due => {}
                 Message::Stop => {
-                    let failure = Failure::new(Reason::ShuttingDown, "the node is stopping");
+                    let failure = Failure::new(
+                        Reason::ShuttingDown,
+                        "the node is stopping; retry on another node",
+                    );
                     scheduler.reject_all(&failure);
                     self.close_inbox(&failure);
                     return ControlFlow::Break(());

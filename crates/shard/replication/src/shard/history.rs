@@ -331,7 +331,10 @@ fn read(log: &ShardLog, cursor: &LogCursor, applied: u64) -> Result<LogSegment, 
         .is_none_or(|first| first.index != first_index);
     if is_purged {
         let shard_id = cursor.shard_id;
-        let text = format!("the log of shard {shard_id} no longer has entry {first_index}");
+        let text = format!(
+            "the log of shard {shard_id} no longer has entry {first_index}, so changes that old \
+             cannot be read; start from a later position"
+        );
         return Err(Failure::new(Reason::HistoryPurged, text));
     }
 

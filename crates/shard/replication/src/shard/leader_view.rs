@@ -34,7 +34,10 @@ impl LeaderView {
         match &self.leader {
             Some(node) if !self.is_here => {
                 let address = address_of(node);
-                let text = format!("shard {shard_id} is led by node {}", node.node_id);
+                let text = format!(
+                    "shard {shard_id} is led by node {}; send the request to that node",
+                    node.node_id
+                );
                 Failure::new(Reason::NotLeader, text)
                     .with("leader", &address)
                     .with("leader_node_id", node.node_id)

@@ -341,9 +341,12 @@ impl Mailbox {
     #[inline]
     fn send(&self, mut envelope: Box<Envelope>, permit: Permit) -> Result<(), Failure> {
         envelope.permit = Some(permit);
-        self.sender
-            .send(Message::Command(envelope))
-            .map_err(|_| Failure::new(Reason::ShuttingDown, "the shard's executor has stopped"))
+        self.sender.send(Message::Command(envelope)).map_err(|_| {
+            Failure::new(
+                Reason::ShuttingDown,
+                "the shard has stopped on this node; retry on another node",
+            )
+        })
     }
 
     /// Tells the scheduler of an event, unless the executor has stopped.

@@ -167,7 +167,8 @@ impl Shard {
         }
 
         let text = format!(
-            "node {node_id} has no learner of shard {} that can be promoted to a voter",
+            "node {node_id} has no learner of shard {} that can be promoted to a voter; check the \
+             shard's replicas with `cirrus status`",
             self.id()
         );
         Err(Failure::invalid_field("node_id", text))
@@ -299,7 +300,11 @@ impl Shard {
             ),
             error => Failure::new(
                 Reason::OutcomeUnknown,
-                format!("shard {}: membership: {error}", self.id()),
+                format!(
+                    "the membership change of shard {} was interrupted, and may still complete: \
+                     {error}; check `cirrus status`",
+                    self.id()
+                ),
             ),
         }
     }
@@ -321,7 +326,7 @@ impl Shard {
                 Reason::OutcomeUnknown,
                 format!(
                     "the membership change of shard {} timed out after {} ms, and may still \
-                     complete",
+                     complete; check `cirrus status`",
                     self.id(),
                     bound.as_millis()
                 ),
@@ -357,7 +362,8 @@ impl Shard {
             return Ok(());
         }
         let text = format!(
-            "node {to} did not take over shard {} in {} ms",
+            "node {to} did not take over shard {} as leader within {} ms; check `cirrus status`, \
+             and retry",
             self.id(),
             bound.as_millis()
         );
@@ -369,7 +375,7 @@ impl Shard {
         if report.leader == Some(to) || !report.voters.contains(&to) {
             let text = format!(
                 "node {to} cannot take over shard {}: the node is not a voter, or is already the \
-                 leader",
+                 leader; choose another node",
                 self.id()
             );
             return Err(Failure::invalid_field("to", text));

@@ -570,7 +570,11 @@ impl Shard {
             .map_err(|error| {
                 Failure::new(
                     Reason::DeadlineExceeded,
-                    format!("shard {} has not applied entry {index}: {error}", self.id),
+                    format!(
+                        "this node's replica of shard {} is behind, and has not applied entry \
+                         {index} in time ({error}); check `cirrus status`",
+                        self.id
+                    ),
                 )
             })?;
         Ok(())

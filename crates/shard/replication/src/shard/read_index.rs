@@ -114,7 +114,10 @@ impl ReadIndex {
 
         match receiver.await {
             Ok(answer) => answer,
-            Err(_closed) => Err(Failure::new(Reason::ShuttingDown, "the node is stopping")),
+            Err(_closed) => Err(Failure::new(
+                Reason::ShuttingDown,
+                "the node is stopping; retry on another node",
+            )),
         }
     }
 

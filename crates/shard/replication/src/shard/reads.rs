@@ -98,7 +98,8 @@ impl Shard {
             return Err(self.elsewhere());
         }
         let text = format!(
-            "the leader of shard {} did not apply entry {commit_index} before the deadline",
+            "the read timed out, because the leader of shard {} is still applying earlier writes \
+             (up to log entry {commit_index}); retry the request",
             self.id
         );
         Err(Failure::new(Reason::DeadlineExceeded, text))
@@ -225,7 +226,7 @@ impl Shard {
         while self.is_splitting() && self.leads() {
             if Instant::now() >= deadline {
                 let text = format!(
-                    "the deadline passed while shard {} was being split",
+                    "the deadline passed while shard {} was being split; retry the request",
                     self.id
                 );
                 return Err(Failure::new(Reason::DeadlineExceeded, text));
@@ -241,7 +242,8 @@ impl Shard {
             Ok(result) => result,
             Err(_elapsed) => {
                 let text = format!(
-                    "the leader of shard {} did not reach a quorum before the deadline",
+                    "the leader of shard {} did not reach a quorum before the deadline; retry, and \
+                     check `cirrus status` if the error persists",
                     self.id
                 );
                 Err(Failure::new(Reason::DeadlineExceeded, text))

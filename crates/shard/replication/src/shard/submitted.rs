@@ -105,7 +105,10 @@ impl Submitted {
         let shard_id = self.shard_id;
         let is_withdrawn = self.ticket.claim();
         if is_withdrawn {
-            let text = format!("the deadline passed while the request waited for shard {shard_id}");
+            let text = format!(
+                "the deadline passed while the request waited for shard {shard_id}; this attempt \
+                 had no effect, so retry with backoff"
+            );
             return Failure::new(Reason::DeadlineExceeded, text);
         }
 

@@ -397,7 +397,8 @@ impl Peers {
         if greeting.cluster_id != *own_cluster {
             let other = &greeting.cluster_id;
             return Err(format!(
-                "{node} belongs to cluster {other:?}, but {} belongs to cluster {own_cluster}",
+                "{node} belongs to cluster {other:?}, but {} belongs to cluster {own_cluster}; \
+                 check the nodes' addresses and data directories",
                 self.own
             ));
         }

@@ -90,7 +90,8 @@ async fn read_opening<S: AsyncRead + Unpin, M: prost::Message + Default>(
     stream.read_exact(&mut preface).await?;
     if preface != PREFACE {
         return Err(refused(format!(
-            "the peer uses another protocol version: its connection begins with \"{}\"",
+            "the peer uses another protocol version: its connection begins with \"{}\"; check the \
+             peer's address, TLS settings and Cirrus version",
             preface.escape_ascii()
         )));
     }

@@ -594,7 +594,9 @@ impl SqlCommands {
 
         let stores_data = matches!(step, Step::Stage(_) | Step::Change(_));
         if stores_data && erasures != command.erasures {
-            let problem = "the user was erased during the transaction";
+            let problem = "the user was erased during the transaction (`cirrus erase-user`), so \
+                           the transaction cannot commit; retry only if you want to store new data \
+                           for that user";
             return Err(Failure::new(Reason::TransactionAborted, problem));
         }
 

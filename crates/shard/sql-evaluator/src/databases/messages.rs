@@ -63,7 +63,11 @@ fn cells(messages: &[SqlCell]) -> Result<Vec<Cell>, Failure> {
 }
 
 fn no_kind() -> Failure {
-    Failure::invalid_field("parameters", "contains a value without a type")
+    Failure::invalid_field(
+        "parameters",
+        "contains a value without a type; set each value to a null, an integer, a real, a text or \
+         a blob",
+    )
 }
 
 fn cell(cell: &SqlCell) -> Result<Cell, Failure> {

@@ -147,7 +147,9 @@ impl SqlReads {
         deadline: Instant,
     ) -> Result<bool, Failure> {
         let Some(query::Kind::SqlQuery(request)) = &query.kind else {
-            return Err(Failure::internal("only a query waits for an upgrade"));
+            return Err(Failure::internal(
+                "only a query waits for an upgrade; this is a bug in Cirrus, please report it",
+            ));
         };
         let id = database_id(named_database(request.database.as_ref())?);
 
@@ -156,7 +158,12 @@ impl SqlReads {
             .upgrade_for_reader(shard.id(), &id, query.principal());
         tokio::time::timeout_at(deadline, upgrade)
             .await
-            .map_err(|_| Failure::new(Reason::DatabaseBusy, "the database is being upgraded"))?
+            .map_err(|_| {
+                Failure::new(
+                    Reason::DatabaseBusy,
+                    "the database is being upgraded to a new schema version; retry shortly",
+                )
+            })?
     }
 
     /// Makes one attempt at a query, on a thread of the pool.
@@ -355,7 +362,9 @@ fn answer(
             killed,
         )
         .map(query_result::Kind::SqlQueryAll),
-        _ => Err(Failure::internal("the query reads no database")),
+        _ => Err(Failure::internal(
+            "the query reads no database; this is a bug in Cirrus, please report it",
+        )),
     }
 }
 

@@ -50,7 +50,8 @@ impl Gate {
     pub(crate) fn rollout_limit() -> WaitLimit {
         let failure = Failure::new(
             Reason::ChangeRefused,
-            "the database is locked by a long-running transaction",
+            "the database is locked by a long-running transaction; retry the schema upgrade when \
+             that transaction has ended",
         );
         WaitLimit::Timeout {
             after: ROLLOUT_PATIENCE,
@@ -130,7 +131,8 @@ impl Gate {
             }
             Ok(false) => Failure::new(
                 Reason::DatabaseBusy,
-                "a database in another shard must be upgraded to the current schema first",
+                "a database in another shard must be upgraded to the current schema first; run any \
+                 statement on that database alone, and then retry",
             ),
             Err(failure) => failure,
         }

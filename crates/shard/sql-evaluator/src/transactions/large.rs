@@ -191,14 +191,19 @@ impl LargeChanges {
         seed: Option<Seed>,
     ) -> Result<Reply, Failure> {
         let Some(Kind::SqlExecute(execute)) = &command.kind else {
-            return Err(Failure::internal("only Execute is staged"));
+            return Err(Failure::internal(
+                "a request other than Execute was run as a large write; this is a bug in Cirrus, \
+                 please report it",
+            ));
         };
         let id = database_id(named_database(cirrus_kv::databases(&command).next())?);
         let target = self.target(shard_id, id, command.principal())?;
 
         match execute_once(target, execute.clone(), seed, CommitId::of(&command)).await? {
             Some(kind) => Ok(Reply { kind: Some(kind) }),
-            None => Err(Failure::internal("a large change has no reply")),
+            None => Err(Failure::internal(
+                "a large change has no reply; this is a bug in Cirrus, please report it",
+            )),
         }
     }
 

@@ -363,7 +363,9 @@ impl ConnectionRequest<'_> {
         // This has the database's upgrade stored first.
         let begin = SqlTransaction::begin(self.large_changes, target, None, options);
         let BeginOutcome::Begun(transaction) = begin.await? else {
-            return Err(Failure::internal("a reader has found an earlier commit"));
+            return Err(Failure::internal(
+                "a reader has found an earlier commit; this is a bug in Cirrus, please report it",
+            ));
         };
         self.check_may_read().await?;
         transaction.run(target, action.clone()).await
@@ -661,7 +663,8 @@ impl ConnectionRequest<'_> {
             Ok(None) => Ok(None),
             Ok(Some(reply::Kind::SqlRun(response))) if may_commit => Ok(Some(*response)),
             Ok(Some(_)) => {
-                let text = "the transaction has committed already";
+                let text = "the transaction has committed already, so this statement did not run; \
+                            start a new transaction";
                 let failure = Failure::new(Reason::SqlInvalid, text);
                 Ok(Some(refusal(self.detached_state(), failure)))
             }

@@ -485,7 +485,7 @@ fn lock(disk: &dyn Disk, directory: &Path) -> Result<Box<dyn Any + Send + Sync>,
     let path = directory.join("LOCK");
     disk.lock(&path).map_err(|error| match error.kind() {
         std::io::ErrorKind::WouldBlock => StorageError::Refused(format!(
-            "{} is in use by another process",
+            "{} is in use by another process; stop that process, or use another data directory",
             directory.display()
         )),
         _ => StorageError::file("lock", &path)(error),

@@ -363,7 +363,8 @@ fn a_failure_says_what_where_and_why() {
         ),
         (
             "call('stock.f', 'k', 1, {print})",
-            "call: argument 2 is not supported: $[1]: a function cannot be converted",
+            "call: argument 2 is not supported: $[1]: a function cannot be converted; use only \
+             tables, strings, numbers and booleans",
             2,
         ),
         (

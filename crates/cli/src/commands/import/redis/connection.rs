@@ -45,7 +45,10 @@ impl Connection {
         match self.0.blocking_read() {
             Ok(reply) => Ok(reply),
             Err(Error::Closed | Error::TooLarge) => {
-                bail!("Redis has closed the connection, or a reply exceeds {REPLY_BYTES_MAX} bytes")
+                bail!(
+                    "Redis has closed the connection, or a reply exceeds {REPLY_BYTES_MAX} \
+                     bytes; check the Redis server's log, and repeat the import"
+                )
             }
             Err(error) => Err(error.into()),
         }

@@ -128,7 +128,7 @@ impl Redis {
         let command = ["SCAN".into(), cursor, "COUNT".into(), SCAN_COUNT.into()];
         let reply = self.connection.call(&command)?;
         let [next_cursor, found] = reply.elements() else {
-            bail!("the reply to SCAN is malformed")
+            bail!("the reply to SCAN is malformed; check that the URL names a Redis server")
         };
         let keys: Vec<Bytes> = found.elements().iter().filter_map(Reply::word).collect();
 
@@ -171,7 +171,8 @@ impl Redis {
                 (name.escape_ascii().to_string(), Bytes::new(), ttl_ms)
             }
             other => bail!(
-                "key {}: TYPE, GET and PTTL gave {other:?}",
+                "key {}: the Redis server sent unexpected replies to TYPE, GET and PTTL: \
+                 {other:?}; check that the Redis account may run these commands",
                 key.escape_ascii()
             ),
         };

@@ -41,7 +41,8 @@ impl Blocks {
         let metadata = file.metadata().map_err(|error| error.to_string())?;
         if !metadata.is_file() {
             return Err(
-                "is not a regular file; Tokyo Cabinet databases cannot be read from a pipe"
+                "is not a regular file; Tokyo Cabinet databases cannot be read from a pipe, so \
+                 save the data to a file first"
                     .to_owned(),
             );
         }
@@ -62,7 +63,8 @@ impl Blocks {
     pub(super) fn new(contents: Box<dyn Contents>, actual_bytes: u64) -> Result<Self, String> {
         if actual_bytes < HEADER_BYTES as u64 {
             return Err(format!(
-                "has only {actual_bytes} bytes, less than a Tokyo Cabinet header"
+                "has only {actual_bytes} bytes, less than a Tokyo Cabinet header; check that the \
+                 file is a complete .tch or .tcb database"
             ));
         }
 

@@ -39,7 +39,11 @@ impl Kind {
                  list -pv`, and use `cirrus import tsv`"
                     .to_owned(),
             ),
-            3 => Err("is a table database (.tct), which is not supported".to_owned()),
+            3 => Err(
+                "is a table database (.tct), which is not supported; convert the records to \
+                 JSON, and use `cirrus import json`"
+                    .to_owned(),
+            ),
             other => Err(format!(
                 "is damaged: byte {KIND_AT} is {other}, which is not a known database type"
             )),
@@ -84,7 +88,7 @@ impl Header {
     /// Reads the header of a file that is `actual_bytes` long.
     pub(super) fn parse(bytes: &[u8; HEADER_BYTES], actual_bytes: u64) -> Result<Self, String> {
         if !bytes.starts_with(MAGIC) {
-            return Err("is not a Tokyo Cabinet file".to_owned());
+            return Err("is not a Tokyo Cabinet file; pass a .tch or .tcb database".to_owned());
         }
         let kind = Kind::parse(bytes[KIND_AT])?;
         let manager = kind.manager();
@@ -103,7 +107,7 @@ impl Header {
         let first_block = number(FIRST_BLOCK_AT);
         if file_bytes > actual_bytes {
             return Err(format!(
-                "is truncated: it has {actual_bytes} bytes of {file_bytes}"
+                "is truncated: it has {actual_bytes} bytes of {file_bytes}; copy the file again"
             ));
         }
         if first_block < HEADER_BYTES as u64 || first_block > file_bytes {

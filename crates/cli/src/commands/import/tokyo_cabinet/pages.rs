@@ -36,7 +36,8 @@ pub(super) fn records(mut page: &[u8]) -> Result<VecDeque<Result<Pair, String>>,
             let skipped_bytes = take_number(&mut page)?;
             take_bytes(&mut page, skipped_bytes)?;
             records.push_back(Err(format!(
-                "key {} has multiple values, but Cirrus stores only one value per key",
+                "key {} has multiple values, but Cirrus stores only one value per key; merge the \
+                 values in the source database, and repeat the import",
                 cell(key)
             )));
         }

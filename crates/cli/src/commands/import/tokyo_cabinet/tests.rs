@@ -84,7 +84,9 @@ fn a_tree_has_its_records_in_pages() {
     assert_eq!(
         problems,
         [Err(
-            "key ada has multiple values, but Cirrus stores only one value per key".to_owned()
+            "key ada has multiple values, but Cirrus stores only one value per key; merge the \
+             values in the source database, and repeat the import"
+                .to_owned()
         )]
     );
 }

@@ -42,7 +42,11 @@ impl Connection {
         if head.status != StatusCode::OK {
             return Err(Status::new(
                 code_of(head.status),
-                format!("the response has the HTTP status {}", head.status),
+                format!(
+                    "the response has the HTTP status {}, not a gRPC result; check that the \
+                     endpoint is a node's gRPC port, and that any proxy supports gRPC",
+                    head.status
+                ),
             ));
         }
 
@@ -59,7 +63,10 @@ impl Connection {
                 }
                 Ok((head.headers, message.finish()?))
             }
-            _ => Err(Status::unknown("the response ended without a gRPC status")),
+            _ => Err(Status::unknown(
+                "the response ended without a gRPC status; check that any proxy in front of the \
+                 node supports gRPC",
+            )),
         }
     }
 

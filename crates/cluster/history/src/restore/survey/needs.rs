@@ -19,8 +19,9 @@ pub(super) fn check_steps(count: usize) -> Result<(), Failure> {
         return Ok(());
     }
     let text = format!(
-        "the shards' archives end too far apart: more than {STEPS_MAX} transaction steps follow \
-         the last time that all shards have reached. Choose a time that `cirrus backup list` shows"
+        "some shards were archived much further than others, so the restore has too many \
+         cross-shard transactions to match (more than {STEPS_MAX} records); pass --at with a time \
+         from `cirrus backup list`"
     );
     Err(Failure::new(Reason::ResultTooLarge, text))
 }

@@ -65,14 +65,15 @@ impl Encoder<'_> {
             Item::Number(number) if number.is_finite() => self.number(number),
             Item::Number(number) => {
                 return Err(WalkError::refused(format!(
-                    "{number} cannot be encoded as JSON"
+                    "{number} cannot be encoded as JSON; use a finite number, or json.null"
                 )));
             }
             Item::String(text) => self.string(text)?,
             Item::Table(table) => self.table(reader, table)?,
             Item::Other(name) => {
                 return Err(WalkError::refused(format!(
-                    "a {name} cannot be encoded as JSON"
+                    "a {name} cannot be encoded as JSON; use only tables, strings, numbers, \
+                     booleans and json.null"
                 )));
             }
         }
@@ -150,7 +151,10 @@ impl Encoder<'_> {
     fn escaped(&mut self, bytes: &[u8]) -> WalkResult<()> {
         if let Err(error) = std::str::from_utf8(bytes) {
             let position = error.valid_up_to() + 1;
-            let problem = format!("the string is not UTF-8 at byte {position}");
+            let problem = format!(
+                "the string is not UTF-8 at byte {position}; encode binary data as base64 or hex \
+                 first"
+            );
             return Err(WalkError::refused(problem));
         }
 

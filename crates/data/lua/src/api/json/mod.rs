@@ -72,11 +72,13 @@ fn array(context: &Context, _lua: &Lua, arguments: &[Value]) -> Result<Returned,
     match table.metatable() {
         Some(metatable) if metatable == context.array => {}
         Some(_) => {
-            let problem = "the table has a metatable already";
+            let problem = "the table has a metatable already; pass a plain table";
             return Err(Raised::Misuse(problem.to_owned()));
         }
         None if table.is_readonly() => {
-            return Err(Raised::Misuse("the table is read-only".to_owned()));
+            return Err(Raised::Misuse(
+                "the table is read-only; pass a copy from table.clone".to_owned(),
+            ));
         }
         None => table.set_metatable(Some(context.array.clone()))?,
     }

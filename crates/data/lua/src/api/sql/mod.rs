@@ -90,7 +90,9 @@ fn query(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer 
 fn run(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value], mode: Mode) -> Answer {
     let Some(sql) = &mut access.sql else {
         return Err(Raised::Misuse(
-            "SQL databases are not available in this context".to_owned(),
+            "SQL databases are not available in this context; use sql.query and sql.exec inside a \
+             procedure"
+                .to_owned(),
         ));
     };
     // SQL could keep this thread busy for too long. A call that runs out of time here is repeated
@@ -186,7 +188,9 @@ fn with_dbname_hint(mut failure: Failure, dbname: &str) -> Failure {
 }
 
 fn out_of_time() -> Raised {
-    Raised::Lua(mlua::Error::runtime("out of CPU time"))
+    Raised::Lua(mlua::Error::runtime(
+        "out of CPU time; do less work in each call",
+    ))
 }
 
 /// `sql.blob(bytes)`: returns a buffer, which statements bind as a blob instead of as text.

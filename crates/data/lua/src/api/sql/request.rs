@@ -108,7 +108,9 @@ fn database(lua: &Lua, key: Option<&Bytes>, argument: &Value) -> Result<SqlDatab
         return Err(Raised::Misuse(problem.to_owned()));
     };
     let Some(dbname) = dbname else {
-        return Err(Raised::Misuse("a database needs a dbname".to_owned()));
+        return Err(Raised::Misuse(
+            "a database needs a dbname; pass the name as a string, or as {dbname = ...}".to_owned(),
+        ));
     };
     let Ok(dbname) = String::from_utf8(dbname.into()) else {
         return Err(Raised::Misuse("dbname must be UTF-8".to_owned()));
@@ -254,7 +256,8 @@ impl Reader<'_> {
             }
             other => {
                 let problem = format!(
-                    "{} is a {}, which SQL does not support",
+                    "{} is a {}, which SQL does not support; pass a string, a number, sql.blob() \
+                     or json.null",
                     label(),
                     type_name(other)
                 );
@@ -287,8 +290,10 @@ impl Reader<'_> {
         if self.bytes > self.bytes_max {
             let actual = self.bytes;
             let limit = self.bytes_max;
-            let problem =
-                format!("the total size is {actual} bytes or more, above the limit of {limit}");
+            let problem = format!(
+                "the total size is {actual} bytes or more, above the limit of {limit}; send fewer \
+                 statements or smaller parameters at a time"
+            );
             let failure = Failure::invalid_field("statements", problem)
                 .with("actual", actual)
                 .with("limit", limit);

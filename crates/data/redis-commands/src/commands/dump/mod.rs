@@ -62,7 +62,9 @@ pub(crate) fn dump(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result
         ValueType::Set => rdb::encode_set(&all_members(context, key, ValueType::Set)?),
         ValueType::Hash => rdb::encode_hash(&all_members(context, key, ValueType::Hash)?),
         ValueType::Zset => rdb::encode_sorted_set(&all_members(context, key, ValueType::Zset)?),
-        ValueType::Stream => return fail("DUMP does not support streams"),
+        ValueType::Stream => {
+            return fail("DUMP does not support streams; read the entries with XRANGE instead");
+        }
     };
     Ok(Reply::Bulk(append_footer(encoded)))
 }

@@ -163,7 +163,8 @@ fn value_type_of(rdb_type: u8) -> Result<ValueType> {
         HASH | HASH_LISTPACK => Ok(ValueType::Hash),
         ZSET | ZSET_LISTPACK => Ok(ValueType::Zset),
         _ => fail(format!(
-            "Bad data format: the RDB type {rdb_type} is not supported"
+            "Bad data format: the RDB type {rdb_type} is not supported; copy the key with ordinary \
+             commands instead of RESTORE"
         )),
     }
 }

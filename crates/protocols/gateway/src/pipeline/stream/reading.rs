@@ -32,7 +32,7 @@ where
         if self.closed.is_none() && self.stopping.as_mut().poll(context).is_ready() {
             self.closed = Some(Closed::With(Failure::new(
                 Reason::ShuttingDown,
-                "the node is stopping",
+                "the node is stopping; retry on another node",
             )));
         }
 

@@ -27,7 +27,8 @@ where
     pub(super) fn relay(&mut self, leader: Recipient, pending: Pending, operation: Operation) {
         if pending.started.elapsed() >= self.bounds.deadline {
             let text = format!(
-                "the deadline passed while the request waited for shard {}",
+                "the deadline passed while the request waited for shard {}, so the request was \
+                 not executed; retry the request",
                 pending.shard_id
             );
             let failure = Failure::new(Reason::DeadlineExceeded, text);
@@ -109,7 +110,11 @@ where
         } else {
             Reason::OutcomeUnknown
         };
-        let text = format!("the leader of shard {shard_id} did not respond before the deadline");
+        let text = format!(
+            "the leader of shard {shard_id} did not respond before the deadline; retry a read, \
+             but retry a write only with the same request id, because the write may have taken \
+             effect"
+        );
         let failure = Failure::new(reason, text);
 
         self.conclude(None, pending, response_of_failure(failure));

@@ -69,7 +69,8 @@ impl Scheduler {
             Deferral::NewTransaction => self.return_to_coordinator(envelope, RunOutcome::Closed),
             Deferral::Offload(work) => self.offload(envelope, work),
             Deferral::Noted => {
-                let problem = "the request was deferred without a cause; nothing was written";
+                let problem = "the request was deferred without a cause, and nothing was written; \
+                               this is a bug in Cirrus, please report it";
                 self.fail(envelope, Failure::internal(problem));
             }
         }
@@ -290,7 +291,10 @@ impl Scheduler {
 
         let handover = Handover::new(self.shard_id, home_slot, needs, envelope, guard);
         if let Err(SendError(handover)) = self.handovers.send(handover) {
-            let failure = Failure::new(Reason::ShuttingDown, "the node is stopping");
+            let failure = Failure::new(
+                Reason::ShuttingDown,
+                "the node is stopping; retry on another node",
+            );
             handover.answer(Err(failure));
         }
     }

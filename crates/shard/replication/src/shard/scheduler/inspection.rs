@@ -65,7 +65,8 @@ impl Scheduler {
         } else {
             Reason::CallKilled
         };
-        let text = "an operator has killed the request while it waited for a lock";
+        let text = "an operator has killed the request while it waited for a lock; ask the \
+                    operator before retrying";
         self.fail(envelope, Failure::new(reason, text));
         Some(attempt)
     }

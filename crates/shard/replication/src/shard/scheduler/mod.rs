@@ -295,7 +295,8 @@ impl Scheduler {
         loop {
             let envelope = self.next_candidate()?;
             if envelope.is_abandoned() || envelope.deadline <= now {
-                let text = "the deadline passed while the request waited for the shard";
+                let text = "the deadline passed while the request waited for the shard; this \
+                            attempt had no effect, so retry with backoff";
                 self.fail(envelope, Failure::new(Reason::DeadlineExceeded, text));
                 continue;
             }

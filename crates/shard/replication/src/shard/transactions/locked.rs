@@ -89,7 +89,7 @@ impl Shard {
             return self.elsewhere();
         }
         let text = format!(
-            "the deadline passed while the read waited for a lock in shard {}",
+            "the deadline passed while the read waited for a lock in shard {}; retry the request",
             self.id
         );
         Failure::new(Reason::DeadlineExceeded, text)

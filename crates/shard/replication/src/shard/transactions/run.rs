@@ -184,7 +184,7 @@ impl OpenTransaction {
         if !has_claimed || handover.is_abandoned() {
             let failure = Failure::new(
                 Reason::DeadlineExceeded,
-                "the client cancelled the request or timed out",
+                "the client cancelled the request or timed out; retry with a longer timeout",
             );
             return RunOutcome::Ended(Box::new(Err(failure)), None);
         }

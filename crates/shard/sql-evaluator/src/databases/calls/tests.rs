@@ -261,7 +261,10 @@ fn a_statement_that_fails_leaves_what_was_before_it() {
         .run("local _, problem = pcall(sql.query, 'bank', 'DELETE FROM savings') return problem");
     assert_eq!(
         caught.as_deref(),
-        Ok("SQL_READ_ONLY: the statement writes, which is not allowed in a read-only query")
+        Ok(
+            "SQL_READ_ONLY: the statement writes, which is not allowed in a read-only query; send \
+             the statement as a write (Execute, sql.exec or `cirrus sql exec`)"
+        )
     );
     assert_eq!(shard.accounts(), "90 105 106");
 }
@@ -427,7 +430,10 @@ fn the_statements_own_limit_is_an_error_like_others() {
         .unwrap();
     assert_eq!(
         shard.run(&body).as_deref(),
-        Ok("SQL_TIMEOUT: the statements used more than 200 ms of CPU time")
+        Ok(
+            "SQL_TIMEOUT: the statements used more than 200 ms of CPU time; add an index, or \
+             process fewer rows per request"
+        )
     );
     assert_eq!(
         shard.fails(&format!("sql.query('d', '{ENDLESS}')")).reason,

@@ -40,14 +40,18 @@ impl Encoder<'_> {
                 serde_json::to_writer(&mut self.output, number).map_err(mlua::Error::external)?;
             }
             Value::Number(number) => {
-                return Err(self.refused(format!("{number} cannot be encoded as JSON")));
+                return Err(self.refused(format!(
+                    "{number} cannot be encoded as JSON; use a finite number, or json.null"
+                )));
             }
             Value::String(text) => self.string(&text.as_bytes())?,
             Value::Table(table) => self.table(table)?,
             other => {
-                return Err(
-                    self.refused(format!("a {} cannot be encoded as JSON", type_name(other)))
-                );
+                return Err(self.refused(format!(
+                    "a {} cannot be encoded as JSON; use only tables, strings, numbers, booleans \
+                     and json.null",
+                    type_name(other)
+                )));
             }
         }
         Ok(())
@@ -126,7 +130,10 @@ impl Encoder<'_> {
     fn string(&mut self, bytes: &[u8]) -> Result<(), Raised> {
         if let Err(error) = std::str::from_utf8(bytes) {
             let position = error.valid_up_to() + 1;
-            return Err(self.refused(format!("the string is not UTF-8 at byte {position}")));
+            return Err(self.refused(format!(
+                "the string is not UTF-8 at byte {position}; encode binary data as base64 or hex \
+                 first"
+            )));
         }
 
         serde_json::to_writer(&mut self.output, &String::from_utf8_lossy(bytes)).unwrap();

@@ -118,7 +118,10 @@ impl Reader<'_> {
             Value::String(string) => Kind::Bytes(self.bytes(&string.as_bytes())?),
             Value::Table(table) => self.table(table)?,
             other => {
-                return Err(self.refused(format!("a {} cannot be converted", type_name(other))));
+                return Err(self.refused(format!(
+                    "a {} cannot be converted; use only tables, strings, numbers and booleans",
+                    type_name(other)
+                )));
             }
         };
         Ok(LuaValue { kind: Some(kind) })

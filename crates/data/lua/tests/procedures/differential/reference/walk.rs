@@ -40,10 +40,13 @@ impl<'a> Walk<'a> {
     pub(crate) fn enter(&mut self, table: &Table) -> Result<Shape, String> {
         let identity = table.to_pointer();
         if self.ancestors.contains(&identity) {
-            return Err("the table contains itself".to_owned());
+            return Err("the table contains itself; remove the circular reference".to_owned());
         }
         if self.ancestors.len() == self.depth_max {
-            return Err(format!("nested deeper than {}", self.depth_max));
+            return Err(format!(
+                "nested deeper than {} levels; flatten the tables",
+                self.depth_max
+            ));
         }
         self.ancestors.push(identity);
 
