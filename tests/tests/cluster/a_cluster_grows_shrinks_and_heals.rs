@@ -220,7 +220,7 @@ async fn a_node_that_cannot_create_replicas_is_named_and_gets_none() -> TestResu
         cluster
             .change(&["remove", "3", "--no-wait"])
             .await?
-            .contains("shut out for good")
+            .contains("is removed permanently")
     );
     cluster
         .change(&["remove", "3", "--cancel", "--no-wait"])

@@ -104,7 +104,7 @@ async fn one_survivor_of_three_goes_on_after_consent() -> TestResult {
         cirrus
             .fails(&["recover", "--lost", "1", "--accept-data-loss"])
             .await?
-            .contains("must match the nodes that do not answer")
+            .contains("must list exactly the nodes that do not answer")
     );
     cirrus
         .succeeds(&["recover", "--lost", "1,3", "--accept-data-loss"])

@@ -653,7 +653,7 @@ async fn a_recovery_names_the_transactions_of_which_it_loses_one_side() -> TestR
         let plan = cirrus.run(&["recover"]).await?.output;
         ensure!(
             plan.contains(&format!("--lost {named} "))
-                && plan.contains("one side of a transaction"),
+                && plan.contains("part of a cross-shard transaction"),
             "{plan}"
         );
         Ok(())

@@ -46,14 +46,16 @@ impl Uncertainty {
         let cause = match self {
             Uncertainty::Leadership => "the shard's leader may have changed",
             Uncertainty::OtherAttempt => "the request may have been sent more than once",
-            Uncertainty::PartOfTransaction => "the attempt was only one step of a transaction",
+            Uncertainty::PartOfTransaction => {
+                "the killed work was only one part of a cross-shard transaction"
+            }
             Uncertainty::JoinedRequests => {
-                "the attempt had several Redis commands, which now run separately"
+                "the killed work combined several Redis commands, which now run separately"
             }
         };
         let text = format!(
-            "this attempt was killed, but the request may continue or have taken effect, since \
-             {cause}; list the running requests again"
+            "the running work was killed, but the request may continue or have taken effect, since \
+             {cause}; check `cirrus top` again"
         );
         Failure::new(Reason::KillUncertain, text)
     }

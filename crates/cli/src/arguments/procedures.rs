@@ -165,8 +165,8 @@ pub(crate) enum ProcedureCommand {
 #[derive(Debug, Args)]
 pub(crate) struct TestArguments {
     /// Test files, such as stock_test.lua, or directories with such files. In a directory, test
-    /// files are named *_test.lua, *_test.luau, tests.lua or tests.luau. The libraries must be in
-    /// the same directory as their tests.
+    /// files are named *_test.lua, *_tests.lua, test.lua or tests.lua, or the same with .luau. The
+    /// libraries must be in the same directory as their tests.
     #[arg(value_name = "FILE|DIR", default_value = ".")]
     pub(crate) paths: Vec<PathBuf>,
     /// Run only the tests whose names contain this text.

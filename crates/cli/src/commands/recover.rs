@@ -131,7 +131,7 @@ fn print(answer: &RecoverResponse, mode: Mode) -> std::io::Result<()> {
     // The answer lists only the shards that have no majority.
     if answer.shards.is_empty() {
         if !answer.was_interrupted {
-            return output::line("Every shard has a majority: there is nothing to recover.");
+            return output::line("Every shard has a quorum: there is nothing to recover.");
         }
         return match mode {
             Mode::Preview => output::line(format!(
@@ -235,11 +235,11 @@ fn warnings(answer: &RecoverResponse) -> Vec<String> {
 
 fn advice_before_recovery(answer: &RecoverResponse) -> Vec<String> {
     let mut lines = vec![
-        "These shards have no majority. If the missing nodes can be started again, do that: it \
-         loses nothing."
+        "These shards have no quorum. If possible, restart the missing nodes instead, which loses \
+         no data."
             .to_owned(),
-        "A recovery can lose one side of a transaction across shards, and lists these afterwards. \
-         A restore keeps them whole."
+        "A recovery can lose part of a cross-shard transaction, and lists such transactions \
+         afterwards. A restore from a backup keeps transactions atomic."
             .to_owned(),
     ];
     if answer.shards.iter().any(|shard| shard.archive_is_ahead) {
@@ -258,13 +258,13 @@ fn advice_before_recovery(answer: &RecoverResponse) -> Vec<String> {
             .to_owned()
     } else if answer.lost_node_ids.is_empty() {
         format!(
-            "All nodes answer. To finish an interrupted recovery: {}",
+            "All nodes respond. To finish an interrupted recovery: {}",
             recovery_command(answer)
         )
     } else {
         format!(
-            "Otherwise, make sure that they never start again. Acknowledged writes after the \
-             last changes above may then be lost:\n\n    {}",
+            "Otherwise, make sure that the missing nodes never start again. Acknowledged writes \
+             after the last changes above may then be lost:\n\n    {}",
             recovery_command(answer)
         )
     };
@@ -274,15 +274,15 @@ fn advice_before_recovery(answer: &RecoverResponse) -> Vec<String> {
 
 fn advice_after_recovery(answer: &RecoverResponse) -> Vec<String> {
     let mut lines = vec![
-        "Every shard has taken a write again. Writes after the survivors' last changes may be lost."
+        "Every shard accepts writes again. Writes after the survivors' last changes may be lost."
             .to_owned(),
     ];
     if let Some(torn) = &answer.torn {
         lines.extend(torn_lines(torn));
         if torn.count > 0 || !torn.problem.is_empty() {
             lines.push(format!(
-                "Until the logs are purged, this searches them again: cirrus recover \
-                 --list-torn-since {}",
+                "Until the logs are purged, you can list these transactions again with: cirrus \
+                 recover --list-torn-since {}",
                 time_with_ms(torn.lost_since_ms)
             ));
         }
@@ -294,14 +294,14 @@ fn advice_after_recovery(answer: &RecoverResponse) -> Vec<String> {
         format!(" ({})", lost_nodes(answer))
     };
     lines.push(format!(
-        "The lost nodes{node_list} are removed for good: never start them again. `cirrus cluster \
-         add` adds new ones."
+        "The lost nodes{node_list} are removed permanently: never start them again. Add new nodes \
+         with `cirrus cluster add`."
     ));
 
     if !answer.archive_url.is_empty() {
         let url = &answer.archive_url;
         lines.push(format!(
-            "The cluster no longer writes to {url}. Begin an archive at a new place: `cirrus \
+            "The cluster no longer writes to {url}. Start backups to a new location: `cirrus \
              backup create URL`."
         ));
     }
@@ -314,22 +314,22 @@ fn torn_lines(torn: &TornTransactions) -> Vec<String> {
     if torn.count > 0 {
         let count = counted(torn.count, "transaction");
         lines.push(format!(
-            "A PART IS LOST OF {count}. Keep this list, and repair these users' data:"
+            "PARTLY LOST: {count}. Keep this list, and repair these users' data:"
         ));
     } else if torn.problem.is_empty() {
-        lines.push("No transaction across shards has lost a part.".to_owned());
+        lines.push("No cross-shard transaction was partly lost.".to_owned());
     }
 
     lines.extend(torn.transactions.iter().map(transaction_line));
     let unlisted = torn.count.saturating_sub(torn.transactions.len() as u64);
     if unlisted > 0 {
-        lines.push(format!("  and {unlisted} later ones"));
+        lines.push(format!("  and {unlisted} more"));
     }
 
     if !torn.problem.is_empty() {
         let problem = output::on_one_line(&torn.problem);
         lines.push(format!(
-            "ANY TRANSACTION AFTER THE SURVIVORS' LAST CHANGES MAY HAVE LOST A PART: {problem}."
+            "ANY TRANSACTION AFTER THE SURVIVORS' LAST CHANGES MAY BE PARTLY LOST: {problem}."
         ));
     }
     lines

@@ -283,7 +283,8 @@ impl Archive {
         let file_bytes = self.size_of(&name).await?;
         if file_bytes != chunk.bytes {
             let problem = format!(
-                "is damaged: it has {file_bytes} bytes instead of {}",
+                "is damaged: it has {file_bytes} bytes instead of {}; use another backup, or \
+                 create a new full backup",
                 chunk.bytes
             );
             return Err(self.damaged(&name, problem));

@@ -114,16 +114,23 @@ pub(crate) fn decode_index(
     let (index, after_index) = after_version(header)
         .and_then(<[u8]>::split_first_chunk::<4>)
         .and_then(|(size, rest)| rest.split_at_checked(u32::from_le_bytes(*size) as usize))
-        .ok_or("is damaged: its index is incomplete")?;
-    let index = Index::decode(&format::decompress(&index_name(name), index)?[..])
-        .map_err(|error| format!("is damaged: {error}"))?;
+        .ok_or(
+            "is damaged: its index is incomplete; use another backup, or create a new full backup",
+        )?;
+    let index =
+        Index::decode(&format::decompress(&index_name(name), index)?[..]).map_err(|error| {
+            format!("is damaged: {error}; use another backup, or create a new full backup")
+        })?;
 
     let mut start = (header.len() - after_index.len()) as u64;
     let mut blocks = Vec::new();
     for description in index.blocks {
         let end = start.saturating_add(description.bytes);
         if end > file_bytes {
-            return Err("is damaged: it is too short".to_owned());
+            return Err(
+                "is damaged: it is too short; use another backup, or create a new full backup"
+                    .to_owned(),
+            );
         }
         let range = start..end;
         blocks.push(Block { description, range });

@@ -36,7 +36,11 @@ pub(crate) fn with_checksum(name: &str, mut body: Vec<u8>) -> Bytes {
 pub(crate) fn checked_body<'f>(name: &str, file: &'f [u8]) -> Result<&'f [u8], String> {
     match file.split_last_chunk::<4>() {
         Some((body, stored_checksum)) if checksum(name, body) == *stored_checksum => Ok(body),
-        _ => Err("is damaged: its checksum does not match".to_owned()),
+        _ => Err(
+            "is damaged: its checksum does not match; use another backup, or create a new full \
+             backup"
+                .to_owned(),
+        ),
     }
 }
 
@@ -47,7 +51,9 @@ pub(crate) fn decode<M: Message + Default>(name: &str, file: &[u8]) -> Result<M,
     } else {
         decompress(name, file)?
     };
-    M::decode(Bytes::from(message)).map_err(|error| format!("is damaged: {error}"))
+    M::decode(Bytes::from(message)).map_err(|error| {
+        format!("is damaged: {error}; use another backup, or create a new full backup")
+    })
 }
 
 /// Returns the encoded message of a file without blocks.
@@ -55,7 +61,7 @@ pub(crate) fn decompress(name: &str, file: &[u8]) -> Result<Vec<u8>, String> {
     let (version, sized_and_compressed) = checked_body(name, file)?
         .strip_prefix(MAGIC)
         .and_then(<[u8]>::split_first)
-        .ok_or("is not a Cirrus backup file")?;
+        .ok_or("is not a Cirrus backup file; use another backup, or create a new full backup")?;
     if *version != VERSION {
         return Err(format!(
             "has format version {version}, but this version of Cirrus only supports formats up to \
@@ -66,16 +72,19 @@ pub(crate) fn decompress(name: &str, file: &[u8]) -> Result<Vec<u8>, String> {
 
     let (size, compressed) = sized_and_compressed
         .split_first_chunk::<4>()
-        .ok_or("is damaged: it is too short")?;
+        .ok_or("is damaged: it is too short; use another backup, or create a new full backup")?;
     let size = u32::from_le_bytes(*size) as usize;
     check_size(size)?;
-    lz4_flex::decompress(compressed, size).map_err(|error| format!("is damaged: {error}"))
+    lz4_flex::decompress(compressed, size).map_err(|error| {
+        format!("is damaged: {error}; use another backup, or create a new full backup")
+    })
 }
 
 pub(crate) fn check_size(size: usize) -> Result<(), String> {
     if size > FILE_BYTES_MAX {
         return Err(format!(
-            "claims {size} bytes, above the limit of {FILE_BYTES_MAX}"
+            "is damaged: its size of {size} bytes is above the limit of {FILE_BYTES_MAX}; use \
+             another backup, or create a new full backup"
         ));
     }
     Ok(())

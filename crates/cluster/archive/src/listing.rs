@@ -93,7 +93,10 @@ impl<'a> Listing<'a> {
         for chunk in &base.chunks {
             let name = chunk_name(&base, chunk);
             if self.chunks[&end.shard_id].binary_search(&name).is_err() {
-                return Err(self.archive.damaged(&name, "is missing"));
+                return Err(self.archive.damaged(
+                    &name,
+                    "is missing; use another backup, or create a new full backup",
+                ));
             }
         }
 

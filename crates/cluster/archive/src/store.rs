@@ -189,8 +189,8 @@ impl Archive {
         match self.fetch_once(MARKER).await? {
             Some(_) => Ok(()),
             None => Err(self.unavailable(&format!(
-                "the file {MARKER} has vanished from the backup location. Check the object store \
-                 or, for a directory, check its mount"
+                "the backups seem to have vanished: their marker file {MARKER} is gone. Check the \
+                 object store or, for a directory, check its mount"
             ))),
         }
     }
@@ -236,9 +236,9 @@ impl Archive {
     /// Returns the failure for a place that should be this cluster's archive, and is not.
     pub fn not_found(&self) -> Failure {
         let text = format!(
-            "{} lacks this cluster's file {MARKER}. All nodes must share the backup directory: \
-             check its mount. If the backups were really deleted, run `cirrus backup create \
-             --full`",
+            "this cluster's backups are not at {}, which lacks this cluster's file {MARKER}. All \
+             nodes must share the backup directory: check its mount. If the backups were really \
+             deleted, run `cirrus backup create --full`",
             self.url
         );
         Failure::new(Reason::ArchiveUnavailable, text)
@@ -451,9 +451,12 @@ impl Archive {
         &self,
         name: &str,
     ) -> Result<M, Failure> {
-        self.read_if_present(name)
-            .await?
-            .ok_or_else(|| self.damaged(name, "is missing"))
+        self.read_if_present(name).await?.ok_or_else(|| {
+            self.damaged(
+                name,
+                "is missing; use another backup, or create a new full backup",
+            )
+        })
     }
 
     pub(crate) async fn read_if_present<M: Message + Default + 'static>(
@@ -517,7 +520,12 @@ impl Archive {
             // A fetch tells a lost file from a store that is away.
             None => match self.fetch(name).await? {
                 Some(file) => file.size_bytes,
-                None => return Err(self.damaged(name, "is missing")),
+                None => {
+                    return Err(self.damaged(
+                        name,
+                        "is missing; use another backup, or create a new full backup",
+                    ));
+                }
             },
         };
 
@@ -544,7 +552,8 @@ impl Archive {
     ) -> Result<M, Failure> {
         let Some(contents) = file.contents.clone() else {
             let problem = format!(
-                "has {} bytes, above the limit of {}",
+                "has {} bytes, above the limit of {}; use another backup, or create a new full \
+                 backup",
                 file.size_bytes,
                 format::FILE_BYTES_MAX
             );

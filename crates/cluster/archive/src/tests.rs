@@ -266,7 +266,7 @@ async fn every_missing_segment_is_found() {
         archive.delete(&[name.path()]).await.unwrap();
         let damage = archive.verify(|_, _| {}).await.unwrap().damage;
         assert!(
-            damage.len() == 1 && damage[0].ends_with(&format!("entry {}", name.last_index)),
+            damage.len() == 1 && damage[0].contains(&format!("entry {},", name.last_index)),
             "{damage:?}"
         );
         archive

@@ -142,7 +142,8 @@ impl Archive {
         if newest_version < needed_version {
             let problem = format!(
                 "lacks the key ring of version {needed_version} or later, which is needed to \
-                 decrypt the backups"
+                 decrypt the backups; to restore, pass newer backups of the same cluster with \
+                 --key-ring-from"
             );
             verified
                 .damage

@@ -295,14 +295,14 @@ impl PeerClient {
             Failure::new(Reason::NoLeader, format!("node {} {problem}", to.node_id))
         };
         if !self.replication.can_call(to.node_id) {
-            return Err(unreached("is unreachable"));
+            return Err(unreached("is unreachable; check `cirrus status`"));
         }
 
         let mut client = self.client(to);
         let describing = client.describe_replica(request(DescribeReplicaRequest { shard_id }));
         let response = tokio::time::timeout(DESCRIBE_TIMEOUT, describing)
             .await
-            .map_err(|_| unreached("does not answer"))?;
+            .map_err(|_| unreached("does not answer; check `cirrus status`"))?;
         answer_of(to, response)
     }
 

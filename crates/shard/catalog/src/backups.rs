@@ -66,10 +66,12 @@ pub(crate) fn change_backups(
         ));
     }
 
-    let backups = command
-        .backups
-        .as_ref()
-        .ok_or_else(|| Failure::invalid_field("backups", "is missing"))?;
+    let backups = command.backups.as_ref().ok_or_else(|| {
+        Failure::invalid_field(
+            "backups",
+            "is missing; this is a bug in Cirrus, please report it",
+        )
+    })?;
     if backups.targets.len() > TARGETS_MAX {
         let problem = format!(
             "has {} URLs, the limit is {TARGETS_MAX}",

@@ -151,7 +151,12 @@ pub fn change(
         Some(Change::CancelJob(request)) => cancel_job(&request.job_id, transaction)?,
         Some(Change::ForgetUsers(erased)) => forget_users(&erased.users, transaction)?,
         Some(Change::RemoveExpired(_)) => remove_expired(transaction)?,
-        None => return Err(Failure::invalid_field("change", "must be set")),
+        None => {
+            return Err(Failure::invalid_field(
+                "change",
+                "must be set; this is a bug in Cirrus, please report it",
+            ));
+        }
     };
     Ok(reply::Kind::TimersControlled(Box::new(outcome)))
 }
@@ -168,7 +173,10 @@ fn pause(
     transaction: &mut Transaction<'_>,
 ) -> Result<TimersControlled, Failure> {
     let Some(mut pause) = request.pause.clone() else {
-        return Err(Failure::invalid_field("pause", "must be set"));
+        return Err(Failure::invalid_field(
+            "pause",
+            "must be set; select the timers to pause with `all`, `users` or `procedure`",
+        ));
     };
     check_pause(&pause)?;
 

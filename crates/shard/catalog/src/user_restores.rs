@@ -97,8 +97,8 @@ pub fn check_attempt(reads: &dyn Reads, restore_id: u64, attempt: u32) -> Result
     if is_fenced {
         let name = UserRestoreJob::name_of(restore_id);
         let text = format!(
-            "attempt {attempt} of {name} has ended, because the restore finished, was cancelled or \
-             was restarted; check `cirrus jobs`"
+            "this node may no longer work on the restore, which has ended or was restarted; run \
+             `cirrus jobs follow {name}` to see whether the restore completes"
         );
         return Err(Failure::new(Reason::ChangeRefused, text));
     }
@@ -129,7 +129,10 @@ pub fn change(
     transaction: &mut Transaction<'_>,
 ) -> Result<reply::Kind, Failure> {
     let Some(change) = &command.change else {
-        return Err(Failure::invalid_field("change", "must be set"));
+        return Err(Failure::invalid_field(
+            "change",
+            "must be set; this is a bug in Cirrus, please report it",
+        ));
     };
     let restore_id = command.restore_id;
 

@@ -112,7 +112,8 @@ impl Change {
         print(&self.plan)?;
         if self.goal == Goal::Removed {
             output::line(format!(
-                "In the end, node {node_id} is shut out for good, and its id cannot be used again."
+                "When the change is complete, node {node_id} is removed permanently, and its id \
+                 cannot be used again."
             ))?;
         }
         Ok(())
@@ -191,7 +192,7 @@ pub(super) fn conclude(global: &Global, options: ChangeOptions, result: &str) ->
             output::line("This was a dry run: nothing has changed.")
         }
         Format::Table if options.no_wait => {
-            output::line("The cluster goes on by itself: see `cirrus cluster plan`.")
+            output::line("The change continues in the background: see `cirrus cluster plan`.")
         }
         Format::Table => output::line(result),
     }

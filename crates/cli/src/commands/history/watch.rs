@@ -80,7 +80,7 @@ fn follow_request(arguments: WatchArgs, format: Format) -> FollowRequest {
 }
 
 fn continuation_hint(position: &str) -> String {
-    format!("--position {position} goes on from here")
+    format!("--position {position} resumes from here")
 }
 
 /// Adds the position from which the command can continue to an error.

@@ -188,7 +188,10 @@ impl AttemptError {
         let mut error = match self {
             AttemptError::NotSent(problem) => ClientError::new(
                 Code::Unavailable,
-                format!("node {node} is unreachable: {problem}"),
+                format!(
+                    "node {node} is unreachable: {problem}; check the address, and that the node \
+                     is running"
+                ),
             ),
             AttemptError::Foreign(Code::Unimplemented, message) if message.is_empty() => {
                 ClientError::new(

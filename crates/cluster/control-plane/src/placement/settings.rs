@@ -41,9 +41,9 @@ impl Placement {
         request: ChangeSettingsRequest,
         deadline: Instant,
     ) -> Result<ChangeSettingsResponse, Failure> {
-        let change = request
-            .change
-            .ok_or_else(|| Failure::invalid_field("change", "one must be set"))?;
+        let change = request.change.ok_or_else(|| {
+            Failure::invalid_field("change", "must be set to one of set, reset and rollback_to")
+        })?;
 
         let now_ms = self.cluster.now_ms();
         let settings = self

@@ -81,7 +81,11 @@ impl Rollouts {
         let size = sample_size(request.sample)?;
         let last_start = deadline - deadline.saturating_duration_since(Instant::now()) / 4;
         let Some(mut change) = request.schema else {
-            return Err(Failure::invalid_field("schema", "must be set"));
+            return Err(Failure::invalid_field(
+                "schema",
+                "must be set to the dbname and the schema definition to try, as in a PutSchema \
+                 request",
+            ));
         };
 
         self.definitions

@@ -221,14 +221,14 @@ fn conflict(url: &str, count: u32) -> Failure {
         return Failure::new(
             Reason::NotLeader,
             format!(
-                "another leader has written {url}/END; this is normal after a failover, and the \
-                 write is retried automatically"
+                "another node recorded the progress of the backups at {url} concurrently; this is \
+                 normal after a failover, and needs no action"
             ),
         );
     }
     let text = format!(
-        "{url}/END: {count} conditional writes in a row were refused, so the archive's progress is \
-         not recorded; check that the store supports conditional writes \
+        "the progress of the backups at {url} cannot be recorded: {count} conditional writes in a \
+         row were refused; check that the store supports conditional writes \
          (docs/operations/backups.md)"
     );
     Failure::new(Reason::ArchiveUnavailable, text)

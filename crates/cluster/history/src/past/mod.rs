@@ -152,7 +152,8 @@ impl Past {
         let moment = moment.ok_or_else(|| {
             Failure::invalid_field(
                 "moment",
-                "must be set to the point in the past whose data you want",
+                "must be set; put the time of the data that you want in moment.at_ms, in Unix \
+                 milliseconds",
             )
         })?;
         let now_ms = self.cluster.now_ms();

@@ -214,13 +214,16 @@ impl ChunkLoader {
     /// ARCHIVE_DAMAGED; those of commands.
     pub async fn load_chunk(&self, request: &LoadChunk) -> Result<(), Failure> {
         let (Some(base), Some(chunk)) = (&request.base, &request.chunk) else {
-            return Err(Failure::invalid_field("chunk", "is missing"));
+            return Err(Failure::invalid_field(
+                "chunk",
+                "is missing; this is a bug in Cirrus, please report it",
+            ));
         };
         let layout = self.cluster.layout();
         let is_current = layout.restore_token() == request.restore_token;
         let Some(job) = layout.unfinished_restore().filter(|_| is_current) else {
-            let text = "this node has not learned of the restore's latest attempt yet; retry \
-                        shortly";
+            let text = "this node has not learned yet that the restore was started or restarted; \
+                        retry shortly";
             return Err(Failure::new(Reason::NotReady, text));
         };
 

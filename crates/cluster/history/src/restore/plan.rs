@@ -411,8 +411,8 @@ async fn moment_before(archive: &Archive, id: &RequestId) -> Result<Moment, Fail
     }
 
     let text = format!(
-        "{} has no change by this request after its oldest backup; check the request's id with \
-         `cirrus history`, or restore to a time with --at",
+        "cannot restore to before this request: {} has no change by this request after its oldest \
+         backup; check the request's id with `cirrus history`, or restore to a time with --at",
         archive.url()
     );
     Err(Failure::new(Reason::HistoryPurged, text))

@@ -295,9 +295,9 @@ impl<'a> Claim<'a> {
 
     fn ended(&self) -> Failure {
         let text = format!(
-            "attempt {} of the restore has ended, because the restore was cancelled, finished or \
-             taken over by another node; check `cirrus jobs`",
-            self.attempt
+            "this node has stopped working on the restore, and does not know the outcome; run \
+             `cirrus jobs follow {}` to see whether the restore completes",
+            UserRestoreJob::name_of(self.restore_id)
         );
         Failure::new(Reason::ChangeRefused, text)
     }

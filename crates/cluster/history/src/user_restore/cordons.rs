@@ -161,7 +161,11 @@ impl<'a> Cordons<'a> {
                 let is_needless = users.is_empty();
                 let outcome = self.send(shard_id, users, deadline).await;
                 if let Err(failure) = &outcome {
-                    log_failure(shard_id, "renewing the fences of a restore", failure);
+                    log_failure(
+                        shard_id,
+                        "keeping requests away from the users that are being restored",
+                        failure,
+                    );
                 }
                 is_needless || outcome.is_ok()
             });

@@ -240,8 +240,9 @@ struct Incomplete {
 impl Incomplete {
     fn into_failure(self) -> Failure {
         let text = format!(
-            "the archive lacks a part of transaction {}, which is older than the oldest backup or \
-             lies in a gap: choose a later time",
+            "cannot find all users who shared transactions: the archive lacks a part of \
+             transaction {}, which is older than the oldest backup or lies in a gap; choose a \
+             later time",
             transaction_text(self.id)
         );
         Failure::new(Reason::HistoryPurged, text)

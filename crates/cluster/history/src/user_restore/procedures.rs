@@ -48,8 +48,8 @@ impl Procedures {
             let may_be_deleted_version = versions.first().is_some_and(|old| old.version > number);
             if is_too_old && !is_version && !may_be_deleted_version {
                 let problem = format!(
-                    "release {number} of {name} is too old, since only the last {} are stored. \
-                     Name each of its libraries instead, as LIBRARY@VERSION",
+                    "release {number} of {name} is too old to look up, since only the last {} \
+                     releases are stored. Name each of its libraries instead, as LIBRARY@VERSION",
                     kept.len()
                 );
                 return Err(Failure::invalid_field("procedure", problem));
@@ -64,8 +64,8 @@ impl Procedures {
         }
         if stored.is_empty() {
             let problem = format!(
-                "release {number} of {name} has added or changed no library: see \
-                 `cirrus releases {name}`"
+                "release {number} of {name} has added or changed no library, so no procedure calls \
+                 can be selected by this release; see `cirrus releases {name}`"
             );
             return Err(Failure::invalid_field("procedure", problem));
         }
@@ -95,8 +95,9 @@ impl Procedures {
         }
         let versions = versions.join(", ");
         let problem = format!(
-            "release {} of {project} has activated an earlier version, which may also have run \
-             before that release. Specify {versions} instead, and add --since {}",
+            "cannot tell which changes release {} of {project} made: the release activated an \
+             earlier version, which may also have run before. Specify {versions} instead, and add \
+             --since {}",
             number_of(release),
             time_with_ms(released_at_ms)
         );

@@ -229,8 +229,8 @@ impl Survey {
 
         if self.damages.len() > FOUND_USERS_MAX {
             let text = format!(
-                "the search finds more than {FOUND_USERS_MAX} users: list the users to restore, \
-                 or restore the whole cluster"
+                "cannot undo changes that affect more than {FOUND_USERS_MAX} users: list the users \
+                 to restore, or restore the whole cluster"
             );
             return Err(Failure::new(Reason::ResultTooLarge, text));
         }
@@ -317,7 +317,8 @@ impl UserRestore {
             Some(MadeBy::RestoreId(id)) if *id != 0 => Ok(Author::Restore(*id)),
             _ => Err(Failure::invalid_field(
                 "search.made_by",
-                "must be set to the procedure, request or restore whose changes should be undone",
+                "must be set to one of procedure, request (with a client_id) and restore_id (not \
+                 0), to select the changes to undo",
             )),
         }
     }
@@ -516,8 +517,8 @@ fn check_reaches_upload(start: LogStart, uploaded_ms: u64) -> Result<LogStart, F
     }
 
     let text = format!(
-        "the library version was uploaded at {}, but the archived history begins at {}. To undo \
-         only the later changes, use --since",
+        "cannot undo all of this library version's changes: the version was uploaded at {}, but \
+         the archive only begins at {}. To undo only the archived changes, use --since",
         time_with_ms(uploaded_ms),
         time_with_ms(start.begins_at_ms)
     );

@@ -125,7 +125,10 @@ fn check_nesting(index: usize, value: &LuaValue) -> Result<(), Failure> {
     let invalid = |problem: &str| Failure::invalid_field(&format!("values[{index}]"), problem);
 
     let Some(depth) = value.depth() else {
-        return Err(invalid("contains a value whose `kind` field is not set"));
+        return Err(invalid(
+            "contains a value whose `kind` field is not set; set one of nil, boolean, int64, \
+             double, bytes, list and map",
+        ));
     };
     if depth > VALUE_DEPTH_MAX {
         let problem =

@@ -72,7 +72,7 @@ impl Description for ChangeRelease {
             Some(Change::RollBack(rollback)) => check_name("project", &rollback.project),
             None => Err(Failure::invalid_field(
                 "project",
-                "must be set to the project to deploy, promote or roll back",
+                "must be set; a deploy needs the project's name and contents",
             )),
         }
     }

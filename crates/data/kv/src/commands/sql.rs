@@ -385,14 +385,16 @@ fn check_parameters(index: usize, statement: &SqlStatement) -> Result<(), Failur
     if !statement.parameters.iter().all(has_kind) {
         return Err(invalid(
             "parameters",
-            "contains a value whose `kind` field is not set",
+            "contains a value whose `kind` field is not set; set one of null, int64, double, text \
+             and blob",
         ));
     }
     for parameter in &statement.named_parameters {
         if !parameter.value.as_ref().is_some_and(has_kind) {
             return Err(invalid(
                 "named_parameters",
-                "contains a value whose `kind` field is not set",
+                "contains a value whose `kind` field is not set; set one of null, int64, double, \
+                 text and blob",
             ));
         }
     }

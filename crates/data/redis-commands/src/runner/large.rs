@@ -79,7 +79,12 @@ impl<S: Scripts> Runner<S> {
             Some(Step::Discard(sets)) => {
                 staged_changes::end_staging(user, sets, transaction)?;
             }
-            None => return Err(Failure::invalid_field("step", "one must be set")),
+            None => {
+                return Err(Failure::invalid_field(
+                    "step",
+                    "must be set; this is a bug in Cirrus, please report it",
+                ));
+            }
         }
         Ok(RedisExecuteResponse::default())
     }

@@ -77,8 +77,8 @@ pub(crate) fn not_found(id: &DatabaseId) -> Failure {
     Failure::new(
         Reason::DatabaseNotFound,
         format!(
-            "there is no database {:?} of user {user:?} in dbfile {}; check the names with `cirrus \
-             sql list`",
+            "there is no database {:?} of user {user:?}; check the names with `cirrus sql list` \
+             (the dbfile number, which only SPHiveDB's clients need, was {})",
             id.dbname, id.dbfile
         ),
     )

@@ -195,8 +195,8 @@ fn a_description_tells_size_and_schema() {
         .unwrap_err();
     assert_eq!(
         failure.message,
-        "there is no database \"addrbook\" of user \"nobody\" in dbfile 0; check the names with \
-         `cirrus sql list`"
+        "there is no database \"addrbook\" of user \"nobody\"; check the names with `cirrus sql \
+         list` (the dbfile number, which only SPHiveDB's clients need, was 0)"
     );
 }
 

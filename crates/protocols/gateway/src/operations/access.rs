@@ -21,7 +21,11 @@ operations! {
     v1::ChangeAccessRequest => one, Need::Right(Action::Access),
         |gateway, context, request| {
             let Some(change) = request.change else {
-                return Err(Failure::invalid_field("change", "must be set to the change to make"));
+                return Err(Failure::invalid_field(
+                    "change",
+                    "must be set to one of set_role, delete_role, set_account, delete_account, \
+                     revoke_account, revoke_token, set_library and set_quota",
+                ));
             };
             check_keeps_roles_of_jwts(gateway, &change)?;
             let access = gateway.node.security().access();

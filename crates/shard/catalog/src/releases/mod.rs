@@ -117,7 +117,10 @@ pub fn apply(
             canaries::promote(request, command.canary_percent, author, transaction)
         }
         Some(Change::RollBack(request)) => roll_back(request, author, transaction, budget),
-        None => Err(Failure::invalid_field("project", "must be set")),
+        None => Err(Failure::invalid_field(
+            "project",
+            "must be set; a deploy needs the project's name and contents",
+        )),
     }
 }
 

@@ -170,7 +170,10 @@ impl ShardEvaluator {
         self.cordons.check_not_revoked(*restore_id)?;
         self.check_attempt(command, transaction)?;
         let Some(step) = step else {
-            return Err(Failure::invalid_field("step", "one must be set"));
+            return Err(Failure::invalid_field(
+                "step",
+                "must be set; this is a bug in Cirrus, please report it",
+            ));
         };
 
         match step {

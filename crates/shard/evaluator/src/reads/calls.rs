@@ -74,7 +74,10 @@ impl Reader {
             ));
         };
         let Some(request) = &read.request else {
-            return Err(Failure::invalid_field("request", "must be set"));
+            return Err(Failure::invalid_field(
+                "request",
+                "must be set; this is a bug in Cirrus, please report it",
+            ));
         };
 
         self.runner.serve(job.shard_id);

@@ -161,7 +161,7 @@ impl NodeChannels {
 fn unreached(node: impl std::fmt::Display, problem: &str) -> Failure {
     Failure::new(
         Reason::NoLeader,
-        format!("{node} is unreachable: {problem}"),
+        format!("{node} is unreachable ({problem}); check `cirrus status`"),
     )
     .retry_after(Duration::from_millis(100))
 }

@@ -589,7 +589,10 @@ impl SqlCommands {
     ) -> Result<reply::Kind, Failure> {
         let id = database_id(named_database(command.database.as_ref())?);
         let Some(step) = &command.step else {
-            return Err(Failure::invalid_field("step", "one must be set"));
+            return Err(Failure::invalid_field(
+                "step",
+                "must be set; this is a bug in Cirrus, please report it",
+            ));
         };
 
         let stores_data = matches!(step, Step::Stage(_) | Step::Change(_));
@@ -690,5 +693,10 @@ pub(super) struct RunOptions<'a> {
 }
 
 fn required<T>(request: Option<&T>) -> Result<&T, Failure> {
-    request.ok_or_else(|| Failure::invalid_field("request", "must be set"))
+    request.ok_or_else(|| {
+        Failure::invalid_field(
+            "request",
+            "must be set; this is a bug in Cirrus, please report it",
+        )
+    })
 }

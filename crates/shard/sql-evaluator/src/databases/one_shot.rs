@@ -55,7 +55,10 @@ impl SqlCommands {
         transaction: &mut Transaction<'_>,
     ) -> Result<reply::Kind, Failure> {
         let Some(connection) = &batch.connection else {
-            return Err(Failure::invalid_field("connection", "must be set"));
+            return Err(Failure::invalid_field(
+                "connection",
+                "must be set; this is a bug in Cirrus, please report it",
+            ));
         };
         let database = batch.database.as_ref();
 
@@ -78,7 +81,10 @@ impl SqlCommands {
         transaction: &mut Transaction<'_>,
     ) -> Result<reply::Kind, Failure> {
         let Some(request) = &command.request else {
-            return Err(Failure::invalid_field("request", "must be set"));
+            return Err(Failure::invalid_field(
+                "request",
+                "must be set; this is a bug in Cirrus, please report it",
+            ));
         };
         let new_connection = SqlConnection::default();
         let connection = request.connection.as_ref().unwrap_or(&new_connection);

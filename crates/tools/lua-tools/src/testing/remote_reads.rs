@@ -49,8 +49,8 @@ impl<'v> RemoteReads<'v> {
             return Ok(());
         }
         let text = format!(
-            "the request reads {actual} bytes from other shards, above the limit of {limit}; \
-             nothing was changed"
+            "the request reads {actual} bytes from other shards, above the limit of {limit}; read \
+             less, or give the keys a common hash tag; nothing was changed"
         );
         let failure = Failure::new(Reason::TransactionTooLarge, text)
             .with("field", "limits.transaction_read_bytes");

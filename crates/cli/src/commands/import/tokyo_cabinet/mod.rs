@@ -78,7 +78,8 @@ impl TokyoCabinet {
         let expected = self.blocks.header.records;
         if self.number != expected {
             return Err(format!(
-                "{}: is damaged: its header counts {expected} records, and there are {}",
+                "{}: is damaged: its header counts {expected} records, and there are {}; stop the \
+                 server that uses the file, and copy the file again",
                 self.path, self.number
             ));
         }
