@@ -44,9 +44,9 @@ pub struct StorageConfig {
     /// Number of file descriptors that the states share, beyond the few that each of them needs
     /// (see [`SharedResources::reserved_files`]).
     pub spare_files: usize,
-    /// Whether files that consist largely of deletions are compacted at once. This frees the
-    /// leftovers of a split without new writes.
-    pub compacts_deletions: bool,
+    /// Size of the table files that compactions write, in bytes. The sizes of levels and of
+    /// compactions are multiples of it.
+    pub table_file_bytes: usize,
     /// Free disk space below which the node stores no new data, in bytes. Flushes, compactions and
     /// the log need this reserve.
     pub disk_reserve_bytes: u64,
@@ -77,7 +77,7 @@ impl Default for StorageConfig {
             background_threads: 2,
             state_open_files_max: 128,
             spare_files: usize::MAX,
-            compacts_deletions: true,
+            table_file_bytes: 64 << 20,
             disk_reserve_bytes: 512 << 20,
             log: LogConfig::default(),
             scrub: ScrubConfig {

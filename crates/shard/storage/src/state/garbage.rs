@@ -1,7 +1,7 @@
 //! Estimates the space of values that were deleted or have shrunk, and frees it in steps.
 //!
-//! RocksDB compacts by the amount of new data, or by the number of tombstones. Fifty deleted values
-//! of a megabyte each cause neither.
+//! RocksDB compacts by the amount of new data, and a tombstone is small whatever it deletes. Its
+//! option to compact files with many tombstones is off (docs/decisions/0188).
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::Table;
@@ -184,6 +184,10 @@ fn estimate_freed_bytes(
         // Count only what exceeds twice the new size. A value that was replaced by one of about its
         // size brings enough new data to trigger RocksDB's own compactions.
         freed_bytes += old_bytes.saturating_sub(2 * new_bytes) as u64;
+        // The entries of indexes have nothing but their keys.
+        if kind == ChangeKind::Deletion && old_value.is_some() {
+            freed_bytes += key.len() as u64;
+        }
         if read_bytes >= SAMPLED_BYTES {
             break;
         }

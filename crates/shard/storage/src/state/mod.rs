@@ -375,8 +375,8 @@ impl ShardState {
         self.live().deletions.load(Ordering::Relaxed)
     }
 
-    /// If enough of the state's space belongs to deleted values, frees a part of it, which takes
-    /// about a second. Returns whether this should be called again.
+    /// If enough of the state's space belongs to deleted values, frees a part of it, which may
+    /// take some seconds. Returns whether this should be called again.
     ///
     /// # Errors
     /// `Failed`.

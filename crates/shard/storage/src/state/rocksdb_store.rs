@@ -47,14 +47,26 @@ const UNCOMPACTED_FILES: &str = "rocksdb.num-files-at-level0";
 /// RocksDB's property with the sequence number of the oldest open snapshot; 0 if there is none.
 const OLDEST_SNAPSHOT: &str = "rocksdb.oldest-snapshot-sequence";
 
-/// One step drops the leftovers from files of about this size. It cannot be interrupted, so a node
-/// that stops must wait for it. Smaller steps write more, since each also pushes the newer writes
-/// in its range through all levels.
-const DROP_STEP_BYTES: usize = 512 << 20;
+/// The first level holds so many files. This is RocksDB's default.
+const FIRST_LEVEL_FILES: u64 = 4;
+
+/// One step of a manual compaction rewrites about so many files of the deepest level. It cannot be
+/// interrupted, so a node that stops must wait for it. Smaller steps write more, since each also
+/// pushes the newer writes in its range through all levels.
+const STEP_FILES: usize = 8;
+
+/// A file overlaps at most about so many files of the next level.
+///
+/// A few scattered writes make a small file that spans the whole table. A step must push that file
+/// to the deepest level, and so rewrites all files that it overlaps, also outside the step's range.
+/// With RocksDB's default of 25, each step would rewrite most of a shard.
+const OVERLAPPED_FILES_MAX: u64 = 3;
 
 pub(super) struct RocksDbStore {
     db: DB,
     filter: FilterSwitch,
+    /// The size of the deepest level's files in one step of a manual compaction.
+    step_bytes: usize,
     /// `None` for a copy, which is only open for a short time.
     _files: Option<Allowance>,
     /// Whether the store, or the one of which it is a copy, has no compactions.
@@ -87,6 +99,7 @@ impl RocksDbStore {
         Ok(RocksDbStore {
             db,
             filter,
+            step_bytes: STEP_FILES * config.table_file_bytes,
             _files: Some(files),
             files_pile_up: AtomicBool::new(compactions == Compactions::Off),
             loan: resources.files.loan(),
@@ -124,6 +137,7 @@ impl RocksDbStore {
         Ok(RocksDbStore {
             db,
             filter: FilterSwitch::default(),
+            step_bytes: 0,
             _files: None,
             files_pile_up: AtomicBool::new(compactions == Compactions::Off),
             loan: resources.files.loan(),
@@ -148,13 +162,12 @@ impl RocksDbStore {
         )))
     }
 
-    /// Compacts a table from `start` on, until the files of its deepest level have `bytes`. Returns
-    /// the last key of that range; `None` if it reaches to the table's end.
+    /// Compacts a table from `start` on, for one step. Returns the last key of that range; `None`
+    /// if it reaches to the table's end.
     fn compact_files(
         &self,
         table: &str,
         start: &[u8],
-        bytes: usize,
         deepest_files: BottommostLevelCompaction,
     ) -> Result<Option<Vec<u8>>, StorageError> {
         let mut files = self
@@ -175,7 +188,7 @@ impl RocksDbStore {
         let mut total_bytes = 0;
         let last_file = files.into_iter().find(|file| {
             total_bytes += file.size;
-            total_bytes >= bytes
+            total_bytes >= self.step_bytes
         });
         let end = last_file.and_then(|file| file.end_key);
 
@@ -344,8 +357,8 @@ impl Store for RocksDbStore {
     }
 
     fn compact(&self, table: &str, start: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
-        // The step ends with the first file, which is only rewritten if newer files overlap it.
-        let end = self.compact_files(table, start, 0, BottommostLevelCompaction::Skip)?;
+        // A file of the deepest level is only rewritten if newer files overlap it.
+        let end = self.compact_files(table, start, BottommostLevelCompaction::Skip)?;
         Ok(end.map(|end| successor(&end)))
     }
 
@@ -359,7 +372,7 @@ impl Store for RocksDbStore {
         let each_file_once = BottommostLevelCompaction::ForceOptimized;
 
         self.filter.set(Some(leftovers));
-        let compacted = self.compact_files(name, start, DROP_STEP_BYTES, each_file_once);
+        let compacted = self.compact_files(name, start, each_file_once);
         self.filter.set(None);
         compacted.map(drop)
     }
@@ -646,6 +659,11 @@ fn options(config: &StorageConfig, resources: &RocksDbResources) -> Options {
     options.set_write_buffer_size(config.state_memtable_bytes);
     options.set_max_write_buffer_number(3);
 
+    let file_bytes = config.table_file_bytes as u64;
+    options.set_target_file_size_base(file_bytes);
+    options.set_max_bytes_for_level_base(FIRST_LEVEL_FILES * file_bytes);
+    options.set_max_compaction_bytes(OVERLAPPED_FILES_MAX * file_bytes);
+
     // Most tables of most shards are nearly empty; the default would reserve 1 MiB for each.
     options.set_arena_block_size(64 << 10);
     options.set_avoid_unnecessary_blocking_io(true);
@@ -692,12 +710,6 @@ fn table_options(name: &str, config: &StorageConfig, resources: &RocksDbResource
         // misses. This filter has 80 KiB.
         options.set_memtable_whole_key_filtering(true);
         options.set_memtable_prefix_bloom_ratio(0.005);
-    }
-
-    if config.compacts_deletions {
-        // A file is compacted if 1024 of any 4096 consecutive entries are deletions, or a quarter
-        // of all its entries.
-        options.add_compact_on_deletion_collector_factory(4096, 1024, 0.25);
     }
     options
 }

@@ -47,7 +47,7 @@ pub(super) trait Store: Send + Sync {
     /// Writes all tables to disk.
     fn flush(&self) -> Result<(), StorageError>;
 
-    /// Frees the space of deleted values in a table, from `start` on, for about one file. Returns
+    /// Frees the space of deleted values in a table, from `start` on, for a few files. Returns
     /// the key at which the next call should start, or `None` if the table is finished.
     fn compact(&self, table: &str, start: &[u8]) -> Result<Option<Vec<u8>>, StorageError>;
 

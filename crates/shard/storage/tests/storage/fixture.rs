@@ -31,9 +31,6 @@ pub(crate) fn scratch() -> TempDir {
 
 pub(crate) fn resources() -> SharedResources {
     SharedResources::new(StorageConfig {
-        // Tests cut the power during a flush by mixing the files from before and after it, so no
-        // compaction may follow it.
-        compacts_deletions: false,
         block_cache_bytes: 4 << 20,
         write_buffer_bytes: 32 << 20,
         state_buffer_bytes: 64 << 10,
@@ -54,6 +51,13 @@ pub(crate) fn log_config() -> LogConfig {
         lazy_delay_max: Duration::from_secs(3600),
         ..LogConfig::default()
     }
+}
+
+/// Returns random bytes, which no compression shrinks.
+pub(crate) fn noise(length: usize) -> Vec<u8> {
+    let mut bytes = vec![0; length];
+    rand::fill(bytes.as_mut_slice());
+    bytes
 }
 
 pub(crate) fn id(term: u64, index: u64) -> LogId {

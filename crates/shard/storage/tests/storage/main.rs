@@ -17,3 +17,4 @@ mod state_deletions;
 mod state_leftovers;
 mod state_power_cut;
 mod state_stores;
+mod state_write_amplification;

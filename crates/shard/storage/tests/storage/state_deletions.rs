@@ -5,10 +5,7 @@ use std::ops::{ControlFlow, Range};
 
 use cirrus_proto::internal::v1::Table;
 use cirrus_proto::merge::Direction;
-use cirrus_storage::{
-    Coverage, ScanBudget, ShardState, SharedResources, StorageConfig, StorageError, Visit,
-    WriteLoad,
-};
+use cirrus_storage::{Coverage, ScanBudget, ShardState, StorageError, Visit, WriteLoad};
 use proptest::prelude::*;
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 
@@ -301,40 +298,23 @@ proptest! {
 }
 
 #[test]
-fn flushed_deletions_free_their_space_without_further_writes() {
+fn deleted_keys_without_values_free_their_space() {
     let directory = scratch();
-    let state = ShardState::open(
-        directory.path(),
-        &SharedResources::new(StorageConfig::default()).unwrap(),
-    )
-    .unwrap();
-    let value = |number: u32| {
-        (0..2000)
-            .flat_map(|word| crc32c::crc32c(&key(number << 16 | word)).to_le_bytes())
-            .collect::<Vec<_>>()
-    };
-    state
-        .apply(&batch(
-            1,
-            (0..100)
-                .map(|number| put(Table::Data, key(number), value(number)))
-                .collect(),
-        ))
-        .unwrap();
+    let state = ShardState::open(directory.path(), &resources()).unwrap();
+    let keys: Vec<Vec<u8>> = (0..20_000).map(|_| noise(100)).collect();
+    let puts = keys.iter().map(|key| put(Table::Data, key.clone(), ""));
+    state.apply(&batch(1, puts.collect())).unwrap();
     state.flush().unwrap();
     let before = state.statistics().disk_bytes;
-    state
-        .apply(&batch(
-            2,
-            (0..100)
-                .map(|number| delete(Table::Data, key(number)))
-                .collect(),
-        ))
-        .unwrap();
-    assert_eq!(state.unflushed_deletions(), 100);
+
+    let deletions = keys.into_iter().map(|key| delete(Table::Data, key));
+    state.apply(&batch(2, deletions.collect())).unwrap();
+    assert_eq!(state.unflushed_deletions(), 20_000);
     state.flush().unwrap();
     assert_eq!(state.unflushed_deletions(), 0);
-    eventually(|| state.statistics().disk_bytes < before / 10);
+
+    while state.reclaim_space(WriteLoad::Quiet).unwrap() {}
+    assert!(state.statistics().disk_bytes < before / 10);
 }
 
 #[test]

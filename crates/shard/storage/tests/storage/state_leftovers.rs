@@ -66,9 +66,7 @@ fn drop_all(state: &ShardState, leftovers: Leftovers) {
 fn fill(state: &ShardState) {
     let mut effects = Vec::new();
     for number in 0..2048_u16 {
-        let mut value = vec![0_u8; 1024];
-        rand::fill(value.as_mut_slice());
-        effects.push(put(Table::Data, number.to_be_bytes().to_vec(), value));
+        effects.push(put(Table::Data, number.to_be_bytes().to_vec(), noise(1024)));
     }
     state.apply(&batch(1, effects)).unwrap();
     state.flush().unwrap();
