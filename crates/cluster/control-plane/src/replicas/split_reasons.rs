@@ -86,10 +86,19 @@ struct Size {
     stored_bytes: u64,
     /// The size of the keys, values and pages in each half.
     live_bytes: [u64; 2],
+    /// Whether the measurement has ended early, because a part of the data justified a split.
+    is_partial: bool,
     largest_user: Option<LargeUser>,
 }
 
 impl Size {
+    /// Whether the files have changed by a tenth, or the measured part no longer decides.
+    fn is_outdated(&self, stored_bytes: u64, limit_bytes: u64) -> bool {
+        let has_changed = stored_bytes.abs_diff(self.stored_bytes) > self.stored_bytes / 10;
+        let is_undecided = self.is_partial && !exceeds(self.live_bytes, limit_bytes);
+        has_changed || is_undecided
+    }
+
     /// Describes the shard if it is above the limit, but a split would not help.
     fn too_large_message(&self, limit_mib: u64) -> Option<String> {
         let limit_bytes = limit_mib << 20;
@@ -272,7 +281,7 @@ impl SplitReasons {
 
             let key = SlotsKey::of_halves(halves);
             large_keys.push(key);
-            if self.is_size_outdated(key, stored_bytes) {
+            if self.is_size_outdated(key, stored_bytes, limit_bytes) {
                 self.update_size(shard_id, halves, stored_bytes).await;
             }
         }
@@ -281,11 +290,11 @@ impl SplitReasons {
         measured.sizes.retain(|key, _| large_keys.contains(key));
     }
 
-    /// Whether a shard was never measured, or its files have changed by a tenth since then.
-    fn is_size_outdated(&self, key: SlotsKey, stored_bytes: u64) -> bool {
+    /// Whether a shard was never measured, or must be measured again.
+    fn is_size_outdated(&self, key: SlotsKey, stored_bytes: u64, limit_bytes: u64) -> bool {
         let measured = self.measured.lock();
-        let before = measured.sizes.get(&key).map_or(0, |size| size.stored_bytes);
-        stored_bytes.abs_diff(before) > before / 10
+        let size = measured.sizes.get(&key);
+        size.is_none_or(|size| size.is_outdated(stored_bytes, limit_bytes))
     }
 
     /// Measures a shard's live data, and stores the result.
@@ -321,8 +330,11 @@ impl SplitReasons {
         Some(Candidate { shard, halves })
     }
 
-    /// Reads the whole shard, with pauses, to measure its halves and find its largest user.
-    /// Returns `None` if it is split or gets another leader in the meantime.
+    /// Reads a shard, with pauses, to measure its halves and find its largest user. Ends as soon as
+    /// the data so far justifies a split: a cluster that has grown on three nodes has shards of
+    /// many times the limit, and its new nodes would wait for hours.
+    ///
+    /// Returns `None` if the shard is split or gets another leader in the meantime.
     async fn measure_size(
         &self,
         shard_id: u32,
@@ -334,7 +346,14 @@ impl SplitReasons {
         let mut upper_bytes = 0;
         let mut users = LargestUsers::default();
         let mut position = Some(StatePosition::default());
+        let mut is_partial = false;
         while let Some(from) = position {
+            let limit_bytes = self.cluster.layout().split_mib() << 20;
+            if exceeds([lower_bytes, upper_bytes], limit_bytes) {
+                is_partial = true;
+                break;
+            }
+
             let shard = match self.candidate(shard_id) {
                 Some(candidate) if candidate.halves == halves => candidate.shard,
                 _ => return Ok(None),
@@ -365,6 +384,7 @@ impl SplitReasons {
             shard_id,
             stored_bytes,
             live_bytes: [lower_bytes, upper_bytes],
+            is_partial,
             largest_user: users.into_largest(),
         }))
     }
@@ -426,12 +446,28 @@ mod tests {
     }
 
     #[test]
+    fn a_partial_measurement_is_repeated_if_the_limit_rises_above_it() {
+        let size = |is_partial| Size {
+            shard_id: 1,
+            stored_bytes: 1000,
+            live_bytes: [60, 60],
+            is_partial,
+            largest_user: None,
+        };
+        assert!(!size(true).is_outdated(1000, 100));
+        assert!(size(true).is_outdated(1000, 200));
+        assert!(!size(false).is_outdated(1000, 200));
+        assert!(size(false).is_outdated(1200, 200));
+    }
+
+    #[test]
     fn a_large_shard_that_stays_whole_names_its_user() {
         let message = |lower_mib: u64, upper_mib: u64, limit_mib: u64| {
             let size = Size {
                 shard_id: 1,
                 stored_bytes: 100 << 20,
                 live_bytes: [lower_mib << 20, upper_mib << 20],
+                is_partial: false,
                 largest_user: Some(LargeUser {
                     name: b"db0\n".to_vec(),
                     bytes_min: lower_mib << 20,
