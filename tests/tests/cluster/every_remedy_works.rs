@@ -32,7 +32,7 @@ const REMEDIES: [(&str, &str); 23] = [
         "killing_all_nodes_at_once_loses_nothing_acknowledged",
     ),
     (
-        "Most nodes are lost",
+        "Most nodes are permanently lost",
         "one_survivor_of_three_goes_on_after_consent",
     ),
     ("A node or its disk hangs", "a_disk_that_hangs_is_replaced"),

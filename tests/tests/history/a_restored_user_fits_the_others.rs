@@ -461,7 +461,7 @@ async fn a_partner_that_is_too_large_is_found_before_anybody_changes() -> TestRe
         let arguments = [&["restore-user", "--at", &at_first, "ada"], more].concat();
         let ended = bank.cluster.command_line().run(&arguments).await?;
         assert_eq!(ended.code, 2, "{ended:?}");
-        assert!(ended.errors.contains("timers of eve"), "{ended:?}");
+        assert!(ended.errors.contains("timers) for user eve"), "{ended:?}");
         assert_eq!(bank.settled().await?, [-30, 25, 0, 5], "{ended:?}");
     }
     Ok(())

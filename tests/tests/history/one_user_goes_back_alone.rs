@@ -494,7 +494,7 @@ async fn a_release_does_not_stand_for_the_earlier_calls_of_its_version() -> Test
 
     let undo = |release: &'static str| ["restore-user", "--changed-by", release];
     let refusal = cirrus.fails(&undo("cart@3")).await?;
-    assert!(refusal.contains("Name cart@1 instead"), "{refusal}");
+    assert!(refusal.contains("Specify cart@1 instead"), "{refusal}");
 
     // The project's first release has the number 3, which is above the versions of cart.
     deploy_shop(&client, 3, 3).await?;

@@ -185,7 +185,7 @@ async fn a_release_is_deployed_once_enough_calls_were_equal_and_not_before() -> 
     ];
     let run = cluster.command_line().run(&without_calls).await?;
     assert!(
-        run.code == 1 && run.output.contains("0 of 1 calls"),
+        run.code == 1 && run.output.contains("0 of the required 1 calls"),
         "{run:?}"
     );
     assert_eq!(client.admin().list_libraries().await?[0].version, 1);

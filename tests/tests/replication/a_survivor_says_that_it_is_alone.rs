@@ -44,7 +44,7 @@ async fn whether_it_followed_or_led() -> TestResult {
         }
         let since = Instant::now();
         let expected = format!(
-            "not ready: no shard has a leader: nodes {} and {} are not reached\n",
+            "not ready: no shard has a leader: nodes {} and {} are unreachable\n",
             dead[0], dead[1]
         );
         eventually("the survivor is not ready, and says why", async || {

@@ -320,7 +320,9 @@ mod tests {
         assert_eq!(failure.reason, Reason::TooManyOperations);
         assert_eq!(
             failure.message,
-            format!("8000 operations, above the limit of {limit}")
+            format!(
+                "the request has 8000 operations, above the limit of {limit}; split the request"
+            )
         );
         assert_eq!(failure.metadata["field"], "operations");
         let half = vec![TransactOperation::default(); limit / 2 + 1];

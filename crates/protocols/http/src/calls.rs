@@ -108,7 +108,7 @@ mod tests {
         );
         for (body, problem) in [
             (&b"{}"[..], "must be a list"),
-            (b"[1", "no JSON"),
+            (b"[1", "not valid JSON"),
             (b"[18446744073709551615]", "argument 1"),
         ] {
             assert!(

@@ -144,7 +144,7 @@ fn wrong_timers_and_messages_are_refused_at_once() {
              {'KEY_EMPTY', 'later.post', '', 'post.receive'},
              {'READ_ONLY', 'later.look'},
          } do expect.error(case[1], call, case[2], 'k', unpack(case, 3)) end
-         expect.match(select(2, pcall(timer.cancel, 't')), 'only a procedure')",
+         expect.match(select(2, pcall(timer.cancel, 't')), 'only inside a procedure')",
     );
 }
 

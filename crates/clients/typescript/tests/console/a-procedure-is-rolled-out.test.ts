@@ -111,7 +111,7 @@ test("on three nodes", async (context) => {
       return db.raw.send(Procedures.method.testLibrary, request);
     };
     assert.match((await run("for n = 1, 1e9 do kv.put(n, string.rep('x', 1e6)) end")).problem, /more than 256 MiB/);
-    assert.match((await run(...Array(3).fill("while true do end"))).problem, /took more than/);
+    assert.match((await run(...Array(3).fill("while true do end"))).problem, /timed out after/);
     const { results } = await run("expect.equal(call('counter@2.add', 'k', 1), 2) expect.error('LIBRARY_NOT_FOUND', call, 'no.f', 'k')");
     assert.deepEqual(
       results.map(({ passed, message }) => [passed, message]),

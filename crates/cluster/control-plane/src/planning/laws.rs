@@ -284,7 +284,7 @@ fn leftovers_only_keep_their_own_shard_from_being_balanced() {
     let mut draft = cluster_with_disks(&[""; 4], &[100; 4], 8);
     facts_mut(&mut draft, 1).has_leftovers = true;
     let obstacles = draft.plan().obstacles.concat();
-    assert!(obstacles.contains("balancing of shard 1 "), "{obstacles}");
+    assert!(obstacles.contains("rebalancing shard 1 "), "{obstacles}");
 
     let moves = settle(&mut draft);
     assert_eq!(draft.shards_on(4).len(), 6);

@@ -299,7 +299,10 @@ fn a_shard_that_is_being_split_off_is_no_obstacle() {
     assert!(plan.incomplete);
 
     draft.observed.shards.insert(1, None);
-    assert_eq!(draft.plan().obstacles[0], "no leader answers for shard 1");
+    assert_eq!(
+        draft.plan().obstacles[0],
+        "no leader answers for shard 1; see `cirrus status`"
+    );
 }
 
 #[test]

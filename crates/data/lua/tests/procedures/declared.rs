@@ -216,7 +216,7 @@ fn keys_and_the_rest_are_counted() {
     assert!(
         refused(rest(&[]))
             .1
-            .contains("takes at least 1 argument behind")
+            .contains("takes at least 1 argument after its keys")
     );
 }
 

@@ -142,7 +142,7 @@ fn unusable_libraries_are_refused() {
         (
             b"local t = {} while true do t[#t + 1] = table.create(1e5) end",
             Reason::LibraryInvalid,
-            "counters uses up",
+            "counters exceeds the memory limit of a call",
         ),
         (
             b"for i = 1, 2000 do _G['f' .. i] = print end",

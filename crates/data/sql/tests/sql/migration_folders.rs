@@ -551,7 +551,7 @@ fn a_folder_that_cannot_be_run_as_by_its_tool_is_refused_with_the_reason() {
     );
     refuses(
         &[("1_a.sql", TABLE), ("cirrus.toml", "format = 'flyway'")],
-        "none of plain, ",
+        "use one of plain, ",
     );
 
     refuses(

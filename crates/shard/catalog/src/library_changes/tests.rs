@@ -561,6 +561,10 @@ fn an_upload_names_the_functions_that_it_hides_for_lack_of_a_declaration() {
 
     let uploaded = upload_with(false);
     assert_eq!(uploaded.library.unwrap().functions, ["spend"]);
-    assert!(uploaded.warnings[0].message.ends_with("called: credit"));
+    assert!(
+        uploaded.warnings[0]
+            .message
+            .ends_with("@procedure\": credit")
+    );
     assert_eq!(upload_with(false).warnings, []);
 }
