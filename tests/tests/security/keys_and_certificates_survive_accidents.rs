@@ -196,7 +196,7 @@ async fn an_erasure_names_the_key_of_a_lost_machine() -> TestResult {
         })
         .await;
     assert!(
-        format!("{refused:?}").contains("is not an abandoned"),
+        format!("{refused:?}").contains("is not abandoned"),
         "{refused:?}"
     );
     Ok(())

@@ -108,7 +108,7 @@ mod tests {
         );
         for (body, problem) in [
             (&b"{}"[..], "must be a list"),
-            (b"[1", "not valid JSON"),
+            (b"[1", "invalid JSON"),
             (b"[18446744073709551615]", "argument 1"),
         ] {
             assert!(

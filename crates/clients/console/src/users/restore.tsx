@@ -53,7 +53,7 @@ export function Restore({ user, past, onRestored }: { user: string; past: PastMo
       : "choose the restore in the list of changes.";
     const late = partners?.areLate && !withPartners ? ` ${counted(partners.count, "user")} became partners during the restore.` : "";
     const isTooLarge = users.some((one) => one.isTooLargeToUndo);
-    let wayBack = isTooLarge ? "What this has replaced is too large for an undo." : `To undo this, ${undo}`;
+    let wayBack = isTooLarge ? "The replaced data was too large, so this restore cannot be undone." : `To undo this, ${undo}`;
     if (hasIncompleteHistory) wayBack = "This cannot be undone, since the archive has a gap.";
     onRestored(`Restored ${counted(users.length, "user")} to ${past.label}.${late} ${wayBack}`);
   };
@@ -96,7 +96,9 @@ function Differences({ report: { users, partners }, withPartners }: { report: Re
         <Difference difference={difference} />
       ))}
       {users.length > USERS_SHOWN && <Notice tone="warning">And {counted(users.length - USERS_SHOWN, "more user")}.</Notice>}
-      {users.some((one) => one.isTooLargeToUndo) && <Notice tone="warning">What this replaces is too large for an undo.</Notice>}
+      {users.some((one) => one.isTooLargeToUndo) && (
+        <Notice tone="warning">The data to replace is too large, so this restore cannot be undone.</Notice>
+      )}
       {partners?.problem && <Notice tone="warning">The user's partners are not known: {partners.problem}</Notice>}
       {partners && partners.count > 0 && !withPartners && (
         <Notice tone="warning">
