@@ -346,11 +346,9 @@ impl SplitReasons {
         let mut upper_bytes = 0;
         let mut users = LargestUsers::default();
         let mut position = Some(StatePosition::default());
-        let mut is_partial = false;
-        while let Some(from) = position {
+        while let Some(from) = position.clone() {
             let limit_bytes = self.cluster.layout().split_mib() << 20;
             if exceeds([lower_bytes, upper_bytes], limit_bytes) {
-                is_partial = true;
                 break;
             }
 
@@ -384,7 +382,7 @@ impl SplitReasons {
             shard_id,
             stored_bytes,
             live_bytes: [lower_bytes, upper_bytes],
-            is_partial,
+            is_partial: position.is_some(),
             largest_user: users.into_largest(),
         }))
     }
