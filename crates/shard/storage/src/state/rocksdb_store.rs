@@ -137,6 +137,7 @@ impl RocksDbStore {
         Ok(RocksDbStore {
             db,
             filter: FilterSwitch::default(),
+            // The copy is read-only, so it is never compacted.
             step_bytes: 0,
             _files: None,
             files_pile_up: AtomicBool::new(compactions == Compactions::Off),
