@@ -17,7 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use cirrus_tests::pages::GENERATED_MARKER;
+use cirrus_tests::pages::{GENERATED_MARKER, handwritten_part};
 
 /// The folders at the repository's root. Others on a developer's disk hold data or packages.
 const FOLDERS: [&str; 9] = [
@@ -187,13 +187,6 @@ fn fits(name: &str, pattern: &str) -> bool {
             .strip_prefix(start)
             .is_some_and(|rest| rest.ends_with(end)),
         None => name == pattern,
-    }
-}
-
-fn handwritten_part(page: &str) -> &str {
-    match page.split_once(GENERATED_MARKER) {
-        Some((introduction, _)) => introduction,
-        None => page,
     }
 }
 

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use cirrus_tests::pages::{GENERATED_MARKER, manual_pages};
+use cirrus_tests::pages::{handwritten_part, manual_pages};
 
 /// Maximum width of a comment. It is rustfmt's width for code; rustfmt leaves comments alone.
 const COMMENT_CHARS_MAX: usize = 100;
@@ -135,8 +135,7 @@ fn handwritten_pages() -> BTreeMap<String, String> {
     for name in manual_pages(&docs).unwrap() {
         if !name.starts_with("contributing/") {
             let text = std::fs::read_to_string(docs.join(&name)).unwrap();
-            let handwritten = text.split(GENERATED_MARKER).next().unwrap();
-            pages.insert(name, handwritten.to_owned());
+            pages.insert(name, handwritten_part(&text).to_owned());
         }
     }
     pages
