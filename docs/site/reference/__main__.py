@@ -9,6 +9,7 @@ import signal
 import sys
 from pathlib import Path
 
+from .citations import with_links
 from .sources import ROOT, SourceError, Sources
 
 # The module that generates each page.
@@ -50,7 +51,7 @@ def generate(pages: list[str], sources: Sources) -> dict[str, str]:
         for page, part in module.pages(sources).items():
             if GENERATORS.get(str(page)) != name:
                 raise SourceError(f"{name}.py generates {page}, but GENERATORS does not say so")
-            parts[str(page)] = part
+            parts[str(page)] = with_links(sources, part, str(page))
     return {page: parts[page] for page in pages}
 
 

@@ -23,4 +23,4 @@ def pages(sources: Sources) -> dict[str, str]:
     for severity, title in SECTIONS.items():
         parts.append(markdown.heading(2, title))
         parts.extend(entry(row) for row in rows if row.match["severity"] == severity)
-    return {PAGE: comments.with_links(sources, markdown.join(parts), PAGE)}
+    return {PAGE: markdown.join(parts)}

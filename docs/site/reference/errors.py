@@ -50,4 +50,4 @@ def entry(row: comments.Row) -> str:
 def pages(sources: Sources) -> dict[str, str]:
     rows = sorted(read_reasons(sources), key=lambda row: row.match["name"])
     text = markdown.join([markdown.heading(2, "All error reasons"), *map(entry, rows)])
-    return {PAGE: comments.with_links(sources, text, PAGE)}
+    return {PAGE: text}

@@ -133,4 +133,4 @@ def pages(sources: Sources) -> dict[str, str]:
     for topic, limits in TOPICS.items():
         parts.append(markdown.heading(2, topic))
         parts.extend(entry(sources, limit, fields) for limit in limits)
-    return {PAGE: comments.with_links(sources, markdown.join(parts), PAGE)}
+    return {PAGE: markdown.join(parts)}

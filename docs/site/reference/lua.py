@@ -3,7 +3,7 @@
 import re
 from collections.abc import Callable
 
-from . import comments, lua_examples, luau, markdown
+from . import lua_examples, luau, markdown
 from .luau import Entry, Section
 from .sources import SourceError, Sources
 
@@ -79,4 +79,4 @@ def pages(sources: Sources) -> dict[str, str]:
     types += test_types
     type_section = Section(TYPES, entries=[one for one in types if not is_options(one)])
     text = markdown.join(render_section(section, types) for section in [*for_procedures, lightcloud, *for_tests, type_section])
-    return {PAGE: comments.with_links(sources, text, PAGE)}
+    return {PAGE: text}
