@@ -96,10 +96,10 @@ impl Reader {
         match query_answer(quarantine.run_with(&suspect, self, call)?)? {
             query_result::Kind::Call(response) => Ok(reply::Kind::Call(response)),
             query_result::Kind::CallWithReads(answer) => Ok(reply::Kind::CallWithReads(answer)),
-            other => Err(Failure::internal(format!(
-                "a call returned the unexpected response {other:?}; this is a bug in Cirrus, \
-                 please report it"
-            ))),
+            _ => Err(Failure::internal(
+                "a procedure call returned the wrong type of response; this is a bug in Cirrus, \
+                 please report it",
+            )),
         }
     }
 }

@@ -170,6 +170,12 @@ impl Redis {
             [Reply::Status(name), _, Reply::Integer(ttl_ms)] if name != STRING_TYPE => {
                 (name.escape_ascii().to_string(), Bytes::new(), ttl_ms)
             }
+            // The error must not quote the value, which may be large or secret.
+            [_, Reply::Bulk(_), pttl_reply] => bail!(
+                "key {}: the Redis server sent an unexpected reply to PTTL: {pttl_reply:?}; check \
+                 that the Redis account may run this command",
+                key.escape_ascii()
+            ),
             other => bail!(
                 "key {}: the Redis server sent unexpected replies to TYPE, GET and PTTL: \
                  {other:?}; check that the Redis account may run these commands",
