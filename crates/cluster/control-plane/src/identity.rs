@@ -155,8 +155,9 @@ fn check_has_no_shards(disk: &dyn Disk, data_dir: &Path) -> Result<(), Failure> 
         return Ok(());
     }
     let text = format!(
-        "{} holds a node's data, but {FILE_NAME} is missing. Restore the file, or remove the \
-         whole directory and start the node with --join to copy the data from the other nodes",
+        "{} holds a node's data, but {FILE_NAME} is missing. Restore the file. If you cannot, \
+         and the other nodes have a quorum, remove the whole directory and start the node with \
+         --join to copy the data from the other nodes",
         data_dir.display()
     );
     Err(Failure::new(Reason::NodeConflict, text))

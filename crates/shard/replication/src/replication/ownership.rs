@@ -89,8 +89,9 @@ fn refused(directory: &Path, problem: &str) -> Failure {
     Failure::new(
         Reason::NodeConflict,
         format!(
-            "{} {problem}. If a disk is not mounted, mount it. If the data is lost, remove {} and \
-             start the node with --join to copy the data from the other nodes",
+            "{} {problem}. If a disk is not mounted, mount it. If the data is lost or damaged, \
+             and the other nodes have a quorum, remove {} and start the node with --join to copy \
+             the data from the other nodes",
             directory.display(),
             data.display()
         ),
