@@ -58,6 +58,25 @@ pub(crate) fn with_key_service(directory: &Path) -> Result<(ClusterOptions, Path
     ))
 }
 
+/// The warning comes with the critical condition `keys_unavailable`, which lasts too briefly to be
+/// polled.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_healthy_first_start_raises_no_alarm_about_keys() -> TestResult {
+    let directory = tempfile::tempdir()?;
+    let (options, _service) = with_key_service(directory.path())?;
+    let options = ClusterOptions {
+        nodes: 1,
+        ..options
+    };
+    let cluster = TestCluster::start(options).await?;
+    let cirrus = cluster.command_line();
+    cirrus.succeeds(&["put", "{bob}.value", "kept"]).await?;
+
+    let log = cluster.log_of(1)?;
+    assert!(!log.contains("cannot update this node's key ring"), "{log}");
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_erasure_destroys_the_key_of_a_removed_node() -> TestResult {
     let directory = tempfile::tempdir()?;

@@ -219,7 +219,9 @@ impl KeyRingKeeper {
             let nodes = self.nodes.describe_nodes(0, deadline).await;
             nodes.iter().all(has_it)
         };
-        if !needs_change {
+        // A node that has just started cannot change the catalog yet. That is no failure, which
+        // would be reported as `keys_unavailable`. A later round makes the change.
+        if !needs_change || self.cluster.check_knows_cluster().is_err() {
             return Ok(());
         }
 
