@@ -101,7 +101,7 @@ pub trait Task: Send + 'static {
         if failure.is_permanent() {
             tracing::error!(%failure, "{} failed", Self::NAME);
         } else {
-            tracing::debug!(%failure, "{} is put off", Self::NAME);
+            tracing::debug!(%failure, "{} did not succeed; retrying later", Self::NAME);
         }
     }
 }
@@ -177,7 +177,7 @@ async fn repeat<T: Task>(mut task: T) {
 pub fn log_failure(shard_id: u32, work: impl Display, failure: &Failure) {
     match failure.advice() {
         Advice::Report => tracing::error!(shard = shard_id, %failure, "{work} failed"),
-        _ => tracing::debug!(shard = shard_id, %failure, "{work} is put off"),
+        _ => tracing::debug!(shard = shard_id, %failure, "{work} did not succeed; retrying later"),
     }
 }
 

@@ -23,8 +23,9 @@ pub fn mismatched_reply() -> Failure {
 pub fn unexpected_reply(kind: Option<reply::Kind>) -> Failure {
     match kind {
         Some(reply::Kind::Failure(failure)) => Failure::internal(format!(
-            "a shard returned an unexpected error: {failure:?}; this is a bug in Cirrus, please \
-             report it"
+            "a shard returned an unexpected error: {}: {}; this is a bug in Cirrus, please report \
+             it",
+            failure.reason, failure.message
         )),
         _ => mismatched_reply(),
     }

@@ -122,6 +122,16 @@ impl Failure {
         Failure::new(Reason::Internal, message.to_string())
     }
 
+    /// Creates the failure for a shard's stored data that is malformed. Storage has not reported a
+    /// damaged block, so no repair starts by itself.
+    #[cold]
+    pub fn corrupt(problem: impl fmt::Display) -> Self {
+        Failure::internal(format!(
+            "{problem}; stored data may be corrupt, so run `cirrus cluster verify`: if a replica \
+             differs, follow docs/operations/troubleshooting.md, and otherwise report this as a bug"
+        ))
+    }
+
     /// Creates the error that unwinds a run, also through Lua or SQLite, once it has been noted
     /// what its command must wait for. The executor takes it as a deferral, never as an answer.
     pub fn deferred() -> Self {

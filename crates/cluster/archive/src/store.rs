@@ -201,7 +201,7 @@ impl Archive {
             Failure::invalid_field(
                 "url",
                 format!(
-                    "{} has no file {MARKER}, and so no backups; check the path or URL",
+                    "{} has no backups (the file {MARKER} is missing); check the path or URL",
                     self.url
                 ),
             )

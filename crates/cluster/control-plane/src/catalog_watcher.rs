@@ -65,8 +65,11 @@ impl CatalogWatcher {
         if !replica.is_some_and(|replica| replica.state().is_damaged()) {
             return Err(failure);
         }
-        tracing::warn!(%failure, "the node starts without its replica of the catalog (the \
-                                  cluster's metadata), which must be rebuilt");
+        tracing::warn!(
+            %failure,
+            "this node's replica of the catalog (the cluster's metadata) is damaged; the node is \
+             not ready until Cirrus has rebuilt the replica from another node. Check the disk"
+        );
         Ok(())
     }
 
@@ -155,7 +158,7 @@ struct Watch {
 }
 
 impl Task for Watch {
-    const NAME: &str = "putting the cluster's layout into force";
+    const NAME: &str = "applying the cluster's configuration";
     const CADENCE: Cadence = Cadence::every_ms(200).backoff_ms(5000);
 
     async fn run(&mut self) -> Result<Next, Failure> {

@@ -178,10 +178,10 @@ fn describe_log(log: &InspectedLog, identity: Option<&NodeIdentity>) -> Result<S
     match (expected_owner, &log.owner) {
         (Some(_), None) => Err("is empty".to_owned()),
         (Some(expected), Some(found)) if expected.incarnation != found.incarnation => {
-            Err("belongs to another directory".to_owned())
+            Err("belongs to another data directory than the file IDENTITY".to_owned())
         }
         (Some(expected), Some(found)) if expected.starts > found.starts => {
-            Err("is an older copy".to_owned())
+            Err("is an older copy than the file IDENTITY".to_owned())
         }
         _ => Ok(format!(
             "all records are intact; {}",
@@ -206,7 +206,7 @@ fn describe_replica(
                 "has no state; the node rebuilds it from the log, which ends at entry {last}"
             )),
             Some(_) => Err(format!(
-                "its state is missing, and the log begins after entry {purged}"
+                "the shard's data files are missing, and the Raft log begins after entry {purged}"
             )),
         };
     }
@@ -216,13 +216,13 @@ fn describe_replica(
     // While nothing is purged, the log alone has all of the replica's entries.
     if state.replica_id != replica.replica_id && replica.last_purged.is_some() {
         return Err(format!(
-            "its state belongs to replica {}, and its log to replica {}",
+            "the shard's data files belong to replica {}, but the Raft log to replica {}",
             state.replica_id, replica.replica_id
         ));
     }
     if applied < purged {
         return Err(format!(
-            "entries {} to {purged} are in neither its state nor the log",
+            "entries {} to {purged} are in neither the shard's data files nor the Raft log",
             applied + 1
         ));
     }

@@ -217,8 +217,8 @@ impl Verifier {
         let node = self.cluster.members().remove(&node_id);
         node.as_ref().map(Recipient::from).ok_or_else(|| {
             Failure::internal(format!(
-                "this node does not know node {node_id}, which may have just joined or left the \
-                 cluster; retry the command"
+                "node {node_id} is not in this node's member list, and may have just joined or \
+                 left the cluster; retry the command"
             ))
         })
     }

@@ -196,7 +196,7 @@ pub(crate) fn disk_usage_of(disk: Arc<dyn Disk>, data_dir: PathBuf) -> ReadDiskU
     Arc::new(move || match disk.usage(&data_dir) {
         Ok(usage) => Some(usage),
         Err(error) => {
-            tracing::debug!(%error, "the free disk space is unknown");
+            tracing::debug!(%error, "cannot measure the free disk space; check this node's disk");
             None
         }
     })

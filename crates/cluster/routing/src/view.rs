@@ -254,7 +254,11 @@ impl ClusterView {
             return BTreeMap::new();
         };
         catalog::nodes(&shard.view()).unwrap_or_else(|failure| {
-            tracing::error!(%failure, "the catalog is unreadable");
+            tracing::error!(
+                %failure,
+                "cannot read this node's replica of the catalog (the cluster's metadata); using \
+                 the last known list of nodes. See `cirrus status`"
+            );
             BTreeMap::clone(&self.snapshot.read().nodes)
         })
     }

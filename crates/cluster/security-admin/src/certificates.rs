@@ -224,23 +224,16 @@ impl Certificates {
                 .iter_mut()
                 .find(|open| open.secret_sha256 == hash[..]);
             let open = found.ok_or_else(|| {
-                unauthenticated(
-                    "the invitation is unknown, or was replaced by a later one; create a new \
-                     invitation with `cirrus node invite`",
-                )
+                unauthenticated("the invitation is unknown, or was replaced by a later one")
             })?;
             if open.expires_at_ms <= now_ms {
                 return Err(unauthenticated(format!(
-                    "the invitation expired at {}; create a new invitation with `cirrus node \
-                     invite`",
+                    "the invitation expired at {}",
                     time(open.expires_at_ms)
                 )));
             }
             if !open.used_by.is_empty() && open.used_by != request.public_key {
-                return Err(unauthenticated(
-                    "the invitation has been used; create a new invitation with `cirrus node \
-                     invite`",
-                ));
+                return Err(unauthenticated("the invitation has been used"));
             }
             open.used_by.clone_from(&request.public_key);
             let node_id = open.node_id;

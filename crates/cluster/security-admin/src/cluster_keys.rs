@@ -173,7 +173,8 @@ impl ClusterKeys {
                     tracing::warn!(
                         id,
                         %failure,
-                        "cannot destroy a cluster key that was never used"
+                        "cannot destroy a cluster key that was never used; the key encrypts \
+                         nothing, so you can destroy it yourself"
                     );
                 }
                 tokio::time::sleep(CREATE_BACKOFF).await;

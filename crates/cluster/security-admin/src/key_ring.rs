@@ -84,9 +84,9 @@ impl KeyRingKeeper {
                 let own = ring.id();
                 let wanted = &record.key_ring_id;
                 return Err(Failure::internal(format!(
-                    "{path} has key ring {own}, but the cluster has {wanted}: move the file \
-                     aside. To restore a backup of version 0.3 with it, begin a new cluster with \
-                     only this file in its data directory"
+                    "{path} has key ring {own}, but the cluster uses key ring {wanted}: move the \
+                     file aside. If you need this key ring to restore a backup from Cirrus 0.3, \
+                     start a new cluster with only this file in its data directory"
                 )));
             }
             Some(ring) if !is_foreign(&ring) => {}

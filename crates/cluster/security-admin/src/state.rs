@@ -74,7 +74,7 @@ impl SecurityState {
                 Credential::Certificate => "certificate",
                 Credential::KeyRing => "key ring",
             };
-            tracing::warn!(problem, "the node's {name} is not current");
+            tracing::warn!(problem, "cannot update this node's {name}; retrying");
         }
         self.problems.lock()[credential as usize] = problem;
     }

@@ -74,7 +74,11 @@ impl Coordinator {
             // The set holds on to tasks that have ended until they are joined.
             while let Some(ended) = running.try_join_next() {
                 if let Err(error) = ended {
-                    tracing::error!(%error, "coordinating a transaction failed");
+                    tracing::error!(
+                        %error,
+                        "coordinating a transaction panicked; this is a bug in Cirrus, please \
+                         report it"
+                    );
                 }
             }
             let span = spans::transaction(&handover);

@@ -101,7 +101,11 @@ impl Resolver {
             let task_id = match ended {
                 Ok((task_id, ())) => task_id,
                 Err(error) => {
-                    tracing::error!(%error, "finishing a transaction failed");
+                    tracing::error!(
+                        %error,
+                        "finishing a transaction panicked; this is a bug in Cirrus, please report \
+                         it"
+                    );
                     error.id()
                 }
             };

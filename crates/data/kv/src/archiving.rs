@@ -40,9 +40,8 @@ fn decode<M: Message + Default>(stored: Option<Bytes>) -> Result<Option<M>, Fail
     };
     match M::decode(stored) {
         Ok(message) => Ok(Some(message)),
-        Err(error) => Err(Failure::internal(format!(
-            "cannot decode the stored progress of an archive: {error}; stored data may be corrupt, \
-             report this to the operator"
+        Err(error) => Err(Failure::corrupt(format!(
+            "cannot decode the stored progress of an archive: {error}"
         ))),
     }
 }

@@ -45,12 +45,11 @@ pub fn find(
         return Ok(None);
     };
     let Some(after_expiry) = stored.get(size_of::<u64>()..) else {
-        return Err(Failure::internal(
-            "a stored backfill record has no expiry time; stored data may be corrupt, report this \
-             to the operator",
+        return Err(Failure::corrupt(
+            "a stored backfill record has no expiry time",
         ));
     };
-    let outcome = BackfillOutcome::decode(after_expiry).map_err(Failure::internal)?;
+    let outcome = BackfillOutcome::decode(after_expiry).map_err(Failure::corrupt)?;
     Ok(Some(outcome))
 }
 

@@ -248,9 +248,8 @@ fn delete_unused_pages<S: Stageable>(
 
 fn decode_record(stored: &[u8]) -> Result<StoredPageSet, Failure> {
     StoredPageSet::decode(stored).map_err(|error| {
-        Failure::internal(format!(
-            "cannot decode the stored record of a set of pages: {error}; stored data may be \
-             corrupt, report this to the operator"
+        Failure::corrupt(format!(
+            "cannot decode the page metadata of a database or collection: {error}"
         ))
     })
 }

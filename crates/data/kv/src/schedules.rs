@@ -295,9 +295,8 @@ fn read_record(
 
 fn decode(stored: Bytes) -> Result<StoredScheduleProgress, Failure> {
     StoredScheduleProgress::decode(stored).map_err(|error| {
-        Failure::internal(format!(
-            "cannot decode a schedule's stored progress: {error}; stored data may be corrupt, \
-             report this to the operator"
+        Failure::corrupt(format!(
+            "cannot decode a schedule's stored progress: {error}"
         ))
     })
 }

@@ -69,10 +69,7 @@ impl Item {
     /// Fails with `INTERNAL` if the key is malformed, and so has no slot.
     fn new(table: Table, key: Bytes, bytes: usize) -> Result<Item, Failure> {
         let Some(slot) = tables::slot_of(table, &key) else {
-            return Err(Failure::internal(
-                "a stored key names no database; stored data may be corrupt, report this to the \
-                 operator",
-            ));
+            return Err(Failure::corrupt("a stored key lacks its database name"));
         };
         Ok(Item {
             table,
@@ -273,9 +270,8 @@ pub fn sweep_leftovers(transaction: &mut Transaction<'_>) -> Result<SweepOutcome
 fn sweep_position(transaction: &Transaction<'_>) -> Result<StatePosition, Failure> {
     let stored = transaction.read(Table::Meta, &SWEPT_KEY)?;
     StatePosition::decode(stored.unwrap_or_default()).map_err(|error| {
-        Failure::internal(format!(
-            "cannot decode the stored position of the last cleanup after a split: {error}; stored \
-             data may be corrupt, report this to the operator"
+        Failure::corrupt(format!(
+            "cannot decode the stored cleanup progress of a shard split: {error}"
         ))
     })
 }

@@ -82,7 +82,8 @@ impl<'a> CallLog<'a> {
     pub(crate) fn admit_line(&mut self) -> bool {
         self.lines += 1;
         if self.lines == LINES_MAX + 1 {
-            self.write(LogLevel::Warn, "further lines of this call dropped");
+            let text = format!("a call may log only {LINES_MAX} lines; further lines are dropped");
+            self.write(LogLevel::Warn, &text);
         }
         self.lines <= LINES_MAX
     }

@@ -218,7 +218,10 @@ fn check_may_be_shared(declaration: &ProcedureDeclaration) -> Result<(), &'stati
     }
     // Each further key would bring another user within the call's reach.
     if declaration.keys.is_empty() {
-        return Err("@shared needs @key NAME, so that callers cannot add keys");
+        return Err(
+            "@shared needs @key NAME; declare each key, so that callers cannot pass extra keys to \
+             reach other users' data",
+        );
     }
     Ok(())
 }

@@ -699,7 +699,11 @@ fn spoils_machine(reason: Reason) -> bool {
 fn report_panic(invocation: &Invocation<'_>) -> Failure {
     let library = &invocation.library.name;
     let function = invocation.function;
-    tracing::error!(library, function, "a call panicked");
+    tracing::error!(
+        library,
+        function,
+        "a procedure call panicked; this is a bug in Cirrus, please report it"
+    );
     Failure::internal(format!(
         "{library}.{function} failed because of an internal error in the Lua runtime; this is a \
          bug in Cirrus, please report it"

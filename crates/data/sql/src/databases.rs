@@ -715,7 +715,10 @@ impl Databases {
             })
         }));
         let (results, connection) = outcome.unwrap_or_else(|_| {
-            tracing::error!(dbname = id.dbname, "a SQL request panicked");
+            tracing::error!(
+                dbname = id.dbname,
+                "a SQL request panicked; this is a bug in Cirrus, please report it"
+            );
             (Err(errors::panicked()), None)
         });
 

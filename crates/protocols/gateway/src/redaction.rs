@@ -50,7 +50,11 @@ impl Audience {
 
         if let Some(message) = public_message(&failure) {
             if failure.advice() == Advice::Report {
-                tracing::warn!(%failure, "a request at the public port has failed");
+                tracing::warn!(
+                    %failure,
+                    "an end user's request at the public port has failed; the client got only a \
+                     generic error"
+                );
             }
             failure.message = message.to_owned();
             failure.metadata.clear();

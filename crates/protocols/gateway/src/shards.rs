@@ -253,7 +253,10 @@ pub(crate) fn check_consistency(consistency: i32) -> Result<ReadConsistency, Fai
     ReadConsistency::try_from(consistency).map_err(|_| {
         Failure::invalid_field(
             "consistency",
-            format!("{consistency} is not a ReadConsistency"),
+            format!(
+                "{consistency} is not a ReadConsistency; use a value of that enum, or omit the \
+                 field"
+            ),
         )
     })
 }

@@ -355,7 +355,8 @@ async fn decode_stream_message<M: Message + Default + Shaped + 'static>(
 /// Returns the failure with which a stream of requests has ended.
 fn stream_failure(status: Status) -> Failure {
     Failure::from_status(&status).unwrap_or_else(|| {
-        Failure::invalid_field("request", format!("the stream broke: {}", status.message()))
+        let problem = format!("the client's stream cannot be read: {}", status.message());
+        Failure::invalid_field("request", problem)
     })
 }
 

@@ -143,7 +143,11 @@ impl Connections {
                     if !is_of_one_connection(&error) {
                         self.table.accept_failures.record(&error, Instant::now());
                         if retries.attempt() == 1 {
-                            tracing::warn!(%error, "cannot accept a connection");
+                            tracing::warn!(
+                                %error,
+                                "this node cannot accept connections, and keeps trying; check \
+                                 its limit of open files (ulimit -n) and its free memory"
+                            );
                         }
                         retries.pause().await;
                     }

@@ -67,10 +67,9 @@ pub fn edit(access: &mut StoredAccess, change: &Change, now_ms: u64) -> Result<(
             access.revoked_tokens.insert(*id, expired_by_ms);
         }
         Change::SetLibrary(library) if !is_name(&library.library) => {
-            return Err(Failure::invalid_field(
-                "library",
-                "is not a valid library name",
-            ));
+            let name = format!("{:.80}", library.library);
+            let problem = format!("must be 1 to 64 letters, digits, '_' or '-', not {name:?}");
+            return Err(Failure::invalid_field("library", problem));
         }
         Change::SetLibrary(library) if library.roles.is_empty() => {
             access.libraries.remove(&library.library);

@@ -254,7 +254,8 @@ impl Policy {
         let Some(account) = account else {
             return Err(refuse_caller(
                 caller,
-                "there is no such account; ask an administrator for new credentials",
+                "the account of these credentials does not exist; ask an administrator for new \
+                 credentials",
             ));
         };
         // The epoch is 0 in certificates from another authority.

@@ -238,7 +238,9 @@ impl User {
         match value {
             "$self" => Ok(User::Caller),
             "$call" => Ok(User::OfCall),
-            _ if value.contains(['{', '}']) => Err("write the user without braces".to_owned()),
+            _ if value.contains(['{', '}']) => {
+                Err("write the name after user= without braces: ada, not {ada}".to_owned())
+            }
             _ => Ok(User::Named(percent_decode_str(value).collect())),
         }
     }
@@ -260,7 +262,9 @@ impl Procedures {
             None => (value, None),
         };
         if !is_name(library) {
-            return Err(format!("{library:?} is not a valid library name"));
+            return Err(format!(
+                "{library:?} is not a valid library name; use 1 to 64 letters, digits, '_' or '-'"
+            ));
         }
         Ok(Procedures {
             library: library.to_owned(),
@@ -352,8 +356,8 @@ impl Rule {
         // "allow sql" would look as if it left out DDL.
         if names_implied && !self.denies {
             return Err(
-                "sql and ddl can only be denied, because read and write already include both \
-                 permissions",
+                "the permissions sql and ddl can only be denied; to grant them, allow read and \
+                 write, which include both",
             );
         }
         if names_implied && self.prefix.is_some() {
@@ -394,7 +398,8 @@ impl Rule {
         // Such a rule would silently match nothing, which is dangerous if it denies.
         if !is_variable && value.contains(['*', '$']) {
             return Err(
-                "wildcards are not supported, and only user= accepts $self or $call; write a \
+                "a condition has no wildcards: remove the *, since prefix= already matches all \
+                 keys that begin with its value. Only user= accepts $self or $call. Write a \
                  literal * as %2A, and a literal $ as %24"
                     .into(),
             );

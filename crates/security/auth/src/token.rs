@@ -111,7 +111,7 @@ fn check_user_name(user: &[u8]) -> Result<(), Failure> {
     }
     // A closing brace ends a hash tag, so the databases of "bob}x" would share bob's lock.
     if user.starts_with(b"{") || user.contains(&b'}') {
-        let problem = "write the user without braces";
+        let problem = "write the user's name without braces: ada, not {ada}";
         return Err(Failure::invalid_field("only_user", problem));
     }
     Ok(())

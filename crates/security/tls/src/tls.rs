@@ -407,7 +407,7 @@ fn handshake_error(error: io::Error) -> io::Error {
     match tls_error(&error) {
         Some(rustls::Error::InvalidMessage(_)) | None => io::Error::new(
             io::ErrorKind::Unsupported,
-            format!("the node does not answer with TLS: {error}"),
+            format!("the node does not answer with TLS (is TLS enabled on that port?): {error}"),
         ),
         Some(_) => io::Error::new(error.kind(), format!("TLS: {error}")),
     }

@@ -156,7 +156,7 @@ fn raise_open_files_limit() -> usize {
     let (soft, hard) = match getrlimit(Resource::RLIMIT_NOFILE) {
         Ok(limits) => limits,
         Err(error) => {
-            tracing::warn!(%error, "the limit on open files is unknown");
+            tracing::warn!(%error, "cannot read the limit on open files; check it with ulimit -n");
             return usize::MAX;
         }
     };

@@ -113,7 +113,7 @@ pub(crate) async fn follow(replication: Arc<Replication>, stuck: watch::Sender<S
             continue;
         }
         match &current {
-            Some(reason) => tracing::error!(reason, "the node is stuck"),
+            Some(reason) => tracing::error!(reason, "the node is stuck; restart the node"),
             None => tracing::info!("the node is no longer stuck"),
         }
         stuck.send_replace(current);

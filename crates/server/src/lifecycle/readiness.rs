@@ -104,7 +104,9 @@ pub(crate) fn advance(state: &watch::Sender<State>, next: State) {
         match &next {
             State::Ready => tracing::info!("ready"),
             State::NotReady(reason) => tracing::info!(reason, "not ready"),
-            State::Failed(fault) => tracing::error!(%fault, "the node failed"),
+            State::Failed(fault) => {
+                tracing::error!(%fault, "the node failed; fix the cause, and restart the node")
+            }
             State::Starting | State::Stopping | State::Restarting | State::RestartingOnRequest => {}
         }
         *current = next;

@@ -206,7 +206,10 @@ impl Stop {
 async fn turn_away_leaderless(node: Arc<ClusterNode>) {
     let turning_away = tokio::spawn(async move { node.turn_away_leaderless().await });
     if !matches!(timeout(STRANDED_BOUND, turning_away).await, Ok(Ok(()))) {
-        tracing::warn!("shards without a quorum did not stop in time");
+        tracing::warn!(
+            "shards without a quorum did not stop in time; the shutdown continues, and no \
+             acknowledged write is lost"
+        );
     }
 }
 
@@ -218,8 +221,11 @@ async fn stop_groups_and_flush(node: Arc<ClusterNode>) {
     match timeout(FLUSH_BOUND, shutdown).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => {
-            tracing::warn!(%error, "the data was not flushed at shutdown; the next start recovers \
-                                    the data from the Raft log")
+            tracing::warn!(
+                %error,
+                "the data was not flushed at shutdown; the next start recovers the data from the \
+                 Raft log"
+            )
         }
         Err(_elapsed) => tracing::warn!(
             "the data was not flushed within {} s; the next start recovers the data from the Raft \
@@ -248,7 +254,7 @@ async fn finish_large_replies(node: &ClusterNode, bound: Duration) {
 
     tracing::info!("stopping: waiting until large Redis replies are read");
     if !wait_until(bound, || !reader.has_open_replies()).await {
-        tracing::warn!("large Redis replies were not read in time");
+        tracing::warn!("the shutdown cut off large Redis replies that clients were still reading");
     }
 }
 

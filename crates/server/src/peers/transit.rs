@@ -46,7 +46,8 @@ impl PeerTransit {
     ) -> Result<http::Response<Body>, Failure> {
         check_may_pass_on(request.uri().path())?;
         let Some(node_id) = to.to_str().ok().and_then(|id| id.parse().ok()) else {
-            let problem = format!("{to:?} is not a valid node id");
+            let problem =
+                format!("another node sent the invalid node id {to:?}; report this as a bug");
             return Err(Failure::invalid_field(PASS_TO_METADATA, problem));
         };
 

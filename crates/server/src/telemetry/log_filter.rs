@@ -125,7 +125,10 @@ impl FilterControl {
             .as_ref()
             .is_some_and(|expiry| expiry.at == at);
         if is_current && let Err(failure) = self.apply(&mut overrides, "") {
-            tracing::error!(%failure, "cannot restore the configured log filter");
+            tracing::error!(
+                %failure,
+                "cannot restore the configured log filter; restart the node to restore the filter"
+            );
         }
     }
 

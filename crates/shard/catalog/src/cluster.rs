@@ -77,7 +77,7 @@ pub struct KnownNode {
 
 fn known_node(stored: pb::StoredNode) -> Result<KnownNode, Failure> {
     let unreadable =
-        |error: Malformed| Failure::internal(format!("the catalog's node is unreadable: {error}"));
+        |error: Malformed| Failure::corrupt(format!("cannot decode a node's record: {error}"));
 
     let encoded_node = stored.node.unwrap_or_default();
     let node: Node = encoded_node.try_into().map_err(unreadable)?;
@@ -98,7 +98,7 @@ pub fn nodes(view: &dyn View) -> Result<BTreeMap<u64, KnownNode>, Failure> {
     for (key, value) in Committed(view).entries(NODE_PREFIX)? {
         let id_bytes = key
             .try_into()
-            .map_err(|_| Failure::internal("the catalog has a malformed node key"))?;
+            .map_err(|_| Failure::corrupt("the cluster metadata has a malformed node id"))?;
         let node = known_node(decode("node", value)?)?;
         nodes.insert(u64::from_be_bytes(id_bytes), node);
     }

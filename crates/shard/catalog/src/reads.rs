@@ -59,8 +59,11 @@ impl Reads for Transaction<'_> {
 
 /// Decodes an entry. `name` describes it in the failure.
 pub(crate) fn decode<M: Message + Default>(name: &str, bytes: Bytes) -> Result<M, Failure> {
-    M::decode(bytes)
-        .map_err(|error| Failure::internal(format!("the catalog's {name} is unreadable: {error}")))
+    M::decode(bytes).map_err(|error| {
+        Failure::corrupt(format!(
+            "cannot decode the {name} in the cluster metadata: {error}"
+        ))
+    })
 }
 
 /// Reads a big-endian number, or 0 if the key does not exist. `name` describes it in the failure.
@@ -69,6 +72,6 @@ pub(crate) fn read_number(reads: &dyn Reads, key: &[u8], name: &str) -> Result<u
         return Ok(0);
     };
     let bytes = <[u8; 8]>::try_from(&stored[..])
-        .map_err(|_| Failure::internal(format!("the catalog has a malformed {name}")))?;
+        .map_err(|_| Failure::corrupt(format!("the cluster metadata has a malformed {name}")))?;
     Ok(u64::from_be_bytes(bytes))
 }

@@ -67,7 +67,11 @@ pub(crate) fn replace_record(
     transaction: &mut Transaction<'_>,
 ) -> Result<reply::Kind, Failure> {
     if command.record() == SecurityRecord::Unspecified {
-        return Err(Failure::invalid_field("record", "is unknown"));
+        return Err(Failure::invalid_field(
+            "record",
+            "is an unknown type of security record; check that all nodes run the same Cirrus \
+             version, and otherwise report this as a bug",
+        ));
     }
 
     let key = Bytes::from_static(command.record().key());

@@ -115,7 +115,9 @@ fn find(reads: &dyn Reads, restore_id: u64) -> Result<Option<StoredUserRestore>,
 fn plan_of(reads: &dyn Reads, restore_id: u64) -> Result<UserRestorePlan, Failure> {
     match reads.get(&plan_key(restore_id))? {
         Some(stored) => decode("plan of a restore of users", stored),
-        None => Err(Failure::internal("a running restore of users has no plan")),
+        None => Err(Failure::internal(
+            "a running restore of users has no plan; this is a bug in Cirrus, please report it",
+        )),
     }
 }
 

@@ -121,8 +121,12 @@ impl<T: Send + 'static> ReadPool<T> {
             idle.lock().push(object);
             outcome
         });
-        task.await
-            .map_err(|error| Failure::internal(format!("a {name}: {error}")))?
+        task.await.map_err(|error| {
+            Failure::internal(format!(
+                "a {name} stopped unexpectedly: {error}; unless the node was shutting down, report \
+                 this as a bug"
+            ))
+        })?
     }
 }
 

@@ -270,9 +270,9 @@ impl LocalShadow {
         if let Some(plan) = stored.plan.as_ref().filter(|_| stored.runs_at(now_ms))
             && let Err(failure) = shadow.load_candidate(catalog, plan, &context.sql_limits)
         {
-            shadow
-                .gaps
-                .push(format!("node {node_id} cannot compare calls: {failure}"));
+            shadow.gaps.push(format!(
+                "node {node_id} cannot load the new release, so it compares no calls: {failure}"
+            ));
         }
         shadow
     }

@@ -131,7 +131,11 @@ async fn run_on_thread(
     work: impl FnOnce() -> Processed + Send + 'static,
 ) -> Processed {
     threads::spawn_blocking(work).await.unwrap_or_else(|error| {
-        tracing::error!(%error, "a shadow call was lost");
+        tracing::error!(
+            %error,
+            "a procedure call's comparison in a shadow deploy crashed, and counts as INCOMPARABLE; \
+             clients are not affected, but please report this as a bug"
+        );
         Processed {
             report: Skip::Incomparable.report(procedure),
             runners: None,

@@ -46,7 +46,7 @@ impl StorageError {
     /// Converts errors from RocksDB, for use with `map_err`. `action` names the failed operation.
     pub(crate) fn rocksdb(action: impl Display) -> impl FnOnce(rocksdb::Error) -> StorageError {
         move |error| {
-            let text = format!("{action}: {error}");
+            let text = format!("cannot {action}: {error}");
             let is_shortage = SHORTAGES.iter().any(|cause| text.contains(cause));
             if error.kind() == rocksdb::ErrorKind::Corruption && !is_shortage {
                 StorageError::Damaged(text)
@@ -69,13 +69,13 @@ impl StorageError {
 
     /// Converts errors from the file system, for use with `map_err`.
     pub(crate) fn file(action: &str, path: &Path) -> impl FnOnce(std::io::Error) -> StorageError {
-        move |error| StorageError::Failed(format!("{action} {}: {error}", path.display()))
+        move |error| StorageError::Failed(format!("cannot {action} {}: {error}", path.display()))
     }
 
     /// Converts the error of a read from one of a state's files. As in [`Self::blocks`], a sector
     /// that the disk cannot read is damage.
     pub(crate) fn state_file(path: &Path, error: &std::io::Error) -> StorageError {
-        let text = format!("read {}: {error}", path.display());
+        let text = format!("cannot read {}: {error}", path.display());
         if error.raw_os_error().map(Errno::from_raw) == Some(Errno::EIO) {
             StorageError::Damaged(text)
         } else {

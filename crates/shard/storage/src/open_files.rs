@@ -164,7 +164,11 @@ pub(crate) fn wait_for_descriptor<T>(
             outcome => return outcome,
         };
         if retries.attempt() == 1 {
-            tracing::warn!(%error, "storage is blocked until a file can be opened");
+            tracing::warn!(
+                %error,
+                "storage is blocked until a file can be opened; raise the limit on open files \
+                 (ulimit -n)"
+            );
         }
         threads::sleep(retries.next_pause());
     }

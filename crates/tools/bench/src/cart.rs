@@ -18,6 +18,6 @@ pub(crate) fn check_total(total: i64) -> Result<(), OperationError> {
     }
     Err(OperationError::new(
         "WRONG_RESULT",
-        format!("a cart's total is {total}, and was {FIRST_TOTAL} at first"),
+        format!("a cart's total is {total} after adding an item; expected more than {FIRST_TOTAL}"),
     ))
 }

@@ -82,7 +82,7 @@ pub(crate) trait Session: Send + 'static {
         async {
             Err(OperationError::new(
                 "UNSUPPORTED",
-                "the bench has no transfers for this system",
+                "--op transfer is not supported for this system",
             ))
         }
     }
@@ -121,7 +121,7 @@ pub(crate) trait Session: Send + 'static {
         async {
             Err(OperationError::new(
                 "UNSUPPORTED",
-                "the bench has no queue for this system",
+                "--op queue is not supported for this system",
             ))
         }
     }
@@ -131,7 +131,7 @@ pub(crate) trait Session: Send + 'static {
         async {
             Err(OperationError::new(
                 "UNSUPPORTED",
-                "this system has no databases",
+                "this system has no SQL databases",
             ))
         }
     }
@@ -165,11 +165,11 @@ impl Answer {
             Answer::Value(Some(length)) if length == value_bytes => Ok(()),
             Answer::Value(Some(length)) => Err(OperationError::new(
                 "WRONG_VALUE",
-                format!("got {length} bytes, not {value_bytes}"),
+                format!("a read returned a value of {length} bytes; expected {value_bytes}"),
             )),
             Answer::Value(None) => Err(OperationError::new(
                 "MISSING_VALUE",
-                "a key that was stored has no value",
+                "a read did not find a key that the benchmark had written",
             )),
         }
     }

@@ -47,7 +47,7 @@ pub(crate) async fn measure(
     );
     anyhow::ensure!(
         !matches!(args.operation, Operation::Watch | Operation::YcsbD),
-        "--rate: --op {} needs one request at a time",
+        "--rate cannot be combined with --op {}, whose requests must run one at a time",
         args.operation.name()
     );
 

@@ -59,11 +59,11 @@ impl System {
         if mode == Mode::Pipeline {
             anyhow::ensure!(
                 self == System::Cirrus,
-                "--mode pipeline: only Cirrus has it, not {self}"
+                "--mode pipeline is only supported for Cirrus, not for {self}"
             );
             anyhow::ensure!(
                 !operation.runs_scripts(),
-                "--mode pipeline: a pipeline carries no procedure calls"
+                "--mode pipeline does not support procedure calls; use --mode unary"
             );
             let is_sequential = matches!(
                 operation,
@@ -76,7 +76,7 @@ impl System {
             );
             anyhow::ensure!(
                 !is_sequential,
-                "--mode pipeline: --op {} needs one request at a time",
+                "--mode pipeline does not support --op {}; use --mode unary",
                 operation.name()
             );
         }
@@ -97,7 +97,7 @@ impl System {
         if operation == Operation::Scan {
             anyhow::ensure!(
                 matches!(self, System::Cirrus | System::Etcd),
-                "--op scan: {self} has no ranges of keys (only Cirrus and etcd do)"
+                "--op scan: {self} has no range scans (only Cirrus and etcd do)"
             );
         }
         if matches!(operation, Operation::Call | Operation::Cart) {

@@ -58,7 +58,7 @@ impl GroupFailures {
         if names_fault && line.starts_with("ERROR state machine worker failed") {
             self.hosts_with_ended_state_machine.insert(host);
         }
-        if !line.starts_with("ERROR the group failed") {
+        if !line.starts_with("ERROR the shard's Raft group failed") {
             return true;
         }
 
@@ -243,7 +243,8 @@ mod tests {
 
     #[test]
     fn a_group_may_fail_without_a_cause_only_after_a_fault_has_ended_its_state_machine() {
-        let group_failed = "ERROR the group failed shard=1 failure=\"its state machine ended\"";
+        let group_failed =
+            "ERROR the shard's Raft group failed shard=1 failure=\"its state machine ended\"";
         let by_defect = "ERROR state machine worker failed error=a defect";
         let by_fault = format!("ERROR state machine worker failed error={DISK_ERROR}");
         let mut failures = GroupFailures::default();

@@ -95,7 +95,7 @@ pub(super) fn find_dev(data_dir: Option<&Path>) -> Result<DevConnection, String>
             .map(|dev| dev.cluster.data_dir.display().to_string())
             .collect();
         return Err(format!(
-            "several clusters run; name one with --data-dir: {}",
+            "several clusters are running; choose one with --data-dir: {}",
             directories.join(", ")
         ));
     }

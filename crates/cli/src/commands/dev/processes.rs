@@ -107,7 +107,7 @@ impl Exit {
     pub(crate) fn description(&self) -> String {
         let status = match &self.status {
             Ok(status) => status,
-            Err(error) => return format!("cannot be waited for: {error}"),
+            Err(error) => return format!("has an unknown exit status: {error}"),
         };
         let Some(signal_number) = status.signal() else {
             return format!("ended with {status}");

@@ -181,9 +181,9 @@ impl Search<'_> {
 
         if let Some(example) = unknown.first() {
             return Err(CommandError::local(format!(
-                "the history begins at {}, and does not show when {} got the version, such as {}. \
-                 Nothing has changed. Use --undo instead, which needs no history: see `cirrus sql \
-                 schema withdraw --help`",
+                "the change history begins at {}, and does not show when {} (such as {}) applied \
+                 the withdrawn schema version. Nothing has changed. Use --undo instead, which \
+                 needs no history: see `cirrus sql schema withdraw --help`",
                 time(begins_at_ms.max(since_ms)),
                 counted(unknown.len(), "database"),
                 output::database_name(example)

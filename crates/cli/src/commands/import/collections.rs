@@ -164,8 +164,8 @@ impl Collections {
         let limit_bytes = Limits::DEFAULT.write_set_bytes;
         let refusal = if replacement.len() > limit_bytes {
             let problem = format!(
-                "have {} bytes, above the limit of {limit_bytes} for replacing this existing key; \
-                 delete the key first",
+                "the collection takes {} bytes, above the limit of {limit_bytes} for replacing \
+                 this existing key; delete the key first",
                 replacement.len()
             );
             ClientError::from(Failure::invalid_field("commands", problem))

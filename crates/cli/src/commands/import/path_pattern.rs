@@ -132,7 +132,7 @@ fn parse_dbfile(field: &[u8]) -> Result<u32, String> {
     let digits = String::from_utf8_lossy(field);
     digits
         .parse()
-        .map_err(|_| format!("the dbfile {digits} is above {}", u32::MAX))
+        .map_err(|_| format!("the dbfile {digits} is above the limit of {}", u32::MAX))
 }
 
 #[cfg(test)]

@@ -164,9 +164,9 @@ fn cluster_unreachable(error: ClientError, pod: &Pod) -> CommandError {
     let secret = credentials::secret_name(&pod.stateful_set);
     CommandError::from(error).map_message(|message| {
         format!(
-            "this volume is new, and the cluster does not answer ({message}). Only if all its \
-             volumes are lost: uninstall the chart, delete the Secret {secret}, install the chart \
-             again, and restore a backup"
+            "this volume is new, and the cluster does not answer ({message}). Check the other \
+             pods. Only if all the cluster's volumes are lost: uninstall the chart, delete the \
+             Secret {secret}, install the chart again, and restore a backup"
         )
     })
 }

@@ -120,7 +120,12 @@ impl Stop<'_> {
             // All pods go, so there is no cluster to keep available.
             Ok(0) => {
                 if let Err(error) = LocalNode::stop_at_once(global).await {
-                    report(self.log, &format!("This node may stop late: {error}"));
+                    let warning = format!(
+                        "All pods are stopping, so the preStop hook asked this node to stop \
+                         without waiting for other nodes. The request failed, so the shutdown may \
+                         take longer, but you need not act. The failure was: {error}"
+                    );
+                    report(self.log, &warning);
                 }
                 return None;
             }

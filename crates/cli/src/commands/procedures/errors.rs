@@ -46,7 +46,9 @@ fn print_all(answer: &ListCallErrorsResponse) -> io::Result<()> {
     }
     if answer.omitted_groups > 0 {
         let count = answer.omitted_groups;
-        output::explain(format!("older causes that are not shown: {count}"));
+        output::explain(format!(
+            "older groups of errors that are not shown: {count}"
+        ));
     }
     for node_id in &answer.unreachable_node_ids {
         output::explain(format!("node {node_id} does not answer"));

@@ -23,7 +23,8 @@ pub(super) fn run(global: &Global, name: &str, directory: &Path) -> Outcome {
     check_library_name(name).map_err(|failure| CommandError::local(failure.message))?;
     if is_test(name) {
         return Err(CommandError::local(format!(
-            "{name}.lua would be a test file, not a library; choose another name"
+            "{name}.lua would be a test file, not a library; choose another name that is not test \
+             or tests, and does not end in _test or _tests"
         )));
     }
 

@@ -143,7 +143,7 @@ async fn check_name_is_free(client: &Client, pause: &TimerPause) -> Result<(), C
     let namesake = pauses.iter().find(|other| other.name == pause.name);
     match namesake {
         Some(other) if conditions(other) != conditions(pause) => Err(CommandError::local(format!(
-            "--pause: choose another name, since a pause with this name already covers {}",
+            "--pause: a pause with this name already covers {}; choose another name",
             on_one_line(&conditions(other))
         ))),
         _ => Ok(()),

@@ -147,7 +147,10 @@ fn check_name(name: &str) -> Result<(), String> {
         ));
     }
     if is_test(name) {
-        return Err(format!("{name}.lua would be a test file, not a library"));
+        return Err(format!(
+            "{name}.lua would be a test file, not a library: the name must not be test or tests, \
+             or end in _test or _tests"
+        ));
     }
     Ok(())
 }

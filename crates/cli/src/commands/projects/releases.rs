@@ -56,7 +56,7 @@ fn with_projects(problem: &str, projects: &[String]) -> CommandError {
         );
     }
     CommandError::local(format!(
-        "{problem}; the cluster has {}",
+        "{problem}; the cluster has these projects: {}",
         projects.join(", ")
     ))
 }

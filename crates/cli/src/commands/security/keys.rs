@@ -172,7 +172,10 @@ pub(super) async fn erase(global: &Global, users: Vec<OsString>, is_confirmed: b
     let backups = match client.admin().backup_status().await {
         Ok(status) => status.recent,
         Err(error) => {
-            output::explain(format!("The backups cannot be listed: {}", error.message));
+            output::explain(format!(
+                "This report omits the affected backups, because listing them failed: {}",
+                error.message
+            ));
             Vec::new()
         }
     };

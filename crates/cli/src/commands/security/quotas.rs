@@ -103,7 +103,7 @@ pub(super) async fn usage(global: &Global, user: Option<OsString>) -> Outcome {
     let mut text = output::table_text(&table);
     if !answer.unreachable_node_ids.is_empty() {
         text += &format!(
-            "\n\nThe shards that these nodes lead are missing: {:?}",
+            "\n\nThe usage is incomplete, because these nodes did not answer: {:?}",
             answer.unreachable_node_ids
         );
     }

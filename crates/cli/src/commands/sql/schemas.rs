@@ -399,7 +399,7 @@ fn print_status(dbname: &str, status: SqlSchemaStatusResponse) -> io::Result<()>
         output::explain(format!("{databases} could not be upgraded"));
         if listed < status.failed {
             output::explain(format!(
-                "these are the first {listed}; `cirrus sql list` has all"
+                "only the first {listed} are shown; `cirrus sql list` shows all"
             ));
         }
     }

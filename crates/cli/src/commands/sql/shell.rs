@@ -134,7 +134,7 @@ async fn run_interactively(mut shell: Shell) -> Outcome {
         // Ignore a missing file: there is no history yet.
         let _ = editor.load_history(history);
     }
-    output::explain(format!("{}: .help says what there is", shell.name()));
+    output::explain(format!("{}: .help lists the commands", shell.name()));
 
     while !shell.ended {
         // The editor blocks, so it moves to another thread, and comes back with the input.

@@ -29,7 +29,7 @@ pub(super) async fn run(
     let problem = match timeout(limit, shell.status()).await {
         Ok(Ok(status)) if status.success() => return Ok(()),
         Ok(Ok(status)) => format!("failed ({status})"),
-        Ok(Err(error)) => format!("could not be started: {error}"),
+        Ok(Err(error)) => format!("needs the shell `sh`, which could not be started: {error}"),
         Err(_elapsed) => format!("did not finish within {} s", limit.as_secs()),
     };
     Err(CommandError::local(format!(

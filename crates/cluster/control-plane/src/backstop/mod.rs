@@ -109,10 +109,15 @@ impl Backstop {
             let outcome = self.spread_on_own_runtime();
             drop(done);
 
-            tracing::error!(%description, "a procedure or SQL statement has caused an incident; \
-                                           see `cirrus status`");
+            tracing::error!(
+                %description,
+                "a procedure or SQL statement has caused an incident; see `cirrus status`"
+            );
             if let Err(failure) = outcome {
-                tracing::error!(%failure, "the incident is not stored yet");
+                tracing::error!(
+                    %failure,
+                    "cannot write the list of quarantined code to disk; retrying"
+                );
             }
         };
 
@@ -261,7 +266,8 @@ impl Backstop {
             if self.quarantine.taint() == Taint::Stalled {
                 if self.postponements() == 0 {
                     tracing::warn!(
-                        "postponing this node's restart until the cluster can spare the node"
+                        "postponing this node's restart until no other node is restarting, and \
+                         all shards keep a quorum without this node"
                     );
                 }
                 self.postponements.fetch_add(1, Ordering::Relaxed);
@@ -320,7 +326,7 @@ struct Gossip {
 }
 
 impl Task for Gossip {
-    const NAME: &str = "storing and spreading the quarantine";
+    const NAME: &str = "storing and replicating the list of quarantined code";
     const CADENCE: Cadence = Cadence::every_ms(10_000).backoff_ms(1000).at_once();
 
     async fn run(&mut self) -> Result<Next, Failure> {

@@ -121,7 +121,10 @@ impl Task for ScheduleRunner {
     async fn run(&mut self) -> Result<Next, Failure> {
         // The schedules that are known go on running, so this is no reason to back off.
         if let Err(failure) = self.refresh() {
-            tracing::error!(%failure, "the catalog's schedules are unreadable");
+            tracing::error!(
+                %failure,
+                "cannot reload the schedules; the previously loaded schedules keep running"
+            );
         }
 
         let next_round_at = self.begin_jobs();
@@ -307,7 +310,10 @@ impl ScheduleRunner {
             Err(error) => {
                 // It is unknown which job this was, so treat none as running. Proposing a turn
                 // twice does no harm.
-                tracing::error!(%error, "running a schedule panicked");
+                tracing::error!(
+                    %error,
+                    "running a schedule panicked; this is a bug in Cirrus, please report it"
+                );
                 self.running.clear();
                 self.sweeping.clear();
             }
@@ -390,7 +396,8 @@ async fn propose(shard: &Shard, user: &[u8], turn: RunSchedule) -> Result<Schedu
     match executed.reply.kind {
         Some(reply::Kind::ScheduleTurn(turn)) => Ok(*turn),
         _ => Err(Failure::internal(
-            "a turn of a schedule answered with something else",
+            "running a schedule returned the wrong type of reply; this is a bug in Cirrus, please \
+             report it",
         )),
     }
 }

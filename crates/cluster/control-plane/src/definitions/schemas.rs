@@ -272,7 +272,11 @@ impl Definitions {
             // the first request after the import upgrades it.
             Reason::DatabaseNotFound | Reason::DatabaseBusy => {}
             _ => {
-                tracing::warn!(dbname, %failure, "a database was not upgraded");
+                tracing::warn!(
+                    dbname,
+                    %failure,
+                    "cannot upgrade a database's schema; see `cirrus sql schema status`"
+                );
                 totals.failed += 1;
             }
         }

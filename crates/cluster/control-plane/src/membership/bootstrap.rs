@@ -148,7 +148,7 @@ impl Membership {
         self.found_nodes.lock().clone_from(&ids);
         if nodes.len() != expected as usize {
             return Err(waiting(format!(
-                "this node has --expect {expected}, but --join names {}, including this node; the \
+                "this node has --expect {expected}, but --join lists {}, including this node; the \
                  numbers must match",
                 counted(nodes.len(), "node")
             )));
@@ -266,7 +266,7 @@ fn check_all_expect(found: &Discovery, expected: u32) -> Result<(), Failure> {
     let hint = found.tls_hint();
     if expected == 0 {
         return Err(waiting(format!(
-            "none of the nodes that --join names belongs to a cluster ({} do not answer){hint}. \
+            "none of the nodes in --join belongs to a cluster ({} do not answer){hint}. \
              To create a new cluster, run `cirrus cluster init`",
             silent.len()
         )));
@@ -391,7 +391,7 @@ impl Task for Registering {
                     "another node refuses to register this node"
                 );
             }
-            Some(failure) => tracing::debug!(%failure, "this start is not registered yet"),
+            Some(failure) => tracing::debug!(%failure, "this node is not registered yet; retrying"),
             None => {}
         }
     }

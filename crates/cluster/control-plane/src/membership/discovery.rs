@@ -112,7 +112,7 @@ impl Discovery {
 
         if clusters.len() > 1 {
             return Err(conflict(format!(
-                "--join names nodes of several clusters: {clusters:?}; list the nodes of only one \
+                "--join lists nodes of several clusters: {clusters:?}; list the nodes of only one \
                  cluster"
             )));
         }

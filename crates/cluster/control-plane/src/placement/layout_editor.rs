@@ -167,8 +167,8 @@ impl LayoutEditor {
         if moves_replicas || removes_nodes || runs_splits {
             return Err(Failure::invalid_field(
                 "layout",
-                "only the catalog's leader moves replicas, runs splits and removes nodes; this is \
-                 a bug in Cirrus, please report it",
+                "nothing was changed, because of a bug in Cirrus; please report that an \
+                 operator's change tried to move replicas, run a split or remove a node directly",
             ));
         }
         Ok(())

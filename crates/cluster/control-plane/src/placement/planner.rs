@@ -139,7 +139,7 @@ impl Planner {
 }
 
 impl Task for Planner {
-    const NAME: &str = "planning";
+    const NAME: &str = "planning the placement of replicas";
     const CADENCE: Cadence = Cadence::every_ms(250);
 
     async fn run(&mut self) -> Result<Next, Failure> {

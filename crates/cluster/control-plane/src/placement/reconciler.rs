@@ -193,7 +193,12 @@ impl Reconciler {
             Ok(head) if head.catalog_index <= catalog.read_at => return Some(step),
             Ok(_) => {}
             Err(failure) => {
-                tracing::warn!(shard = shard.id(), %failure, "placement: the state is unreadable");
+                tracing::warn!(
+                    shard = shard.id(),
+                    %failure,
+                    "cannot read the shard's metadata, so the shard's replicas are not moved for \
+                     now"
+                );
             }
         }
         next_step(shard.id(), &report, &Goal::unchanged(&report), observations)
@@ -238,7 +243,7 @@ impl Reconciler {
 }
 
 impl Task for Reconciler {
-    const NAME: &str = "placement";
+    const NAME: &str = "rebalancing the shards";
     const CADENCE: Cadence = Cadence::every_ms(200);
 
     async fn run(&mut self) -> Result<Next, Failure> {
@@ -282,7 +287,13 @@ impl Task for Reconciler {
             let now = Instant::now();
             self.failed.note_failure(step, now);
             self.failed_splits.note_failure(shard.id(), step, now);
-            tracing::warn!(shard = shard.id(), ?step, %failure, "placement: will try again");
+            tracing::warn!(
+                shard = shard.id(),
+                ?step,
+                %failure,
+                "a step in rebalancing or splitting the shard failed, and is retried \
+                 automatically; act only if `cirrus status` shows a warning"
+            );
         }
         self.at_rest = (!has_work).then_some(RoundInputs {
             read_at: catalog.read_at,

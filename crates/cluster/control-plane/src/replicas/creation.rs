@@ -86,7 +86,11 @@ impl ReplicaCreator {
         let is_repeated = previous
             .is_some_and(|previous| previous.problem == failure.message && previous.is_recent());
         if !is_repeated {
-            tracing::error!(shard = shard_id, %failure, "cannot create a replica");
+            tracing::error!(
+                shard = shard_id,
+                %failure,
+                "cannot create a replica on this node; retrying"
+            );
         }
     }
 }

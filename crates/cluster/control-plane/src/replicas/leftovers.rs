@@ -84,7 +84,7 @@ impl LeftoverSweep {
 }
 
 impl Task for LeftoverSweep {
-    const NAME: &str = "deleting leftovers";
+    const NAME: &str = "deleting obsolete data";
     const CADENCE: Cadence = Cadence::every_ms(1000);
 
     async fn run(&mut self) -> Result<Next, Failure> {

@@ -81,7 +81,8 @@ impl Task for ReplicaRemoval {
                 tracing::warn!(
                     shard = shard_id,
                     %failure,
-                    "a replica that may have moved away is kept for now"
+                    "cannot check or delete this node's replica, which may have moved to another \
+                     node; retrying"
                 );
             }
         }

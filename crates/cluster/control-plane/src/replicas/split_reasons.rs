@@ -307,7 +307,12 @@ impl SplitReasons {
             // The shard was split or got another leader during the measurement.
             Ok(None) => {}
             Err(failure) => {
-                tracing::error!(shard = shard_id, %failure, "the shard cannot be measured");
+                tracing::error!(
+                    shard = shard_id,
+                    %failure,
+                    "cannot measure the shard's size, which decides on automatic splits; \
+                     retrying"
+                );
             }
         }
     }

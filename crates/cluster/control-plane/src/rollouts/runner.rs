@@ -156,7 +156,7 @@ impl RolloutRunner {
                     tracing::warn!(
                         dbname = database.dbname,
                         reason = failure.reason.as_str(),
-                        "a rollout has not upgraded a database"
+                        "a schema rollout cannot upgrade a database; see `cirrus sql schema status`"
                     );
                     progress.failed += 1;
                 }

@@ -229,7 +229,10 @@ impl Batcher {
                 .ok()??,
         };
         let (task_id, sent) = joined.unwrap_or_else(|error| {
-            tracing::error!(%error, "sending a batch of messages panicked");
+            tracing::error!(
+                %error,
+                "sending a batch of messages panicked; this is a bug in Cirrus, please report it"
+            );
             (error.id(), Sent::default())
         });
 

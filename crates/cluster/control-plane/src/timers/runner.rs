@@ -64,7 +64,11 @@ impl TimerRunner {
         let task_id = match ended {
             Ok((task_id, ())) => task_id,
             Err(error) => {
-                tracing::error!(%error, "running a shard's timers panicked");
+                tracing::error!(
+                    %error,
+                    "running a shard's timers panicked; this is a bug in Cirrus, please report \
+                     it"
+                );
                 error.id()
             }
         };

@@ -494,7 +494,8 @@ pub(super) fn report_turn(shard_id: u32, kind: &'static str, turn: &TimerTurn) {
         TimerOutcome::SetAside => {
             tracing::warn!(
                 shard = shard_id,
-                "a {kind} keeps failing, and is set aside: see `cirrus proc timers --state failed`"
+                "a {kind} keeps failing, and is no longer retried automatically: see `cirrus proc \
+                 timers --state failed`"
             );
             "set_aside"
         }

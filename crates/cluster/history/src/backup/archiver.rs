@@ -112,7 +112,7 @@ impl Archiver {
                     tracing::warn!(%failure, "{work} failed; retrying");
                 }
             }
-            Err(failure) => tracing::debug!(%failure, "{work} is put off"),
+            Err(failure) => tracing::debug!(%failure, "{work} failed temporarily; retrying"),
         }
     }
 

@@ -274,7 +274,7 @@ impl BaseCopy {
 }
 
 impl Task for BaseCopy {
-    const NAME: &str = "copying the data";
+    const NAME: &str = "copying the data into a backup";
     const CADENCE: Cadence = Cadence::every_ms(100).backoff_ms(600);
 
     async fn run(&mut self) -> Result<Next, Failure> {

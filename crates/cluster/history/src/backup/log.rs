@@ -226,7 +226,8 @@ impl Round<'_> {
                     tracing::error!(
                         %failure,
                         url = self.target.url,
-                        "the archive has a gap; a new backup follows"
+                        "the continuous backup has missed changes, so that period cannot be \
+                         restored; Cirrus makes a new backup automatically"
                     );
                     log = self.begin_after_gap(shard, log.bytes).await?;
                     break;
@@ -270,7 +271,8 @@ impl Round<'_> {
                 Err(failure) if failure.reason == Reason::ArchiveDamaged => {
                     tracing::error!(
                         %failure,
-                        "the archive has a damaged file; a new backup follows"
+                        "the continuous backup has a damaged file; Cirrus makes a new backup \
+                         automatically. Check the backup store"
                     );
                     log = self.begin_after_gap(shard, log.bytes).await?;
                     break;

@@ -194,7 +194,7 @@ impl BackupSupervisor {
 }
 
 impl Task for BackupSupervisor {
-    const NAME: &str = "following the URLs for backups";
+    const NAME: &str = "applying the backup configuration";
     const CADENCE: Cadence = Cadence::every_ms(200).at_once();
 
     async fn run(&mut self) -> Result<Next, Failure> {

@@ -188,7 +188,12 @@ impl ChunkLoader {
                 return Ok(());
             };
 
-            tracing::warn!(node = node.node_id, %failure, "a node cannot help with the restore");
+            tracing::warn!(
+                node = node.node_id,
+                %failure,
+                "another node failed to load a part of the backup; this node loads that part \
+                 instead"
+            );
             let until = Instant::now() + EXCLUSION;
             self.excluded.lock().insert(node.node_id, until);
         }

@@ -67,7 +67,11 @@ impl Task for RestoreRunner {
 
     fn report(&mut self, failure: Option<&Failure>, has_changed: bool) {
         if has_changed && let Some(failure) = failure {
-            tracing::warn!(%failure, "an attempt to restore the cluster has ended");
+            tracing::warn!(
+                %failure,
+                "an attempt to restore the cluster failed; `cirrus jobs` shows whether the \
+                 restore continues"
+            );
         }
     }
 }
@@ -87,7 +91,7 @@ impl ClusterRestore {
             match attempt.checkpoint().await {
                 Ok(()) => {}
                 Err(failure) if failure.is_permanent() => return failure,
-                Err(failure) => tracing::debug!(%failure, "a restore's checkpoint is put off"),
+                Err(failure) => tracing::debug!(%failure, "a restore's checkpoint is delayed"),
             }
         }
     }

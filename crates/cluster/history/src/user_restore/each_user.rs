@@ -86,7 +86,7 @@ struct GroupKey {
 /// Adds the user's name to the failure with which a restore gives up.
 fn with_user(failure: Failure, user: &[u8]) -> Failure {
     let hint = if failure.reason == Reason::ConditionFailed {
-        ", repeatedly; pause the writes to this user, and repeat the restore"
+        ". This happened repeatedly, so pause the writes to this user first"
     } else {
         ""
     };

@@ -103,7 +103,11 @@ impl Task for UserRestoreRunner {
 
     fn report(&mut self, failure: Option<&Failure>, has_changed: bool) {
         if has_changed && let Some(failure) = failure {
-            tracing::warn!(%failure, "an attempt to restore users has ended");
+            tracing::warn!(
+                %failure,
+                "an attempt to restore users failed; `cirrus jobs` shows whether the restore \
+                 continues"
+            );
         }
     }
 }

@@ -214,7 +214,8 @@ impl Databases {
         {
             tracing::warn!(
                 dbname = running.database.dbname,
-                "an import or a removal was not finished; starting again"
+                "an earlier import or deletion of this database was interrupted; deleting the \
+                 incomplete database before this import"
             );
             self.undo_import(running, generation).await;
             stored = self.send_part(running, part, &request_id).await;
@@ -290,7 +291,8 @@ impl Databases {
             tracing::warn!(
                 %failure,
                 dbname = running.database.dbname,
-                "a failed import was not undone"
+                "cannot delete the incomplete database of a failed import; repeat the import to \
+                 replace the database"
             );
         }
     }

@@ -96,7 +96,11 @@ impl Router {
 
             self.replication.expect_leader(new_shard_id);
             if let Err(failure) = Arc::make_mut(&mut map).split(parent_id) {
-                tracing::error!(%failure, "the catalog has an impossible split");
+                tracing::error!(
+                    %failure,
+                    "the cluster's metadata contains an invalid shard split; this is a bug in \
+                     Cirrus, please report it"
+                );
             }
         }
         current.store(map);

@@ -136,7 +136,8 @@ impl AuditLog {
                     if !has_failed {
                         tracing::error!(
                             %failure,
-                            "cannot write the audit log; audit events are being dropped"
+                            "cannot write the audit log; audit events are being dropped. Check \
+                             the disk that holds the audit log"
                         );
                     }
                     has_failed = true;

@@ -218,7 +218,10 @@ impl Internal for SweepExpired {
 
     fn check(&self) -> Result<(), Failure> {
         if self.limit == 0 {
-            Err(Failure::invalid_field("limit", "must be at least 1"))
+            Err(Failure::invalid_field(
+                "limit",
+                "must be at least 1; this is a bug in Cirrus, please report it",
+            ))
         } else {
             Ok(())
         }

@@ -63,9 +63,8 @@ fn load(transaction: &Transaction<'_>, user_hash: &[u8]) -> Result<Option<List>,
 
 fn decode(stored: Bytes) -> Result<List, Failure> {
     List::decode(stored).map_err(|error| {
-        Failure::internal(format!(
-            "cannot decode a stored list of large responses: {error}; stored data may be corrupt, \
-             report this to the operator"
+        Failure::corrupt(format!(
+            "cannot decode a stored list of large responses: {error}"
         ))
     })
 }

@@ -66,9 +66,8 @@ pub(super) fn idle_key(minute: u64, client_id: &[u8]) -> Bytes {
 pub(super) fn decode_idle_key(key: &[u8]) -> Result<(u64, &[u8]), Failure> {
     match key.split_first_chunk::<IDLE_PREFIX_BYTES>() {
         Some(([IDLE, minute @ ..], client_id)) => Ok((u64::from_be_bytes(*minute), client_id)),
-        _ => Err(Failure::internal(format!(
-            "cannot decode a stored client session's index key of {} bytes; stored data may be \
-             corrupt, report this to the operator",
+        _ => Err(Failure::corrupt(format!(
+            "cannot decode a stored client session's index key of {} bytes",
             key.len()
         ))),
     }

@@ -542,10 +542,7 @@ fn repeat(stored: StoredReply, id: &RequestId, command: &Command) -> Result<Repl
 }
 
 fn damaged_reply(error: prost::DecodeError) -> Failure {
-    Failure::internal(format!(
-        "cannot decode a stored response: {error}; stored data may be corrupt, report this to the \
-         operator"
-    ))
+    Failure::corrupt(format!("cannot decode a stored response: {error}"))
 }
 
 fn put(transaction: &mut Transaction<'_>, key: Bytes, message: &impl Message) {

@@ -100,17 +100,11 @@ impl Session {
     /// Decodes a session's record. Fails with `INTERNAL` if it is damaged.
     pub(super) fn decode(name: Bytes, record: Bytes) -> Result<Session, Failure> {
         let stored = StoredSession::decode(record).map_err(|error| {
-            Failure::internal(format!(
-                "cannot decode a stored client session: {error}; stored data may be corrupt, \
-                 report this to the operator"
-            ))
+            Failure::corrupt(format!("cannot decode a stored client session: {error}"))
         })?;
         let inline = match &stored.inline_replies {
             Some(columns) => decode_inline(columns).ok_or_else(|| {
-                Failure::internal(
-                    "a stored client session is corrupt: the parts of its responses do not match; \
-                     report this to the operator",
-                )
+                Failure::corrupt("cannot decode the responses in a stored client session")
             })?,
             None => Vec::new(),
         };

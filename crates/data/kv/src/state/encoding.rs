@@ -52,12 +52,8 @@ pub(crate) fn decode_value(stored: impl bytes::Buf) -> Result<Value, Failure> {
         is_cache_item,
         value,
         collection,
-    } = StoredValue::decode(stored).map_err(|error| {
-        Failure::internal(format!(
-            "cannot decode a stored value: {error}; stored data may be corrupt, report this to the \
-             operator"
-        ))
-    })?;
+    } = StoredValue::decode(stored)
+        .map_err(|error| Failure::corrupt(format!("cannot decode a stored value: {error}")))?;
     Ok(Value {
         value,
         version,
@@ -93,21 +89,14 @@ pub(crate) struct CollectionHeader {
 
 pub(crate) fn decode_header(stored: &[u8]) -> Result<ValueHeader, Failure> {
     ValueHeader::decode(stored).map_err(|error| {
-        Failure::internal(format!(
-            "cannot decode a stored value's header: {error}; stored data may be corrupt, report \
-             this to the operator"
-        ))
+        Failure::corrupt(format!("cannot decode a stored value's header: {error}"))
     })
 }
 
 /// Decodes a value in one pass, and copies nothing: the value's bytes are a part of `stored`.
 pub(crate) fn decode_borrowed(stored: &[u8]) -> Result<(ValueHeader, &[u8]), Failure> {
-    let damaged = |error: DecodeError| {
-        Failure::internal(format!(
-            "cannot decode a stored value: {error}; stored data may be corrupt, report this to the \
-             operator"
-        ))
-    };
+    let damaged =
+        |error: DecodeError| Failure::corrupt(format!("cannot decode a stored value: {error}"));
 
     let mut header = ValueHeader::default();
     let mut value: &[u8] = &[];
@@ -123,10 +112,7 @@ pub(crate) fn decode_borrowed(stored: &[u8]) -> Result<(ValueHeader, &[u8]), Fai
 
         let length = decode_varint(&mut rest).map_err(damaged)?;
         if wire_type != WireType::LengthDelimited || length > rest.len() as u64 {
-            return Err(Failure::internal(
-                "cannot decode a stored value: its bytes are malformed; stored data may be \
-                 corrupt, report this to the operator",
-            ));
+            return Err(Failure::corrupt("a stored value is malformed"));
         }
         (value, rest) = rest.split_at(length as usize);
     }
@@ -170,9 +156,8 @@ pub(crate) fn expiry_key(expires_at_ms: u64, key: &[u8]) -> Bytes {
 pub(crate) fn decode_expiry_key(encoded: &[u8]) -> Result<(u64, &[u8]), Failure> {
     match encoded.split_first_chunk::<8>() {
         Some((expires_at_ms, key)) => Ok((u64::from_be_bytes(*expires_at_ms), key)),
-        None => Err(Failure::internal(format!(
-            "an expiry index key has {} bytes, but needs at least 8; stored data may be corrupt, \
-             report this to the operator",
+        None => Err(Failure::corrupt(format!(
+            "an expiry index key has {} bytes, but needs at least 8",
             encoded.len()
         ))),
     }

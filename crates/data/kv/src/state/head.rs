@@ -96,9 +96,8 @@ impl ShardHead {
 
     fn decode(stored: Bytes) -> Result<ShardHead, Failure> {
         let stored = StoredHead::decode(stored).map_err(|error| {
-            Failure::internal(format!(
-                "cannot decode the shard's stored metadata: {error}; stored data may be corrupt, \
-                 report this to the operator"
+            Failure::corrupt(format!(
+                "cannot decode the shard's stored metadata: {error}"
             ))
         })?;
         Ok(ShardHead {

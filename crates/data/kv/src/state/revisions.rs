@@ -52,12 +52,9 @@ pub fn head_for_leader(view: &dyn View) -> Result<ShardHead, Failure> {
     let Some(stored) = view.get(Table::Meta, &FLOOR_KEY)? else {
         return Ok(head);
     };
-    let floor = stored[..].try_into().map_err(|_| {
-        Failure::internal(
-            "the shard's stored minimum key version is malformed; stored data may be corrupt, \
-             report this to the operator",
-        )
-    })?;
+    let floor = stored[..]
+        .try_into()
+        .map_err(|_| Failure::corrupt("the shard's stored minimum key version is malformed"))?;
     Ok(ShardHead {
         revision: head.revision.max(u64::from_be_bytes(floor)),
         ..head

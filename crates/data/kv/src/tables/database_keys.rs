@@ -43,9 +43,8 @@ const PAGE_NUMBER_BYTES: usize = size_of::<u32>();
 /// Decodes a database's entry.
 pub fn decode_entry(stored: &[u8]) -> Result<StoredDatabase, Failure> {
     StoredDatabase::decode(stored).map_err(|error| {
-        Failure::internal(format!(
-            "the entry of a database cannot be decoded: {error}; stored data may be corrupt, \
-             report this to the operator"
+        Failure::corrupt(format!(
+            "cannot decode a SQL database's stored metadata: {error}"
         ))
     })
 }

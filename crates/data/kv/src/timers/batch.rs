@@ -55,7 +55,10 @@ pub(crate) fn check(batch: &DeliverMessages) -> Result<(), Failure> {
         ));
     }
     if batch.sender.is_empty() {
-        return Err(Failure::invalid_field("sender", "must not be empty"));
+        return Err(Failure::invalid_field(
+            "sender",
+            "must not be empty; this is a bug in Cirrus, please report it",
+        ));
     }
 
     let count = batch.receivers.len();

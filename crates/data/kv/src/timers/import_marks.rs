@@ -36,9 +36,8 @@ pub(crate) fn index_key_of(key: &[u8], stored: &[u8]) -> Result<Option<Bytes>, F
         return Ok(None);
     }
     let Some(expiry) = stored.first_chunk::<8>() else {
-        return Err(Failure::internal(
-            "a stored record of a timer import has no expiry time; stored data may be corrupt, \
-             report this to the operator",
+        return Err(Failure::corrupt(
+            "a stored record of imported timers has no expiry time",
         ));
     };
     Ok(Some(mark_expiry_key(u64::from_be_bytes(*expiry), key)))
@@ -66,9 +65,8 @@ pub(crate) fn sweep(
 /// Removes an entry of the index, and its mark.
 pub(crate) fn remove(index_key: Bytes, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
     let Some(mark_key) = mark_of_expiry(&index_key) else {
-        return Err(Failure::internal(
-            "the stored index of timer imports has a malformed key; stored data may be corrupt, \
-             report this to the operator",
+        return Err(Failure::corrupt(
+            "a stored record of imported timers has a malformed key",
         ));
     };
     transaction.write_unlimited(Table::Objects, mark_key, None);

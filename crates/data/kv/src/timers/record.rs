@@ -38,12 +38,8 @@ pub struct Timer {
 }
 
 pub(super) fn decode<M: Message + Default>(stored: impl bytes::Buf) -> Result<M, Failure> {
-    M::decode(stored).map_err(|error| {
-        Failure::internal(format!(
-            "cannot decode a stored timer record: {error}; stored data may be corrupt, report this \
-             to the operator"
-        ))
-    })
+    M::decode(stored)
+        .map_err(|error| Failure::corrupt(format!("cannot decode a stored timer record: {error}")))
 }
 
 pub(super) fn read<M: Message + Default>(

@@ -38,12 +38,8 @@ fn record_key(transaction_id: u64) -> Bytes {
 
 /// Decodes a record.
 pub fn decode(stored: Bytes) -> Result<StoredCommit, Failure> {
-    StoredCommit::decode(stored).map_err(|error| {
-        Failure::internal(format!(
-            "cannot decode a commit record: {error}; stored data may be corrupt, report this to \
-             the operator"
-        ))
-    })
+    StoredCommit::decode(stored)
+        .map_err(|error| Failure::corrupt(format!("cannot decode a commit record: {error}")))
 }
 
 /// Returns all records.

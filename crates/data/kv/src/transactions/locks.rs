@@ -107,9 +107,8 @@ fn bucket_key(bucket: u8) -> Bytes {
 pub fn decode(stored: Bytes) -> Result<Vec<StoredLock>, Failure> {
     match StoredLocks::decode(stored) {
         Ok(bucket) => Ok(bucket.locks),
-        Err(error) => Err(Failure::internal(format!(
-            "cannot decode the stored locks: {error}; stored data may be corrupt, report this to \
-             the operator"
+        Err(error) => Err(Failure::corrupt(format!(
+            "cannot decode the stored locks: {error}"
         ))),
     }
 }

@@ -208,7 +208,5 @@ impl Search<'_> {
 }
 
 fn malformed_key() -> Failure {
-    Failure::internal(
-        "a stored key names no user; stored data may be corrupt, report this to the operator",
-    )
+    Failure::corrupt("a stored key lacks its user name")
 }

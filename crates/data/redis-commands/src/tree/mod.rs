@@ -835,11 +835,8 @@ impl Tree {
         let Some(page) = context.transaction.read(Table::Objects, &page_key)? else {
             // Another shard's page is missing until it is fetched. That run is discarded, whatever
             // its failure.
-            let problem = format!(
-                "page {number} of a collection is missing; stored data may be corrupt, report this \
-                 to the operator"
-            );
-            return Err(Failure::internal(problem).into());
+            let problem = format!("page {number} of a collection is missing");
+            return Err(Failure::corrupt(problem).into());
         };
 
         context.spend_time(page_work(&page))?;

@@ -90,12 +90,7 @@ impl PendingChange {
         let page = self
             .snapshot
             .get(Table::Objects, &page_key(prefix, number))?;
-        page.ok_or_else(|| {
-            Failure::internal(format!(
-                "page {number} of a database is not stored; the database may be damaged, so tell \
-                 the operator"
-            ))
-        })
+        page.ok_or_else(|| page::damaged(number, "missing"))
     }
 
     /// Returns the database's next pages; `None` after the last one. Blocks.

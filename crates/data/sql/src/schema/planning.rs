@@ -149,7 +149,7 @@ fn column_order_difference(upgraded: &Objects, new: &Objects) -> Option<String> 
         let actual = find(upgraded, table).map(column_list).unwrap_or_default();
         if actual != wanted {
             return Some(format!(
-                "table {} would have its columns in the order ({actual}), and a new database has \
+                "table {} would have its columns in the order ({actual}), but a new database has \
                  ({wanted})",
                 table.name
             ));

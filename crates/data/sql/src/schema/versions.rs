@@ -238,8 +238,9 @@ impl SchemaVersions {
         planning::check_size("undo", undo, limits)?;
         if self.current.version == 0 {
             return Err(refused(
-                "no version would be left for the undo script to return to; withdraw without an \
-                 undo script, store a new schema version, and then add the undo script"
+                "an undo script returns databases to the current schema version, but no version \
+                 would be left. Withdraw without --undo, store the corrected schema with `cirrus \
+                 sql schema set`, and then repeat this command with --undo"
                     .to_owned(),
             ));
         }

@@ -244,12 +244,10 @@ impl Pages {
         }
 
         let Some(stored) = reads.get(&page_key(&self.prefix, number))? else {
-            let problem = format!("page {number} of a database is not stored");
-            return Err(Failure::internal(problem));
+            return Err(page::damaged(number, "missing"));
         };
         if !page::decode(&stored, page) {
-            let problem = format!("page {number} of a database is not stored as a page");
-            return Err(Failure::internal(problem));
+            return Err(page::damaged(number, "corrupt"));
         }
 
         if self.stored.len() < STORED_KEPT {
@@ -399,7 +397,8 @@ mod tests {
         assert!(file.read(&stored, 4, &mut [0; 4]).is_err());
         assert_eq!(
             file.take_fault().unwrap().message,
-            "page 2 of a database is not stored"
+            "page 2 of a SQL database is missing; look for a damaged replica with `cirrus cluster \
+             verify`, or restore the database's user from a backup with `cirrus restore-user`"
         );
         assert_eq!(file.take_fault(), None);
     }

@@ -10,6 +10,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use cirrus_proto::Failure;
 
 const LENGTH: usize = 2;
 /// Maximum number of bytes before the run, since this number must fit in [`LENGTH`] bytes. No page
@@ -45,6 +46,14 @@ pub(crate) fn decode(stored: &[u8], page: &mut [u8]) -> bool {
     page[head.len()..tail_start].fill(0);
     page[tail_start..].copy_from_slice(tail);
     true
+}
+
+/// Returns the failure for a stored page that cannot be read.
+pub(crate) fn damaged(number: u32, problem: &str) -> Failure {
+    Failure::internal(format!(
+        "page {number} of a SQL database is {problem}; look for a damaged replica with `cirrus \
+         cluster verify`, or restore the database's user from a backup with `cirrus restore-user`"
+    ))
 }
 
 /// Returns the longest run, or the first one if several are equally long. Returns `0..0` if there

@@ -74,12 +74,16 @@ pub(crate) fn is_page_size(bytes: usize) -> bool {
 
 pub(crate) fn not_found(id: &DatabaseId) -> Failure {
     let user = String::from_utf8_lossy(&id.user);
+    let dbfile = match id.dbfile {
+        0 => String::new(),
+        number => format!(" in dbfile {number}"),
+    };
     Failure::new(
         Reason::DatabaseNotFound,
         format!(
-            "there is no database {:?} of user {user:?}; check the names with `cirrus sql list` \
-             (the dbfile number, which only SPHiveDB's clients need, was {})",
-            id.dbname, id.dbfile
+            "there is no database {:?} of user {user:?}{dbfile}; check the names with `cirrus sql \
+             list`",
+            id.dbname
         ),
     )
 }

@@ -64,9 +64,7 @@ pub fn export(
             None => false,
         };
         if !is_decoded {
-            return Err(Failure::internal(format!(
-                "page {number} of a database is not stored as a page"
-            )));
+            return Err(page::damaged(number, "missing or corrupt"));
         }
 
         if number == 1 {

@@ -94,7 +94,7 @@ fn the_documented_conversation() {
         ),
         (
             r#"{"method":"remove","params":[{"dbfile":0,"user":"foobar","dbname":"addrbook"}],"id":"x"}"#,
-            r#"{"error":{"code":-32603,"message":"Internal error.","data":{"code":-1,"message":"there is no database \"addrbook\" of user \"foobar\"; check the names with `cirrus sql list` (the dbfile number, which only SPHiveDB's clients need, was 0)"}},"id":"x"}"#,
+            r#"{"error":{"code":-32603,"message":"Internal error.","data":{"code":-1,"message":"there is no database \"addrbook\" of user \"foobar\"; check the names with `cirrus sql list`"}},"id":"x"}"#,
         ),
     ]);
 }

@@ -196,7 +196,7 @@ fn a_description_tells_size_and_schema() {
     assert_eq!(
         failure.message,
         "there is no database \"addrbook\" of user \"nobody\"; check the names with `cirrus sql \
-         list` (the dbfile number, which only SPHiveDB's clients need, was 0)"
+         list`"
     );
 }
 

@@ -138,7 +138,9 @@ impl IdentityProvider {
                     Err(problem) => {
                         tracing::warn!(
                             problem,
-                            "cannot load the identity provider's public keys, which verify JWTs"
+                            "cannot load the identity provider's public keys, which verify JWTs; \
+                             this node keeps trying; check the [jwt] settings, and that this node \
+                             can reach the provider"
                         );
                         if self.keys.read().is_none() {
                             lacks_keys(problem);

@@ -74,7 +74,10 @@ fn check(request: &FollowLogsRequest) -> Result<(), Failure> {
         Ok(_) => Ok(()),
         Err(_) => Err(Failure::invalid_field(
             "level",
-            format!("{} is not a LogLevel", request.level),
+            format!(
+                "{} is not a LogLevel; use a value of that enum, or omit the field",
+                request.level
+            ),
         )),
     }
 }

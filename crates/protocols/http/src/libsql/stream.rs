@@ -618,7 +618,7 @@ fn check_conditions(batch: &Batch) -> Result<(), Failure> {
             let field = format!("steps[{index}].condition");
             return Err(Failure::invalid_field(
                 &field,
-                "may only name earlier steps",
+                "may refer only to earlier steps of the batch",
             ));
         }
     }

@@ -149,7 +149,7 @@ impl View for WithoutScans<'_> {
         _: Visit<'_>,
     ) -> Result<(), ViewError> {
         Err(ViewError(
-            "only the executor scans for a command".to_owned(),
+            "this command cannot scan keys; this is a bug in Cirrus, please report it".to_owned(),
         ))
     }
 }

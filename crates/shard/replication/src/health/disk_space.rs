@@ -278,7 +278,7 @@ pub(crate) async fn watch(space: Weak<DiskSpace>) {
         // The call may block if the disk hangs, so it must not run on a thread that sends
         // heartbeats.
         if let Err(error) = threads::spawn_blocking(move || space.look()).await {
-            tracing::warn!(%error, "the free disk space is unknown");
+            tracing::warn!(%error, "cannot measure the free disk space; check this node's disk");
         }
     }
 }

@@ -205,7 +205,10 @@ impl SpeedWatch {
 
 fn log_change(resource: &str, was_slow: bool, is_slow: bool) {
     if is_slow && !was_slow {
-        tracing::warn!(resource, "this node is much slower than its peers");
+        tracing::warn!(
+            resource,
+            "this node is much slower than its peers; check its disk and CPU"
+        );
     } else if was_slow && !is_slow {
         tracing::info!(resource, "this node is no longer slow");
     }

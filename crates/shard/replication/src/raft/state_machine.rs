@@ -200,7 +200,8 @@ impl StateMachine {
             term = log_id.leader_id.term,
             proposal_term = proposal.term,
             sequence = proposal.sequence,
-            "fenced off a proposal"
+            "skipped an outdated Raft proposal, which has no effect; this is normal after a leader \
+             change"
         );
     }
 

@@ -197,7 +197,12 @@ impl Replication {
     /// Logs, counts and records that a replica's data is unusable.
     fn report_lost(&self, target: Target, problem: String) {
         let shard_id = target.shard_id;
-        tracing::error!(shard = shard_id, problem, "a replica's data cannot be used");
+        tracing::error!(
+            shard = shard_id,
+            problem,
+            "this node's replica of the shard is damaged or missing; the shard's leader sends a \
+             new copy automatically. If no intact replica exists, restore a backup"
+        );
         metrics::counter!("cirrus_replicas_lost_total", "shard" => shard_id.to_string())
             .increment(1);
         self.groups.set_lost(target, problem);

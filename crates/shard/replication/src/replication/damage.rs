@@ -83,7 +83,12 @@ impl HandOvers {
                 continue;
             };
             if let Err(failure) = ended.unwrap_or_else(|error| Err(Failure::internal(error))) {
-                tracing::warn!(shard = shard_id, %failure, "the leadership transfer failed");
+                tracing::warn!(
+                    shard = shard_id,
+                    %failure,
+                    "the leadership transfer failed; if this node stops leading, the other nodes \
+                     elect a leader"
+                );
                 let cooldown = self.failures.entry(shard_id).or_default();
                 cooldown.fail(Instant::now(), FAILURE_PAUSE);
             }

@@ -61,7 +61,11 @@ impl<'a> HandOver<'a> {
                 let _quiesced = self.quiesce(shard).await;
                 let handing_over = self.hand_over_shard(shard, preferred);
                 if timeout(bound, handing_over).await.is_err() {
-                    tracing::warn!(shard = shard.id(), "the leadership transfer timed out");
+                    tracing::warn!(
+                        shard = shard.id(),
+                        "the leadership transfer timed out; if this node stops leading, the other \
+                         nodes elect a leader"
+                    );
                 }
             }
         });
@@ -102,7 +106,12 @@ impl<'a> HandOver<'a> {
                     && shard.believes_to_lead()
                     && let Err(failure) = shard.transfer_leader(target, TRANSFER_BOUND).await
                 {
-                    tracing::warn!(shard = shard.id(), %failure, "the leadership transfer failed");
+                    tracing::warn!(
+                        shard = shard.id(),
+                        %failure,
+                        "the leadership transfer failed; if this node stops leading, the other \
+                         nodes elect a leader"
+                    );
                 }
                 retries.pause().await;
             };

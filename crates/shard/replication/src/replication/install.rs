@@ -97,7 +97,7 @@ async fn admit<'a>(
         replication.abandon_if_dispensable(shard, header).await?;
     }
     Err(Status::invalid_argument(format!(
-        "{NO_ROOM} for {} bytes: {} bytes are free, and its reserve is {} bytes",
+        "{NO_ROOM} for {} bytes: {} bytes are free on the follower, and its reserve is {} bytes",
         header.total_bytes,
         space.free(),
         space.reserved()
@@ -146,7 +146,8 @@ async fn check_files(files: &ReplicaFiles, received: &Received) -> Result<(), St
     let actual_end = checkpoint.applied.log_id;
     if actual_end != stated_end.as_ref().map(log_id_to_pb) {
         return Err(Status::invalid_argument(format!(
-            "the snapshot says it ends at {stated_end:?}, its files at {actual_end:?}"
+            "the snapshot's header and files end at different log entries ({stated_end:?} and \
+             {actual_end:?}); report this as a bug"
         )));
     }
     Ok(())
@@ -199,7 +200,8 @@ async fn install(shard: &Shard, received: Received) -> Result<Vote, Status> {
         tracing::error!(
             shard = shard.id(),
             problem,
-            "other nodes lost acknowledged data, and this replica keeps its own"
+            "other nodes lost acknowledged data, and this replica keeps its own copy; keep this \
+             node's data directory, which may be the last copy"
         );
         return Err(Status::failed_precondition(problem));
     }

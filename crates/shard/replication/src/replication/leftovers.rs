@@ -46,7 +46,11 @@ pub(super) async fn drop_leftovers(groups: Weak<Groups>) {
                     failures.remove(&shard_id);
                 }
                 Err(error) => {
-                    tracing::warn!(shard = shard_id, %error, "cleanup after a split failed");
+                    tracing::warn!(
+                        shard = shard_id,
+                        %error,
+                        "cleanup after a split failed; retrying later"
+                    );
                     let cooldown = failures.entry(shard_id).or_default();
                     cooldown.fail(Instant::now(), FAILURE_PAUSE);
                 }

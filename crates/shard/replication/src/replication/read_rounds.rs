@@ -136,7 +136,11 @@ impl Round {
         {
             match answered {
                 Ok(Body::ConfirmLeaderResponse(response)) => self.confirm(&response.confirmed),
-                Ok(_) => tracing::warn!(node, "unexpected response to a read index request"),
+                Ok(_) => tracing::warn!(
+                    node,
+                    "unexpected response to a read index request; this is a bug in Cirrus, please \
+                     report it"
+                ),
                 Err(down) => tracing::debug!(node, %down, "no answer to a round of read index"),
             }
         }

@@ -151,7 +151,8 @@ impl Rebuilder {
                 shard = shard_id,
                 node_id,
                 problem,
-                "could not rebuild a damaged replica"
+                "could not send this node's copy of the shard to node {node_id}, whose replica is \
+                 damaged; retrying. If this repeats, check both nodes' disks, and the network"
             );
         }
     }

@@ -100,7 +100,8 @@ impl ReplicaFiles {
 
             if Instant::now() > deadline {
                 return Err(Failure::internal(format!(
-                    "shard {shard_id}: the stopped replica is still being read"
+                    "cannot close the old replica of shard {shard_id} yet, because a read is still \
+                     running"
                 )));
             }
             tokio::time::sleep(RETIRED_PAUSE).await;

@@ -73,7 +73,11 @@ impl Scrubber {
                 // In the latter case, the replica has stopped.
                 Ok(()) | Err(StorageError::Closed) => {}
                 Err(error) => {
-                    tracing::warn!(shard = shard_id, %error, "the scrub has failed");
+                    tracing::warn!(
+                        shard = shard_id,
+                        %error,
+                        "the background check for damaged blocks (scrub) failed; retrying later"
+                    );
                     let cooldown = self.failures.entry(shard_id).or_default();
                     cooldown.fail(Instant::now(), FAILURE_PAUSE);
                 }

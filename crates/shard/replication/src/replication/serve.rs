@@ -56,7 +56,12 @@ pub(crate) async fn serve<S>(
     let peer = match tokio::time::timeout(SILENCE_MAX, answering).await {
         Ok(Ok(peer)) => peer,
         Ok(Err(error)) => return peers.log_refusal(error.to_string()),
-        Err(_) => return tracing::warn!("timed out opening a connection from another node"),
+        Err(_) => {
+            return tracing::warn!(
+                "timed out opening a connection from another node, which will reconnect; if this \
+             repeats, check the network"
+            );
+        }
     };
 
     tracing::debug!(peer = %peer.node, "serving a link");
@@ -114,7 +119,7 @@ fn admit(
     }
     if opening.to_incarnation != own.incarnation.to_bytes() {
         return Err(format!(
-            "{own} does not have its earlier data: its page /readyz says what it waits for"
+            "{own} has restarted without its earlier data; check /readyz on that node"
         ));
     }
     peers.admit(&greeting)
@@ -210,7 +215,7 @@ fn check_entries(
     };
     let bytes = entry_bytes(request) as u64;
     if peers.space().refuses_entries(bytes, is_needed) {
-        return Err("the disk is nearly full".to_owned());
+        return Err("the follower's disk is nearly full".to_owned());
     }
 
     // A request for a replica that is not here, or with an absurd term, is refused later. It must

@@ -72,7 +72,12 @@ pub(super) async fn supervise(replication: Arc<Replication>, shard: Arc<Shard>) 
         return;
     };
     metrics::counter!("cirrus_group_failures_total", "shard" => shard_id.to_string()).increment(1);
-    tracing::error!(shard = shard_id, failure, "the group failed");
+    tracing::error!(
+        shard = shard_id,
+        failure,
+        "the shard's Raft group failed; the node restarts the group automatically. If this \
+         repeats, check this node's disk, and report the failure if the disk is healthy"
+    );
 
     let state = shard.state().clone();
     shard.stop_to_restart().await;
@@ -95,7 +100,12 @@ pub(super) async fn restart_or_give_up(
         match restart_after_lease(replication, shard_id, state).await {
             Ok(()) => return,
             Err(failure) => {
-                tracing::error!(shard = shard_id, %failure, "could not restart the Raft group")
+                tracing::error!(
+                    shard = shard_id,
+                    %failure,
+                    "could not restart the shard's Raft group; after a few more attempts, the \
+                     node fails and must be restarted. Check this node's disk"
+                )
             }
         }
     }

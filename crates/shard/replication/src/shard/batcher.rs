@@ -241,7 +241,8 @@ impl Batcher {
         chosen.map_err(|panic| {
             let shard_id = self.shard_id;
             Failure::internal(format!(
-                "the evaluator of shard {shard_id} does not start: {panic}"
+                "shard {shard_id} cannot run commands because of a panic: {panic}; report this as \
+                 a bug"
             ))
         })
     }
@@ -253,7 +254,7 @@ impl Batcher {
         tracing::error!(
             shard = self.shard_id,
             panic,
-            "a command panicked; the next ones get a new evaluator"
+            "a command panicked and failed, but the shard keeps running; report this as a bug"
         );
 
         let evaluator = self.evaluator.take();
@@ -261,7 +262,7 @@ impl Batcher {
             tracing::error!(
                 shard = self.shard_id,
                 panic,
-                "dropping the evaluator panicked as well"
+                "the cleanup after a command's panic also panicked; report this as a bug"
             );
         }
     }

@@ -54,7 +54,8 @@ impl Divergence {
             tracing::error!(
                 shard = shard_id,
                 problem,
-                "other nodes lost acknowledged data, and this replica keeps its own"
+                "other nodes lost acknowledged data, and this replica keeps its own copy; keep \
+                 this node's data directory, which may be the last copy"
             );
         }
         Err(problem)

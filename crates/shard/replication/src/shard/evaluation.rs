@@ -153,7 +153,12 @@ impl Evaluation {
             let prepared = match outcome {
                 Ok(prepared) => prepared,
                 Err(panic) => {
-                    tracing::error!(shard, panic, "the preparation of a slow command panicked");
+                    tracing::error!(
+                        shard,
+                        panic,
+                        "the preparation of a slow command panicked; this is a bug in Cirrus, \
+                         please report it"
+                    );
                     Prepared::Failed(fault())
                 }
             };
@@ -238,8 +243,9 @@ impl Evaluation {
 
 fn start_thread(shard_id: u32) -> Result<mpsc::Sender<Job>, Failure> {
     let (sender, jobs) = mpsc::channel();
-    threads::spawn(format!("shard-{shard_id}"), move || run_jobs(jobs))
-        .map_err(|error| Failure::internal(format!("no thread for shard {shard_id}: {error}")))?;
+    threads::spawn(format!("shard-{shard_id}"), move || run_jobs(jobs)).map_err(|error| {
+        Failure::internal(format!("cannot start shard {shard_id}'s thread: {error}"))
+    })?;
     Ok(sender)
 }
 

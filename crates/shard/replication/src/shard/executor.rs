@@ -246,7 +246,8 @@ impl Executor {
                     shard = self.shard_id,
                     term,
                     %failure,
-                    "cannot lead the shard, because the replica's state is unreadable"
+                    "cannot lead the shard, because this node's replica is unreadable; check this \
+                     node's disk, and see `cirrus status`"
                 );
                 None
             }
@@ -343,7 +344,11 @@ impl Executor {
     /// restart, can run them.
     fn abort(&mut self, error: EvaluationError) {
         let EvaluationError { failure, scheduler } = error;
-        tracing::error!(shard = self.shard_id, %failure, "this node can no longer lead the shard");
+        tracing::error!(
+            shard = self.shard_id,
+            %failure,
+            "this node can no longer lead the shard; see `cirrus status`"
+        );
 
         if let Some(mut scheduler) = scheduler {
             scheduler.reject_all(&not_leader(self.shard_id));

@@ -1,5 +1,6 @@
 //! Stops a replica's group and executor, and notices if they end by themselves.
 
+use std::fmt::Display;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use openraft::errors::Fatal;
@@ -10,6 +11,16 @@ use tokio::task::JoinHandle;
 use crate::raft::group::Group;
 use crate::shard::LeaderView;
 use crate::shard::mailbox::{Mailbox, Message};
+
+/// Returns why a Raft group has ended, in words for an operator. openraft puts the names of its own
+/// types before a storage error's text, and has no accessor for that text.
+pub(super) fn describe_fatal(fatal: &impl Display) -> String {
+    let text = fatal.to_string();
+    match text.split_once("std::io::error::Error: ") {
+        Some((_type_names, cause)) => cause.to_owned(),
+        None => text,
+    }
+}
 
 /// The running tasks of a replica.
 pub(super) struct Lifecycle {
@@ -63,8 +74,8 @@ impl Lifecycle {
             Err(Fatal::Stopped) if self.is_stopping() => None,
             // After a panic in the state machine, openraft stops as if it had been asked to.
             Err(Fatal::Stopped) => Some("its state machine ended".to_owned()),
-            Err(fatal) => Some(fatal.to_string()),
-            Ok(()) => Some("its core fell silent".to_owned()),
+            Err(fatal) => Some(describe_fatal(&fatal)),
+            Ok(()) => Some("the Raft task stopped reporting its state".to_owned()),
         }
     }
 
@@ -90,11 +101,20 @@ impl Lifecycle {
         if let Some(executor) = executor
             && let Err(error) = executor.await
         {
-            tracing::error!(shard = self.shard_id, %error, "the executor had panicked");
+            tracing::error!(
+                shard = self.shard_id,
+                %error,
+                "the shard's executor had panicked; this is a bug in Cirrus, please report it"
+            );
         }
 
         if let Err(error) = self.group.try_shutdown().await {
-            tracing::error!(shard = self.shard_id, %error, "the group did not stop cleanly");
+            tracing::error!(
+                shard = self.shard_id,
+                %error,
+                "the shard's Raft group did not stop cleanly; this is a bug in Cirrus, please \
+                 report it"
+            );
         }
     }
 }

@@ -302,7 +302,7 @@ impl Shard {
                 Reason::OutcomeUnknown,
                 format!(
                     "the membership change of shard {} was interrupted, and may still complete: \
-                     {error}; check `cirrus status`",
+                     {error}",
                     self.id()
                 ),
             ),

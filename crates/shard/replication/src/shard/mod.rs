@@ -251,7 +251,12 @@ impl Shard {
         let group = Group::new(replica_id, config, network, log_store, state_machine)
             .await
             .map_err(|fatal| {
-                Failure::internal(format!("shard {shard_id} does not start: {fatal}"))
+                let cause = lifecycle::describe_fatal(&fatal);
+                Failure::internal(format!(
+                    "shard {shard_id} does not start: {cause}. Check this node's disk with `cirrus \
+                     doctor`. If the data is damaged and the other nodes have a quorum, rebuild \
+                     this node from an empty data directory"
+                ))
             })?;
 
         // The executor, and what it shares with the rest of the replica.

@@ -140,7 +140,7 @@ impl Followers {
         tracing::warn!(
             shard = self.shard_id,
             follower,
-            "a follower fell behind the retained log, and needs a new snapshot"
+            "a follower fell behind the retained log, and gets a new snapshot automatically"
         );
         let shard = self.shard_id.to_string();
         metrics::counter!("cirrus_followers_left_behind_total", "shard" => shard).increment(1);
@@ -188,7 +188,7 @@ impl Followers {
             if snapshot.snapshot.is_damaged() {
                 // The follower would refuse it, and openraft tries again at once.
                 tokio::time::sleep(DAMAGED_DELAY).await;
-                return Err("this replica is damaged".to_owned());
+                return Err("the leader's replica is damaged".to_owned());
             }
 
             // The node will probably refuse the snapshot. Do not try too often, since each attempt
@@ -219,7 +219,12 @@ impl Followers {
         };
         tokio::select! {
             sent = transfer => sent.map_err(|problem| {
-                tracing::warn!(shard = self.shard_id, follower, problem, "a snapshot was not sent");
+                tracing::warn!(
+                    shard = self.shard_id,
+                    follower,
+                    problem,
+                    "could not send a snapshot to a follower, or the follower refused it; retrying"
+                );
                 unreachable(problem)
             }),
             () = sending.given_up.notified() => Err(unreachable(LOG_HAS_GAP.to_owned())),

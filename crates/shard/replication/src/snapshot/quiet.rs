@@ -58,7 +58,10 @@ pub(crate) async fn reclaim_space(mut requests: mpsc::Receiver<ReclaimRequest>) 
                 Ok(Ok(true)) => {}
                 Ok(Ok(false)) | Err(_) => break,
                 Ok(Err(error)) => {
-                    tracing::warn!(%error, "the space of deleted values was not freed");
+                    tracing::warn!(
+                        %error,
+                        "the disk space of deleted values was not freed; check this node's disk"
+                    );
                     break;
                 }
             }

@@ -82,7 +82,12 @@ impl Drop for OwnedDirectory {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             // When the node starts again, it removes all snapshots.
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "could not remove a snapshot")
+                tracing::warn!(
+                    path = %path.display(),
+                    %error,
+                    "could not remove a snapshot, which only wastes disk space; check this node's \
+                     disk"
+                )
             }
         };
         // A disk that does not respond must not hold up this thread, which may also send
@@ -135,7 +140,11 @@ impl SnapshotSource {
         };
         let verifying = move || own.state.verify_own_checkpoint(files.path());
         if let Ok(Err(error)) = threads::spawn_blocking(verifying).await {
-            tracing::warn!(%error, "a rejected snapshot is also unreadable on this node");
+            tracing::warn!(
+                %error,
+                "a snapshot that another node rejected is also unreadable on this node; check \
+                 this node's disk"
+            );
         }
     }
 

@@ -125,7 +125,7 @@ pub(crate) async fn send(
             tracing::warn!(
                 shard = target.shard_id,
                 problem,
-                "could not read a snapshot"
+                "could not read a snapshot for another node; check this node's disk"
             );
         }
         result
@@ -359,7 +359,7 @@ pub(crate) async fn receive_files(
             return Err("the snapshot ended early".to_owned());
         };
         if promised.is_lost() {
-            return Err("the disk is nearly full".to_owned());
+            return Err("the follower's disk is nearly full".to_owned());
         }
         is_complete = arriving.accept(part).await?;
     }
@@ -468,7 +468,7 @@ impl IncomingSnapshot {
             }
             (Part::End(end), None) => {
                 return Err(format!(
-                    "the snapshot has {} files, {} arrived",
+                    "the snapshot has {} files, but the follower received {}",
                     end.file_count, self.file_count
                 ));
             }
@@ -508,7 +508,7 @@ impl OpenFile {
         self.written += chunk.data.len() as u64;
         if self.written > self.bytes {
             return Err(format!(
-                "{}: more than the {} bytes announced",
+                "snapshot file {} exceeds its announced size of {} bytes",
                 self.name, self.bytes
             ));
         }
@@ -541,7 +541,7 @@ impl OpenFile {
     async fn finish(self, end: pb::FileEnd) -> Result<(), String> {
         if self.written != self.bytes || self.crc32c != end.crc32c {
             return Err(format!(
-                "{}: {} of {} bytes, or a wrong checksum",
+                "snapshot file {} arrived incomplete or corrupt ({} of {} bytes received)",
                 self.name, self.written, self.bytes
             ));
         }

@@ -98,7 +98,8 @@ impl Links {
             tracing::warn!(
                 shard = replica.shard_id,
                 replica = replica.replica_id,
-                "a replica lost its data"
+                "a replica on another node lost its data; the shard's leader sends a new copy \
+                 automatically"
             );
         }
     }

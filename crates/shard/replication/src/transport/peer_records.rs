@@ -64,7 +64,12 @@ impl PeerRecordsFile {
         let written = threads::spawn_blocking(move || replace_file(&*disk, &path, &bytes)).await;
         match written.map_err(std::io::Error::other).flatten() {
             Ok(()) => *stored = records,
-            Err(error) => tracing::warn!(%error, "could not store the records about other nodes"),
+            Err(error) => {
+                tracing::warn!(
+                    %error,
+                    "could not store the records about other nodes; check this node's disk"
+                )
+            }
         }
     }
 }

@@ -688,7 +688,11 @@ impl Peers {
         let mut logged = self.logged.lock();
         logged.retain(|_, at| at.elapsed() < REFUSAL_LOGGED_EVERY);
         if logged.len() < REFUSALS_LOGGED_MAX && !logged.contains_key(&why) {
-            tracing::warn!(why, "refused a connection from another node");
+            tracing::warn!(
+                why,
+                "refused a connection that claims to come from another node; `cirrus status` shows \
+                 whether one of this cluster's nodes is affected"
+            );
             logged.insert(why, Instant::now());
         }
     }

@@ -364,7 +364,8 @@ impl ConnectionRequest<'_> {
         let begin = SqlTransaction::begin(self.large_changes, target, None, options);
         let BeginOutcome::Begun(transaction) = begin.await? else {
             return Err(Failure::internal(
-                "a reader has found an earlier commit; this is a bug in Cirrus, please report it",
+                "a read-only request was treated as a repeated commit; this is a bug in Cirrus, \
+                 please report it",
             ));
         };
         self.check_may_read().await?;

@@ -107,7 +107,11 @@ impl Preparer {
         self.prepare(number);
         // Try again if the segment could not be prepared earlier: the disk may have room by now.
         self.receive().or_else(|error| {
-            tracing::warn!(%error, "the log's next segment is not ready; trying again");
+            tracing::warn!(
+                %error,
+                "cannot create the Raft log's next file; retrying. Check this node's disk and its \
+                 free space"
+            );
             self.prepare(number);
             self.receive()
         })
@@ -156,7 +160,9 @@ impl Drop for Preparer {
         };
         *requests = None;
         if thread.take().is_some_and(|thread| thread.join().is_err()) {
-            tracing::error!("the log's file thread panicked");
+            tracing::error!(
+                "the Raft log's file thread panicked; this is a bug in Cirrus, please report it"
+            );
         }
     }
 }
@@ -258,7 +264,7 @@ impl SpareFiles {
             return ControlFlow::Break(());
         };
         if let Err(error) = self.put_away(number, &file) {
-            tracing::warn!(%error, "could not remove an unused log segment yet");
+            tracing::warn!(%error, "could not remove an unused file of the Raft log; retrying");
             self.retired.push_front((number, file));
             return ControlFlow::Break(());
         }
@@ -274,7 +280,11 @@ impl SpareFiles {
             return ControlFlow::Continue(());
         }
         if let Err(error) = self.sync_directory() {
-            tracing::warn!(%error, "the removal of a segment of the log is not durable yet");
+            tracing::warn!(
+                %error,
+                "could not fsync the removal of an unused file of the Raft log; check this node's \
+                 disk"
+            );
             return ControlFlow::Break(());
         }
 

@@ -83,7 +83,7 @@ pub(super) fn check(disk: &dyn Disk, directory: &Path) -> Result<Checked, Storag
             }
             None => {
                 return Err(StorageError::Damaged(format!(
-                    "{}: its first record is broken",
+                    "{}: the first record is corrupt",
                     path.display()
                 )));
             }
@@ -255,7 +255,7 @@ fn read_segment(
                 && expected.is_none_or(|expected| record.id.sequence > expected)
         }) {
             return Err(damaged(format!(
-                "acknowledged data at offset {offset} is broken (intact data follows at {later})"
+                "acknowledged data at offset {offset} is corrupt (intact data follows at {later})"
             )));
         }
     }

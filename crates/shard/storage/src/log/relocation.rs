@@ -56,7 +56,10 @@ pub(super) fn collect(
                 break;
             }
             let file = file.clone().ok_or_else(|| {
-                StorageError::Failed(format!("the log's segment {segment} is not open"))
+                StorageError::Failed(format!(
+                    "the log's segment {segment} is not open; this is a bug in Cirrus and no fault \
+                     of the disk, please report it"
+                ))
             })?;
             bytes += position.length as usize;
             locations.push(EntryLocation {

@@ -64,14 +64,14 @@ impl Replay {
             LogRecord::decode(record.payload.clone()).map_err(|error| here(&error.to_string()))?;
         if decoded.starts_segment != first {
             return Err(here(if first {
-                "not the first record of a segment"
+                "the segment's header record is missing"
             } else {
-                "a segment's first record"
+                "unexpected header record in the middle of the segment"
             }));
         }
         if first {
             if self.started && self.owner != decoded.owner {
-                return Err(here("it is of another log than the segment before"));
+                return Err(here("the previous segment is from a different log"));
             }
             self.owner = decoded.owner;
             self.restated(decoded.shards).map_err(|what| here(&what))?;
@@ -95,7 +95,7 @@ impl Replay {
         for LogOperation { shard_id, change } in &decoded.operations {
             let change = change
                 .as_ref()
-                .ok_or_else(|| here("an operation of a kind that this version does not know"))?;
+                .ok_or_else(|| here("this version of Cirrus cannot read the record's type"))?;
             self.operation(*shard_id, change, &source)?;
         }
         Ok(())
@@ -125,13 +125,14 @@ impl Replay {
             }
             if on_disk.restate(*shard_id) != shard {
                 return Err(format!(
-                    "log of shard {shard_id}: it does not continue the segment before"
+                    "the log of shard {shard_id} does not continue from the previous segment"
                 ));
             }
         }
         match restated.keys().next() {
             Some(shard_id) => Err(format!(
-                "log of shard {shard_id}: the segment before does not know it"
+                "shard {shard_id} is in this segment's header, but missing from the previous \
+                 segment"
             )),
             None => Ok(()),
         }
@@ -174,7 +175,7 @@ impl Replay {
                         damaged(
                             shard_id,
                             index,
-                            "an entry was relocated that the log did not have",
+                            "log compaction copied an entry that is not in the log",
                         )
                     })?;
                     if old.is_missing() {
@@ -184,7 +185,7 @@ impl Replay {
                             return Err(damaged(
                                 shard_id,
                                 index,
-                                "an entry was relocated with another term",
+                                "the entry's term changed during log compaction",
                             ));
                         }
                     } else if (old.term, old.crc) == (term, position.crc) {
@@ -193,7 +194,7 @@ impl Replay {
                         return Err(damaged(
                             shard_id,
                             index,
-                            "an entry was changed when it was relocated",
+                            "the entry changed during log compaction",
                         ));
                     }
                     positions.push(position);

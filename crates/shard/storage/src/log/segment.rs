@@ -69,7 +69,8 @@ pub(super) fn list(
                 .and_then(|stem| stem.to_str()?.parse().ok());
             numbers.push(number.ok_or_else(|| {
                 StorageError::Damaged(format!(
-                    "{}: not a valid name for a log segment",
+                    "{} is not named like a log segment. If someone has put the file there, move \
+                     it out of the directory, and start the node again",
                     path.display()
                 ))
             })?);

@@ -304,7 +304,8 @@ impl ShardLog {
         tracing::error!(
             shard = self.shard_id,
             index,
-            "an entry of the log is damaged"
+            "a Raft log entry is damaged; check this node's disk. The node discards the entry once \
+             it is no longer needed"
         );
         let mut highest = self.shard.damaged_index.lock();
         *highest = (*highest).max(Some(index));

@@ -81,7 +81,9 @@ impl Writer {
         // If a callback drops the last handle, this runs on the writer thread itself, which cannot
         // join itself.
         if thread.thread().id() != std::thread::current().id() && thread.join().is_err() {
-            tracing::error!("the log's writer thread panicked");
+            tracing::error!(
+                "the Raft log's writer thread panicked; this is a bug in Cirrus, please report it"
+            );
         }
     }
 }
@@ -107,7 +109,11 @@ impl Batches {
                 true
             }
             Err(error) => {
-                tracing::error!(%error, "the node's log failed; all shards on this node stop");
+                tracing::error!(
+                    %error,
+                    "cannot write the Raft log, so all shards on this node stop; free disk space \
+                     or replace the disk, then restart the node"
+                );
                 metrics::counter!("cirrus_log_failures_total").increment(1);
                 let abandoned = core.queue.fail(error.clone());
                 for operation in batch.drain(..).chain(abandoned) {
@@ -141,7 +147,10 @@ struct FailOnPanic(Arc<Core>);
 impl Drop for FailOnPanic {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let error = StorageError::Failed("the log's writer thread panicked".to_owned());
+            let error = StorageError::Failed(
+                "the Raft log's writer thread panicked; this is a bug in Cirrus, please report it"
+                    .to_owned(),
+            );
             for operation in self.0.queue.fail(error.clone()) {
                 operation.complete(Err(error.clone()));
             }

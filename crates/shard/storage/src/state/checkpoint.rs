@@ -52,7 +52,7 @@ impl Checkpoint {
             list(&**resources.disk(), directory).map_err(|problem| refused(directory, &problem))?;
         let applied = backend::applied_of_checkpoint(directory, resources)?;
         if applied.log_id.is_none() {
-            return Err(refused(directory, "it has no applied id"));
+            return Err(refused(directory, "its last applied log index is missing"));
         }
         Ok(Self {
             directory: directory.to_owned(),

@@ -71,10 +71,19 @@ impl Damage {
         }
 
         let directory = self.directory.display();
-        tracing::error!(%directory, problem, "a replica has a damaged block");
+        tracing::error!(
+            %directory,
+            problem,
+            "a replica has a damaged block; check this node's disk. Cirrus rebuilds the replica \
+             automatically from an intact one; if none exists, restore a backup"
+        );
         metrics::counter!("cirrus_state_damages_total").increment(1);
         if let Err(error) = self.mark(&self.directory) {
-            tracing::warn!(%error, "could not record the damage; a restart will forget it");
+            tracing::warn!(
+                %error,
+                "could not record the replica's damage on disk, so the node forgets the damage at \
+                 a restart; check this node's disk"
+            );
         }
     }
 

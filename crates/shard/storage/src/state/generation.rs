@@ -60,7 +60,7 @@ impl Generations {
         // `LIVE` is written before a new state's data, so data without this file means damage.
         if let Some(number) = self.numbers()?.first() {
             return Err(StorageError::Damaged(format!(
-                "{} is missing, but {} is there",
+                "the file {} is missing, although the directory {} exists",
                 pointer.display(),
                 name_of(*number)
             )));
@@ -187,8 +187,8 @@ pub(super) fn live_directory(disk: &dyn Disk, root: &Path) -> Result<PathBuf, St
 /// Returns the number of the generation that the contents of the file `pointer` name.
 fn named_by(pointer: &Path, sealed: &[u8]) -> Result<u64, StorageError> {
     let damaged = |problem| StorageError::Damaged(format!("{}: {problem}", pointer.display()));
-    let name = unseal_text(sealed).map_err(|error| damaged(error.to_string()))?;
-    parse(&name).ok_or_else(|| damaged(format!("names {name:?}")))
+    let name = unseal_text(sealed).map_err(|_| damaged("checksum mismatch".to_owned()))?;
+    parse(&name).ok_or_else(|| damaged(format!("invalid directory name {name:?}")))
 }
 
 fn name_of(number: u64) -> String {

@@ -191,7 +191,10 @@ impl Live {
             let started = Instant::now();
             // The estimate only decides when to compact, so its failure must not stop the write.
             if let Err(error) = self.garbage.estimate(buffer, &*self.store) {
-                tracing::warn!(%error, "the size of deleted values is unknown");
+                tracing::warn!(
+                    %error,
+                    "cannot measure the size of deleted values; check this node's disk"
+                );
                 self.damage.note(&error);
             }
             let bytes = self.watch(self.store.write(buffer))?;
@@ -208,7 +211,11 @@ impl Live {
 impl Drop for Live {
     fn drop(&mut self) {
         if let Err(error) = self.write_back() {
-            tracing::warn!(%error, "could not flush a state on closing; the log has the changes");
+            tracing::warn!(
+                %error,
+                "could not flush a replica while closing it; no data is lost, because the Raft \
+                 log has the changes"
+            );
         }
     }
 }
@@ -475,7 +482,7 @@ impl ShardState {
         let generation = self.generations.next()?;
         self.disk()
             .rename(directory, generation.path())
-            .map_err(StorageError::file("move into the state", directory))?;
+            .map_err(StorageError::file("move", directory))?;
         sync_parent(&**self.disk(), generation.path())?;
         sync_parent(&**self.disk(), directory)?;
         Ok(generation)

@@ -141,7 +141,7 @@ fn named_replica(sealed: &[u8]) -> Option<u64> {
 }
 
 fn names_no_replica(path: &Path) -> StorageError {
-    StorageError::Damaged(format!("{}: does not name a replica", path.display()))
+    StorageError::Damaged(format!("{} has no valid replica id", path.display()))
 }
 
 /// Empties the directory, and records that it belongs to the replica `replica_id`.

@@ -141,7 +141,11 @@ impl ShardState {
         }
         live.damage.note(error);
         if let Err(error) = store_progress(&**self.disk(), live, finished_at(now_ms)) {
-            tracing::warn!(%error, "the scrub's progress was not stored");
+            tracing::warn!(
+                %error,
+                "cannot store the progress of the background check for damaged blocks (scrub); \
+                 check this node's disk"
+            );
         }
     }
 }

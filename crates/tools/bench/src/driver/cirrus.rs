@@ -324,7 +324,7 @@ impl Session for CirrusSession {
             Ok(Ok(1..)) => Ok(()),
             _ => Err(OperationError::new(
                 "WRONG_RESULT",
-                format!("a counter stands at {sum:?}"),
+                format!("an increment returned {sum:?}; expected a positive number"),
             )),
         }
     }
@@ -355,7 +355,8 @@ impl Session for CirrusSession {
 
         let total = String::from_utf8_lossy(&answer.result);
         total.parse().map_err(|_| {
-            OperationError::new("WRONG_RESULT", format!("a cart's total is {total:?}"))
+            let problem = format!("the cart procedure returned {total:?}; expected a number");
+            OperationError::new("WRONG_RESULT", problem)
         })
     }
 
@@ -389,7 +390,10 @@ impl Session for CirrusSession {
             Some(result) if result.affected_rows == 1 => Ok(()),
             other => Err(OperationError::new(
                 "WRONG_RESULT",
-                format!("an update of one row has returned {other:?}"),
+                format!(
+                    "an UPDATE changed {} rows; expected 1",
+                    other.map_or(0, |result| result.affected_rows)
+                ),
             )),
         }
     }

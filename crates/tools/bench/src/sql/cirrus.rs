@@ -106,7 +106,7 @@ impl Databases for CirrusDatabases {
             1 => Ok(()),
             rows => Err(OperationError::new(
                 "WRONG_RESULT",
-                format!("{rows} rows with id {id}, not 1"),
+                format!("a SELECT found {rows} rows with id {id}; expected 1"),
             )),
         }
     }

@@ -95,11 +95,13 @@ impl Blocks {
     pub(super) fn next(&mut self) -> Result<Option<Block>, String> {
         while self.offset < self.header.file_bytes {
             let start = self.offset;
-            let damaged = |problem: String| format!("is damaged at byte {start}: {problem}");
+            let damaged = |problem: String| {
+                format!("is damaged at byte {start}: {problem}; import an intact copy of the file")
+            };
             match self.byte().map_err(damaged)? {
                 RECORD => return self.record(start).map(Some).map_err(damaged),
                 FREE => self.skip_free_block().map_err(damaged)?,
-                other => return Err(damaged(format!("no block begins with {other:#04x}"))),
+                other => return Err(damaged(format!("unknown block type {other:#04x}"))),
             }
         }
         Ok(None)
@@ -109,7 +111,7 @@ impl Blocks {
     fn skip_free_block(&mut self) -> Result<(), String> {
         let block_bytes = u64::from(u32::from_le_bytes(self.number()?));
         if block_bytes < FREE_HEAD_BYTES {
-            return Err(format!("a free block of {block_bytes} bytes"));
+            return Err(format!("a free block of {block_bytes} bytes is too short"));
         }
         self.skip(block_bytes - FREE_HEAD_BYTES)
     }

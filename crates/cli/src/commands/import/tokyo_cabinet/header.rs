@@ -112,7 +112,8 @@ impl Header {
         }
         if first_block < HEADER_BYTES as u64 || first_block > file_bytes {
             return Err(format!(
-                "is damaged: byte {FIRST_BLOCK_AT} says that records begin at byte {first_block}"
+                "is damaged: the header has an invalid record offset ({first_block}) at byte \
+                 {FIRST_BLOCK_AT}; import an intact copy of the file"
             ));
         }
         if bytes[FLAGS_AT] & (OPEN | FATAL) != 0 {

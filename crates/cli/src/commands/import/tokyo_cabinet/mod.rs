@@ -133,7 +133,8 @@ fn leaf_records(block: Block) -> Result<VecDeque<Result<Pair, String>>, String> 
     let offset = block.offset;
     let with_offset = |problem: String| format!("the page at byte {offset}: {problem}");
     let page = block.value.map_err(with_offset)?;
-    pages::records(&page).map_err(with_offset)
+    pages::records(&page)
+        .map_err(|problem| with_offset(format!("{problem}; import an intact copy of the file")))
 }
 
 /// Reads a number with seven bits in each byte, the least significant bits first. All bytes except

@@ -159,7 +159,7 @@ fn a_problem_says_what_and_where() {
         ),
         (
             &[(first, 0x11)],
-            format!("is damaged at byte {first}: no block begins with 0x11"),
+            format!("is damaged at byte {first}: unknown block type 0x11"),
         ),
         (
             &[(first, 0xB0), (first + 1, 0), (first + 2, 0)],

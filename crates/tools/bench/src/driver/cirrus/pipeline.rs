@@ -234,7 +234,7 @@ fn outcome(answer: Option<Outcome>) -> Result<Answer, OperationError> {
         }
         _ => Err(OperationError::new(
             "UNEXPECTED_ANSWER",
-            "an answer of another kind than the request",
+            "the reply has the wrong type; this is a bug in Cirrus, please report it",
         )),
     }
 }

@@ -66,7 +66,7 @@ async fn next_delivery(stream: &mut Stream) -> Delivery {
         Ok(outcome) => outcome,
         Err(_) => Err(OperationError::new(
             "NO_ANSWER",
-            "a watcher has not seen a put in time",
+            format!("a watcher was not notified of a put within {DELIVERY_MAX:?}"),
         )),
     };
     Delivery {
@@ -163,7 +163,7 @@ impl CirrusDriver {
 
         match next_outcome(&mut stream).await? {
             Outcome::Sql(_) => Ok(stream),
-            other => anyhow::bail!("a live query got {other:?}"),
+            other => anyhow::bail!("a live query returned no SQL result, but {other:?}"),
         }
     }
 
@@ -184,7 +184,7 @@ impl CirrusDriver {
             match next_outcome(&mut stream).await {
                 Ok(outcome) => OperationError::new(
                     "UNEXPECTED_ANSWER",
-                    format!("an idle live query got {outcome:?}"),
+                    format!("a live query on unchanged data received an update: {outcome:?}"),
                 ),
                 Err(error) => OperationError::new("BROKEN", error),
             }
@@ -216,7 +216,8 @@ impl CirrusDriver {
         let idling = streams.into_iter().map(|mut stream| async move {
             match next_change(&mut stream).await {
                 Ok(()) => {
-                    OperationError::new("UNEXPECTED_ANSWER", "an idle watcher has seen a change")
+                    let problem = "an idle watcher saw a change to keys that nobody should write";
+                    OperationError::new("UNEXPECTED_ANSWER", problem)
                 }
                 Err(error) => error,
             }
