@@ -46,14 +46,15 @@ impl ShadowedDeploy<'_> {
         let is_decided = |verdict: &ShadowVerdict| verdict.outcome() != ShadowOutcome::Pending;
         let before_stop = self.await_verdict(shadow_id, is_decided).await?;
         admin.stop_shadow(self.project, shadow_id).await?;
-        let findings = self
+        let last = self
             .await_verdict(shadow_id, |verdict| verdict.is_final)
             .await?;
+        let findings = choose_findings(&before_stop, &last);
         if self.format == Format::Table {
-            print_findings(&findings)?;
+            print_findings(findings)?;
         }
 
-        let objections = find_objections(&before_stop, &findings);
+        let objections = find_objections(&before_stop, findings);
         if objections.is_empty() {
             // The shadow says nothing about a release that somebody else has deployed meanwhile.
             let from_release = release.plan.map(|plan| plan.release_before);
@@ -65,7 +66,7 @@ impl ShadowedDeploy<'_> {
             let outcome = with_spinner(admin.deploy(request)).await;
             release = outcome.map_err(|error| with_advice(error, self.project))?;
         }
-        self.conclude(release, &findings, &objections)
+        self.conclude(release, findings, &objections)
     }
 
     /// Prints how the deploy has ended. `objections` say why the shadow has stopped it.
@@ -127,6 +128,23 @@ impl ShadowedDeploy<'_> {
             spinner.tick();
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+}
+
+/// Returns the findings to report, which usually are the last ones. But a node loses its findings
+/// when it restarts, for example because the candidate has crashed it. Then only the earlier
+/// findings say why the shadow has failed.
+fn choose_findings<'f>(
+    before_stop: &'f GetShadowResponse,
+    last: &'f GetShadowResponse,
+) -> &'f GetShadowResponse {
+    let earlier = before_stop.verdict.clone().unwrap_or_default();
+    let later = last.verdict.clone().unwrap_or_default();
+    let has_lost_calls = later.sampled_calls < earlier.sampled_calls;
+    if has_lost_calls && earlier.outcome() == ShadowOutcome::Failed {
+        before_stop
+    } else {
+        last
     }
 }
 
@@ -352,6 +370,23 @@ mod tests {
             }),
             ..GetShadowResponse::default()
         }
+    }
+
+    #[test]
+    fn a_restart_hides_no_failure_that_the_deploy_has_seen() {
+        let sample = |outcome, sampled_calls| {
+            let mut findings = findings(false, outcome);
+            findings.verdict.as_mut().unwrap().sampled_calls = sampled_calls;
+            findings
+        };
+        let failed = sample(ShadowOutcome::Failed, 5);
+        let passed = sample(ShadowOutcome::Passed, 5);
+        let drained = sample(ShadowOutcome::Failed, 7);
+        let restarted = sample(ShadowOutcome::Failed, 0);
+
+        assert_eq!(choose_findings(&failed, &restarted), &failed);
+        assert_eq!(choose_findings(&failed, &drained), &drained);
+        assert_eq!(choose_findings(&passed, &restarted), &restarted);
     }
 
     #[test]
