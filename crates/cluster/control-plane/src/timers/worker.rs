@@ -502,8 +502,13 @@ pub(super) fn report_turn(shard_id: u32, kind: &'static str, turn: &TimerTurn) {
     };
     metrics::counter!("cirrus_timer_attempts_total", "kind" => kind, "outcome" => outcome)
         .increment(1);
-    metrics::histogram!("cirrus_timer_lateness_seconds")
-        .record(Duration::from_millis(turn.late_ms));
+
+    // An attempt that was not admitted has not started. Its delay counts once it does.
+    let has_started = turn.pause_ms == 0;
+    if has_started {
+        metrics::histogram!("cirrus_timer_lateness_seconds")
+            .record(Duration::from_millis(turn.late_ms));
+    }
 }
 
 /// Returns a turn that has not run, after which its user is left out for a while.

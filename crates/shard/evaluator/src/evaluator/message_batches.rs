@@ -158,7 +158,7 @@ fn all_unbatched(request: &DeliverMessages) -> Evaluated {
 /// Returns the reply for a batch whose sender has used up its share of this node for a while.
 fn postponed(refusal: &Failure) -> Evaluated {
     reply_with(MessagesDelivered {
-        turns: vec![timers::postponed_turn(refusal, 0)],
+        turns: vec![timers::postponed_turn(refusal)],
         ..MessagesDelivered::default()
     })
 }

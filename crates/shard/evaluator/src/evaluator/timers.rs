@@ -81,7 +81,7 @@ pub(super) fn run(
         match admit(evaluator, claim) {
             Ok(running) => Some(running),
             Err(refusal) => {
-                let turn = postponed_turn(&refusal, late_ms);
+                let turn = postponed_turn(&refusal);
                 return Ok(evaluated(reply::Kind::TimerTurn(turn)));
             }
         }
@@ -244,11 +244,11 @@ fn admit(evaluator: &ShardEvaluator, claim: Claim<'_>) -> Result<Running, Failur
 }
 
 /// Returns the result of an attempt that was not admitted, which says how long to pause.
-pub(super) fn postponed_turn(refusal: &Failure, late_ms: u64) -> TimerTurn {
+pub(super) fn postponed_turn(refusal: &Failure) -> TimerTurn {
     let pause = refusal.retry_after.unwrap_or_default();
     TimerTurn {
         outcome: TimerOutcome::Postponed.into(),
-        late_ms,
+        late_ms: 0,
         took_us: 0,
         // Rounded up, so that the pause is not too short.
         pause_ms: pause.as_millis() as u64 + 1,
