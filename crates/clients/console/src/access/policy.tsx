@@ -68,8 +68,8 @@ export function Policy() {
         <>
           {!policy.enforced && (
             <Notice tone="warning">
-              This cluster checks no rights until an account has the role <code>admin</code>. Give that account a password: from then on,
-              every client must sign in.
+              This cluster checks no permissions until an account has the role <code>admin</code>. Give that account a password: from then
+              on, every client must sign in.
             </Notice>
           )}
           <Roles policy={policy} change={change} />

@@ -72,7 +72,11 @@ export function Loaded<T>({ query, children }: { query: Query<T>; children: (dat
 
 /** Its children ask nothing without the right, so they fill no audit log with denials. */
 export function Requires({ right, children }: { right: Right; children: ComponentChildren }) {
-  return useSession().may[right] ? <>{children}</> : <Empty title="You may not see this">{`It needs the right \`${right}\`.`}</Empty>;
+  return useSession().may[right] ? (
+    <>{children}</>
+  ) : (
+    <Empty title="You may not see this">{`This page needs the permission \`${right}\`.`}</Empty>
+  );
 }
 
 export function MissingNodes({ ids }: { ids: bigint[] }) {

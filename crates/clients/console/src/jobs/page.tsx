@@ -15,14 +15,14 @@ export function JobsPage() {
   if (missingRights.length === JOB_RIGHTS.length)
     return (
       <Page title="Jobs">
-        <Empty title="You may not see this">{`It needs one of the ${listed("right", missingRights)}.`}</Empty>
+        <Empty title="You may not see this">{`This page needs one of the ${listed("permission", missingRights)}.`}</Empty>
       </Page>
     );
   return (
     <Page title="Jobs">
       {missingRights.length > 0 && (
         <Notice tone="info">
-          <Prose text={`To see all kinds of jobs, you also need the ${listed("right", missingRights)}.`} />
+          <Prose text={`To see all kinds of jobs, you also need the ${listed("permission", missingRights)}.`} />
         </Notice>
       )}
       <Card title="Unfinished jobs">

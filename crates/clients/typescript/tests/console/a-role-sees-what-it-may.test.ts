@@ -56,13 +56,13 @@ test("on a secure cluster", async (context) => {
   await context.test("a read-only role is offered no change", async () => {
     const pages = {
       "users/ada": "ada@example.org",
-      "users/ada/timeline": "the right backup",
-      "users/ada/timers": "the right upload",
-      "users/ada/usage": "the right cluster",
-      top: "the right cluster",
-      jobs: "one of the rights backup, cluster, upload and schema",
-      "procedures/shop": "the right upload",
-      "access/roles": "the right access",
+      "users/ada/timeline": "the permission backup",
+      "users/ada/timers": "the permission upload",
+      "users/ada/usage": "the permission cluster",
+      top: "the permission cluster",
+      jobs: "one of the permissions backup, cluster, upload and schema",
+      "procedures/shop": "the permission upload",
+      "access/roles": "the permission access",
       "users/ada/databases": "a first note",
     };
     for (const [path, text] of Object.entries(pages)) {
@@ -117,7 +117,7 @@ test("on a secure cluster", async (context) => {
     await cirrus("role", "set", "reader", "allow read", "allow upload");
     await reader.go("jobs");
     await reader.page.reload();
-    await reader.sees("you also need the rights backup, cluster and schema");
+    await reader.sees("you also need the permissions backup, cluster and schema");
     await reader.sees("No job is running");
   });
 
