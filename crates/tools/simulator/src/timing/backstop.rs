@@ -37,6 +37,8 @@ const REPETITIONS: usize = 6;
 /// Longer than a node waits for its turn after a crash.
 const OUTAGE_TIME: Duration = Duration::from_secs(35);
 const STALL_EXPIRY_MS: i64 = 15 * 60_000;
+/// A node follows a jump of all clocks only after it has compared them, which it does every second.
+const EXPIRES_WITHIN: Duration = Duration::from_secs(5);
 const VOLLEYS_MAX: usize = 8;
 const TICK_INTERVAL_MS: u64 = 500;
 const BYSTANDER_PAUSE: Duration = Duration::from_millis(50);
@@ -188,12 +190,20 @@ fn check_stall_spares_majority(cluster: &mut Cluster, client: &Client) -> Result
 
 fn check_stall_expires(cluster: &mut Cluster, client: &Client) -> Result<()> {
     check_quarantined(query(cluster, client, "SELECT 1")?)?;
+    let active_before = settle(cluster)?.active().count();
 
     for host in cluster.hosts() {
         host.clock_ahead_ms
             .store(STALL_EXPIRY_MS, Ordering::Relaxed);
     }
-    cluster.run_for(2 * GOSSIP_TIME)?;
+    cluster.within(
+        EXPIRES_WITHIN,
+        "all nodes have lifted the stall",
+        |cluster| {
+            let incidents = agreed_incidents(cluster.hosts());
+            incidents.is_some_and(|incidents| incidents.active().count() < active_before)
+        },
+    )?;
     query(cluster, client, "SELECT 1")?.context("the stall has not expired")
 }
 
