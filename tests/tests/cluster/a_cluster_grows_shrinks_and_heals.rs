@@ -379,7 +379,7 @@ async fn nobody_removes_a_node_past_the_planner_or_fills_the_layout() -> TestRes
                 .context("accepted")?,
         );
     }
-    for text in ["only the catalog's leader", "an address has 200000 bytes"] {
+    for text in ["remove a node directly", "an address has 200000 bytes"] {
         assert!(
             refusals
                 .iter()
