@@ -53,9 +53,8 @@ pub(crate) async fn execute(
     let replies = response.results.pop().unwrap_or_default().replies;
     match replies.last().and_then(Reply::decode) {
         Some((reply, _length)) => Ok(reply),
-        None => Err(cirrus_client::Failure::internal(
-            "a node's reply is not valid RESP (the Redis protocol); this is a bug in Cirrus, \
-             please report it",
+        None => Err(cirrus_client::Failure::bug(
+            "a node's reply is not valid RESP (the Redis protocol)",
         )
         .into()),
     }

@@ -254,7 +254,13 @@ pub async fn run(
     let prunes = false;
     match tokio::time::timeout(AUDIT_FLUSH_BOUND, audit.flush(prunes)).await {
         Ok(Ok(_)) => {}
-        Ok(Err(failure)) => tracing::error!(%failure, "the last audit events are lost"),
+        Ok(Err(failure)) => {
+            tracing::error!(
+                %failure,
+                "the last audit events before the shutdown could not be written, and are lost; \
+                 check the disk that holds the audit log"
+            );
+        }
         Err(_) => tracing::warn!("the disk is slow, so the last audit events may be lost"),
     }
     if let Some(traces) = traces {

@@ -12,19 +12,15 @@ use crate::internal::v1::reply;
 /// contain users' data.
 #[cold]
 pub fn mismatched_reply() -> Failure {
-    Failure::internal(
-        "a node's response has the wrong type for the request; this is a bug in Cirrus, please \
-         report it",
-    )
+    Failure::bug("a node's response has the wrong type for the request")
 }
 
 /// Like [`mismatched_reply`], but quotes a stored failure, so that its cause is not lost.
 #[cold]
 pub fn unexpected_reply(kind: Option<reply::Kind>) -> Failure {
     match kind {
-        Some(reply::Kind::Failure(failure)) => Failure::internal(format!(
-            "a shard returned an unexpected error: {}: {}; this is a bug in Cirrus, please report \
-             it",
+        Some(reply::Kind::Failure(failure)) => Failure::bug(format!(
+            "a shard returned an unexpected error: {}: {}",
             failure.reason, failure.message
         )),
         _ => mismatched_reply(),

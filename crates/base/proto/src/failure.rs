@@ -122,13 +122,38 @@ impl Failure {
         Failure::new(Reason::Internal, message.to_string())
     }
 
+    /// Creates the failure for a state that Cirrus's own code should have made impossible. The
+    /// message says so first, because only Cirrus's developers understand the `detail`.
+    #[cold]
+    pub fn bug(detail: impl fmt::Display) -> Self {
+        Failure::internal(bug_report(detail))
+    }
+
+    /// Like [`Self::invalid_field`], for a field that only Cirrus's own code sets.
+    #[cold]
+    pub fn invalid_internal_field(field: &str, problem: impl fmt::Display) -> Self {
+        let detail = format!("the field `{field}` of an internal request {problem}");
+        Failure::new(Reason::InvalidField, bug_report(detail)).with("field", field)
+    }
+
+    /// Creates the failure for a request between nodes whose kind this node does not know.
+    #[cold]
+    pub fn unknown_kind() -> Self {
+        Failure::invalid_field(
+            "kind",
+            "this node does not know the kind of another node's request; check that all nodes run \
+             the same Cirrus version, and otherwise report this as a bug",
+        )
+    }
+
     /// Creates the failure for a shard's stored data that is malformed. Storage has not reported a
     /// damaged block, so no repair starts by itself.
     #[cold]
     pub fn corrupt(problem: impl fmt::Display) -> Self {
         Failure::internal(format!(
-            "{problem}; stored data may be corrupt, so run `cirrus cluster verify`: if a replica \
-             differs, follow docs/operations/troubleshooting.md, and otherwise report this as a bug"
+            "stored data may be corrupt, so run `cirrus cluster verify`. If a replica differs, \
+             follow docs/operations/troubleshooting.md. Otherwise, report a bug with this detail \
+             for Cirrus's developers: {problem}"
         ))
     }
 
@@ -256,6 +281,14 @@ impl From<crate::v1::Failure> for Failure {
             retry_after,
         }
     }
+}
+
+/// Returns the message of a failure that a bug in Cirrus has caused.
+fn bug_report(detail: impl fmt::Display) -> String {
+    format!(
+        "the request failed because of a bug in Cirrus; please report the bug with this detail \
+         for Cirrus's developers: {detail}"
+    )
 }
 
 #[cfg(test)]

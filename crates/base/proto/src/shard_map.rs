@@ -168,10 +168,9 @@ impl StoredLayout {
         for plan in self.planned_splits.iter().take(planned) {
             let actual = map.split(plan.shard_id)?;
             if actual.new_shard_id != plan.new_shard_id || actual.slots != plan.slots {
-                return Err(Failure::invalid_field(
+                return Err(Failure::invalid_internal_field(
                     "layout",
-                    "a planned shard split is inconsistent with the earlier splits; this is a bug \
-                     in Cirrus, please report it",
+                    "has a split that is inconsistent with the earlier splits",
                 ));
             }
         }

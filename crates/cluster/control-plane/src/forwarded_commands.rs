@@ -32,10 +32,9 @@ impl ForwardedCommands {
     pub async fn check_forwarded(&self, shard_id: u32, command: &Command) -> Result<(), Failure> {
         let properties = cirrus_kv::describe(command).properties();
         if properties.is_leaders_own {
-            return Err(Failure::invalid_field(
+            return Err(Failure::invalid_internal_field(
                 "command",
-                "is internal to a shard's leader, and cannot be forwarded by another node; this is \
-                 a bug in Cirrus, please report it",
+                "is internal to a shard's leader, and cannot be forwarded by another node",
             ));
         }
 
@@ -48,11 +47,9 @@ impl ForwardedCommands {
         }
 
         if !properties.shards.include(shard_id) {
-            let problem = format!(
-                "shard {shard_id} does not accept this kind of command; this is a bug in Cirrus, \
-                 please report it"
-            );
-            return Err(Failure::invalid_field("shard_id", problem));
+            let problem =
+                format!("is {shard_id}, but that shard does not accept this kind of command");
+            return Err(Failure::invalid_internal_field("shard_id", problem));
         }
         Ok(())
     }

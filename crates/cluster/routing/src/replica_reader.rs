@@ -84,7 +84,7 @@ impl ReplicaReader {
     ) -> Result<HistoryAnswer, Failure> {
         self.cluster.check_knows_cluster()?;
         let Some(kind) = request.kind else {
-            return Err(Failure::invalid_field("kind", "one must be set"));
+            return Err(Failure::unknown_kind());
         };
 
         let mut answer = HistoryAnswer::default();
@@ -163,9 +163,7 @@ impl ReplicaReader {
         match task.join_next().await {
             Some(Ok(result)) => result,
             Some(Err(join_error)) => Err(Failure::internal(join_error)),
-            None => Err(Failure::internal(
-                "a read ended without a result; this is a bug in Cirrus, please report it",
-            )),
+            None => Err(Failure::bug("a read ended without a result")),
         }
     }
 

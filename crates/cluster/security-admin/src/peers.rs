@@ -132,10 +132,7 @@ impl SecurityPeers {
         deadline: Instant,
     ) -> Result<SecurityAnswer, Failure> {
         let mut answer = SecurityAnswer::default();
-        match request
-            .kind
-            .ok_or_else(|| Failure::invalid_field("kind", "one must be set"))?
-        {
+        match request.kind.ok_or_else(Failure::unknown_kind)? {
             Question::DescribeAfter(index) => {
                 self.records.learn_rights_at(index, deadline).await?;
                 answer.node = Some(self.state.describe_security());

@@ -166,8 +166,9 @@ impl KeyRings {
         let lacks_erasure = |(leaf, generation)| ring.generation(leaf) < generation;
         if theirs.key_ring_id == ring.id() && generations().any(lacks_erasure) {
             tracing::warn!(
-                "the key ring predates a user's erasure in the archive, so the erasure is \
-                 repeated. Destroy your copy of this key ring"
+                "the key ring (the file of encryption keys) that you restored with still has the \
+                 key of an erased user, so Cirrus erases that user again. Destroy your copy of \
+                 this key ring"
             );
             self.next_key_ring(|record| add_erasures(record, generations()))
                 .await?;

@@ -166,9 +166,8 @@ impl<'a> Attempt<'a> {
             };
         }
 
-        Ending::failed(Failure::internal(
-            "the command still needs other shards, although its procedure no longer runs; this is \
-             a bug in Cirrus, please report it",
+        Ending::failed(Failure::bug(
+            "the command still needs other shards, although its procedure no longer runs",
         ))
     }
 

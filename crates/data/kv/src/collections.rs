@@ -139,9 +139,8 @@ pub fn stage(
         let (set, number) = match PageSet::parse(&page.key) {
             Some((set, Some(number))) if *set.user == *user => (set, number),
             _ => {
-                let problem = "must belong to the user's collections; this is a bug in Cirrus, \
-                               please report it";
-                return Err(Failure::invalid_field("pages", problem));
+                let problem = "must belong to the user's collections";
+                return Err(Failure::invalid_internal_field("pages", problem));
             }
         };
 

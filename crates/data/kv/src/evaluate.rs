@@ -20,9 +20,8 @@ use crate::{Transaction, archiving, backfill_marks, split, sweep, timers};
 pub fn evaluate(command: &Command, transaction: &mut Transaction<'_>) -> Result<Reply, Failure> {
     match try_evaluate(command, transaction)? {
         Some(kind) => Ok(Reply { kind: Some(kind) }),
-        None => Err(Failure::internal(
-            "the key-value engine cannot run this type of command; this is a bug in Cirrus, please \
-             report it",
+        None => Err(Failure::bug(
+            "the key-value engine cannot run this type of command",
         )),
     }
 }
@@ -41,9 +40,7 @@ pub fn try_evaluate(
 }
 
 fn no_sql(_: &SqlExecuteRequest, _: &mut Transaction<'_>) -> Result<SqlExecuteResponse, Failure> {
-    Err(Failure::internal(
-        "the key-value engine cannot run SQL; this is a bug in Cirrus, please report it",
-    ))
+    Err(Failure::bug("the key-value engine cannot run SQL"))
 }
 
 fn run(

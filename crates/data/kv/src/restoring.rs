@@ -182,10 +182,9 @@ pub fn publish(
     transaction.raise_limits(USER_WRITE_SET_BYTES_MAX);
     for effect in effects {
         if routing_key(&effect.key) != user {
-            return Err(Failure::invalid_field(
+            return Err(Failure::invalid_internal_field(
                 "keys",
-                "must all belong to the user that is being restored; this is a bug in Cirrus, \
-                 please report it",
+                "must all belong to the user that is being restored",
             ));
         }
         restore_key(user, token, effect, transaction)?;

@@ -102,9 +102,9 @@ struct Halves {
 /// Divides the slots. Fails with `INVALID_FIELD` if there are fewer than two.
 fn halves(request: &SplitShard, head: &ShardHead) -> Result<Halves, Failure> {
     let Some([lower, upper]) = request.slots.and_then(SlotRange::halves) else {
-        return Err(Failure::invalid_field(
+        return Err(Failure::invalid_internal_field(
             "slots",
-            "must be two or more to split the shard; this is a bug in Cirrus, please report it",
+            "must be two or more to split the shard",
         ));
     };
 
@@ -136,11 +136,10 @@ pub(crate) fn split(
         }
         if Some(own_slots.range()) != request.slots {
             let problem = format!(
-                "must equal the shard's current slots, {}; this is a bug in Cirrus, please report \
-                 it",
+                "must equal the shard's current slots, {}",
                 own_slots.range()
             );
-            return Err(Failure::invalid_field("slots", problem));
+            return Err(Failure::invalid_internal_field("slots", problem));
         }
     }
 

@@ -293,9 +293,7 @@ impl Runtime {
         self.cache_library(library)?;
         self.warm_up()?;
         let Some(machine) = &self.machine else {
-            return Err(Failure::internal(
-                "the Lua runtime has no virtual machine; this is a bug in Cirrus, please report it",
-            ));
+            return Err(Failure::bug("the Lua runtime has no virtual machine"));
         };
 
         if let Some(seed) = self.platform.simulated_seed() {
@@ -704,10 +702,7 @@ fn report_panic(invocation: &Invocation<'_>) -> Failure {
         function,
         "a procedure call panicked; this is a bug in Cirrus, please report it"
     );
-    Failure::internal(format!(
-        "{library}.{function} failed because of an internal error in the Lua runtime; this is a \
-         bug in Cirrus, please report it"
-    ))
+    Failure::bug(format!("the Lua runtime panicked in {library}.{function}"))
 }
 
 /// Converts the error with which a script has ended. `raised` is [`Access::raised`].

@@ -513,11 +513,10 @@ impl UnitRun<'_> {
         let spec = table::find(words)?;
         if spec.kind == Kind::Write && self.run.request.needs_no_space {
             let problem = format!(
-                "must not be set for {}, which may need disk space; this is a bug in Cirrus, \
-                 please report it",
+                "must not be set for {}, which may need disk space",
                 spec.name
             );
-            return Err(Failure::invalid_field("needs_no_space", problem).into());
+            return Err(Failure::invalid_internal_field("needs_no_space", problem).into());
         }
 
         if spec.is_callable() {
@@ -548,11 +547,9 @@ impl UnitRun<'_> {
         let run = self.run;
         let Some(scripts) = &mut self.scripts else {
             context.transaction().require_own_thread()?;
-            return Err(Failure::internal(
-                "a script ran on a path that does not support scripts; this is a bug in Cirrus, \
-                 please report it",
-            )
-            .into());
+            return Err(
+                Failure::bug("a script ran on a path that does not support scripts").into(),
+            );
         };
 
         // The request's own key may be that of another command, which was only sent together with

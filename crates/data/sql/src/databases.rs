@@ -765,9 +765,7 @@ impl Databases {
         };
 
         let File::Pages(pages) = running.file.into_inner() else {
-            return Err(Failure::internal(
-                "a request's file became an image; this is a bug in Cirrus, please report it",
-            ));
+            return Err(Failure::bug("a request's file became an image"));
         };
         let written = pages.into_written();
         let may_store_strings = facts.double_quoted_strings && !written.pages.is_empty();

@@ -164,10 +164,7 @@ fn add_if_matching(
     stored: &[u8],
 ) -> Result<DatabaseId, Failure> {
     let Some(id) = database_of_entry(key) else {
-        return Err(Failure::internal(
-            "a stored database record has a malformed key; this is a bug in Cirrus, please report \
-             it",
-        ));
+        return Err(Failure::bug("a stored database record has a malformed key"));
     };
     if filter.matches(&id) {
         let entry = decode_entry(stored)?;

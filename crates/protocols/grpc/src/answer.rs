@@ -60,11 +60,9 @@ fn with_headers(body: AnswerBody, leader_address: Option<String>) -> Result<Answ
     let mut answer = Response::new(body);
     answer.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
     if let Some(address) = leader_address {
-        let address = address.parse().map_err(|_| {
-            Failure::internal(
-                "the leader's address is not ASCII; this is a bug in Cirrus, please report it",
-            )
-        })?;
+        let address = address
+            .parse()
+            .map_err(|_| Failure::bug("the leader's address is not ASCII"))?;
         answer.headers_mut().insert(LEADER_METADATA, address);
     }
     Ok(answer)

@@ -97,11 +97,10 @@ impl Ingress {
         bytes_max: impl FnOnce(&Gateway) -> usize,
     ) -> Result<Received, Failure> {
         let (parts, body) = request.into_parts();
-        let ConnectInfo(HttpConnection(connection)) = parts.extensions.get().ok_or_else(|| {
-            Failure::internal(
-                "the request has no connection; this is a bug in Cirrus, please report it",
-            )
-        })?;
+        let ConnectInfo(HttpConnection(connection)) = parts
+            .extensions
+            .get()
+            .ok_or_else(|| Failure::bug("the request has no connection"))?;
 
         self.hosts.admit(&parts.headers, connection.certificate())?;
         let gateway = self

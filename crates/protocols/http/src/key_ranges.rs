@@ -64,10 +64,7 @@ pub(super) async fn count(mut request: ApiRequest) -> Result<Response, Problem> 
 
     let mut responses = request.serve(operation).await?;
     let Some(response) = responses.next().await.transpose()? else {
-        return Err(Failure::internal(
-            "the count ended without a result; this is a bug in Cirrus, please report it",
-        )
-        .into());
+        return Err(Failure::bug("the count ended without a result").into());
     };
 
     let mut object = cursor_object(&response.cursor);

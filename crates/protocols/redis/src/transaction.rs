@@ -138,10 +138,7 @@ impl Transaction {
             Some((Reply::Array(tokens), _)) => tokens,
             Some((refusal, _)) => return Ok(refusal),
             None => {
-                return Err(Failure::internal(
-                    "the reply to WATCH is malformed; this is a bug in Cirrus, please report it",
-                )
-                .into());
+                return Err(Failure::bug("the reply to WATCH is malformed").into());
             }
         };
 

@@ -126,12 +126,8 @@ impl KeyRing {
     /// # Errors
     /// INTERNAL if it is malformed.
     pub fn from_stored(stored: &StoredKeyRing) -> Result<KeyRing, Failure> {
-        let malformed = || {
-            Failure::internal(
-                "the cluster's encryption keys (the key ring) are malformed; this is a bug in \
-                 Cirrus, please report it",
-            )
-        };
+        let malformed =
+            || Failure::bug("the cluster's encryption keys (the key ring) are malformed");
 
         let mut subtrees = BTreeMap::new();
         for bytes in stored.subtrees.chunks(SUBTREE_BYTES) {

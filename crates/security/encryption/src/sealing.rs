@@ -102,12 +102,9 @@ impl KeyRing {
         plain: &[u8],
     ) -> Result<Bytes, Failure> {
         let leaf = self.leaf(user);
-        let secret = self.prepared_key(leaf).ok_or_else(|| {
-            Failure::internal(
-                "the key ring lacks a user's encryption key; this is a bug in Cirrus, please \
-                 report it",
-            )
-        })?;
+        let secret = self
+            .prepared_key(leaf)
+            .ok_or_else(|| Failure::bug("the key ring lacks a user's encryption key"))?;
         let header = [
             SEALED_MARK,
             &leaf.to_be_bytes(),

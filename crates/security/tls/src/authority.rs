@@ -174,7 +174,8 @@ impl Authority {
     pub fn issue(&self, order: &Order<'_>) -> io::Result<IssuedCertificate> {
         if order.hosts.len() > HOSTS_MAX {
             return Err(invalid(format!(
-                "{} hosts, above the limit of {HOSTS_MAX}",
+                "the certificate would name {} hosts, above the limit of {HOSTS_MAX}; list fewer \
+                 hosts",
                 order.hosts.len()
             )));
         }

@@ -44,7 +44,11 @@ pub(crate) fn force_after_timeout(
             restart_process()
         });
         if let Err(error) = forced {
-            tracing::error!(%error, "cannot start the thread that forces the node's restart");
+            tracing::error!(
+                %error,
+                "cannot start the thread that forces the node's restart; if the node does not \
+                 restart by itself, kill the node and start it again"
+            );
         }
     });
 }

@@ -201,7 +201,7 @@ impl NodeService {
                     Box::pin(node.security().peers().answer_security(request, deadline)).await?;
                 execute_response::Kind::Security(response)
             }
-            None => return Err(Failure::invalid_field("kind", "one must be set")),
+            None => return Err(Failure::unknown_kind()),
         };
 
         // Only the answer to a command has an index.

@@ -66,12 +66,10 @@ pub(crate) fn change_backups(
         ));
     }
 
-    let backups = command.backups.as_ref().ok_or_else(|| {
-        Failure::invalid_field(
-            "backups",
-            "is missing; this is a bug in Cirrus, please report it",
-        )
-    })?;
+    let backups = command
+        .backups
+        .as_ref()
+        .ok_or_else(|| Failure::invalid_internal_field("backups", "is missing"))?;
     if backups.targets.len() > TARGETS_MAX {
         let problem = format!(
             "has {} URLs, the limit is {TARGETS_MAX}",

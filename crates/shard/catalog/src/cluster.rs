@@ -110,12 +110,10 @@ pub(crate) fn create_cluster(
     command: &pb::CreateCluster,
     transaction: &mut Transaction<'_>,
 ) -> Result<reply::Kind, Failure> {
-    let founding = command.founding.as_ref().ok_or_else(|| {
-        Failure::invalid_field(
-            "founding",
-            "is missing; this is a bug in Cirrus, please report it",
-        )
-    })?;
+    let founding = command
+        .founding
+        .as_ref()
+        .ok_or_else(|| Failure::invalid_internal_field("founding", "is missing"))?;
     if Reads::get(transaction, CLUSTER_KEY)?.is_some() {
         return Ok(reply::Kind::Done(pb::Done {}));
     }

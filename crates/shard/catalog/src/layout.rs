@@ -45,12 +45,10 @@ pub(crate) fn change_layout(
         ));
     }
 
-    let mut layout = command.layout.clone().ok_or_else(|| {
-        Failure::invalid_field(
-            "layout",
-            "is missing; this is a bug in Cirrus, please report it",
-        )
-    })?;
+    let mut layout = command
+        .layout
+        .clone()
+        .ok_or_else(|| Failure::invalid_internal_field("layout", "is missing"))?;
     let before = read(transaction)?;
     // The command carries the version of the layout that its sender has read.
     if layout.version != before.version {

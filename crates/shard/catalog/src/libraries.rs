@@ -93,11 +93,8 @@ pub(crate) fn in_load_order(
 pub fn version(reads: &dyn Reads, name: &str, version: u64) -> Result<Versioned, Failure> {
     if let Some(header) = reads.get(&version_key(VERSION_PREFIX, name, version))? {
         let Some(source) = reads.get(&version_key(SOURCE_PREFIX, name, version))? else {
-            let text = format!(
-                "the catalog has {name} version {version} without its source; this is a bug in \
-                 Cirrus, please report it"
-            );
-            return Err(Failure::internal(text));
+            let text = format!("the catalog has {name} version {version} without its source");
+            return Err(Failure::bug(text));
         };
         return Ok(Versioned {
             header: decode("library version", header)?,
@@ -363,12 +360,9 @@ impl Active {
     }
 
     pub(super) fn new(stored: pb::StoredLibrary) -> Result<Self, Failure> {
-        let header = stored.library.ok_or_else(|| {
-            Failure::internal(
-                "the catalog has a library without a header; this is a bug in Cirrus, please \
-                 report it",
-            )
-        })?;
+        let header = stored
+            .library
+            .ok_or_else(|| Failure::bug("the catalog has a library without a header"))?;
 
         // An entry without a history has one version, which has been active since its upload.
         let predates_versions = stored.history.is_none();

@@ -27,11 +27,8 @@ pub fn read(reads: &dyn Reads, header: &Library) -> Result<Vec<LuaModule>, Failu
 
     let Library { name, version, .. } = header;
     let Some(stored) = reads.get(&version_key(MODULES_PREFIX, name, *version))? else {
-        let text = format!(
-            "the catalog has {name} version {version} without its modules; this is a bug in \
-             Cirrus, please report it"
-        );
-        return Err(Failure::internal(text));
+        let text = format!("the catalog has {name} version {version} without its modules");
+        return Err(Failure::bug(text));
     };
     let stored: StoredModules = decode("list of modules", stored)?;
     Ok(stored.modules)

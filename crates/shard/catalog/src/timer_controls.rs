@@ -152,10 +152,7 @@ pub fn change(
         Some(Change::ForgetUsers(erased)) => forget_users(&erased.users, transaction)?,
         Some(Change::RemoveExpired(_)) => remove_expired(transaction)?,
         None => {
-            return Err(Failure::invalid_field(
-                "change",
-                "must be set; this is a bug in Cirrus, please report it",
-            ));
+            return Err(Failure::invalid_internal_field("change", "must be set"));
         }
     };
     Ok(reply::Kind::TimersControlled(Box::new(outcome)))

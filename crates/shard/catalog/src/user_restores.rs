@@ -115,9 +115,7 @@ fn find(reads: &dyn Reads, restore_id: u64) -> Result<Option<StoredUserRestore>,
 fn plan_of(reads: &dyn Reads, restore_id: u64) -> Result<UserRestorePlan, Failure> {
     match reads.get(&plan_key(restore_id))? {
         Some(stored) => decode("plan of a restore of users", stored),
-        None => Err(Failure::internal(
-            "a running restore of users has no plan; this is a bug in Cirrus, please report it",
-        )),
+        None => Err(Failure::bug("a running restore of users has no plan")),
     }
 }
 
@@ -131,10 +129,7 @@ pub fn change(
     transaction: &mut Transaction<'_>,
 ) -> Result<reply::Kind, Failure> {
     let Some(change) = &command.change else {
-        return Err(Failure::invalid_field(
-            "change",
-            "must be set; this is a bug in Cirrus, please report it",
-        ));
+        return Err(Failure::invalid_internal_field("change", "must be set"));
     };
     let restore_id = command.restore_id;
 

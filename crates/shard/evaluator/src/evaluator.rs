@@ -421,11 +421,7 @@ impl ShardEvaluator {
         transaction: &mut Transaction<'_>,
     ) -> Result<reply::Kind, Stopped> {
         let Some(request) = &read.request else {
-            return Err(Failure::invalid_field(
-                "request",
-                "must be set; this is a bug in Cirrus, please report it",
-            )
-            .into());
+            return Err(Failure::invalid_internal_field("request", "must be set").into());
         };
 
         let (response, reads) = self.calls.read(

@@ -520,12 +520,7 @@ impl Unit {
         self.activity.begin_commit()?;
         let step = self.step(Step::Finish(Box::new(finish)));
         let executed = self.shard.execute(step, step_deadline()).await?;
-        result_of(executed).ok_or_else(|| {
-            Failure::internal(
-                "a large Redis command returned no result; this is a bug in Cirrus, please report \
-                 it",
-            )
-        })
+        result_of(executed).ok_or_else(|| Failure::bug("a large Redis command returned no result"))
     }
 
     /// Frees the replaced pages at once if they count towards a quota. A removal would otherwise

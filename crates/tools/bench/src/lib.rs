@@ -144,7 +144,9 @@ async fn on_own_threads<R: Send + 'static>(
             // The receiver is gone only if the whole run was cancelled.
             drop(sender.send(outcome));
         })?;
-    receiver.await.context("the load generator's thread died")?
+    receiver
+        .await
+        .context("the benchmark's thread panicked; report this as a bug")?
 }
 
 /// Maximum number of blocking threads: enough for the maximum number of database clients, and a few

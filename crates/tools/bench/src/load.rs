@@ -425,7 +425,9 @@ pub(crate) async fn finish(clients: Vec<JoinHandle<()>>) -> anyhow::Result<usize
     let mut unanswered = 0;
     for mut client in clients {
         match tokio::time::timeout_at(deadline, &mut client).await {
-            Ok(outcome) => outcome.context("a client of the load generator died")?,
+            Ok(outcome) => {
+                outcome.context("a client of the benchmark panicked; report this as a bug")?
+            }
             Err(_) => {
                 client.abort();
                 unanswered += 1;

@@ -55,7 +55,11 @@ impl Process {
             .spawn()?;
 
         let pid = child.id().ok_or_else(|| {
-            io::Error::other("the process exited immediately; check the node's log")
+            let node_id = plan.node_id;
+            let log = plan.log.display();
+            io::Error::other(format!(
+                "node {node_id} exited right after its start; see {log}"
+            ))
         })?;
         Ok(Process {
             plan: plan.clone(),

@@ -187,10 +187,7 @@ impl Collections {
     async fn check_is_no_leftover(&self, key: &Bytes) -> Result<(), ClientError> {
         let reply = self.run(key, with_key(key, &["PTTL".into()]), None).await?;
         let Reply::Integer(remaining_ms) = reply else {
-            return Err(Failure::internal(
-                "the reply to PTTL is malformed; this is a bug in Cirrus, please report it",
-            )
-            .into());
+            return Err(Failure::bug("the reply to PTTL is malformed").into());
         };
 
         // The number is negative if the key has no expiry.
@@ -324,10 +321,7 @@ impl Collections {
             .run(key, with_key(key, &["WATCH".into()]), None)
             .await?;
         let &[Reply::Integer(token)] = reply.elements() else {
-            return Err(Failure::internal(
-                "the reply to WATCH is malformed; this is a bug in Cirrus, please report it",
-            )
-            .into());
+            return Err(Failure::bug("the reply to WATCH is malformed").into());
         };
 
         // The token of a key with a value is its version.

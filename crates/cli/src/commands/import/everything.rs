@@ -382,9 +382,8 @@ async fn is_present(client: &Client, line: &Line) -> Result<bool, ClientError> {
         | Line::Database { .. }
         | Line::Timer(_)
         | Line::Message(_)
-        | Line::End { .. } => Err(Failure::internal(
-            "the import cannot check whether this line's item already exists; this is a bug in \
-             Cirrus, please report it",
+        | Line::End { .. } => Err(Failure::bug(
+            "the import cannot check whether this line's item already exists",
         )
         .into()),
     }
@@ -510,11 +509,9 @@ async fn define(client: &Client, line: Line) -> Result<Effect, ClientError> {
         | Line::Database { .. }
         | Line::Timer(_)
         | Line::Message(_)
-        | Line::End { .. } => Err(Failure::internal(
-            "the import mistook this line for a definition; this is a bug in Cirrus, please \
-             report it",
-        )
-        .into()),
+        | Line::End { .. } => {
+            Err(Failure::bug("the import mistook this line for a definition").into())
+        }
     }
 }
 

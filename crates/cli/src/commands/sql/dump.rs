@@ -266,8 +266,9 @@ impl Dump<'_> {
         let Object {
             kind, name, sql, ..
         } = object;
-        let terminator =
-            terminator(sql).with_context(|| format!("the statement of {name} has no end"))?;
+        let terminator = terminator(sql).with_context(|| {
+            format!("cannot dump {name}, because its CREATE statement is not complete SQL")
+        })?;
         writeln!(self.out, "{sql}{terminator}")?;
 
         // The statement above may not reproduce its string literals exactly: invalid bytes were

@@ -243,7 +243,12 @@ impl Backstop {
                 Err(elapsed) => Err(Failure::internal(elapsed)),
             };
             if let Err(failure) = stored {
-                tracing::error!(%failure, "restarting, although the incident could not be stored");
+                tracing::error!(
+                    %failure,
+                    "this node restarts to recover from crashed or stuck code, but could not store \
+                     the quarantine of that code, so the code may run again; check this node's \
+                     disk"
+                );
             }
             lease
         })
@@ -272,7 +277,11 @@ impl Backstop {
                 }
                 self.postponements.fetch_add(1, Ordering::Relaxed);
             } else if began.elapsed() >= TURN_TIMEOUT {
-                tracing::warn!("restarting, although another node may also be restarting");
+                tracing::warn!(
+                    "this node restarts to recover from crashed or stuck code, although another \
+                     node may also be restarting; shards may be unavailable until one of the nodes \
+                     is back"
+                );
                 return self.leases.claim();
             }
             sleep(Duration::from_millis(rand::random_range(TURN_BACKOFF_MS))).await;

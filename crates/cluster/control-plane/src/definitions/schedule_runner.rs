@@ -395,9 +395,8 @@ async fn propose(shard: &Shard, user: &[u8], turn: RunSchedule) -> Result<Schedu
         .await?;
     match executed.reply.kind {
         Some(reply::Kind::ScheduleTurn(turn)) => Ok(*turn),
-        _ => Err(Failure::internal(
-            "running a schedule returned the wrong type of reply; this is a bug in Cirrus, please \
-             report it",
+        _ => Err(Failure::bug(
+            "running a schedule returned the wrong type of reply",
         )),
     }
 }

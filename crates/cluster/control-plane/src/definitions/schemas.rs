@@ -102,12 +102,7 @@ impl Definitions {
         let answer = self.router.ask_catalog(query, deadline).await?;
         let result = pb::SqlGetSchemaResult::try_from(answer)?;
 
-        let missing = || {
-            Failure::internal(
-                "the cluster's response lacks the requested schema; this is a bug in Cirrus, \
-                 please report it",
-            )
-        };
+        let missing = || Failure::bug("the cluster's response lacks the requested schema");
         result.schema.ok_or_else(missing)
     }
 

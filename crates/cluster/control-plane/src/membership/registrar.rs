@@ -282,12 +282,7 @@ pub(super) fn has_same_data(one: &Node, other: &Node) -> bool {
 
 /// Checks and converts the identity that another node has sent.
 pub(crate) fn parse_node(node: Option<MemberNode>) -> Result<Node, Failure> {
-    let node = node.ok_or_else(|| {
-        Failure::invalid_field(
-            "node",
-            "is missing; this is a bug in Cirrus, please report it",
-        )
-    })?;
+    let node = node.ok_or_else(|| Failure::invalid_internal_field("node", "is missing"))?;
     check_stated_address("address", &node.address)?;
     check_stated_address("http_address", &node.http_address)?;
     Node::try_from(node).map_err(|error| Failure::invalid_field("node", error.to_string()))

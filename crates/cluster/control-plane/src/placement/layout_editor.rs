@@ -146,12 +146,10 @@ impl LayoutEditor {
         };
         let before = catalog::layout(&replica.view())?;
 
-        let after = change.layout.as_ref().ok_or_else(|| {
-            Failure::invalid_field(
-                "layout",
-                "is missing; this is a bug in Cirrus, please report it",
-            )
-        })?;
+        let after = change
+            .layout
+            .as_ref()
+            .ok_or_else(|| Failure::invalid_internal_field("layout", "is missing"))?;
         check_sizes(after).map_err(|problem| Failure::invalid_field("layout", problem))?;
         if after.version != before.version {
             return Err(Failure::new(

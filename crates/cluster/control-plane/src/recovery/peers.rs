@@ -55,7 +55,7 @@ impl RecoveryPeers {
     ) -> Result<RecoveryAnswer, Failure> {
         self.cluster.check_knows_cluster()?;
         let Some(kind) = request.kind else {
-            return Err(Failure::invalid_field("kind", "one must be set"));
+            return Err(Failure::unknown_kind());
         };
 
         match kind {

@@ -162,12 +162,7 @@ impl Excerpt {
         self.owners
             .get(owner)
             .map(|owner| &owner.data)
-            .ok_or_else(|| {
-                Failure::internal(
-                    "the past data of a requested user was not loaded; this is a bug in Cirrus, \
-                     please report it",
-                )
-            })
+            .ok_or_else(|| Failure::bug("the past data of a requested user was not loaded"))
     }
 
     /// Returns the owners in these slots.

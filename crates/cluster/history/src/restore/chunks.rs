@@ -219,10 +219,7 @@ impl ChunkLoader {
     /// ARCHIVE_DAMAGED; those of commands.
     pub async fn load_chunk(&self, request: &LoadChunk) -> Result<(), Failure> {
         let (Some(base), Some(chunk)) = (&request.base, &request.chunk) else {
-            return Err(Failure::invalid_field(
-                "chunk",
-                "is missing; this is a bug in Cirrus, please report it",
-            ));
+            return Err(Failure::invalid_internal_field("chunk", "is missing"));
         };
         let layout = self.cluster.layout();
         let is_current = layout.restore_token() == request.restore_token;

@@ -247,10 +247,7 @@ impl DesiredState {
     /// Returns a wanted database's pages, in parts.
     pub(super) fn parts(&self, id: &DatabaseId) -> Result<Vec<StagedPages>, Failure> {
         let DesiredDatabase { source_id, entry } = self.databases.get(id).ok_or_else(|| {
-            Failure::internal(
-                "the restore tried to load a database that it had not selected; this is a bug in \
-                 Cirrus, please report it",
-            )
+            Failure::bug("the restore tried to load a database that it had not selected")
         })?;
         let prefix = cirrus_sql::page_prefix(source_id, entry.page_set);
 

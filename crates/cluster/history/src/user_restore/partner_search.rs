@@ -462,12 +462,9 @@ impl Window {
         }
 
         // The user has not changed since.
-        let end = self.cursor_of(user).ok_or_else(|| {
-            Failure::internal(
-                "the restore has not read a user's history; this is a bug in Cirrus, please \
-                 report it",
-            )
-        })?;
+        let end = self
+            .cursor_of(user)
+            .ok_or_else(|| Failure::bug("the restore has not read a user's history"))?;
         let next = ChangeAddress {
             shard_id: end.shard_id,
             index: end.index + 1,

@@ -79,11 +79,9 @@ impl<S, H: RequestHandler> RequestReceiver<S, H> {
 
         let unanswered = self.running.len() + self.unsent.len() + batch.requests.len();
         if unanswered > REQUESTS_MAX {
-            let problem = format!(
-                "another node has sent {unanswered} pending requests, above the limit of \
-                 {REQUESTS_MAX}; this is a bug in Cirrus, please report it"
-            );
-            return Err(Failure::invalid_field("requests", problem));
+            let problem =
+                format!("makes {unanswered} pending requests, above the limit of {REQUESTS_MAX}");
+            return Err(Failure::invalid_internal_field("requests", problem));
         }
         if self.phase == Phase::Open && !self.handler.admit(batch.requests.len()) {
             self.phase = Phase::Closing;
@@ -91,12 +89,8 @@ impl<S, H: RequestHandler> RequestReceiver<S, H> {
 
         for request in batch.requests {
             if self.running.contains_key(&request.id) {
-                let problem = format!(
-                    "request {} from another node is running already; this is a bug in Cirrus, \
-                     please report it",
-                    request.id
-                );
-                return Err(Failure::invalid_field("id", problem));
+                let problem = format!("is {}, which is running already", request.id);
+                return Err(Failure::invalid_internal_field("id", problem));
             }
             self.start(request);
         }

@@ -507,9 +507,8 @@ impl Router {
         missed: Vec<RemoteRead>,
     ) -> Result<Command, Failure> {
         let Some(query::Kind::Call(request)) = &query.kind else {
-            return Err(Failure::internal(
-                "a read that is not a procedure call was deferred; this is a bug in Cirrus, please \
-                 report it",
+            return Err(Failure::bug(
+                "a read that is not a procedure call was deferred",
             ));
         };
 

@@ -218,9 +218,9 @@ impl Internal for SweepExpired {
 
     fn check(&self) -> Result<(), Failure> {
         if self.limit == 0 {
-            Err(Failure::invalid_field(
+            Err(Failure::invalid_internal_field(
                 "limit",
-                "must be at least 1; this is a bug in Cirrus, please report it",
+                "must be at least 1",
             ))
         } else {
             Ok(())
@@ -345,10 +345,7 @@ impl Internal for ChangeUserRestore {
 
     fn check(&self) -> Result<(), Failure> {
         if self.restore_id == 0 {
-            return Err(Failure::invalid_field(
-                "restore_id",
-                "must be set; this is a bug in Cirrus, please report it",
-            ));
+            return Err(Failure::invalid_internal_field("restore_id", "must be set"));
         }
         Ok(())
     }
@@ -370,10 +367,7 @@ impl Internal for CordonUsers {
 
     fn check(&self) -> Result<(), Failure> {
         if self.restore_id == 0 {
-            return Err(Failure::invalid_field(
-                "restore_id",
-                "must be set; this is a bug in Cirrus, please report it",
-            ));
+            return Err(Failure::invalid_internal_field("restore_id", "must be set"));
         }
 
         let count = self.users.len();

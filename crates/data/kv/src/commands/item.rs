@@ -203,10 +203,7 @@ fn outcome_without_item(status: Status) -> ItemOutcome {
 }
 
 fn missing_mode() -> Failure {
-    Failure::invalid_field(
-        "mode",
-        "must be set; this is a bug in Cirrus, please report it",
-    )
+    Failure::invalid_internal_field("mode", "must be set")
 }
 
 /// Converts memcached's exptime, in seconds, to an expiry in Unix milliseconds.

@@ -72,10 +72,9 @@ impl Description for RedisExecute {
     fn validate(&self, limits: &Limits) -> Result<(), Failure> {
         check_key(&self.key, limits)?;
         if self.within_user && !begins_with_hash_tag(&self.key) {
-            return Err(Failure::invalid_field(
+            return Err(Failure::invalid_internal_field(
                 "key",
-                "must begin with a hash tag, since within_user is set; this is a bug in Cirrus, \
-                 please report it",
+                "must begin with a hash tag, since within_user is set",
             ));
         }
 

@@ -322,12 +322,7 @@ fn require_write_and_read(
 }
 
 fn required<R>(request: Option<&R>) -> Result<&R, Failure> {
-    request.ok_or_else(|| {
-        Failure::invalid_field(
-            "request",
-            "must be set; this is a bug in Cirrus, please report it",
-        )
-    })
+    request.ok_or_else(|| Failure::invalid_internal_field("request", "must be set"))
 }
 
 pub(super) fn check_execute(request: &SqlExecuteRequest, limits: &Limits) -> Result<(), Failure> {

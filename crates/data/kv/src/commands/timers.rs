@@ -95,10 +95,7 @@ impl Internal for ImportUserTimers {
     fn check(&self) -> Result<(), Failure> {
         match &self.request {
             Some(request) => crate::timers::check_import(&self.user, request),
-            None => Err(Failure::invalid_field(
-                "request",
-                "must be set; this is a bug in Cirrus, please report it",
-            )),
+            None => Err(Failure::invalid_internal_field("request", "must be set")),
         }
     }
 }

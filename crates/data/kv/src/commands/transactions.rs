@@ -73,12 +73,9 @@ impl Internal for ForgetCommit {
 }
 
 fn request_of(call: &ReadCall) -> Result<&CallRequest, Failure> {
-    call.request.as_ref().ok_or_else(|| {
-        Failure::invalid_field(
-            "request",
-            "must be set; this is a bug in Cirrus, please report it",
-        )
-    })
+    call.request
+        .as_ref()
+        .ok_or_else(|| Failure::invalid_internal_field("request", "must be set"))
 }
 
 impl Description for ReadCall {

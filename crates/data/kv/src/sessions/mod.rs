@@ -178,9 +178,8 @@ pub fn remember(
         return Ok(());
     };
     let Some(found) = take_admitted(transaction, id, command)? else {
-        return Err(Failure::internal(
-            "a response is already stored for this request id; this is a bug in Cirrus, please \
-             report it",
+        return Err(Failure::bug(
+            "a response is already stored for this request id",
         ));
     };
 

@@ -390,7 +390,7 @@ impl<'v> Transaction<'v> {
         if read_bytes > limit_bytes {
             return Err(Failure::too_large(
                 Reason::ResultTooLarge,
-                "what the request reads",
+                "the data that the request reads",
                 read_bytes,
                 limit_bytes,
             ));

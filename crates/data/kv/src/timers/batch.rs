@@ -49,31 +49,25 @@ impl Room {
 
 pub(crate) fn check(batch: &DeliverMessages) -> Result<(), Failure> {
     if batch.slots.is_none() {
-        return Err(Failure::invalid_field(
-            "slots",
-            "must be set; this is a bug in Cirrus, please report it",
-        ));
+        return Err(Failure::invalid_internal_field("slots", "must be set"));
     }
     if batch.sender.is_empty() {
-        return Err(Failure::invalid_field(
+        return Err(Failure::invalid_internal_field(
             "sender",
-            "must not be empty; this is a bug in Cirrus, please report it",
+            "must not be empty",
         ));
     }
 
     let count = batch.receivers.len();
     if count > MESSAGES_MAX {
-        let problem = format!(
-            "has {count} names, above the limit of {MESSAGES_MAX}; this is a bug in Cirrus, please \
-             report it"
-        );
-        return Err(Failure::invalid_field("receivers", problem));
+        let problem = format!("has {count} names, above the limit of {MESSAGES_MAX}");
+        return Err(Failure::invalid_internal_field("receivers", problem));
     }
     // An id without a receiver would name a timer.
     if batch.receivers.iter().any(|name| name.is_empty()) {
-        return Err(Failure::invalid_field(
+        return Err(Failure::invalid_internal_field(
             "receivers",
-            "has an empty name; this is a bug in Cirrus, please report it",
+            "has an empty name",
         ));
     }
     Ok(())

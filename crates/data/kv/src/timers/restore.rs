@@ -232,10 +232,9 @@ fn desired_entries(
 
     for entry in &restored.entries {
         if !entry.key.starts_with(prefix) {
-            return Err(Failure::invalid_field(
+            return Err(Failure::invalid_internal_field(
                 "timers",
-                "must belong to the user that is being restored; this is a bug in Cirrus, please \
-                 report it",
+                "must belong to the user that is being restored",
             ));
         }
         match effect::value_after(entry) {

@@ -328,11 +328,7 @@ fn change_expiry(
     let command = Command::own(command::Kind::Expire(request));
     match cirrus_kv::evaluate(&command, access.transaction)?.kind {
         Some(reply::Kind::Expire(response)) => one(Value::Boolean(response.applied)),
-        _ => Err(Failure::internal(
-            "a TTL change returned the wrong type of result; this is a bug in Cirrus, please \
-             report it",
-        )
-        .into()),
+        _ => Err(Failure::bug("a TTL change returned the wrong type of result").into()),
     }
 }
 
@@ -387,11 +383,7 @@ fn increment(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Ans
     let command = Command::own(command::Kind::Increment(request));
     match cirrus_kv::evaluate(&command, access.transaction)?.kind {
         Some(reply::Kind::Increment(response)) => one(exact_integer(lua, response.value)?),
-        _ => Err(Failure::internal(
-            "an increment returned the wrong type of result; this is a bug in Cirrus, please \
-             report it",
-        )
-        .into()),
+        _ => Err(Failure::bug("an increment returned the wrong type of result").into()),
     }
 }
 

@@ -241,9 +241,7 @@ impl<'a, 'v> Access<'a, 'v> {
                 return Ok(state);
             }
         }
-        Err(Failure::internal(
-            "the runtime lacks an extension's state; this is a bug in Cirrus, please report it",
-        ))
+        Err(Failure::bug("the runtime lacks an extension's state"))
     }
 
     /// Returns the call's key, whose user owns what the call stores besides keys. `None` if it

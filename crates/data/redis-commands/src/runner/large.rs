@@ -33,9 +33,8 @@ impl<S: Scripts> Runner<S> {
         supervisor: &dyn ScriptSupervisor,
     ) -> Result<Answer, Failure> {
         let [unit] = &request.units[..] else {
-            return Err(Failure::internal(
-                "a large request must have exactly one command or transaction; this is a bug in \
-                 Cirrus, please report it",
+            return Err(Failure::bug(
+                "a large request must have exactly one command or transaction",
             ));
         };
         let run = RequestRun::begin(request, transaction, scope, RunMode::OwnThread, supervisor);
@@ -80,10 +79,7 @@ impl<S: Scripts> Runner<S> {
                 staged_changes::end_staging(user, sets, transaction)?;
             }
             None => {
-                return Err(Failure::invalid_field(
-                    "step",
-                    "must be set; this is a bug in Cirrus, please report it",
-                ));
+                return Err(Failure::invalid_internal_field("step", "must be set"));
             }
         }
         Ok(RedisExecuteResponse::default())

@@ -216,8 +216,7 @@ fn string_json_bytes(text: &[u8]) -> usize {
 
 /// Returns the answer to a valid call that has no outcome.
 fn not_made(identified: &Identified) -> Vec<u8> {
-    let failure =
-        Failure::internal("the call was not made; this is a bug in Cirrus, please report it");
+    let failure = Failure::bug("the call was not made");
     response(identified, Err(failure.into()))
 }
 
@@ -247,9 +246,8 @@ fn to_outcome(call: &Call, answer: Answer) -> Result<Outcome, Failure> {
             Ok(Outcome::Results(tables))
         }
         (Call::Remove { .. }, Answer::Removed) => Ok(Outcome::Removed(0)),
-        _ => Err(Failure::internal(
-            "the call returned a response of the wrong type; this is a bug in Cirrus, please \
-             report it",
+        _ => Err(Failure::bug(
+            "the call returned a response of the wrong type",
         )),
     }
 }

@@ -155,8 +155,6 @@ fn read_pragma(session: &Session<'_>, name: &str) -> Result<usize, Failure> {
     let values: Vec<u32> = session.rows(&format!("PRAGMA main.{name}"), [], |row| row.get(0))?;
     match values.first() {
         Some(value) => Ok(*value as usize),
-        None => Err(Failure::internal(format!(
-            "PRAGMA {name} returned no value; this is a bug in Cirrus, please report it"
-        ))),
+        None => Err(Failure::bug(format!("PRAGMA {name} returned no value"))),
     }
 }

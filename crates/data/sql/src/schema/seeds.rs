@@ -93,8 +93,6 @@ fn file_of_new_database(
 
     match running.file.into_inner() {
         File::Image(image) => Ok(image),
-        File::Pages(_) => Err(Failure::internal(
-            "a trial's file is not an image; this is a bug in Cirrus, please report it",
-        )),
+        File::Pages(_) => Err(Failure::bug("a trial's file is not an image")),
     }
 }

@@ -256,9 +256,8 @@ impl SchemaVersions {
 
         let mut records = plan.withdrawn.iter_mut();
         let Some(record) = records.find(|record| number_of(record) == version) else {
-            return Err(refused(format!(
-                "version {version} is not withdrawn, so it cannot have an undo script; see `cirrus \
-                 sql schema withdraw`"
+            return Err(Failure::bug(format!(
+                "an undo script was stored before version {version} was withdrawn"
             )));
         };
         let way_back = WayBack::Undo(undo.to_owned());

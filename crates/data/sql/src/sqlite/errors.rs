@@ -125,10 +125,7 @@ pub(crate) fn database_too_large(limits: &SqlLimits) -> Failure {
 
 /// Returns the failure of a request during which this crate's code has panicked.
 pub(crate) fn panicked() -> Failure {
-    Failure::internal(
-        "the request failed because of an internal error in the SQL runtime; this is a bug in \
-         Cirrus, please report it",
-    )
+    Failure::bug("the SQL runtime panicked")
 }
 
 /// Returns the failure of a query that has a statement which writes.

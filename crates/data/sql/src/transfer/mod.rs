@@ -302,10 +302,10 @@ fn check_part(part: &ImportPart, limits: &SqlLimits) -> Result<(), Failure> {
     }
 
     if part.pages.is_empty() || !part.pages.len().is_multiple_of(page_bytes) {
-        return Err(Failure::invalid_field(
-            "pages",
-            "must be one or more whole pages",
-        ));
+        let bytes = part.pages.len();
+        let problem =
+            format!("has {bytes} bytes, but must be one or more pages of {page_bytes} bytes");
+        return Err(Failure::invalid_field("pages", problem));
     }
     let last_page = part.first_page as usize + part.pages.len() / page_bytes - 1;
     if last_page > part.page_count as usize {

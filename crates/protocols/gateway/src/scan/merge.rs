@@ -309,8 +309,8 @@ impl<S: PageSource> Merge<S> {
                 .compare_boundaries(next, previous)
                 .is_le()
         {
-            return Err(Failure::internal(format!(
-                "a scan of shard {} makes no progress; this is a bug in Cirrus, please report it",
+            return Err(Failure::bug(format!(
+                "a scan of shard {} makes no progress",
                 cursor.shard_id
             )));
         }

@@ -91,11 +91,7 @@ pub(crate) fn start(
         let outcome = AssertUnwindSafe(stopping.or(query.run()))
             .catch_unwind()
             .await
-            .unwrap_or_else(|_| {
-                Err(Failure::internal(
-                    "the query has panicked; this is a bug in Cirrus, please report it",
-                ))
-            });
+            .unwrap_or_else(|_| Err(Failure::bug("the query has panicked")));
         stopwatch.stop(&outcome);
         drop(permit);
         if let Err(failure) = outcome {
@@ -309,10 +305,7 @@ impl FleetQuery {
         let failure = match (&of_user.failure, shape) {
             (Some(failure), _) => Some(Failure::from(failure.clone())),
             (None, Some(shape)) => shape.check(&of_user).err(),
-            (None, None) => Some(Failure::internal(
-                "a database has no result and no failure; this is a bug in Cirrus, please report \
-                 it",
-            )),
+            (None, None) => Some(Failure::bug("a database has no result and no failure")),
         };
         let user = of_user.user;
         let result = of_user.result.unwrap_or_default();

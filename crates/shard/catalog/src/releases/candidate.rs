@@ -30,9 +30,7 @@ impl Candidate {
     /// LIBRARY_NOT_FOUND if a version that it requires has been deleted since; INTERNAL.
     pub fn load(catalog: &dyn View, plan: &ReleasePlan) -> Result<Self, Failure> {
         let Some(stored) = Committed(catalog).get(&candidate_key(&plan.project))? else {
-            return Err(Failure::internal(
-                "a running shadow has no candidate; this is a bug in Cirrus, please report it",
-            ));
+            return Err(Failure::bug("a running shadow has no candidate"));
         };
         let stored: StoredCandidate = decode("candidate", stored)?;
         let mut overlay = Overlay::new();

@@ -157,8 +157,5 @@ fn remove(
 }
 
 fn cannot_be_owned(kind: Kind) -> Failure {
-    Failure::internal(format!(
-        "no {} belongs to a project; this is a bug in Cirrus, please report it",
-        kind.name()
-    ))
+    Failure::bug(format!("no {} belongs to a project", kind.name()))
 }

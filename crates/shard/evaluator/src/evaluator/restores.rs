@@ -33,11 +33,10 @@ pub(super) fn load(
 
     for effect in &command.effects {
         if !may_load(effect.table(), &effect.key, command.slots) {
-            return Err(Failure::invalid_field(
+            return Err(Failure::invalid_internal_field(
                 "effects",
                 format!(
-                    "a key in {:?} does not belong to this shard; this is a bug in Cirrus, please \
-                     report it",
+                    "has a key in {:?} that does not belong to this shard",
                     effect.table()
                 ),
             ));
@@ -170,10 +169,7 @@ impl ShardEvaluator {
         self.cordons.check_not_revoked(*restore_id)?;
         self.check_attempt(command, transaction)?;
         let Some(step) = step else {
-            return Err(Failure::invalid_field(
-                "step",
-                "must be set; this is a bug in Cirrus, please report it",
-            ));
+            return Err(Failure::invalid_internal_field("step", "must be set"));
         };
 
         match step {

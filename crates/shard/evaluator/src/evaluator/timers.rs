@@ -212,10 +212,7 @@ pub(super) fn import(
     transaction: &mut Transaction<'_>,
 ) -> Result<reply::Kind, Failure> {
     let Some(request) = &command.request else {
-        return Err(Failure::invalid_field(
-            "request",
-            "must be set; this is a bug in Cirrus, please report it",
-        ));
+        return Err(Failure::invalid_internal_field("request", "must be set"));
     };
     let before = transaction.savepoint();
     let stored_count = timers::import(transaction, request)?;

@@ -95,11 +95,9 @@ impl SnapshotJob {
         if matches!(command.kind, Some(Kind::Transact(_))) {
             return self.run(|transaction| {
                 let reply = evaluate(command, transaction)?;
-                reply.kind.ok_or_else(|| {
-                    Failure::internal(
-                        "a read has no reply; this is a bug in Cirrus, please report it",
-                    )
-                })
+                reply
+                    .kind
+                    .ok_or_else(|| Failure::bug("a read has no reply"))
             });
         }
 

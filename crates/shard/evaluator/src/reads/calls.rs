@@ -69,15 +69,10 @@ impl Reader {
     ) -> Result<reply::Kind, Failure> {
         let command = &*job.read.command;
         let Some(command::Kind::ReadCall(read)) = &command.kind else {
-            return Err(Failure::internal(
-                "the request is not a procedure call; this is a bug in Cirrus, please report it",
-            ));
+            return Err(Failure::bug("the request is not a procedure call"));
         };
         let Some(request) = &read.request else {
-            return Err(Failure::invalid_field(
-                "request",
-                "must be set; this is a bug in Cirrus, please report it",
-            ));
+            return Err(Failure::invalid_internal_field("request", "must be set"));
         };
 
         self.runner.serve(job.shard_id);
@@ -96,9 +91,8 @@ impl Reader {
         match query_answer(quarantine.run_with(&suspect, self, call)?)? {
             query_result::Kind::Call(response) => Ok(reply::Kind::Call(response)),
             query_result::Kind::CallWithReads(answer) => Ok(reply::Kind::CallWithReads(answer)),
-            _ => Err(Failure::internal(
-                "a procedure call returned the wrong type of response; this is a bug in Cirrus, \
-                 please report it",
+            _ => Err(Failure::bug(
+                "a procedure call returned the wrong type of response",
             )),
         }
     }

@@ -62,9 +62,7 @@ impl<'a> Prefetcher<'a> {
     pub(super) async fn prefetch(&mut self, misses: Vec<Miss>) -> Result<(), Failure> {
         let Some(first_miss) = misses.first() else {
             // Its caller would otherwise repeat the same run until the deadline.
-            return Err(Failure::internal(
-                "a read stopped without a result; this is a bug in Cirrus, please report it",
-            ));
+            return Err(Failure::bug("a read stopped without a result"));
         };
         if !self.budget.try_spend(first_miss) {
             return Ok(());

@@ -58,7 +58,8 @@ impl Replication {
         }
         if !are_valid_survivors(&shard, &members) {
             return Err(refused(
-                "the new members must be a subset of the current members",
+                "the nodes that should keep the shard do not match the shard's replicas as this \
+                 node knows them; run `cirrus recover` again, which makes a new plan",
             ));
         }
         membership_from_pb(members.clone()).map_err(|error| refused(&error.to_string()))?;

@@ -589,10 +589,7 @@ impl SqlCommands {
     ) -> Result<reply::Kind, Failure> {
         let id = database_id(named_database(command.database.as_ref())?);
         let Some(step) = &command.step else {
-            return Err(Failure::invalid_field(
-                "step",
-                "must be set; this is a bug in Cirrus, please report it",
-            ));
+            return Err(Failure::invalid_internal_field("step", "must be set"));
         };
 
         let stores_data = matches!(step, Step::Stage(_) | Step::Change(_));
@@ -693,10 +690,5 @@ pub(super) struct RunOptions<'a> {
 }
 
 fn required<T>(request: Option<&T>) -> Result<&T, Failure> {
-    request.ok_or_else(|| {
-        Failure::invalid_field(
-            "request",
-            "must be set; this is a bug in Cirrus, please report it",
-        )
-    })
+    request.ok_or_else(|| Failure::invalid_internal_field("request", "must be set"))
 }

@@ -86,9 +86,8 @@ impl DatabaseEngine for SqlCommands {
 fn database_of_user(database: Option<&SqlDatabase>, user: &[u8]) -> Result<DatabaseId, Failure> {
     let database = named_database(database)?;
     if database.user[..] != *user {
-        let problem = "a restore of one user tried to change another user's database; this is a \
-                       bug in Cirrus, please report it";
-        return Err(Failure::invalid_field("database", problem));
+        let problem = "must belong to the user that is being restored";
+        return Err(Failure::invalid_internal_field("database", problem));
     }
     Ok(database_id(database))
 }

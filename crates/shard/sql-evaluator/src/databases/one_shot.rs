@@ -55,10 +55,7 @@ impl SqlCommands {
         transaction: &mut Transaction<'_>,
     ) -> Result<reply::Kind, Failure> {
         let Some(connection) = &batch.connection else {
-            return Err(Failure::invalid_field(
-                "connection",
-                "must be set; this is a bug in Cirrus, please report it",
-            ));
+            return Err(Failure::invalid_internal_field("connection", "must be set"));
         };
         let database = batch.database.as_ref();
 
@@ -81,10 +78,7 @@ impl SqlCommands {
         transaction: &mut Transaction<'_>,
     ) -> Result<reply::Kind, Failure> {
         let Some(request) = &command.request else {
-            return Err(Failure::invalid_field(
-                "request",
-                "must be set; this is a bug in Cirrus, please report it",
-            ));
+            return Err(Failure::invalid_internal_field("request", "must be set"));
         };
         let new_connection = SqlConnection::default();
         let connection = request.connection.as_ref().unwrap_or(&new_connection);

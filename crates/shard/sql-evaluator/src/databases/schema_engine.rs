@@ -30,9 +30,7 @@ pub fn schema_of(catalog: &CatalogSnapshot, dbname: &str) -> Result<Option<Arc<S
     };
     match compiled.downcast::<Schema>() {
         Ok(schema) => Ok(Some(schema)),
-        Err(_) => Err(Failure::internal(
-            "another engine has compiled the schema; this is a bug in Cirrus, please report it",
-        )),
+        Err(_) => Err(Failure::bug("another engine has compiled the schema")),
     }
 }
 

@@ -38,10 +38,7 @@ pub(super) fn query_page(
     killed: &AtomicBool,
 ) -> Result<SqlShardQueryResult, Failure> {
     let (Some(request), Some(range)) = (&page.request, &page.range) else {
-        return Err(Failure::invalid_field(
-            "request",
-            "must be set; this is a bug in Cirrus, please report it",
-        ));
+        return Err(Failure::invalid_internal_field("request", "must be set"));
     };
     let catalog = catalog.snapshot(head.catalog_index, CATALOG_WAIT)?;
     let schema = schema_of(&catalog, &request.dbname)?;

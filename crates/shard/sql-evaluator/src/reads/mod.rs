@@ -147,9 +147,7 @@ impl SqlReads {
         deadline: Instant,
     ) -> Result<bool, Failure> {
         let Some(query::Kind::SqlQuery(request)) = &query.kind else {
-            return Err(Failure::internal(
-                "only a query waits for an upgrade; this is a bug in Cirrus, please report it",
-            ));
+            return Err(Failure::bug("only a query waits for an upgrade"));
         };
         let id = database_id(named_database(request.database.as_ref())?);
 
@@ -197,10 +195,7 @@ impl SqlReads {
         let read = move |reader: &mut Reader, view: &SnapshotView<'_>| {
             let claim = Claim::of_query(&query);
             shares.check_debt(claim)?;
-            let query = query
-                .kind
-                .as_ref()
-                .ok_or_else(|| Failure::invalid_field("kind", "one must be set"))?;
+            let query = query.kind.as_ref().ok_or_else(Failure::unknown_kind)?;
 
             let kind = request_kind(query);
             let began = Instant::now();
@@ -362,9 +357,7 @@ fn answer(
             killed,
         )
         .map(query_result::Kind::SqlQueryAll),
-        _ => Err(Failure::internal(
-            "the query reads no database; this is a bug in Cirrus, please report it",
-        )),
+        _ => Err(Failure::bug("the query reads no database")),
     }
 }
 

@@ -93,9 +93,8 @@ impl SqlConnections {
                 Some(Kind::SqlOneShotBatch(batch)) => {
                     self.run_batch(shard, command, batch, deadline).await
                 }
-                _ => Err(Failure::internal(
-                    "the request does not belong to a SQL connection; this is a bug in Cirrus, \
-                     please report it",
+                _ => Err(Failure::bug(
+                    "the request does not belong to a SQL connection",
                 )),
             }
         })

@@ -191,9 +191,8 @@ impl LargeChanges {
         seed: Option<Seed>,
     ) -> Result<Reply, Failure> {
         let Some(Kind::SqlExecute(execute)) = &command.kind else {
-            return Err(Failure::internal(
-                "a request other than Execute was run as a large write; this is a bug in Cirrus, \
-                 please report it",
+            return Err(Failure::bug(
+                "a request other than Execute was run as a large write",
             ));
         };
         let id = database_id(named_database(cirrus_kv::databases(&command).next())?);
@@ -201,9 +200,7 @@ impl LargeChanges {
 
         match execute_once(target, execute.clone(), seed, CommitId::of(&command)).await? {
             Some(kind) => Ok(Reply { kind: Some(kind) }),
-            None => Err(Failure::internal(
-                "a large change has no reply; this is a bug in Cirrus, please report it",
-            )),
+            None => Err(Failure::bug("a large change has no reply")),
         }
     }
 

@@ -363,9 +363,8 @@ impl ConnectionRequest<'_> {
         // This has the database's upgrade stored first.
         let begin = SqlTransaction::begin(self.large_changes, target, None, options);
         let BeginOutcome::Begun(transaction) = begin.await? else {
-            return Err(Failure::internal(
-                "a read-only request was treated as a repeated commit; this is a bug in Cirrus, \
-                 please report it",
+            return Err(Failure::bug(
+                "a read-only request was treated as a repeated commit",
             ));
         };
         self.check_may_read().await?;

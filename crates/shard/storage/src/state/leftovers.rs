@@ -186,7 +186,8 @@ impl Pass {
         }
         if self.compaction_count == COMPACTIONS_MAX {
             return Err(StorageError::Failed(format!(
-                "{COMPACTIONS_MAX} compactions of the table {} have not dropped its leftovers",
+                "{COMPACTIONS_MAX} compactions of the table {} have not deleted the data that a \
+                 split gave to another shard; check this node's disk",
                 table_name(table)?
             )));
         }

@@ -107,7 +107,7 @@ pub(crate) async fn fill<D: Databases>(
     };
     tokio::select! {
         ended = futures::future::try_join_all(workers) => {
-            ended.context("a client of the load generator died")?;
+            ended.context("a client of the benchmark panicked; report this as a bug")?;
         }
         () = shown => {}
     }
@@ -230,7 +230,9 @@ async fn read<D: Databases>(
     let progress = progress_line();
     let all = [notes.clone()];
     tokio::select! {
-        ended = &mut client => ended.context("a client of the load generator died")?,
+        ended = &mut client => {
+            ended.context("a client of the benchmark panicked; report this as a bug")?
+        }
         // When the measured time is over, wait for the last answer.
         () = show_progress(&progress, title, &all, window.end) => {
             let unanswered = finish(vec![client]).await?;

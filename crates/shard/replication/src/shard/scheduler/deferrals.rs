@@ -69,9 +69,8 @@ impl Scheduler {
             Deferral::NewTransaction => self.return_to_coordinator(envelope, RunOutcome::Closed),
             Deferral::Offload(work) => self.offload(envelope, work),
             Deferral::Noted => {
-                let problem = "the request was deferred without a cause, and nothing was written; \
-                               this is a bug in Cirrus, please report it";
-                self.fail(envelope, Failure::internal(problem));
+                let problem = "the request was deferred without a cause, and nothing was written";
+                self.fail(envelope, Failure::bug(problem));
             }
         }
     }
