@@ -1,9 +1,10 @@
-//! The options of TCP connections.
+//! The addresses and options of TCP connections.
 //!
 //! A machine that loses its power or its network closes none of its connections. Without these
 //! options, the other side would wait for ever, or send again for a quarter of an hour.
 
 use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
@@ -15,6 +16,14 @@ pub const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// The kernel sends this many keepalive probes at this interval, before [`SILENCE_MAX`] is over.
 const PROBES: u32 = 3;
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Whether an address of the form host:port leads every machine to itself.
+pub fn is_loopback(address: &str) -> bool {
+    match address.parse::<SocketAddr>() {
+        Ok(numeric) => numeric.ip().is_loopback(),
+        Err(_) => address.starts_with("localhost:"),
+    }
+}
 
 /// Makes a connection send small messages without delay, and fail if the other machine vanishes
 /// while nothing is being sent.

@@ -1,9 +1,8 @@
 //! `cirrus cluster add`: prints a new node's command line, and waits for the node.
 
-use std::net::SocketAddr;
-
 use cirrus_client::Client;
 use cirrus_client::v1::{AddNodeRequest, AddNodeResponse, InviteNodeRequest};
+use cirrus_platform::tcp::is_loopback;
 
 use super::plan::{Change, Goal};
 use crate::arguments::{AddArgs, Format, Global};
@@ -103,7 +102,7 @@ fn command_line(request: &AddNodeRequest, added: &AddNodeResponse) -> String {
     let http_port = http_port_for(port).unwrap_or(0);
 
     // Local nodes share a machine, so each needs its own directory.
-    let is_local = host == "localhost" || is_loopback(address);
+    let is_local = is_loopback(address);
     let data_dir = if is_local {
         format!("cirrus-data-{node_id}")
     } else {
@@ -130,10 +129,4 @@ fn command_line(request: &AddNodeRequest, added: &AddNodeResponse) -> String {
 fn http_port_for(grpc_port: &str) -> Option<u16> {
     let port: u16 = grpc_port.parse().ok()?;
     port.checked_add(HTTP_PORT_OFFSET)
-}
-
-fn is_loopback(address: &str) -> bool {
-    address
-        .parse::<SocketAddr>()
-        .is_ok_and(|address| address.ip().is_loopback())
 }

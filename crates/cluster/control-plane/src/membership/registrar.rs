@@ -1,10 +1,10 @@
 //! The cluster's side of a node's start: checks who wants to join, and registers the node in the
 //! catalog.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_platform::tcp::is_loopback;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
     Command, GreetRequest, GreetResponse, JoinRequest, JoinResponse, MemberNode, RegisterNode,
@@ -265,14 +265,6 @@ pub(crate) fn check_can_reach(new_address: &str, member: &Node) -> Result<(), St
          {id} with --listen 0.0.0.0:PORT and --advertise HOST:PORT, where HOST names its machine. \
          The node keeps its data (docs/operations/growing.md)"
     ))
-}
-
-/// Whether an address of the form host:port leads every machine to itself.
-fn is_loopback(address: &str) -> bool {
-    match address.parse::<SocketAddr>() {
-        Ok(numeric) => numeric.ip().is_loopback(),
-        Err(_) => address.starts_with("localhost:"),
-    }
 }
 
 /// Whether two processes run as the same node, on the same data directory or a copy of it.
