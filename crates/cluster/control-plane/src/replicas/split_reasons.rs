@@ -327,7 +327,7 @@ impl SplitReasons {
         let slots = self.router.shard_map().ok()?.slots_of(shard_id)?;
 
         // The leftovers of the last split would count as the shard's data.
-        if shard.has_leftovers().ok()? {
+        if shard.stores_leftovers().ok()? {
             return None;
         }
 

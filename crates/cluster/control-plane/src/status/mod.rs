@@ -330,7 +330,7 @@ impl LocalStatus {
         let split_reason = slots
             .and_then(|slots| self.split_reasons.of(slots, &layout))
             .unwrap_or_default();
-        let has_leftovers = matches!(shard.has_leftovers(), Ok(true));
+        let has_leftovers = matches!(shard.stores_leftovers(), Ok(true));
         // A change of members is only certain once its entry is applied.
         let is_changing = report.is_changing || report.membership_index > report.applied_index;
         let lag_entries = report

@@ -10,7 +10,7 @@
 //! | anybody else's | discards the delivery | discards the delivery |
 //!
 //! Invariant: once a delivery has counted, nothing discards the run of its batch. So no handler is
-//! counted twice, and a batch never waits while it has its sender locked.
+//! counted twice, and a batch never waits for another lock while it has its sender locked.
 
 use std::cell::Cell;
 

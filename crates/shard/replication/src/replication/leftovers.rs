@@ -81,7 +81,8 @@ fn is_due(shard: &Shard) -> bool {
     let Ok(Some(own_slots)) = shard.own_slots() else {
         return false;
     };
-    !own_slots.has_leftovers && own_slots.kept_slots != shard.state().cleaned_slots()
+    let has_given_up_leftovers = !own_slots.has_leftovers;
+    has_given_up_leftovers && own_slots.kept_slots != shard.state().cleaned_slots()
 }
 
 async fn take_step(state: Weak<ShardState>) -> Result<DropProgress, StorageError> {

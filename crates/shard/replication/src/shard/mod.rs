@@ -450,7 +450,7 @@ impl Shard {
     ///
     /// # Errors
     /// INTERNAL if the state is unreadable.
-    pub fn has_leftovers(&self) -> Result<bool, Failure> {
+    pub fn stores_leftovers(&self) -> Result<bool, Failure> {
         let Some(own_slots) = self.own_slots()? else {
             return Ok(false);
         };

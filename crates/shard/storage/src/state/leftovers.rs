@@ -52,7 +52,8 @@ impl Leftovers {
 pub enum DropProgress {
     /// The next step can follow at once.
     Advanced,
-    /// Nothing, since an old snapshot is still open, or the state is damaged.
+    /// Nothing for now: the state has not given up its leftovers yet, an old snapshot is still
+    /// open, or the state is damaged.
     Blocked,
     /// No leftovers remain.
     Complete,

@@ -95,13 +95,13 @@ async fn replicas_that_drop_their_leftovers_at_different_times_have_equal_hashes
     let is_clean = |shard: &Shard| shard.state().cleaned_slots().is_some();
     until("a replica is clean", || is_clean(&fast)).await;
     assert_eq!(value(&fast, MOVES), None);
-    assert_eq!(fast.has_leftovers(), Ok(false));
+    assert_eq!(fast.stores_leftovers(), Ok(false));
 
     let index = fast.state().applied_log_id().unwrap().index;
     let slow_hash = slow.hash_state(index, BOUND, u64::MAX).await.unwrap();
     let fast_hash = fast.hash_state(index, BOUND, u64::MAX).await.unwrap();
     assert_eq!(slow_hash.hash, fast_hash.hash);
-    assert_eq!(slow.has_leftovers(), Ok(true));
+    assert_eq!(slow.stores_leftovers(), Ok(true));
     assert!(value(&slow, MOVES).is_some());
 
     drop(old_reader);
