@@ -77,10 +77,10 @@ pub fn too_many_shards(shards: u32, nodes: usize) -> Option<String> {
 }
 
 // `StoredLayout::split_mib` applies these rules.
-/// The size above which a shard splits, in MiB. The limit is twice this size with more than 8
-/// shards for each node, three times with more than 16, and so on. Unless you set a value, shards
-/// may grow up to 16 GiB while the same nodes hold all shards. 0: no shard splits because of its
-/// size.
+/// The size above which a shard splits, in MiB. The shard must exceed the size both before and
+/// after compression. The limit is twice this size with more than 8 shards for each node, three
+/// times with more than 16, and so on. Unless you set a value, shards may grow up to 16 GiB while
+/// the same nodes hold all shards. 0: no shard splits because of its size.
 pub const SPLIT_MIB: Definition = Definition {
     name: "split_mib",
     range: 0..=1 << 20,
