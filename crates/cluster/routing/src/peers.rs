@@ -410,8 +410,8 @@ fn too_late(node: &impl Display) -> Failure {
 
 fn broke_off(node: &impl Display, problem: impl Display) -> Failure {
     let text = format!(
-        "the connection to {node} broke during the request ({problem}), so the outcome is unknown; \
-         a retry is safe only for a read, or with the same request id"
+        "the connection to {node} broke during the request, so the outcome is unknown; a retry is \
+         safe only for a read, or with the same request id. The connection's error was: {problem}"
     );
     Failure::new(Reason::OutcomeUnknown, text)
 }

@@ -117,10 +117,12 @@ impl Summary {
         let through = self.through;
         let exceptions = match self.refused {
             0 => String::new(),
-            refused => format!(", except for {refused} refused"),
+            refused => format!(", and has refused {refused} of the entries so far"),
         };
-        let note =
-            format!("Done up to {unit} {through}{exceptions}; to continue, add --skip {through}");
+        let note = format!(
+            "The import has stopped after {unit} {through}{exceptions}; to continue from there, \
+             add --skip {through}"
+        );
         error
             .map_message(|message| format!("{message}. {note}"))
             .with("skip", through.to_string())

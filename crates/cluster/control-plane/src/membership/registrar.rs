@@ -283,7 +283,10 @@ pub(crate) fn parse_node(node: Option<MemberNode>) -> Result<Node, Failure> {
 fn check_stated_address(field: &str, address: &str) -> Result<(), Failure> {
     let bytes = address.len();
     if bytes > ADDRESS_BYTES_MAX {
-        let problem = format!("has {bytes} bytes, the limit is {ADDRESS_BYTES_MAX}");
+        let problem = format!(
+            "the node advertises an address of {bytes} bytes, above the limit of \
+             {ADDRESS_BYTES_MAX}; restart that node with a shorter host name"
+        );
         return Err(Failure::invalid_field(field, problem));
     }
     if address.contains(char::is_control) {

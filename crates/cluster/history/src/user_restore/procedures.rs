@@ -49,7 +49,8 @@ impl Procedures {
             if is_too_old && !is_version && !may_be_deleted_version {
                 let problem = format!(
                     "release {number} of {name} is too old to look up, since only the last {} \
-                     releases are stored. Name each of its libraries instead, as LIBRARY@VERSION",
+                     releases are stored. Pass LIBRARY@VERSION instead, which `cirrus history \
+                     USER` shows for each change",
                     kept.len()
                 );
                 return Err(Failure::invalid_field("procedure", problem));

@@ -117,8 +117,8 @@ fn check_owners(id: &TimerId, key: &[u8]) -> Result<(), Failure> {
     };
     if routing_key(key) != &owner[..] {
         let problem = format!(
-            "must belong to the user {}, who runs the handler; use that user's name as the key's \
-             hash tag",
+            "must belong to the user {}, for whom this timer or message calls its procedure; use \
+             that user's name as the key's hash tag",
             owner.escape_ascii()
         );
         return Err(Failure::invalid_field("key", problem));

@@ -188,7 +188,11 @@ impl Followers {
             if snapshot.snapshot.is_damaged() {
                 // The follower would refuse it, and openraft tries again at once.
                 tokio::time::sleep(DAMAGED_DELAY).await;
-                return Err("the leader's replica is damaged".to_owned());
+                return Err(
+                    "the leader's replica is damaged; Cirrus rebuilds it automatically from an \
+                     intact replica, and `cirrus status` warns until then"
+                        .to_owned(),
+                );
             }
 
             // The node will probably refuse the snapshot. Do not try too often, since each attempt

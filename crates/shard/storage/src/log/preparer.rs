@@ -82,7 +82,7 @@ impl Preparer {
         // If sending fails, the log is being closed, and nobody is waiting for the answer.
         let serve = move || files.serve_all(&received, |file| drop(reply.send(file)));
         let thread = threads::spawn("cirrus-log-files", serve).map_err(|error| {
-            StorageError::Failed(format!("start the log's file thread: {error}"))
+            StorageError::Failed(format!("cannot start the log's file thread: {error}"))
         })?;
         let worker = Worker::Thread {
             requests: Some(requests),

@@ -102,7 +102,7 @@ pub(super) fn read_locations(
                     damaged(shard_id, first.index, "its segment has been cut off")
                 }
                 _ => StorageError::Failed(format!(
-                    "read the log of shard {shard_id}, index {}: {error}",
+                    "cannot read the log of shard {shard_id} at index {}: {error}",
                     first.index
                 )),
             })?;

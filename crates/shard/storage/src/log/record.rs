@@ -167,7 +167,10 @@ impl RecordBuffer {
             .ok()
             .filter(|length| *length < u32::MAX - (1 << 20))
             .ok_or_else(|| {
-                StorageError::Failed(format!("a log record of {} bytes", self.bytes.len()))
+                StorageError::Failed(format!(
+                    "a log record of {} bytes is above the limit of 4 GiB; report this as a bug",
+                    self.bytes.len()
+                ))
             })?;
         self.bytes[..4].copy_from_slice(&MAGIC);
         self.bytes[8..16].copy_from_slice(&id.segment.to_le_bytes());

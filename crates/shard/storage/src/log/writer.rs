@@ -57,7 +57,7 @@ impl Writer {
         threads::spawn("cirrus-log", write)
             .map(Writer::Thread)
             .map_err(|error| {
-                StorageError::Failed(format!("start the log's writer thread: {error}"))
+                StorageError::Failed(format!("cannot start the log's writer thread: {error}"))
             })
     }
 
@@ -111,8 +111,8 @@ impl Batches {
             Err(error) => {
                 tracing::error!(
                     %error,
-                    "cannot write the Raft log, so all shards on this node stop; free disk space \
-                     or replace the disk, then restart the node"
+                    "the Raft log has failed, so all shards on this node stop; remove the cause \
+                     that `error` names, such as a full or broken disk, and restart the node"
                 );
                 metrics::counter!("cirrus_log_failures_total").increment(1);
                 let abandoned = core.queue.fail(error.clone());

@@ -256,7 +256,7 @@ impl ShardState {
             read(&state)
         });
         task.await
-            .map_err(|error| Failure::internal(format!("a read from the disk: {error}")))
+            .map_err(|error| Failure::internal(format!("a read from the disk has failed: {error}")))
     }
 
     /// Brings what was missed into the block cache, through the node's pool. Begins with the first

@@ -167,7 +167,7 @@ pub(super) fn decoded<M: Message + Default>(
 ) -> Result<Option<M>, StorageError> {
     let damaged = |error| {
         StorageError::Damaged(format!(
-            "the state's {}: {error}",
+            "cannot decode the state's {}: {error}",
             String::from_utf8_lossy(key)
         ))
     };
