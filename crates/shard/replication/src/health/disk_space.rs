@@ -237,6 +237,14 @@ impl DiskSpace {
         })
     }
 
+    /// Returns the space that a compaction may take for a while. Like a snapshot that frees space
+    /// afterwards, it may use all but a quarter of the reserve, which is its working space.
+    pub(crate) fn room_for_compaction(&self) -> u64 {
+        let free_min = self.reserved() / Level::Quarter as u64;
+        let promised = self.promised.load(Ordering::Relaxed);
+        self.free().saturating_sub(free_min + promised)
+    }
+
     /// Whether a snapshot of `bytes`, which was refused, would fit if the state that it replaces
     /// were deleted first. Returns false while other snapshots arrive, since their space may be
     /// free again afterwards.

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use crate::raft::splits::leftovers_in;
 use crate::replication::groups::Groups;
 use crate::shard::Shard;
+use crate::transport::peers::Peers;
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest pause between two steps.
@@ -25,7 +26,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 const FAILURE_PAUSE: Duration = Duration::from_secs(10);
 
 /// Runs until the groups are gone.
-pub(super) async fn drop_leftovers(groups: Weak<Groups>) {
+pub(super) async fn drop_leftovers(groups: Weak<Groups>, peers: Arc<Peers>) {
     let mut failures = BTreeMap::<u32, Cooldown>::new();
 
     while let Some(due_states) = groups.upgrade().map(|groups| due_states(&groups)) {
@@ -37,10 +38,20 @@ pub(super) async fn drop_leftovers(groups: Weak<Groups>) {
                 continue;
             }
 
-            match take_step(state).await {
+            match take_step(state, peers.clone()).await {
                 Ok(DropProgress::Advanced) => has_advanced = true,
                 // In the latter case, the replica has stopped.
                 Ok(DropProgress::Blocked) | Err(StorageError::Closed) => {}
+                Ok(DropProgress::NoRoom { missing_bytes }) => {
+                    tracing::warn!(
+                        shard = shard_id,
+                        missing_bytes,
+                        "the cleanup after a split waits for disk space, and deleting this shard's \
+                         data frees no space until the cleanup has ended; free or add disk space"
+                    );
+                    let cooldown = failures.entry(shard_id).or_default();
+                    cooldown.fail(Instant::now(), FAILURE_PAUSE);
+                }
                 Ok(DropProgress::Complete) => {
                     tracing::info!(shard = shard_id, "split: has dropped the leftovers");
                     failures.remove(&shard_id);
@@ -85,16 +96,23 @@ fn is_due(shard: &Shard) -> bool {
     has_given_up_leftovers && own_slots.kept_slots != shard.state().cleaned_slots()
 }
 
-async fn take_step(state: Weak<ShardState>) -> Result<DropProgress, StorageError> {
+async fn take_step(
+    state: Weak<ShardState>,
+    peers: Arc<Peers>,
+) -> Result<DropProgress, StorageError> {
     let stepping = threads::spawn_blocking(move || {
         let state = state.upgrade().ok_or(StorageError::Closed)?;
+
+        // The last step may have ended after the last regular look.
+        let space = peers.space();
+        space.look();
 
         // The shard's cached slots may be ahead of the state. Only the state itself may say what it
         // has given up.
         let pinned = state.pin();
         let leftovers = leftovers_in(&pinned.snapshot())?;
         match leftovers {
-            Some(leftovers) => pinned.drop_leftovers(leftovers),
+            Some(leftovers) => pinned.drop_leftovers(leftovers, space.room_for_compaction()),
             None => Ok(DropProgress::Blocked),
         }
     });

@@ -216,7 +216,7 @@ impl Replication {
         let scrub = self.config.storage.scrub;
         let clock = peers.clock().clone();
         tokio::spawn(Scrubber::new(scrub, clock, self.files.snapshots()).run(groups()));
-        tokio::spawn(drop_leftovers(groups()));
+        tokio::spawn(drop_leftovers(groups(), peers.clone()));
 
         let peer_records = Arc::downgrade(&self.peer_records);
         tokio::spawn(keep_peer_records(peer_records, peers.clone()));

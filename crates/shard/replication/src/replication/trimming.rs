@@ -197,6 +197,12 @@ impl Trimmer {
     }
 
     fn queue_for_reclaim(&self, shard: &Shard, load: WriteLoad) {
+        // Rewriting files that the split's other shard links to would take space, not free it.
+        // Dropping the leftovers rewrites these files within the disk's room.
+        if shard.stores_leftovers() == Ok(true) {
+            return;
+        }
+
         let request = ReclaimRequest {
             state: Arc::downgrade(shard.state()),
             load,

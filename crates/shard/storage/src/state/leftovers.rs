@@ -11,6 +11,8 @@
 //!   could take the state back to before the split, from where it would fork a shard without data.
 //! - Nothing is dropped while a snapshot from before that entry is open. RocksDB's compaction
 //!   filters ignore snapshots, and the reader of such a snapshot may still own the entries.
+//! - A step rewrites only as much as the disk has room for. Its old files free no space as long as
+//!   the other shard of the split links to them.
 
 use std::ops::ControlFlow;
 
@@ -55,6 +57,11 @@ pub enum DropProgress {
     /// Nothing for now: the state has not given up its leftovers yet, an old snapshot is still
     /// open, or the state is damaged.
     Blocked,
+    /// Nothing, since even the smallest step does not fit on the disk.
+    NoRoom {
+        /// How much more free space that step needs.
+        missing_bytes: u64,
+    },
     /// No leftovers remain.
     Complete,
 }
@@ -126,17 +133,16 @@ impl Pass {
         })
     }
 
-    fn step(&mut self, store: &dyn Store) -> Result<DropProgress, StorageError> {
+    fn step(&mut self, store: &dyn Store, room_bytes: u64) -> Result<DropProgress, StorageError> {
         if store.has_snapshot_before(self.sequence_number)? {
             return Ok(DropProgress::Blocked);
         }
 
         match self.search(store)? {
-            Search::Found(table) => self.compact(store, table)?,
-            Search::Paused => {}
-            Search::Ended => return Ok(DropProgress::Complete),
+            Search::Found(table) => self.compact(store, table, room_bytes),
+            Search::Paused => Ok(DropProgress::Advanced),
+            Search::Ended => Ok(DropProgress::Complete),
         }
-        Ok(DropProgress::Advanced)
     }
 
     /// Moves the cursor towards the next leftover.
@@ -180,7 +186,12 @@ impl Pass {
 
     /// Drops the leftover at the cursor, and some that follow. The cursor stays, so that the next
     /// search checks the result.
-    fn compact(&mut self, store: &dyn Store, table: Table) -> Result<(), StorageError> {
+    fn compact(
+        &mut self,
+        store: &dyn Store,
+        table: Table,
+        room_bytes: u64,
+    ) -> Result<DropProgress, StorageError> {
         if self.compacted_from.as_ref() != Some(&self.cursor) {
             self.compacted_from = Some(self.cursor.clone());
             self.compaction_count = 0;
@@ -193,8 +204,11 @@ impl Pass {
             )));
         }
 
-        self.compaction_count += 1;
-        store.drop_leftovers(self.leftovers, table, &self.cursor.key)
+        let progress = store.drop_leftovers(self.leftovers, table, &self.cursor.key, room_bytes)?;
+        if progress == DropProgress::Advanced {
+            self.compaction_count += 1;
+        }
+        Ok(progress)
     }
 }
 
@@ -210,12 +224,19 @@ impl PinnedState {
     /// Takes one step towards dropping the leftovers, which may take some seconds. They vanish in
     /// no particular order, and also from snapshots that are taken after the first step.
     ///
+    /// The step begins only if `room_bytes` suffice for the shared files in its range. Beyond that,
+    /// it needs the working space of any compaction.
+    ///
     /// The caller must have read `leftovers` from this very `PinnedState`, since the state that
     /// replaces it may be an older one. No leftover may be written afterwards.
     ///
     /// # Errors
     /// `Damaged`, `Failed`. The next step begins a new pass.
-    pub fn drop_leftovers(&self, leftovers: Leftovers) -> Result<DropProgress, StorageError> {
+    pub fn drop_leftovers(
+        &self,
+        leftovers: Leftovers,
+        room_bytes: u64,
+    ) -> Result<DropProgress, StorageError> {
         let live = &*self.live;
         if live.damage.is_found() {
             // A compaction that meets the damage would make the store refuse all writes.
@@ -228,10 +249,12 @@ impl PinnedState {
             _ => Pass::begin(live, leftovers)?,
         };
 
-        let progress = live.watch(pass.step(&*live.store))?;
+        let progress = live.watch(pass.step(&*live.store, room_bytes))?;
         match progress {
             DropProgress::Complete => note_cleaned(live, leftovers.kept_slots)?,
-            DropProgress::Advanced | DropProgress::Blocked => *running = Some(pass),
+            DropProgress::Advanced | DropProgress::Blocked | DropProgress::NoRoom { .. } => {
+                *running = Some(pass)
+            }
         }
         Ok(progress)
     }

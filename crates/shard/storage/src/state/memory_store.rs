@@ -21,7 +21,7 @@ use super::empty_ranges::bounds;
 use super::recent::Buffer;
 use super::store::{Coverage, InMemory, Store, StoreScan, StoreSnapshot, applied};
 use super::tables::{APPLIED, APPLIED_LOG_ID, APPLIED_MEMBERSHIP, NAMES, TABLES, table_name};
-use super::{Applied, Leftovers, SimulatedDamage, StateStatistics, Visit};
+use super::{Applied, DropProgress, Leftovers, SimulatedDamage, StateStatistics, Visit};
 use crate::StorageError;
 use crate::durable_files::{create_directory, replace_file};
 
@@ -234,7 +234,8 @@ impl Store for MemoryStore {
         leftovers: Leftovers,
         table: pb::Table,
         start: &[u8],
-    ) -> Result<(), StorageError> {
+        room_bytes: u64,
+    ) -> Result<DropProgress, StorageError> {
         self.check_writable()?;
         let position = position_of(table_name(table)?)?;
         let newest = self.newest.read().clone();
@@ -246,6 +247,14 @@ impl Store for MemoryStore {
             .take((stored.len() / 2).div_ceil(DROP_STEPS).max(1))
             .collect();
 
+        // A compaction would write about as much as it drops.
+        let entry_bytes = |key: &Bytes| (key.len() + stored[key].len()) as u64;
+        let step_bytes: u64 = dropped_keys.iter().map(entry_bytes).sum();
+        if step_bytes > room_bytes {
+            let missing_bytes = step_bytes - room_bytes;
+            return Ok(DropProgress::NoRoom { missing_bytes });
+        }
+
         // Like a compaction, this also changes the flushed tables, whatever entry they are at.
         for tables in [&self.newest, &self.flushed] {
             let mut tables = tables.write();
@@ -254,7 +263,8 @@ impl Store for MemoryStore {
                 values.remove(key);
             }
         }
-        write(&*self.disk, &self.directory, &self.flushed.read())
+        write(&*self.disk, &self.directory, &self.flushed.read())?;
+        Ok(DropProgress::Advanced)
     }
 
     fn sequence_number(&self) -> u64 {

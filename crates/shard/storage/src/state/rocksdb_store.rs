@@ -4,6 +4,7 @@
 #![allow(clippy::disallowed_methods)]
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -13,8 +14,8 @@ use cirrus_proto::merge::Direction;
 use prost::Message as _;
 use rocksdb::{
     BlockBasedOptions, BottommostLevelCompaction, ColumnFamily, ColumnFamilyDescriptor,
-    CompactOptions, DB, DBCompressionType, DBRawIterator, ErrorKind, FlushOptions, Options,
-    ReadOptions, ReadTier, WriteBatch, WriteOptions,
+    CompactOptions, DB, DBCompressionType, DBRawIterator, ErrorKind, FlushOptions, LiveFile,
+    Options, ReadOptions, ReadTier, WriteBatch, WriteOptions,
 };
 
 use super::empty_ranges::{TOMBSTONES_MAX, Unvisited, successor};
@@ -24,7 +25,7 @@ use super::store::{Compactions, Coverage, InMemory, Store, StoreScan, StoreSnaps
 use super::tables::{
     APPLIED, APPLIED_LOG_ID, APPLIED_MEMBERSHIP, NAMES, NEWER, TABLES, table_name,
 };
-use super::{Applied, Leftovers, StateStatistics, Visit};
+use super::{Applied, DropProgress, Leftovers, StateStatistics, Visit};
 use crate::durable_files::{create_directory, sync_directory, sync_parent};
 use crate::open_files::{Allowance, Loan, ROCKSDB_LIMIT_MIN};
 use crate::resources::RocksDbResources;
@@ -54,6 +55,8 @@ const FIRST_LEVEL_FILES: u64 = 4;
 /// interrupted, so a node that stops must wait for it. Smaller steps write more, since each also
 /// pushes the newer writes in its range through all levels.
 const STEP_FILES: usize = 8;
+/// Any file reaches this size, so such a step covers one file of the deepest level.
+const SMALLEST_STEP_BYTES: usize = 1;
 
 /// A file overlaps at most about so many files of the next level.
 ///
@@ -73,6 +76,19 @@ pub(super) struct RocksDbStore {
     files_pile_up: AtomicBool,
     /// The descriptors for scans of files that have piled up.
     loan: Loan,
+}
+
+/// The range of a table that one step of a manual compaction rewrites.
+struct CompactionStep<'s> {
+    table: &'s str,
+    start: &'s [u8],
+    /// The last key; `None` if the range reaches to the table's end.
+    end: Option<Vec<u8>>,
+    /// The size of the files that overlap the range, on all levels.
+    input_bytes: u64,
+    /// The part of `input_bytes` in files that another state or a checkpoint links to, too.
+    /// Rewriting these files frees no space yet.
+    shared_bytes: u64,
 }
 
 struct Snapshot<'store> {
@@ -163,43 +179,67 @@ impl RocksDbStore {
         )))
     }
 
-    /// Compacts a table from `start` on, for one step. Returns the last key of that range; `None`
-    /// if it reaches to the table's end.
-    fn compact_files(
+    /// Plans a step of a manual compaction, which begins at `start`, and covers about `step_bytes`
+    /// of the table's deepest level, but at least one file.
+    fn plan_step<'s>(
         &self,
-        table: &str,
-        start: &[u8],
-        deepest_files: BottommostLevelCompaction,
-    ) -> Result<Option<Vec<u8>>, StorageError> {
+        table: &'s str,
+        start: &'s [u8],
+        step_bytes: usize,
+    ) -> Result<CompactionStep<'s>, StorageError> {
         let mut files = self
             .db
             .live_files()
             .map_err(StorageError::rocksdb("list the state's files"))?;
         files.retain(|file| file.column_family_name == table);
-
         let deepest_level = files.iter().map(|file| file.level).max();
-        files.retain(|file| {
-            Some(file.level) == deepest_level && file.end_key.as_deref() >= Some(start)
-        });
+        files.retain(|file| file.end_key.as_deref() >= Some(start));
         files.sort_unstable_by(|one, other| one.end_key.cmp(&other.end_key));
+
+        let mut deepest_files: Vec<&LiveFile> = files.iter().collect();
+        deepest_files.retain(|file| Some(file.level) == deepest_level);
         // A range with the last file reaches to the table's end. Otherwise each call could bring a
         // newer key into that file, and leave work for one more call, as long as writes go on.
-        files.pop();
+        deepest_files.pop();
 
         let mut total_bytes = 0;
-        let last_file = files.into_iter().find(|file| {
+        let last_file = deepest_files.into_iter().find(|file| {
             total_bytes += file.size;
-            total_bytes >= self.step_bytes
+            total_bytes >= step_bytes
         });
-        let end = last_file.and_then(|file| file.end_key);
+        let end = last_file.and_then(|file| file.end_key.clone());
 
+        files.retain(|file| end.is_none() || file.start_key <= end);
+        let input_bytes = files.iter().map(|file| file.size as u64).sum();
+        files.retain(|file| self.is_shared(file));
+        let shared_bytes = files.iter().map(|file| file.size as u64).sum();
+        Ok(CompactionStep {
+            table,
+            start,
+            end,
+            input_bytes,
+            shared_bytes,
+        })
+    }
+
+    /// Whether a file has further hard links. A compaction may have removed the file meanwhile.
+    fn is_shared(&self, file: &LiveFile) -> bool {
+        let path = self.db.path().join(file.name.trim_start_matches('/'));
+        fs::metadata(path).is_ok_and(|metadata| metadata.nlink() > 1)
+    }
+
+    fn run_step(
+        &self,
+        step: &CompactionStep<'_>,
+        deepest_files: BottommostLevelCompaction,
+    ) -> Result<(), StorageError> {
         // This reports no errors. After one, RocksDB logs it and refuses the next write.
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(deepest_files);
-        let family = column_family(&self.db, table)?;
+        let family = column_family(&self.db, step.table)?;
         self.db
-            .compact_range_cf_opt(family, Some(start), end.as_ref(), &options);
-        Ok(end)
+            .compact_range_cf_opt(family, Some(step.start), step.end.as_ref(), &options);
+        Ok(())
     }
 
     /// Links or copies the state's files. `flush_at_bytes` says whether to flush first.
@@ -358,9 +398,10 @@ impl Store for RocksDbStore {
     }
 
     fn compact(&self, table: &str, start: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
+        let step = self.plan_step(table, start, self.step_bytes)?;
         // A file of the deepest level is only rewritten if newer files overlap it.
-        let end = self.compact_files(table, start, BottommostLevelCompaction::Skip)?;
-        Ok(end.map(|end| successor(&end)))
+        self.run_step(&step, BottommostLevelCompaction::Skip)?;
+        Ok(step.end.map(|end| successor(&end)))
     }
 
     fn drop_leftovers(
@@ -368,14 +409,28 @@ impl Store for RocksDbStore {
         leftovers: Leftovers,
         table: Table,
         start: &[u8],
-    ) -> Result<(), StorageError> {
+        room_bytes: u64,
+    ) -> Result<DropProgress, StorageError> {
+        // Steps in proportion to the room would let one shard of a split run ahead of the other,
+        // and use up the room.
         let name = table_name(table)?;
-        let each_file_once = BottommostLevelCompaction::ForceOptimized;
+        let mut step = self.plan_step(name, start, self.step_bytes)?;
+        if step.input_bytes > room_bytes / 2 {
+            step = self.plan_step(name, start, SMALLEST_STEP_BYTES)?;
+        }
 
+        // Together, the two shards write a shared file once more before its space is free. So the
+        // first shard leaves room for the second one, whose step then frees more than it takes.
+        if step.shared_bytes > room_bytes {
+            let missing_bytes = step.shared_bytes - room_bytes;
+            return Ok(DropProgress::NoRoom { missing_bytes });
+        }
+
+        let each_file_once = BottommostLevelCompaction::ForceOptimized;
         self.filter.set(Some(leftovers));
-        let compacted = self.compact_files(name, start, each_file_once);
+        let compacted = self.run_step(&step, each_file_once);
         self.filter.set(None);
-        compacted.map(drop)
+        compacted.map(|()| DropProgress::Advanced)
     }
 
     fn sequence_number(&self) -> u64 {

@@ -9,7 +9,7 @@ use prost::Message;
 
 use super::recent::Buffer;
 use super::tables::{APPLIED, APPLIED_LOG_ID, APPLIED_MEMBERSHIP};
-use super::{Applied, Leftovers, SimulatedDamage, StateStatistics, Visit};
+use super::{Applied, DropProgress, Leftovers, SimulatedDamage, StateStatistics, Visit};
 use crate::StorageError;
 
 /// The tables of one state. Each table is identified by its name, and its keys are in byte order.
@@ -52,13 +52,15 @@ pub(super) trait Store: Send + Sync {
     fn compact(&self, table: &str, start: &[u8]) -> Result<Option<Vec<u8>>, StorageError>;
 
     /// Drops the leftover at `start`, and some of those that follow in its table. It may drop any
-    /// other leftover, too, and they may vanish from open snapshots.
+    /// other leftover, too, and they may vanish from open snapshots. Drops nothing if the files
+    /// that it must rewrite, and cannot free yet, have more than `room_bytes`.
     fn drop_leftovers(
         &self,
         leftovers: Leftovers,
         table: Table,
         start: &[u8],
-    ) -> Result<(), StorageError>;
+        room_bytes: u64,
+    ) -> Result<DropProgress, StorageError>;
 
     /// Returns a number for [`Self::has_snapshot_before`] that stands for all writes so far.
     fn sequence_number(&self) -> u64;

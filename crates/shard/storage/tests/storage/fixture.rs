@@ -18,6 +18,9 @@ use tempfile::TempDir;
 /// Maximum time to wait for a condition. Only a test that hangs takes that long.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
+/// The free space of a disk that never holds up a compaction.
+pub(crate) const AMPLE_ROOM_BYTES: u64 = u64::MAX;
+
 /// Creates a directory, in memory if possible: these tests open thousands of logs and states, and
 /// simulate durability themselves.
 pub(crate) fn scratch() -> TempDir {

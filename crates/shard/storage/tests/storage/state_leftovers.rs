@@ -59,7 +59,12 @@ fn hash(state: &ShardState, leftovers: Leftovers) -> [u8; 32] {
 }
 
 fn drop_all(state: &ShardState, leftovers: Leftovers) {
-    while state.pin().drop_leftovers(leftovers).unwrap() != DropProgress::Complete {}
+    while state
+        .pin()
+        .drop_leftovers(leftovers, AMPLE_ROOM_BYTES)
+        .unwrap()
+        != DropProgress::Complete
+    {}
 }
 
 /// Applies entry 1, which stores a kilobyte of noise under 8 keys in each of 256 slots.
@@ -91,6 +96,31 @@ fn dropping_half_of_the_slots_frees_half_of_the_space_and_spares_a_fork() {
 }
 
 #[test]
+fn a_step_waits_for_room_as_long_as_a_fork_shares_its_files() {
+    let directory = scratch();
+    let state = ShardState::open(&directory.path().join("parent"), &resources()).unwrap();
+    fill(&state);
+    // RocksDB may rewrite a freshly flushed file by itself, which would end the sharing.
+    drop_all(&state, keeping_up_to(191));
+    let before = contents(&state);
+    let child_path = directory.path().join("child");
+    let _child = state.fork(&child_path, 1, &batch(2, vec![])).unwrap();
+
+    let leftovers = keeping_up_to(127);
+    for _ in 0..10 {
+        let progress = state.pin().drop_leftovers(leftovers, 1024).unwrap();
+        assert!(
+            matches!(progress, DropProgress::NoRoom { .. }),
+            "{progress:?}"
+        );
+    }
+    assert!(contents(&state) == before);
+
+    drop_all(&state, leftovers);
+    assert!(contents(&state) == kept_part(before, leftovers.kept_slots));
+}
+
+#[test]
 fn a_snapshot_from_before_the_split_keeps_its_keys() {
     let directory = scratch();
     let state = ShardState::open(directory.path(), &resources()).unwrap();
@@ -101,7 +131,10 @@ fn a_snapshot_from_before_the_split_keeps_its_keys() {
 
     let leftovers = keeping_up_to(127);
     for _ in 0..3 {
-        assert_eq!(pinned.drop_leftovers(leftovers), Ok(DropProgress::Blocked));
+        assert_eq!(
+            pinned.drop_leftovers(leftovers, AMPLE_ROOM_BYTES),
+            Ok(DropProgress::Blocked)
+        );
     }
     assert!(older.get(Table::Data, &[0, 200]).unwrap().is_some());
 
@@ -120,7 +153,9 @@ fn a_crash_never_returns_to_before_the_split_once_a_key_is_dropped() {
     state.apply(&batch(2, vec![])).unwrap();
     assert_eq!(state.flushed(), Ok(Some(id(1, 1))));
 
-    let progress = state.pin().drop_leftovers(keeping_up_to(127));
+    let progress = state
+        .pin()
+        .drop_leftovers(keeping_up_to(127), AMPLE_ROOM_BYTES);
 
     assert_eq!(progress, Ok(DropProgress::Advanced));
     assert_eq!(state.flushed(), Ok(Some(id(1, 2))));
@@ -208,7 +243,10 @@ fn check(steps: &[Step], resources: &SharedResources) {
             Step::Flush => state.flush().unwrap(),
             Step::Split => leftovers = keeping_up_to(slots.last / 2),
             Step::DropSome => {
-                state.pin().drop_leftovers(leftovers).unwrap();
+                state
+                    .pin()
+                    .drop_leftovers(leftovers, AMPLE_ROOM_BYTES)
+                    .unwrap();
             }
             Step::DropAll => {
                 drop_all(&state, leftovers);

@@ -5,6 +5,9 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 use cirrus_proto::internal::v1::{Effect, Table};
 use cirrus_proto::v1::SlotRange;
@@ -19,11 +22,19 @@ const FILE_BYTES: usize = 256 << 10;
 const VALUE_BYTES: usize = 1 << 10;
 const KEYS: u32 = 16 << 10;
 const STATE_BYTES: u64 = KEYS as u64 * VALUE_BYTES as u64;
+/// A quarter of the disk's default reserve.
+const WORKING_SPACE_BYTES: u64 = 2 * FILE_BYTES as u64;
 
 /// The keys with even numbers stay.
 const ODD_KEYS: Leftovers = Leftovers {
     kept_slots: SlotRange { first: 0, last: 0 },
     is_outside: |_, table, key| table == Table::Data && key[3] % 2 == 1,
+};
+
+/// The other shard of that split.
+const EVEN_KEYS: Leftovers = Leftovers {
+    kept_slots: SlotRange { first: 1, last: 1 },
+    is_outside: |_, table, key| table == Table::Data && key[3] % 2 == 0,
 };
 
 fn key(number: u32) -> Vec<u8> {
@@ -76,7 +87,9 @@ impl LargeState {
     }
 
     fn note_files(&mut self) {
-        self.seen_files.extend(table_files(&self.directory));
+        for (name, metadata) in table_files(self.directory.path()) {
+            self.seen_files.insert(name, metadata.len());
+        }
     }
 
     /// Returns the size of all table files that exist now, or that were noted earlier.
@@ -99,8 +112,8 @@ impl LargeState {
     }
 }
 
-/// Returns the sizes of the table files that no running compaction has removed yet.
-fn table_files(directory: &TempDir) -> BTreeMap<OsString, u64> {
+/// Returns the table files that no running compaction has removed yet.
+fn table_files(directory: &Path) -> BTreeMap<OsString, Metadata> {
     let mut files = BTreeMap::new();
     for generation in std::fs::read_dir(directory).unwrap() {
         let generation = generation.unwrap().path();
@@ -111,7 +124,7 @@ fn table_files(directory: &TempDir) -> BTreeMap<OsString, u64> {
             let entry = entry.unwrap();
             let is_table = entry.path().extension().is_some_and(|found| found == "sst");
             if is_table && let Ok(metadata) = entry.metadata() {
-                files.insert(entry.file_name(), metadata.len());
+                files.insert(entry.file_name(), metadata);
             }
         }
     }
@@ -124,7 +137,11 @@ fn dropping_half_of_a_state_writes_little_more_than_the_other_half() {
     let mut large = LargeState::new();
 
     let written = large.bytes_written_by(|state| {
-        state.pin().drop_leftovers(ODD_KEYS).unwrap() != DropProgress::Complete
+        state
+            .pin()
+            .drop_leftovers(ODD_KEYS, AMPLE_ROOM_BYTES)
+            .unwrap()
+            != DropProgress::Complete
     });
 
     assert!(written > STATE_BYTES / 2, "{written} bytes");
@@ -158,4 +175,58 @@ fn a_few_scattered_deletions_rewrite_no_file_of_the_deepest_level() {
 
     let written = large.written_bytes() - before;
     assert!(written < STATE_BYTES / 4, "{written} bytes");
+}
+
+/// Returns the space that table files take on the disk, on which linked files count once.
+fn used_bytes(directories: &[&Path]) -> u64 {
+    let mut sizes_by_inode = BTreeMap::new();
+    for directory in directories {
+        for metadata in table_files(directory).into_values() {
+            sizes_by_inode.insert(metadata.ino(), metadata.len());
+        }
+    }
+    sizes_by_inode.values().sum()
+}
+
+/// Takes steps until one does not advance. Returns that step's result.
+fn drop_while_possible(
+    state: &ShardState,
+    leftovers: Leftovers,
+    free_bytes: &impl Fn() -> u64,
+) -> DropProgress {
+    loop {
+        let room_bytes = free_bytes().saturating_sub(WORKING_SPACE_BYTES);
+        let progress = state.pin().drop_leftovers(leftovers, room_bytes).unwrap();
+        if progress != DropProgress::Advanced {
+            return progress;
+        }
+    }
+}
+
+/// Each shard runs as far ahead as it can, as it would while the other one waits for a reader.
+#[test]
+fn both_shards_of_a_split_get_clean_on_a_disk_with_room_for_a_few_files() {
+    let mut large = LargeState::new();
+    large.write_scattered_keys();
+    let child_directory = scratch();
+    let child_path = child_directory.path().join("child");
+    let split = batch(large.applied_index + 1, vec![]);
+    let child = large.state.fork(&child_path, 1, &split).unwrap();
+
+    let used = || used_bytes(&[large.directory.path(), &child_path]);
+    let disk_bytes = used() + WORKING_SPACE_BYTES + 3 * FILE_BYTES as u64;
+    let free_bytes = || disk_bytes.checked_sub(used()).expect("the disk is full");
+
+    let file_count = STATE_BYTES / FILE_BYTES as u64;
+    for _ in 0..file_count {
+        let of_parent = drop_while_possible(&large.state, ODD_KEYS, &free_bytes);
+        let of_child = drop_while_possible(&child, EVEN_KEYS, &free_bytes);
+        if of_parent == DropProgress::Complete && of_child == DropProgress::Complete {
+            return;
+        }
+    }
+    panic!(
+        "the shards wait for each other, with {} bytes free",
+        free_bytes()
+    );
 }
