@@ -210,8 +210,8 @@ fn erasure_text(names: &str, erased: &EraseUsersResponse, backups: &[Backup]) ->
     }
     if erased.keys + erased.databases == 0 {
         text += "\n\n\
-                 THERE WAS NO PRESENT DATA: check the spelling. A user owns the keys with the \
-                 hash tag {NAME}, and the databases NAME/….";
+                 THERE WERE NO KEYS OR DATABASES: check the spelling. A user owns the keys with \
+                 the hash tag {NAME}, and the databases NAME/….";
     }
 
     text += COPY_AGAIN;
