@@ -123,12 +123,12 @@ fn misfits(partner: &Partner) -> Vec<String> {
     let other_count = partner.handler_count.saturating_sub(lost_count);
     if lost_count > 0 {
         texts.push(format!(
-            "{lost_count} from messages or timers of {user}, which do not come again"
+            "with {lost_count} of {user}'s messages or timers, which do not come again"
         ));
     }
     if other_count > 0 {
         texts.push(format!(
-            "{other_count} from messages that were delivered, or timers that have run"
+            "with {other_count} of the messages that were delivered, or timers that have run"
         ));
     }
     texts

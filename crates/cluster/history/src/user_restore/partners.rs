@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use cirrus_proto::v1::{Moment, Partner};
 
-use super::timelines::{Part, PartId, StepId, Timelines};
+use super::timelines::{HandlerRuns, Part, PartId, StepId, Timelines, Transaction};
 
 /// The users from whom the search for partners sets out.
 #[derive(Debug, Default)]
@@ -292,13 +292,14 @@ impl<'t> Closure<'t> {
                 let Some(handlers) = &transaction.handlers else {
                     continue;
                 };
-                partner.handler_count += 1;
+                let run_count = self.run_count(transaction, handlers, part, asked_step_counts);
+                partner.handler_count += run_count;
                 if has_happened || self.treatment == Treatment::Restored {
                     continue;
                 }
                 let user = &timelines[part.timeline].user;
                 if handlers.user == *user {
-                    partner.lost_handler_count += 1;
+                    partner.lost_handler_count += run_count;
                 } else {
                     let keys = findings.repeated_runs.entry(handlers.user.clone());
                     keys.or_default().extend(handlers.records_reaching(user));
@@ -319,6 +320,32 @@ impl<'t> Closure<'t> {
             .partners
             .sort_by(|one, other| one.user.cmp(&other.user));
         findings
+    }
+
+    /// Returns how many of a transaction's timers and messages concern a part that disagrees. The
+    /// sender of a batch is only concerned with the messages whose receivers differ from it.
+    fn run_count(
+        &self,
+        transaction: &Transaction,
+        handlers: &HandlerRuns,
+        part: &Part,
+        step_counts: &[usize],
+    ) -> u64 {
+        let user_of = |part: &Part| &self.timelines.timelines[part.timeline].user;
+        let is_kept = |part: &Part| contains_part(part.switch_count(step_counts[part.timeline]));
+
+        let mut records = BTreeSet::new();
+        if *user_of(part) == handlers.user {
+            for other in &transaction.parts {
+                if is_kept(other) != is_kept(part) {
+                    records.extend(handlers.records_reaching(user_of(other)));
+                }
+            }
+        }
+        if records.is_empty() {
+            records.extend(handlers.records_reaching(user_of(part)));
+        }
+        records.len() as u64
     }
 }
 

@@ -263,6 +263,31 @@ fn a_delivery_is_repeated_if_its_sender_goes_back_alone_and_lost_if_its_receiver
     assert!(of_receiver.repeated_runs.is_empty());
 }
 
+#[test]
+fn each_message_of_a_batch_counts_for_its_own_receiver() {
+    let to_bob = vec!["first".into(), "second".into(), "third".into()];
+    let to_eve = vec!["fourth".into(), "fifth".into()];
+    let handlers = HandlerRuns {
+        user: "ada".into(),
+        record_keys: [("bob".into(), to_bob), ("eve".into(), to_eve)].into(),
+    };
+    let mut timelines = Timelines::default();
+    timelines
+        .add_write(9, ["bob".into(), "eve".into()], position(5), None)
+        .unwrap();
+    timelines
+        .add_write(9, ["ada".into()], position(6), Some(handlers))
+        .unwrap();
+    let partners = |moments| find_partners(&timelines, &goal(moments), Treatment::Named).partners;
+
+    assert_eq!(partners(&[("bob", 0)])[0].lost_handler_count, 3);
+    assert_eq!(partners(&[("bob", 0), ("eve", 0)])[0].lost_handler_count, 5);
+
+    let of_sender = partners(&[("ada", 0)]);
+    assert_eq!(of_sender[0].handler_count, 3);
+    assert_eq!(of_sender[1].handler_count, 2);
+}
+
 /// The timelines begin anywhere before the goal's moments, as they do after a backup was pruned.
 #[test]
 fn no_sequence_of_restores_with_partners_splits_a_transfer() {
