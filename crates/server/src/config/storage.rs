@@ -24,7 +24,8 @@ pub struct StorageSection {
     /// Compactions and flushes together may write 128 MiB a second times this number.
     pub background_threads: usize,
     /// Free disk space below which the node stores no new data, and writes fail with `DISK_FULL`,
-    /// in MiB. On a small disk, the node reserves less: usually an eighth of the disk.
+    /// in MiB. On a small disk, the node reserves less: usually an eighth of the disk. While
+    /// compactions lag behind heavy writes, the node also reserves the space that they need.
     pub disk_reserve_mib: usize,
     /// How fast the node reads its replicas in search of damaged blocks, in KiB a second. 0
     /// switches this scrub off.

@@ -14,6 +14,9 @@
 //! follower with little space still accepts entries if too many of the other voters are short of
 //! space or down. It always accepts the small entries with which a leader begins its term, since
 //! otherwise the shard could not even be read. Once it has space again, it catches up by itself.
+//!
+//! The reserve grows while a backlog of compactions needs more space than usual, so that a fast
+//! import cannot leave these compactions without room.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -29,6 +32,8 @@ const CLOSE_WATCH_BELOW_BYTES: u64 = 256 << 20;
 const CLOSE_WATCH_INTERVAL: Duration = Duration::from_millis(50);
 /// What the flushes and compactions of a few replicas need, however small their disk is.
 const WORKING_SPACE_BYTES: u64 = 64 << 20;
+/// The default reserve has room for compactions of this size, beside the log and the flushes.
+const USUAL_BACKLOG_BYTES: u64 = 256 << 20;
 
 /// Reads the usage of the disk that holds the node's data. Returns `None` if it is unknown.
 pub type ReadDiskUsage = Arc<dyn Fn() -> Option<DiskUsage> + Send + Sync>;
@@ -55,6 +60,8 @@ pub(crate) struct DiskSpace {
     reserve: u64,
     /// The reserve that applies to this disk, in bytes. Like `free`, it is updated at each check.
     reserved: AtomicU64,
+    /// What the waiting compactions need beyond the usual amount, in bytes.
+    excess_backlog: AtomicU64,
     free: AtomicU64,
     free_gauge: metrics::Gauge,
     /// How many bytes of entries the node still accepts while less than a quarter of the reserve is
@@ -79,6 +86,7 @@ impl DiskSpace {
             read,
             reserve,
             reserved: AtomicU64::new(0),
+            excess_backlog: AtomicU64::new(0),
             free: AtomicU64::new(u64::MAX),
             free_gauge: metrics::gauge!("cirrus_disk_free_bytes"),
             last_bytes: AtomicU64::new(0),
@@ -104,10 +112,11 @@ impl DiskSpace {
         let was_low = self.is_low();
         let was_below_quarter = self.is_below(Level::Quarter);
 
-        let reserve = self.reserve.min(reserve_max(total));
+        let usual_reserve = self.reserve.min(reserve_max(total));
+        let reserve = usual_reserve + self.excess_backlog.load(Ordering::Relaxed);
         // Require a little more free space before the node stores data again, so that it does not
         // have to stop again immediately.
-        let margin = if was_low { reserve / 4 } else { 0 };
+        let margin = if was_low { usual_reserve / 4 } else { 0 };
         self.reserved.store(reserve + margin, Ordering::Relaxed);
         self.free.store(free, Ordering::Relaxed);
         self.free_gauge.set(free as f64);
@@ -126,6 +135,13 @@ impl DiskSpace {
             (true, false) => tracing::info!(free, reserve, "the disk has space again"),
             _ => {}
         }
+    }
+
+    /// Stores the input size of the compactions that wait or run. The next look reserves room for
+    /// their output.
+    pub(crate) fn note_backlog(&self, bytes: u64) {
+        let excess_bytes = bytes.saturating_sub(USUAL_BACKLOG_BYTES);
+        self.excess_backlog.store(excess_bytes, Ordering::Relaxed);
     }
 
     fn look_interval(&self) -> Duration {
@@ -242,7 +258,8 @@ impl DiskSpace {
     pub(crate) fn room_for_compaction(&self) -> u64 {
         let free_min = self.reserved() / Level::Quarter as u64;
         let promised = self.promised.load(Ordering::Relaxed);
-        self.free().saturating_sub(free_min + promised)
+        let backlog = self.excess_backlog.load(Ordering::Relaxed);
+        self.free().saturating_sub(free_min + promised + backlog)
     }
 
     /// Whether a snapshot of `bytes`, which was refused, would fit if the state that it replaces
@@ -356,6 +373,28 @@ mod tests {
         assert_eq!(reserve_max(2048 * MIB), 256 * MIB);
         assert_eq!(reserve_max(256 * MIB), 64 * MIB);
         assert_eq!(reserve_max(150 * MIB), 50 * MIB);
+    }
+
+    #[test]
+    fn writes_stop_early_enough_for_a_backlog_of_compactions() {
+        const MIB: u64 = 1 << 20;
+        let usage = || {
+            Some(DiskUsage {
+                total: 100_000 * MIB,
+                free: 1000 * MIB,
+            })
+        };
+        let space = DiskSpace::new(Arc::new(usage), 512 * MIB);
+        let is_low_with = |backlog_bytes| {
+            space.note_backlog(backlog_bytes);
+            space.look();
+            space.is_low()
+        };
+
+        assert!(!is_low_with(USUAL_BACKLOG_BYTES));
+        assert!(is_low_with(900 * MIB));
+        assert_eq!(space.room_for_compaction(), 67 * MIB);
+        assert!(!is_low_with(0));
     }
 
     #[test]

@@ -2,6 +2,7 @@
 //! and stops all groups at shutdown.
 
 mod abandon;
+mod backlog;
 mod begin;
 mod damage;
 mod failover;
@@ -49,6 +50,7 @@ use crate::health::disk_space::{self, DiskSpace, ReadDiskUsage};
 use crate::health::speed::{NodeSpeed, watch_speed};
 use crate::node::{Incarnation, Node};
 use crate::raft::completions::Completions;
+use crate::replication::backlog::watch_backlog;
 use crate::replication::damage::watch_damage;
 use crate::replication::failover::replace_ended_leaders;
 use crate::replication::groups::Groups;
@@ -217,6 +219,8 @@ impl Replication {
         let clock = peers.clock().clone();
         tokio::spawn(Scrubber::new(scrub, clock, self.files.snapshots()).run(groups()));
         tokio::spawn(drop_leftovers(groups(), peers.clone()));
+        let compaction_threads = usize::from(self.config.storage.background_threads);
+        tokio::spawn(watch_backlog(groups(), peers.clone(), compaction_threads));
 
         let peer_records = Arc::downgrade(&self.peer_records);
         tokio::spawn(keep_peer_records(peer_records, peers.clone()));

@@ -498,6 +498,15 @@ impl ShardState {
             ..stored
         }
     }
+
+    /// Returns the free disk space that the state's largest overdue compaction may need for a
+    /// while; 0 if none is due. This may wait for the disk.
+    ///
+    /// # Errors
+    /// `Failed`.
+    pub fn compaction_backlog_bytes(&self) -> Result<u64, StorageError> {
+        self.live().store.compaction_backlog_bytes()
+    }
 }
 
 fn flush(live: &Live) -> Result<(), StorageError> {

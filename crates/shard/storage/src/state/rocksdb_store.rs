@@ -3,6 +3,7 @@
 // store.
 #![allow(clippy::disallowed_methods)]
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -220,6 +221,37 @@ impl RocksDbStore {
             input_bytes,
             shared_bytes,
         })
+    }
+
+    /// Returns the input size of the compaction that merges a table's flushed files into the next
+    /// level that has files; 0 if none is due. RocksDB limits the size of all other compactions.
+    fn backlog_bytes_of(&self, table: &str) -> Result<u64, StorageError> {
+        let action = "measure the state's waiting compactions";
+        let family = column_family(&self.db, table)?;
+        let pending = rocksdb::properties::ESTIMATE_PENDING_COMPACTION_BYTES;
+        let pending_bytes = self
+            .db
+            .property_int_value_cf(family, pending)
+            .map_err(StorageError::rocksdb(action))?;
+        if pending_bytes.unwrap_or(0) == 0 {
+            return Ok(0);
+        }
+
+        let mut files = self
+            .db
+            .live_files()
+            .map_err(StorageError::rocksdb(action))?;
+        files.retain(|file| file.column_family_name == table);
+        let mut bytes_by_level = BTreeMap::<i32, u64>::new();
+        for file in files {
+            *bytes_by_level.entry(file.level).or_default() += file.size as u64;
+        }
+
+        let Some(flushed_bytes) = bytes_by_level.remove(&0) else {
+            return Ok(0);
+        };
+        let next_level_bytes = bytes_by_level.into_values().next().unwrap_or(0);
+        Ok(flushed_bytes + next_level_bytes)
     }
 
     /// Whether a file has further hard links. A compaction may have removed the file meanwhile.
@@ -481,6 +513,18 @@ impl Store for RocksDbStore {
         self.files_pile_up.store(false, Ordering::Relaxed);
         self.loan.repay();
         Ok(())
+    }
+
+    fn compaction_backlog_bytes(&self) -> Result<u64, StorageError> {
+        if self.files_pile_up.load(Ordering::Relaxed) {
+            return Ok(0);
+        }
+
+        let mut largest_bytes = 0;
+        for table in NAMES {
+            largest_bytes = largest_bytes.max(self.backlog_bytes_of(table)?);
+        }
+        Ok(largest_bytes)
     }
 
     fn statistics(&self) -> StateStatistics {

@@ -85,6 +85,11 @@ pub(super) trait Store: Send + Sync {
     /// Returns the sizes of the tables, without the state's own buffer.
     fn statistics(&self) -> StateStatistics;
 
+    /// Returns the input size of the largest compaction of flushed files that waits or runs.
+    fn compaction_backlog_bytes(&self) -> Result<u64, StorageError> {
+        Ok(0)
+    }
+
     /// Makes some keys unreadable if the store is simulated, and says which.
     fn simulate_damage(&self, _: SimulatedDamage) -> Option<String> {
         None
