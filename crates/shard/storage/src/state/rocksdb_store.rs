@@ -69,8 +69,8 @@ const OVERLAPPED_FILES_MAX: u64 = 3;
 pub(super) struct RocksDbStore {
     db: DB,
     filter: FilterSwitch,
-    /// The size of the deepest level's files in one step of a manual compaction.
-    step_bytes: usize,
+    /// The size of the files that compactions write.
+    file_bytes: usize,
     /// `None` for a copy, which is only open for a short time.
     _files: Option<Allowance>,
     /// Whether the store, or the one of which it is a copy, has no compactions.
@@ -87,7 +87,7 @@ struct CompactionStep<'s> {
     end: Option<Vec<u8>>,
     /// The size of the files that overlap the range, on all levels.
     input_bytes: u64,
-    /// The part of `input_bytes` in files that another state or a checkpoint links to, too.
+    /// The estimated size of the rewritten files that another state or a checkpoint links to, too.
     /// Rewriting these files frees no space yet.
     shared_bytes: u64,
 }
@@ -116,7 +116,7 @@ impl RocksDbStore {
         Ok(RocksDbStore {
             db,
             filter,
-            step_bytes: STEP_FILES * config.table_file_bytes,
+            file_bytes: config.table_file_bytes,
             _files: Some(files),
             files_pile_up: AtomicBool::new(compactions == Compactions::Off),
             loan: resources.files.loan(),
@@ -155,7 +155,7 @@ impl RocksDbStore {
             db,
             filter: FilterSwitch::default(),
             // The copy is read-only, so it is never compacted.
-            step_bytes: 0,
+            file_bytes: 0,
             _files: None,
             files_pile_up: AtomicBool::new(compactions == Compactions::Off),
             loan: resources.files.loan(),
@@ -194,11 +194,12 @@ impl RocksDbStore {
             .map_err(StorageError::rocksdb("list the state's files"))?;
         files.retain(|file| file.column_family_name == table);
         let deepest_level = files.iter().map(|file| file.level).max();
-        files.retain(|file| file.end_key.as_deref() >= Some(start));
         files.sort_unstable_by(|one, other| one.end_key.cmp(&other.end_key));
 
         let mut deepest_files: Vec<&LiveFile> = files.iter().collect();
-        deepest_files.retain(|file| Some(file.level) == deepest_level);
+        deepest_files.retain(|file| {
+            Some(file.level) == deepest_level && file.end_key.as_deref() >= Some(start)
+        });
         // A range with the last file reaches to the table's end. Otherwise each call could bring a
         // newer key into that file, and leave work for one more call, as long as writes go on.
         deepest_files.pop();
@@ -210,15 +211,24 @@ impl RocksDbStore {
         });
         let end = last_file.and_then(|file| file.end_key.clone());
 
-        files.retain(|file| end.is_none() || file.start_key <= end);
-        let input_bytes = files.iter().map(|file| file.size as u64).sum();
-        files.retain(|file| self.is_shared(file));
-        let shared_bytes = files.iter().map(|file| file.size as u64).sum();
+        let is_in_range = |file: &LiveFile| {
+            file.end_key.as_deref() >= Some(start) && (end.is_none() || file.start_key <= end)
+        };
+        let (inputs, others): (Vec<_>, Vec<_>) = files.into_iter().partition(is_in_range);
+
+        // To push an upper file down, the step also rewrites what it overlaps outside the range.
+        let mut shared_bytes = self.shared_bytes_of(&inputs);
+        let has_upper_file = inputs.iter().any(|file| Some(file.level) != deepest_level);
+        if has_upper_file && shared_bytes > 0 {
+            let overlap_bytes_max = OVERLAPPED_FILES_MAX * self.file_bytes as u64;
+            shared_bytes += self.shared_bytes_of(&others).min(overlap_bytes_max);
+        }
+
         Ok(CompactionStep {
             table,
             start,
             end,
-            input_bytes,
+            input_bytes: inputs.iter().map(|file| file.size as u64).sum(),
             shared_bytes,
         })
     }
@@ -254,10 +264,17 @@ impl RocksDbStore {
         Ok(flushed_bytes + next_level_bytes)
     }
 
-    /// Whether a file has further hard links. A compaction may have removed the file meanwhile.
-    fn is_shared(&self, file: &LiveFile) -> bool {
-        let path = self.db.path().join(file.name.trim_start_matches('/'));
-        fs::metadata(path).is_ok_and(|metadata| metadata.nlink() > 1)
+    /// Returns the size of the files that have further hard links.
+    fn shared_bytes_of(&self, files: &[LiveFile]) -> u64 {
+        let mut shared_bytes = 0;
+        for file in files {
+            let path = self.db.path().join(file.name.trim_start_matches('/'));
+            // A compaction may have removed the file meanwhile.
+            if fs::metadata(path).is_ok_and(|metadata| metadata.nlink() > 1) {
+                shared_bytes += file.size as u64;
+            }
+        }
+        shared_bytes
     }
 
     fn run_step(
@@ -430,7 +447,7 @@ impl Store for RocksDbStore {
     }
 
     fn compact(&self, table: &str, start: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
-        let step = self.plan_step(table, start, self.step_bytes)?;
+        let step = self.plan_step(table, start, STEP_FILES * self.file_bytes)?;
         // A file of the deepest level is only rewritten if newer files overlap it.
         self.run_step(&step, BottommostLevelCompaction::Skip)?;
         Ok(step.end.map(|end| successor(&end)))
@@ -446,8 +463,8 @@ impl Store for RocksDbStore {
         // Steps in proportion to the room would let one shard of a split run ahead of the other,
         // and use up the room.
         let name = table_name(table)?;
-        let mut step = self.plan_step(name, start, self.step_bytes)?;
-        if step.input_bytes > room_bytes / 2 {
+        let mut step = self.plan_step(name, start, STEP_FILES * self.file_bytes)?;
+        if step.input_bytes.max(step.shared_bytes) > room_bytes / 2 {
             step = self.plan_step(name, start, SMALLEST_STEP_BYTES)?;
         }
 

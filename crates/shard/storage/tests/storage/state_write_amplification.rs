@@ -214,7 +214,7 @@ fn both_shards_of_a_split_get_clean_on_a_disk_with_room_for_a_few_files() {
     let child = large.state.fork(&child_path, 1, &split).unwrap();
 
     let used = || used_bytes(&[large.directory.path(), &child_path]);
-    let disk_bytes = used() + WORKING_SPACE_BYTES + 3 * FILE_BYTES as u64;
+    let disk_bytes = used() + WORKING_SPACE_BYTES + 6 * FILE_BYTES as u64;
     let free_bytes = || disk_bytes.checked_sub(used()).expect("the disk is full");
 
     let file_count = STATE_BYTES / FILE_BYTES as u64;
