@@ -91,7 +91,7 @@ async fn a_broken_program_or_configuration_on_the_second_node_restarts_no_node()
 
     for (program, symptom) in [
         ("/bin/false", "does not run"),
-        ("/bin/true", "does not print its version"),
+        ("/bin/true", "printed unexpected output for `version"),
         ("/missing", "does not start"),
     ] {
         cluster.install(2, Path::new(program))?;

@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use cirrus_control_plane::{InstalledProgram, ProgramVersion};
 use cirrus_proto::{Failure, Reason};
 use futures::future::BoxFuture;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::config::ServerConfig;
@@ -53,8 +54,7 @@ impl InstalledFile {
         let mut arguments = Vec::from_iter(std::env::args_os().skip(1));
         arguments.extend(["--check", "-o", "json"].map(OsString::from));
         let printed = run(&arguments, "refuses the configuration").await?;
-        let next: DataSettings = serde_json::from_slice(&printed)
-            .map_err(|error| refusal("does not print the result of its check", error))?;
+        let next: DataSettings = parse_output(&printed, "serve --check -o json")?;
 
         // A lone node would create an empty cluster there, and seem healthy.
         if next.data_dir != self.running.data_dir {
@@ -77,8 +77,7 @@ impl InstalledProgram for InstalledFile {
         Box::pin(async {
             let arguments = ["version", "-o", "json"].map(OsString::from);
             let printed = run(&arguments, "does not run").await?;
-            let output: VersionOutput = serde_json::from_slice(&printed)
-                .map_err(|error| refusal("does not print its version", error))?;
+            let output: VersionOutput = parse_output(&printed, "version -o json")?;
 
             if output.feature_level >= CHECK_FLAG_LEVEL {
                 self.check_configuration().await?;
@@ -120,6 +119,17 @@ async fn run(arguments: &[OsString], symptom: &str) -> Result<Vec<u8>, Failure> 
     let printed = error_message(&output.stderr);
     let cause = format!("{printed:.QUOTED_CHARS_MAX$} ({})", output.status);
     Err(refusal(symptom, cause.trim_start()))
+}
+
+/// Parses the JSON that the program has printed for the subcommand `invocation`.
+fn parse_output<T: DeserializeOwned>(printed: &[u8], invocation: &str) -> Result<T, Failure> {
+    serde_json::from_slice(printed).map_err(|error| {
+        let symptom = format!(
+            "printed unexpected output for `{invocation}`; check that this file is a release of \
+             Cirrus. The JSON parser reported"
+        );
+        refusal(&symptom, error)
+    })
 }
 
 /// Returns the message of an error in JSON, or else all that was printed.

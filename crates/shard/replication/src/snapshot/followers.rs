@@ -227,7 +227,8 @@ impl Followers {
                     shard = self.shard_id,
                     follower,
                     problem,
-                    "could not send a snapshot to a follower, or the follower refused it; retrying"
+                    "could not send a snapshot (a copy of the shard) to a follower; Cirrus retries \
+                     automatically. If this warning repeats, check the follower's log and disk"
                 );
                 unreachable(problem)
             }),
