@@ -82,7 +82,7 @@ pub(crate) enum ClusterCommand {
     Split(SplitArgs),
     /// Show the rebalancing plan: running and pending replica moves and shard splits, with reasons.
     Plan {
-        /// Wait until nothing is left to move or to split.
+        /// Wait until all moves, splits, drains and removals of nodes are complete.
         #[arg(long)]
         wait: bool,
     },

@@ -19,7 +19,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often to print the progress if there is no terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Prints the plan. With `waits`, first waits until nothing is left to move or to split.
+/// Prints the plan. With `waits`, first waits until all moves, splits, drains and removals are
+/// complete.
 pub(super) async fn run(global: &Global, waits: bool) -> Outcome {
     let client = global.client().await?;
     if waits {
@@ -40,14 +41,28 @@ pub(in crate::commands) async fn current(client: &Client) -> Result<Plan, Client
     Ok(answer.plan.unwrap_or_default())
 }
 
-/// Returns what is left to move and to split, or `None` if nothing is.
+/// Describes the work that is left, or returns `None` if all changes are complete.
 fn pending_work(plan: &Plan) -> Option<String> {
     let is_empty = plan.moves.is_empty() && plan.splits.is_empty();
     // An incomplete plan may lack some moves.
-    if is_empty && !plan.incomplete {
-        return None;
+    if !is_empty || plan.incomplete {
+        return Some(remaining(plan));
     }
-    Some(remaining(plan))
+
+    // After its last move, a node is not safe to stop until every shard's leader has confirmed that
+    // the shard does without the node.
+    for &node_id in plan.nodes.keys() {
+        match plan.get_nodes(node_id) {
+            Some(NodeState::Draining) => {
+                return Some(format!("waiting for node {node_id} to be drained"));
+            }
+            Some(NodeState::Removing) => {
+                return Some(format!("waiting for node {node_id} to be removed"));
+            }
+            _ => {}
+        }
+    }
+    None
 }
 
 /// A change to one node, which the cluster has accepted.
@@ -328,5 +343,36 @@ fn node_cell(node_id: u64) -> String {
         "-".to_owned()
     } else {
         node_id.to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a plan without moves, in which node 3 has this state.
+    fn plan_with_third_node(state: NodeState) -> Plan {
+        let mut plan = Plan::default();
+        plan.insert_nodes(1, NodeState::Active);
+        plan.insert_nodes(2, NodeState::Active);
+        plan.insert_nodes(3, state);
+        plan
+    }
+
+    #[test]
+    fn waiting_continues_after_the_last_move_until_the_node_has_left() {
+        let draining = pending_work(&plan_with_third_node(NodeState::Draining));
+        assert_eq!(draining.unwrap(), "waiting for node 3 to be drained");
+
+        let removing = pending_work(&plan_with_third_node(NodeState::Removing));
+        assert_eq!(removing.unwrap(), "waiting for node 3 to be removed");
+    }
+
+    #[test]
+    fn a_node_whose_state_is_settled_does_not_prolong_the_wait() {
+        for state in [NodeState::Active, NodeState::Drained, NodeState::Dead] {
+            let pending = pending_work(&plan_with_third_node(state));
+            assert_eq!(pending, None, "{state:?}");
+        }
     }
 }
