@@ -239,7 +239,7 @@ fn no_waiter_is_overtaken_without_bound_or_holds_up_another_user() {
 
 #[test]
 fn messages_to_other_shards_travel_in_batches_and_arrive_once_and_in_order() {
-    holds("fan-out");
+    holds_under_load("fan-out");
 }
 
 #[test]
