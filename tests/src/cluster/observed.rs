@@ -143,6 +143,21 @@ impl TestCluster {
         Ok(metric_sum(&text, name))
     }
 
+    /// Writes the key "filler" until the node's Raft log shrinks. A node purges its log
+    /// periodically, so no number of writes alone guarantees a purge.
+    pub async fn write_until_log_is_purged(&self, node_id: u64) -> Result<()> {
+        let node = self.node(node_id)?;
+        let mut longest_bytes = 0.0;
+        eventually("the node has purged its log", async || {
+            node.put("filler", "x").await?;
+            let bytes = self.metric(node_id, "cirrus_shard_log_bytes").await?;
+            longest_bytes = bytes.max(longest_bytes);
+            ensure!(bytes < longest_bytes, "it has grown to {bytes} bytes");
+            Ok(())
+        })
+        .await
+    }
+
     /// Waits until all nodes that are running and not paused are ready, agree on every shard's
     /// leader, and vote in every shard.
     pub async fn wait_ready(&mut self) -> Result<()> {

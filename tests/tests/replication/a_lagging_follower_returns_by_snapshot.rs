@@ -48,15 +48,7 @@ async fn a_follower_that_was_down_past_the_purge_catches_up() -> TestResult {
         .buffer_unordered(size(1, 4))
         .try_collect::<Vec<_>>()
         .await?;
-    let mut longest = 0.0;
-    eventually("the leader has purged its log", async || {
-        writer.put("filler", "x").await?;
-        let bytes = cluster.metric(leader, "cirrus_shard_log_bytes").await?;
-        longest = bytes.max(longest);
-        ensure!(bytes < longest, "it has grown to {bytes} bytes");
-        Ok(())
-    })
-    .await?;
+    cluster.write_until_log_is_purged(leader).await?;
     let last_log_index = shard_status(&writer.status().await?, 1)?.last_log_index;
     assert!(
         last_log_index > 500,

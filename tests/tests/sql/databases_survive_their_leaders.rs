@@ -181,6 +181,7 @@ async fn with_a_follower_that_returns_by_snapshot() -> TestResult {
             .execute_sql(&users[number % users.len()], vec![insert], None)
             .await?;
     }
+    cluster.write_until_log_is_purged(leader).await?;
     let last_log_index = shard_status(&writer.status().await?, 1)?.last_log_index;
     assert!(
         last_log_index > 500,
