@@ -150,7 +150,7 @@ pub(crate) struct Settings {
     pub(crate) ends_in_disaster: bool,
     pub(crate) focus: Focus,
     pub(crate) scrub_interval_seconds: u64,
-    snapshot_log_entries: u64,
+    pub(crate) snapshot_log_entries: u64,
     idle_heartbeats: u32,
     keep_log_entries: u64,
     catch_up_log_bytes: u64,

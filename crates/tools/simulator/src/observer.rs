@@ -48,13 +48,17 @@ struct GroupFailures {
     /// openraft's core finds the state machine gone before it receives its error, the group fails
     /// without naming the cause.
     hosts_with_ended_state_machine: BTreeSet<usize>,
+    /// In other runs, the disks' reserve must keep every write from finding a disk full.
+    may_disks_be_full: bool,
 }
 
 impl GroupFailures {
     /// Takes note of a line of a host's log. Returns false if it reports a failure of a group that
     /// no fault explains.
     fn accept(&mut self, host: usize, line: &str) -> bool {
-        let names_fault = line.contains(DISK_ERROR) || StorageError::is_damage_in(line);
+        let names_full_disk = self.may_disks_be_full && StorageError::is_full_disk_in(line);
+        let names_fault =
+            names_full_disk || line.contains(DISK_ERROR) || StorageError::is_damage_in(line);
         if names_fault && line.starts_with("ERROR state machine worker failed") {
             self.hosts_with_ended_state_machine.insert(host);
         }
@@ -75,6 +79,11 @@ impl GroupFailures {
 }
 
 impl Observer {
+    /// From now on, a full disk explains the failure of a group.
+    pub(crate) fn expect_full_disks(&self) {
+        self.0.group_failures.lock().may_disks_be_full = true;
+    }
+
     /// Starts to observe all code in the process. If `prints` is set, the trace goes to standard
     /// output. `sees_raft` adds all messages of openraft, which make the trace long.
     pub(crate) fn install(prints: bool, sees_raft: bool) -> anyhow::Result<Observer> {

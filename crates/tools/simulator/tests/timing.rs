@@ -389,3 +389,13 @@ fn large_redis_units_stay_atomic_through_crashes_hand_overs_and_a_split() {
 fn users_are_deleted_whole_during_failovers_and_splits() {
     holds_under_load("users");
 }
+
+#[test]
+fn shards_go_on_by_themselves_after_all_disks_were_full() {
+    holds("full-disks");
+}
+
+#[test]
+fn old_data_is_migrated_whole_although_nodes_lose_power() {
+    holds("migration");
+}

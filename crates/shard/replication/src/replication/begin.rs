@@ -229,7 +229,7 @@ impl Replication {
             return Ok(());
         }
 
-        if let Some(problem) = reopen_if_damaged(state.newest()).await? {
+        if let Some(problem) = reopen_if_needed(state.clone()).await? {
             let target = Target {
                 shard_id,
                 replica_id: failed.replica_id(),
@@ -311,10 +311,10 @@ fn fatal_damage(state: &ShardState) -> Option<String> {
     }
 }
 
-/// Reopens the state of a stopped group if it is damaged, since it may refuse all writes until
-/// then. Returns the problem if the damage makes it unusable.
-async fn reopen_if_damaged(state: Arc<ShardState>) -> Result<Option<String>, Failure> {
-    if !state.is_damaged() {
+/// Reopens the state of a stopped group if it may refuse all writes until then. Returns the problem
+/// if damage makes it unusable.
+async fn reopen_if_needed(state: Arc<ShardState>) -> Result<Option<String>, Failure> {
+    if !state.newest().needs_reopening() {
         return Ok(None);
     }
     let reopening = threads::spawn_blocking(move || match state.reopen() {

@@ -24,8 +24,6 @@ const REPORTED_FOR: Duration = Duration::from_secs(30 * 60);
 
 /// How often to check whether the log has failed.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
-/// How often to check whether a state that has found the disk full takes writes again.
-const SPACE_LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Limits the restarts of failed groups.
 #[derive(Default)]
@@ -104,56 +102,38 @@ pub(super) async fn restart_or_give_up(
     failure: &str,
 ) {
     let mut is_disk_full = StorageError::is_full_disk_in(failure);
+    let mut has_reported_full_disk = false;
     // A log that has failed never works again.
     while replication.context.log.failure().is_none() {
-        if is_disk_full {
-            wait_for_space(replication, shard_id, state).await;
-        } else if !replication.restarts.may_restart(shard_id) {
+        if !is_disk_full && !replication.restarts.may_restart(shard_id) {
             break;
+        }
+        if is_disk_full && !has_reported_full_disk {
+            has_reported_full_disk = true;
+            tracing::error!(
+                shard = shard_id,
+                "the disk is full, so this node's replica of the shard waits; it goes on by itself \
+                 once there is free space"
+            );
         }
 
         let Err(failure) = restart_after_lease(replication, shard_id, state).await else {
             return;
         };
         is_disk_full = StorageError::is_full_disk_in(&failure.message);
-        tracing::error!(
-            shard = shard_id,
-            %failure,
-            "could not restart the shard's Raft group; unless the disk is full, the node fails \
-             after a few more attempts, and must be restarted. Check this node's disk"
-        );
+        if !is_disk_full {
+            tracing::error!(
+                shard = shard_id,
+                %failure,
+                "could not restart the shard's Raft group; the node fails after a few more \
+                 attempts, and must be restarted. Check this node's disk"
+            );
+        }
     }
 
     replication
         .restarts
         .give_up(shard_id, format!("shard {shard_id} failed: {failure}"));
-}
-
-/// Waits until a state that has found the disk full can be flushed again, or is no longer in use.
-/// RocksDB refuses all writes until it has noticed the free space, which takes some seconds.
-async fn wait_for_space(replication: &Replication, shard_id: u32, state: &Arc<ShardState>) {
-    tracing::error!(
-        shard = shard_id,
-        "the disk is full, so this node's replica of the shard waits; it goes on by itself once \
-         there is free space"
-    );
-    let is_in_use = || {
-        let shard = replication.shard(shard_id);
-        shard.is_some_and(|shard| Arc::ptr_eq(shard.state(), state))
-    };
-
-    while is_in_use() {
-        let flushed_state = state.newest();
-        let flushed = threads::spawn_blocking(move || flushed_state.flush()).await;
-        // Any other problem is left to the restart, which reports it.
-        let Ok(Err(error)) = flushed else {
-            return;
-        };
-        if !StorageError::is_full_disk_in(&error.to_string()) {
-            return;
-        }
-        tokio::time::sleep(SPACE_LOOK_INTERVAL).await;
-    }
 }
 
 /// Tries once to restart a stopped group.

@@ -1,11 +1,7 @@
-//! Remembers that a state has a damaged block, and replaces such a state.
+//! Remembers that a state has a damaged block.
 //!
 //! Whoever meets the block marks the state, which goes on serving what is readable. The mark is the
 //! file DAMAGED among the state's files, so it outlasts a restart, and goes when they are replaced.
-//!
-//! A replacement is a new [`ShardState`] in the next generation. It may be older than the damaged
-//! one, so its replica must first apply the log again. Until then, readers keep the damaged state,
-//! and none of them sees its data go back.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,11 +10,9 @@ use std::sync::Arc;
 use cirrus_platform::{Disk, OpenMode};
 use parking_lot::Mutex;
 
-use super::generation::NextGeneration;
+use super::ShardState;
 use super::store::Compactions;
-use super::{Checkpoint, Live, ShardState};
 use crate::StorageError;
-use crate::durable_files::sync_files_in;
 
 const FILE_NAME: &str = "DAMAGED";
 
@@ -133,59 +127,6 @@ impl ShardState {
     pub fn note_read_error(&self, path: &Path, error: &io::Error) {
         let error = StorageError::state_file(path, error);
         self.live().damage.note(&error);
-    }
-
-    /// Returns the state that has replaced this one, or this one if there is none.
-    pub fn newest(self: &Arc<Self>) -> Arc<Self> {
-        match self.successor.get() {
-            Some(successor) => successor.newest(),
-            None => self.clone(),
-        }
-    }
-
-    /// Replaces the state with an intact checkpoint, whose directory is moved. Afterwards, this
-    /// state can only be read, and [`Self::newest`] returns the new one. Nothing may be applied in
-    /// the meantime, and the log must have all entries after the checkpoint.
-    ///
-    /// # Errors
-    /// `Refused` if the checkpoint is incomplete; `Failed`.
-    pub fn rebuild(&self, checkpoint_directory: &Path) -> Result<(), StorageError> {
-        Checkpoint::open(checkpoint_directory, &self.resources)?;
-        sync_files_in(&**self.disk(), checkpoint_directory)?;
-
-        let _ordered = self.writes.lock();
-        let generation = self.move_into_next_generation(checkpoint_directory)?;
-        self.continue_in(&generation)
-    }
-
-    /// Like [`Self::rebuild`], but with the files that this state has flushed. That keeps the
-    /// damage, but makes the state accept writes again after a compaction has met it.
-    ///
-    /// # Errors
-    /// `Damaged` if the files can no longer be opened; `Failed`.
-    pub fn reopen(&self) -> Result<(), StorageError> {
-        let _ordered = self.writes.lock();
-        let live = self.live();
-        let generation = self.generations.next()?;
-        live.store.copy_flushed(generation.path())?;
-        live.damage.mark(generation.path())?;
-        self.continue_in(&generation)
-    }
-
-    /// Opens a complete generation as this state's successor, and makes it the live one.
-    fn continue_in(&self, generation: &NextGeneration) -> Result<(), StorageError> {
-        debug_assert!(
-            self.successor.get().is_none(),
-            "only the newest state is replaced"
-        );
-        let opened = Live::open(generation.path().to_owned(), &self.resources)
-            .inspect_err(|_| self.generations.discard(generation))?;
-        self.generations.publish(generation)?;
-        self.live().directory.remove_on_close();
-
-        let successor = Self::with(self.resources.clone(), self.generations.clone(), opened);
-        self.successor.get_or_init(|| Arc::new(successor));
-        Ok(())
     }
 
     /// Flushes the state, and makes a few of its keys unreadable, also in all later copies of its

@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use cirrus_platform::Disk;
@@ -83,8 +83,8 @@ pub(super) struct MemoryStore {
     directory: PathBuf,
     newest: RwLock<Arc<Tables>>,
     flushed: RwLock<Arc<Tables>>,
-    /// Whether writes fail, as they do in RocksDB after a compaction has met a damaged block.
-    refuses_writes: AtomicBool,
+    /// Why all writes fail, as they may in RocksDB after a damaged block or a full disk.
+    write_refusal: OnceLock<StorageError>,
     cache: Cache,
 }
 
@@ -109,16 +109,16 @@ impl MemoryStore {
             directory: directory.to_owned(),
             newest,
             flushed,
-            refuses_writes: AtomicBool::new(false),
+            write_refusal: OnceLock::new(),
             cache: Cache::default(),
         })
     }
 
     fn check_writable(&self) -> Result<(), StorageError> {
-        if self.refuses_writes.load(Ordering::Relaxed) {
-            return Err(damaged_block());
+        match self.write_refusal.get() {
+            Some(refusal) => Err(refusal.clone()),
+            None => Ok(()),
         }
-        Ok(())
     }
 
     pub(super) fn applied_of_checkpoint(
@@ -219,7 +219,11 @@ impl Store for MemoryStore {
     fn flush(&self) -> Result<(), StorageError> {
         self.check_writable()?;
         let tables = self.newest.read().clone();
-        write(&*self.disk, &self.directory, &tables)?;
+        write(&*self.disk, &self.directory, &tables).inspect_err(|error| {
+            if StorageError::is_full_disk_in(&error.to_string()) {
+                self.write_refusal.get_or_init(|| error.clone());
+            }
+        })?;
         *self.flushed.write() = tables;
         Ok(())
     }
@@ -322,8 +326,9 @@ impl Store for MemoryStore {
         };
         // If the disk fails now, the damage only lasts until the node restarts.
         let _ = self.flush();
-        self.refuses_writes
-            .store(damage.stops_writes, Ordering::Relaxed);
+        if damage.stops_writes {
+            self.write_refusal.get_or_init(damaged_block);
+        }
         Some(description)
     }
 

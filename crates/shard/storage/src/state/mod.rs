@@ -26,7 +26,8 @@
 //! | `scan` | merges the buffer with a table, and jumps over the `empty_ranges` that deletions have left |
 //! | `brief_scan` | the same within a budget, and without the disk |
 //! | `hash` | a hash of the whole state, for comparing replicas |
-//! | `damage` | remembers a damaged block, and replaces a state that has one |
+//! | `damage` | remembers a damaged block |
+//! | `replacement` | replaces a state that is damaged, or refuses writes |
 //! | `scrub` | reads all blocks, to find damage before a reader does |
 //! | `checkpoint` | making, checking, listing and deleting checkpoints |
 //! | `replica` | to which replica the state belongs |
@@ -48,6 +49,7 @@ pub(crate) mod metric_descriptions;
 mod prefetch;
 mod read;
 mod recent;
+mod replacement;
 mod replica;
 mod rocksdb_store;
 mod scan;
@@ -56,8 +58,8 @@ mod store;
 mod tables;
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use cirrus_platform::Disk;
 use cirrus_proto::internal::v1::{Effect, LogId, ScrubProgress, StoredMembership, Table, effect};
@@ -132,9 +134,9 @@ pub struct ShardState {
     /// an instance that has been replaced.
     writes: Mutex<()>,
     applied_bytes: metrics::Counter,
-    /// The state that has replaced this one. It stays open as long as this one does, so whoever
-    /// waits for its last reader also waits for the readers of this one.
-    successor: OnceLock<Arc<ShardState>>,
+    /// A state that has replaced this one. It stays open as long as this one does, so whoever waits
+    /// for the newest state's last reader also waits for the readers of this one.
+    successor: Mutex<Option<Arc<ShardState>>>,
 }
 
 /// The store that currently serves reads and writes.
@@ -151,6 +153,7 @@ struct Live {
     garbage: garbage::Garbage,
     cleanup: leftovers::Cleanup,
     damage: Damage,
+    has_found_disk_full: AtomicBool,
     scrub_progress: Mutex<ScrubProgress>,
     /// This must be declared after `store`, so that the directory of a replaced state is only
     /// removed after RocksDB has closed it.
@@ -174,15 +177,24 @@ impl Live {
             garbage: Default::default(),
             cleanup,
             damage,
+            has_found_disk_full: AtomicBool::new(false),
             scrub_progress: Mutex::new(scrub_progress),
             directory: Directory::new(resources.disk().clone(), directory),
         })
     }
 
-    /// Passes on a result of the store, and marks the state if it reveals damage.
+    /// Passes on a result of the store, and marks the state if it reveals damage or a full disk.
     #[inline]
     fn watch<T>(&self, result: Result<T, StorageError>) -> Result<T, StorageError> {
-        result.inspect_err(|error| self.damage.note(error))
+        result.inspect_err(|error| self.note_error(error))
+    }
+
+    #[cold]
+    fn note_error(&self, error: &StorageError) {
+        self.damage.note(error);
+        if StorageError::is_full_disk_in(&error.to_string()) {
+            self.has_found_disk_full.store(true, Ordering::Relaxed);
+        }
     }
 
     /// Moves the buffered effects to the store.
@@ -240,7 +252,7 @@ impl ShardState {
             live: RwLock::new(Arc::new(live)),
             writes: Mutex::default(),
             applied_bytes: metrics::counter!("cirrus_state_apply_bytes_total"),
-            successor: OnceLock::new(),
+            successor: Mutex::default(),
         }
     }
 
@@ -474,7 +486,7 @@ impl ShardState {
     fn move_into_next_generation(&self, directory: &Path) -> Result<NextGeneration, StorageError> {
         // A stopped group may still be installing a snapshot. If it published that now, a restart
         // would open other files than those to which the successor writes.
-        if self.successor.get().is_some() {
+        if self.successor.lock().is_some() {
             let problem = "the state has been replaced".to_owned();
             return Err(StorageError::Refused(problem));
         }

@@ -520,6 +520,11 @@ impl Store for RocksDbStore {
         self.link_files(directory, FLUSH_NEVER)
     }
 
+    fn stop_background_work(&self) {
+        let waits = true;
+        self.db.cancel_all_background_work(waits);
+    }
+
     fn resume_compactions(&self) -> Result<(), StorageError> {
         for name in NAMES {
             let family = column_family(&self.db, name)?;

@@ -145,6 +145,29 @@ fn a_state_takes_writes_again_after_a_compaction_has_met_the_damage() {
 }
 
 #[test]
+fn a_state_that_is_reopened_again_and_again_keeps_only_the_newest_copy_open() {
+    let directory = scratch();
+    let state = filled(directory.path());
+    let first_value = state.get(Table::Data, key(0).as_bytes()).unwrap();
+
+    state.reopen().unwrap();
+    let first_copy = Arc::downgrade(&state.newest());
+    state.reopen().unwrap();
+
+    assert!(first_copy.upgrade().is_none());
+    assert!(first_value.is_some());
+    assert_eq!(
+        state.get(Table::Data, key(0).as_bytes()).unwrap(),
+        first_value
+    );
+    assert_eq!(
+        state.newest().get(Table::Data, key(0).as_bytes()).unwrap(),
+        first_value
+    );
+    fill(&state.newest(), 2).unwrap();
+}
+
+#[test]
 fn scans_of_a_state_without_compactions_take_no_more_descriptors_than_it_can_borrow() {
     let directory = scratch();
     let state = filled(directory.path());

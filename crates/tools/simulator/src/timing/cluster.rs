@@ -197,6 +197,15 @@ impl Cluster {
         self.nodes[id - 1].crash(&self.network, loses_power);
     }
 
+    /// Lets other programs take all free space on all disks.
+    pub(super) fn fill_disks(&self) {
+        self.observer.line("all disks are full");
+        self.observer.expect_full_disks();
+        for host in &self.nodes {
+            host.disk.leave_free(Some(0));
+        }
+    }
+
     /// Gives a node that is off an empty disk.
     pub(super) fn wipe(&mut self, id: usize) {
         self.observer.line(&format!("node {id} loses its disk"));

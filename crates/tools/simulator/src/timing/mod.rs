@@ -17,12 +17,14 @@ mod deploys;
 mod disconnects;
 mod drain;
 mod fan_out;
+mod full_disks;
 mod growth;
 mod health;
 mod lagging_catalog;
 mod large_units;
 mod lent_snapshots;
 mod lock_free_reads;
+mod migration;
 mod networks;
 mod overload;
 mod planned_changes;
@@ -217,6 +219,10 @@ pub(crate) enum Scenario {
     LentSnapshot,
     /// Large Redis scripts and replies meet crashes of their leader, hand-overs and a split.
     LargeUnits,
+    /// All disks are completely full for a while, and a flush fails on each.
+    FullDisks,
+    /// All nodes start on an earlier release's data, and lose power while they migrate it.
+    Migration,
 }
 
 impl Scenario {
@@ -236,6 +242,8 @@ impl Scenario {
                 | Scenario::SortedMap
                 | Scenario::Users
                 | Scenario::Disconnects
+                | Scenario::FullDisks
+                | Scenario::Migration
         ) {
             settings.shards = 1;
         }
@@ -249,6 +257,9 @@ impl Scenario {
             settings.shards = 1;
             settings.write_set_bytes = large_units::PART_BYTES;
             settings.call_reply_bytes = large_units::PART_BYTES;
+        }
+        if matches!(self, Scenario::FullDisks) {
+            settings.snapshot_log_entries = full_disks::ENTRIES_PER_FLUSH;
         }
         if matches!(self, Scenario::SlowFirstStart) {
             settings.late_nodes = 1;
@@ -362,6 +373,8 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::ColdReads => cold_reads::run(cluster),
             Scenario::LentSnapshot => lent_snapshots::run(cluster),
             Scenario::LargeUnits => large_units::run(cluster, seed),
+            Scenario::FullDisks => full_disks::run(cluster),
+            Scenario::Migration => migration::run(cluster, seed),
         }
     });
     Outcome {
