@@ -33,7 +33,10 @@ async fn if_absent_finishes_half_a_library_but_undoes_no_rollback() -> TestResul
         assert_eq!(run.code, 0, "{run:?}");
         assert_eq!(cirrus.succeeds(&call).await?, "3\n", "{name}");
 
-        client.admin().release_stored_version(&name, 1, 0).await?;
+        client
+            .admin()
+            .release_stored_version(&name, 1, 0, "test")
+            .await?;
         let run = cirrus.run_with_input(&import, &whole).await?;
         assert!(run.errors.contains("stays at version 1"), "{run:?}");
         assert_eq!(cirrus.succeeds(&call).await?, "1\n", "{name}");

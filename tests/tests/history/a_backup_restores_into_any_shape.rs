@@ -32,7 +32,10 @@ pub(crate) async fn fill(cluster: &TestCluster, client: &Client) -> Result<()> {
     let source = "local old, new = require('base@2'), require('base')
                   return { sum = function(key) return old.number() + new.number() end }";
     client.admin().upload_library("above", source).await?;
-    client.admin().release_stored_version("base", 2, 10).await?;
+    client
+        .admin()
+        .release_stored_version("base", 2, 10, "test")
+        .await?;
     cirrus
         .succeeds(&["proc", "limit", "above", "--concurrency", "3"])
         .await?;

@@ -487,7 +487,10 @@ async fn a_release_does_not_stand_for_the_earlier_calls_of_its_version() -> Test
         book(&client, "cart.add", 0).await?;
     }
     moment().await?;
-    client.admin().release_stored_version("cart", 1, 0).await?;
+    client
+        .admin()
+        .release_stored_version("cart", 1, 0, "test")
+        .await?;
 
     let undo = |release: &'static str| ["restore-user", "--changed-by", release];
     let refusal = cirrus.fails(&undo("cart@3")).await?;

@@ -105,7 +105,7 @@ async fn change(
                 };
                 client
                     .admin()
-                    .release_stored_version(name, version.try_into()?, 0)
+                    .release_stored_version(name, version.try_into()?, 0, "test")
                     .await
                     .context("an activation")?
                     .activation

@@ -437,6 +437,7 @@ async fn define(client: &Client, line: Line) -> Result<Effect, ClientError> {
                 source,
                 // The library's own line says which version is active.
                 stage_only: true,
+                is_import: true,
                 canary_percent: 0,
                 uploaded_by,
                 pins: pins.into_iter().map(library_pin).collect(),
@@ -597,14 +598,10 @@ async fn activate(
         let problem = format!("must be 1 to {}, not {version}", u32::MAX);
         return Err(Failure::invalid_field("active_version", problem).into());
     };
-    let request = UploadLibraryRequest {
-        name: name.to_owned(),
-        version: number,
-        canary_percent,
-        uploaded_by: AUTHOR.to_owned(),
-        ..Default::default()
-    };
-    client.admin().upload_library_with(request).await?;
+    client
+        .admin()
+        .release_stored_version(name, number, canary_percent, AUTHOR)
+        .await?;
     Ok(())
 }
 

@@ -50,16 +50,19 @@ impl Admin<'_> {
     }
 
     /// Makes a stored version the active one or, with a `canary_percent` above 0, the canary.
+    /// `author` is stored with the release, and has at most 128 bytes.
     pub async fn release_stored_version(
         self,
         name: impl Into<String>,
         version: u32,
         canary_percent: u32,
+        author: &str,
     ) -> Result<UploadLibraryResponse, ClientError> {
         let request = UploadLibraryRequest {
             name: name.into(),
             version,
             canary_percent,
+            uploaded_by: author.to_owned(),
             ..Default::default()
         };
         self.upload_library_with(request).await

@@ -210,6 +210,7 @@ fn no_rollback_returns_to_the_oldest_version_of_an_import() {
             name: "a".to_owned(),
             source: SOURCE.into(),
             stage_only: true,
+            is_import: true,
             version,
             ..Default::default()
         };
@@ -223,6 +224,25 @@ fn no_rollback_returns_to_the_oldest_version_of_an_import() {
 
     assert_eq!(catalog.rollback("a"), Ok(5));
     assert_eq!(reason(catalog.rollback("a")), Reason::NothingToRollBack);
+}
+
+#[test]
+fn an_importer_that_cannot_release_a_version_stores_none() {
+    let mut catalog = Catalog::new();
+    let request = v1::UploadLibraryRequest {
+        name: "a".to_owned(),
+        source: SOURCE.into(),
+        stage_only: true,
+        version: 1,
+        ..Default::default()
+    };
+
+    let outcome = catalog
+        .memory
+        .try_run(|transaction| upload(&request, transaction, &[]));
+
+    assert_eq!(reason(outcome), Reason::InvalidField);
+    assert_eq!(reason(catalog.activate("a", 1, 0)), Reason::LibraryNotFound);
 }
 
 #[test]

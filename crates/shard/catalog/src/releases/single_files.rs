@@ -42,6 +42,9 @@ pub fn upload(
 
     let is_first = libraries::find(transaction, name)?.is_none();
     let is_import = request.stage_only && request.version != 0;
+    if is_import && !request.is_import {
+        return Err(outdated_import());
+    }
     if !is_import {
         check_is_no_module(name, transaction)?;
     }
@@ -75,6 +78,14 @@ pub fn upload(
             .extend(warnings.into_iter().map(pinned_dependant));
     }
     Ok(reply::Kind::UploadLibrary(Box::new(response)))
+}
+
+/// An importer that does not set the field could store a library's versions, but not release the
+/// right one. Calls would then run the oldest version.
+fn outdated_import() -> Failure {
+    let problem = "must be set if both stage_only and version are. To import libraries, use \
+                   `cirrus import json` of version 0.5 or later";
+    Failure::invalid_field("is_import", problem)
 }
 
 /// Fails if a new library would have the name of a deployed project's module. Whoever uploads that
