@@ -276,8 +276,8 @@ pub async fn run(
     }
 }
 
-/// Checks the program, the node's id and the certificates that [`run`] would use. Opens neither
-/// ports nor storage, so another process may run as this node.
+/// Checks the program, the node's id, its way to its cluster, and the certificates that [`run`]
+/// would use. Opens neither ports nor storage, so another process may run as this node.
 ///
 /// # Errors
 /// The error with which the node would fail to start.
@@ -294,6 +294,16 @@ pub fn check(config: &ServerConfig) -> Result<DataSettings, ServeError> {
         );
         return Err(Failure::invalid_field("node_id", problem).into());
     }
+
+    let address = config.advertise.as_ref().unwrap_or(&config.listen);
+    let node_config = node_config(
+        config,
+        Machine::system(),
+        certificate::without_tls(config),
+        address.clone(),
+        config.http_listen.clone(),
+    );
+    node_config.check_command_line()?;
 
     web_certificate::load(config)?;
     certificate::check(config)?;

@@ -356,6 +356,26 @@ async fn but_that_of_a_newer_release_is_refused_and_stays_untouched() -> TestRes
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn but_a_grown_node_without_join_is_refused_and_stays_untouched() -> TestResult {
+    let fixture = Fixture::unpack(Release(3), Storage::Plain)?;
+    let cluster = fixture.prepare_nodes()?;
+    let directory = cluster.data_directory(1)?.to_owned();
+    let before = read_files(&directory)?;
+
+    let data_dir = directory.display().to_string();
+    let any_port = "127.0.0.1:0";
+    let mut serve = vec!["serve", "--data-dir", &data_dir];
+    serve.extend(["--listen", any_port, "--http-listen", any_port]);
+    for arguments in [[&serve[..], &["--check"]].concat(), serve.clone()] {
+        let run = cluster.command_line().run(&arguments).await?;
+        assert_ne!(run.code, 0, "{run:?}");
+        assert!(run.errors.contains("second cluster"), "{run:?}");
+    }
+    assert!(read_files(&directory)? == before);
+    Ok(())
+}
+
 fn read_files(directory: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
     let mut files = BTreeMap::new();
     for path in files_below(directory)? {

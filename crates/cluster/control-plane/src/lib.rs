@@ -69,7 +69,7 @@ pub use definitions::schema_catch_up::SchemaCatchUp;
 pub use forwarded_commands::ForwardedCommands;
 pub use health::{Condition, Fault, HealthSource};
 pub use identity::{FORMAT_VERSION as DATA_FORMAT, IdentityFile, directory_owner};
-pub use membership::registrar::Registrar;
+pub use membership::registrar::{Registrar, check_may_start_alone};
 pub use membership::{CertifiedCluster, Membership, MembershipConfig};
 pub use migration::{LevelMigration, TagIndexBackfill};
 pub use placement::Placement;

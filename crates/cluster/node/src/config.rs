@@ -5,9 +5,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use cirrus_archive::Stores;
-use cirrus_control_plane::{HealthSource, MembershipConfig, ReportedConfig, Timing};
+use cirrus_control_plane::{
+    HealthSource, MembershipConfig, ReportedConfig, Timing, check_may_start_alone,
+};
 use cirrus_evaluator::ProcedureSettings;
 use cirrus_platform::Machine;
+use cirrus_proto::Failure;
 use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_security_admin::SecurityConfig;
 use cirrus_storage::StorageConfig;
@@ -78,6 +81,17 @@ impl NodeConfig {
         let expects_no_others = self.expected_nodes == 1;
         let joins_no_others = self.join.iter().all(|address| *address == self.address);
         expects_no_others && joins_no_others
+    }
+
+    /// Checks that the command line is safe for the node's cluster. Only reads the data directory.
+    ///
+    /// # Errors
+    /// NODE_CONFLICT if it is that of a single node, and the cluster has had others.
+    pub fn check_command_line(&self) -> Result<(), Failure> {
+        if !self.would_found_alone() {
+            return Ok(());
+        }
+        check_may_start_alone(&*self.machine.disk, &self.data_dir)
     }
 
     /// Returns the settings that the node reports in its status.

@@ -47,6 +47,7 @@ pub(crate) fn open(config: &mut NodeConfig) -> Result<Opened, Failure> {
         }
     }
     check_can_find_cluster(config, stored_identity.as_ref())?;
+    config.check_command_line()?;
     config
         .security
         .check_fits(config.node_id, &config.data_dir, stored_identity.as_ref())?;

@@ -71,4 +71,5 @@ pub use state_view::{BriefView, MemoryView, OwnedSnapshot, SealedView, SnapshotV
 pub use timing::Timing;
 pub use transport::channel::{Windows, channel};
 pub use transport::node_channels::{Destination, NodeChannel, NodeChannels, Recipient};
+pub use transport::peer_records::has_met_other_nodes;
 pub use transport::wire::{MESSAGE_BYTES_MAX, fuzz_link};

@@ -1,6 +1,10 @@
 //! The cluster's side of a node's start: checks who wants to join, and registers the node in the
 //! catalog.
 
+use crate::identity;
+use cirrus_platform::Disk;
+use cirrus_replication::has_met_other_nodes;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -75,7 +79,8 @@ impl Registrar {
     }
 
     /// Checks that a node that would found a cluster alone has not been started on the data of a
-    /// larger cluster, for the reason that [`Self::check_may_grow`] gives.
+    /// larger cluster, for the reason that [`Self::check_may_grow`] gives. This covers a node that
+    /// was killed too early for [`check_may_start_alone`] to know of the others.
     pub(super) fn check_may_resume(&self) -> Result<(), Failure> {
         if self.would_found_alone && !self.cluster.other_members().is_empty() {
             return Err(conflict(second_cluster_risk(self.cluster.node_id())));
@@ -280,6 +285,22 @@ impl Registrar {
 
 pub(super) fn conflict(text: String) -> Failure {
     Failure::new(Reason::NodeConflict, text)
+}
+
+/// Checks that a data directory may be started with the command line of a single node. Changes
+/// nothing, so after a refusal, the release that has written the directory can still open it.
+///
+/// # Errors
+/// NODE_CONFLICT if the cluster has had other nodes; those of [`crate::IdentityFile::open`].
+pub fn check_may_start_alone(disk: &dyn Disk, data_dir: &Path) -> Result<(), Failure> {
+    let Some(identity) = identity::load(disk, data_dir)? else {
+        return Ok(());
+    };
+    let is_member = !identity.cluster_id.is_empty();
+    if is_member && has_met_other_nodes(disk, data_dir, identity.node_id) {
+        return Err(conflict(second_cluster_risk(identity.node_id)));
+    }
+    Ok(())
 }
 
 /// Tells the operator how to start a node that would found a cluster alone.

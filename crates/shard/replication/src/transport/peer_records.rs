@@ -74,6 +74,14 @@ impl PeerRecordsFile {
     }
 }
 
+/// Whether the node with this data directory has ever had a link to another node of its cluster.
+/// Changes nothing. An unreadable file counts as a missing one, as it does when the node starts.
+pub fn has_met_other_nodes(disk: &dyn Disk, data_dir: &Path, node_id: u64) -> bool {
+    let records = read_records(disk, &data_dir.join(FILE_NAME)).unwrap_or_default();
+    let mut nodes = records.peers.into_iter().filter_map(|record| record.node);
+    nodes.any(|node| node.node_id != node_id)
+}
+
 /// Reads the file. A missing one has no records.
 fn read_records(disk: &dyn Disk, path: &Path) -> Result<PeerRecords, String> {
     match disk.read(path) {
