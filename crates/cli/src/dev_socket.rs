@@ -41,8 +41,6 @@ pub(crate) struct DevCluster {
 pub(crate) enum NodeRequest {
     Stop(u64),
     Kill(u64),
-    /// Sent as the bare id.
-    #[serde(untagged)]
     Start(u64),
 }
 

@@ -16,6 +16,35 @@ const VERSION: u8 = 1;
 /// Maximum size of a file, and of its message. No log entry is half as large.
 pub(crate) const FILE_BYTES_MAX: usize = 128 << 20;
 
+/// What is wrong with a file. Its text follows the file's name.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Unreadable {
+    Damaged(String),
+    /// The file is intact, and has the format of a later release.
+    Newer {
+        version: u8,
+    },
+}
+
+impl From<String> for Unreadable {
+    fn from(problem: String) -> Self {
+        Unreadable::Damaged(problem)
+    }
+}
+
+impl From<Unreadable> for String {
+    fn from(unreadable: Unreadable) -> Self {
+        match unreadable {
+            Unreadable::Damaged(problem) => problem,
+            Unreadable::Newer { version } => format!(
+                "has format version {version}, but this version of Cirrus only supports formats up \
+                 to {}; install a newer version",
+                blocks::VERSION
+            ),
+        }
+    }
+}
+
 fn checksum(name: &str, bytes: &[u8]) -> [u8; 4] {
     crc32c::crc32c_append(crc32c::crc32c(name.as_bytes()), bytes).to_le_bytes()
 }
@@ -45,38 +74,33 @@ pub(crate) fn checked_body<'f>(name: &str, file: &'f [u8]) -> Result<&'f [u8], S
 }
 
 /// Returns the message, or what is wrong with the file.
-pub(crate) fn decode<M: Message + Default>(name: &str, file: &[u8]) -> Result<M, String> {
+pub(crate) fn decode<M: Message + Default>(name: &str, file: &[u8]) -> Result<M, Unreadable> {
     let message = if blocks::has_blocks(file) {
         blocks::decompress(name, file)?
     } else {
         decompress(name, file)?
     };
     M::decode(Bytes::from(message)).map_err(|error| {
-        format!("is damaged: {error}; use another backup, or create a new full backup")
+        format!("is damaged: {error}; use another backup, or create a new full backup").into()
     })
 }
 
-/// Whether a file is intact, and has the format of a later release.
-pub(crate) fn is_newer(name: &str, file: &[u8]) -> bool {
-    let body = checked_body(name, file).unwrap_or_default();
-    let version = body.strip_prefix(MAGIC).and_then(<[u8]>::first);
-    version.is_some_and(|version| *version > blocks::VERSION)
+/// Returns the encoded message of a file without blocks.
+pub(crate) fn decompress(name: &str, file: &[u8]) -> Result<Vec<u8>, Unreadable> {
+    let header = checked_body(name, file)?
+        .strip_prefix(MAGIC)
+        .and_then(<[u8]>::split_first);
+    match header {
+        Some((&VERSION, sized_and_compressed)) => Ok(expand(sized_and_compressed)?),
+        Some((&version, _)) if version > blocks::VERSION => Err(Unreadable::Newer { version }),
+        _ => Err(Unreadable::Damaged(
+            "is not a Cirrus backup file; use another backup, or create a new full backup"
+                .to_owned(),
+        )),
+    }
 }
 
-/// Returns the encoded message of a file without blocks.
-pub(crate) fn decompress(name: &str, file: &[u8]) -> Result<Vec<u8>, String> {
-    let (version, sized_and_compressed) = checked_body(name, file)?
-        .strip_prefix(MAGIC)
-        .and_then(<[u8]>::split_first)
-        .ok_or("is not a Cirrus backup file; use another backup, or create a new full backup")?;
-    if *version != VERSION {
-        return Err(format!(
-            "has format version {version}, but this version of Cirrus only supports formats up to \
-             {}; install a newer version",
-            blocks::VERSION
-        ));
-    }
-
+fn expand(sized_and_compressed: &[u8]) -> Result<Vec<u8>, String> {
     let (size, compressed) = sized_and_compressed
         .split_first_chunk::<4>()
         .ok_or("is damaged: it is too short; use another backup, or create a new full backup")?;

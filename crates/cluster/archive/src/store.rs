@@ -620,17 +620,16 @@ impl Archive {
         };
 
         let file_name = name.to_owned();
-        let encoded = contents.clone();
-        let decoded = threads::spawn_blocking(move || format::decode(&file_name, &encoded))
+        let decoded = threads::spawn_blocking(move || format::decode(&file_name, &contents))
             .await
             .map_err(Failure::internal)?;
-        decoded.map_err(|problem| {
+        decoded.map_err(|unreadable| match unreadable {
+            format::Unreadable::Damaged(problem) => self.damaged(name, problem),
             // Damage would be skipped, or repaired by writing over the file.
-            if format::is_newer(name, &contents) {
-                let text = format!("{}/{name} {problem}", self.url);
-                return Failure::new(Reason::ChangeRefused, text);
+            newer @ format::Unreadable::Newer { .. } => {
+                let text = format!("{}/{name} {}", self.url, String::from(newer));
+                Failure::new(Reason::ChangeRefused, text)
             }
-            self.damaged(name, problem)
         })
     }
 

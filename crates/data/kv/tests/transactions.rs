@@ -33,8 +33,6 @@ struct Cluster {
     last_token: u64,
     /// Small, so that scans need several rounds.
     read_bytes_max: u64,
-    /// The shards whose leaders have version 0.3, and so cut all scans at `read_bytes_max`.
-    old_shard_ids: BTreeSet<u32>,
     clocks: Clocks,
 }
 
@@ -50,7 +48,6 @@ impl Cluster {
             shards,
             last_token: 0,
             read_bytes_max: 40,
-            old_shard_ids: BTreeSet::from([3, 4]),
             clocks: Clocks::Shared,
         }
     }
@@ -66,23 +63,13 @@ impl Cluster {
         self.shards.get_mut(&shard_id).unwrap().run(change)
     }
 
-    /// Returns a Lock as its shard decodes it.
-    fn received(&self, shard_id: u32, mut lock: Lock) -> Lock {
-        if self.old_shard_ids.contains(&shard_id) {
-            for read in &mut lock.reads {
-                read.allowance = None;
-            }
-        }
-        lock
-    }
-
     fn lock(&mut self, shard_id: u32, lock: Lock) -> Locked {
         self.last_token += 1;
         let token = self.last_token;
         let lock = Lock {
             transaction_id: ID,
             read_bytes_max: self.read_bytes_max,
-            ..self.received(shard_id, lock)
+            ..lock
         };
         self.change(shard_id, |tx| participant::lock(&lock, token, tx).unwrap())
     }
@@ -792,7 +779,6 @@ fn read_without_locks<T>(
         };
 
         for (shard_id, wanted) in needs.by_shard(&cluster.map) {
-            let wanted = cluster.received(shard_id, wanted);
             let fetch = Fetch {
                 slots: wanted.slots,
                 reads: wanted.reads.clone(),
@@ -865,10 +851,14 @@ fn a_reverse_scan_fetches_other_shards_from_their_ends_in_many_rounds() {
     let keys: Vec<Bytes> = (0..60)
         .map(|number| format!("k{number:02}").into())
         .collect();
+    // Together, the values are several times as large as the shards' first shares.
+    let value = Bytes::from(vec![b'x'; 64 << 10]);
     for key in &keys {
-        cluster.transact(|tx| put(tx, key, "value"));
+        let shard_id = cluster.map.shard_of(key);
+        cluster.change(shard_id, |tx| {
+            tx.put(key.clone(), value.clone(), 0, 0).unwrap()
+        });
     }
-    cluster.old_shard_ids = (1..=5).collect();
 
     let mut fetched_bytes = Vec::new();
     for count in [1, keys.len()] {
@@ -915,7 +905,6 @@ proptest! {
         reverse in any::<bool>(),
     ) {
         let mut cluster = Cluster::new(shard_count);
-        cluster.old_shard_ids.clear();
         cluster.read_bytes_max = 64 << 10;
         let mut keys = fill_with_users(&mut cluster, keys_per_user, value_bytes);
         if reverse {

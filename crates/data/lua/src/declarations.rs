@@ -118,17 +118,8 @@ fn comment_blocks(source: &str) -> Vec<Vec<CommentLine<'_>>> {
 /// Returns the number of a source's first line with the tag `@procedure`.
 pub(crate) fn first_declaration_line(source: &[u8]) -> Option<u32> {
     let source = String::from_utf8_lossy(source);
-    for (number, line) in (1..).zip(source.lines()) {
-        let Some(comment) = line.trim_start().strip_prefix("---") else {
-            continue;
-        };
-        let text = comment.trim();
-        let line = CommentLine { number, text };
-        if line.tag().is_some_and(|tag| tag.name == "procedure") {
-            return Some(number);
-        }
-    }
-    None
+    let blocks = comment_blocks(&source);
+    blocks.iter().find_map(|block| find_tag(block, "procedure"))
 }
 
 /// Fails with [`Reason::FunctionNotFound`] unless `function` is among a library's `procedures`,

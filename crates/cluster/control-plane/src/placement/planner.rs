@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use cirrus_catalog as catalog;
 use cirrus_platform::tasks::{Cadence, Next, Task};
-use cirrus_proto::{CATALOG_SHARD, Failure, feature_level};
+use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_replication::Replication;
 use cirrus_routing::{ClusterView, Router};
 use tokio::time::Instant;
@@ -66,7 +66,7 @@ impl Planner {
     }
 
     /// Returns how far the catalog is applied, if this node leads it and the cluster has been
-    /// created or migrated.
+    /// created.
     fn applied_as_leader(&self) -> Option<u64> {
         let shard = self.replication.shard(CATALOG_SHARD)?;
         if !shard.leads() {
@@ -74,10 +74,8 @@ impl Planner {
         }
 
         // If the catalog is unreadable, go on, so that planning reports the failure.
-        let must_wait = catalog::cluster(&shard.view()).is_ok_and(|cluster| {
-            cluster.is_none_or(|cluster| cluster.feature_level < feature_level::MIN)
-        });
-        if must_wait {
+        let is_not_created = matches!(catalog::cluster(&shard.view()), Ok(None));
+        if is_not_created {
             return None;
         }
         Some(shard.applied_next())
