@@ -46,7 +46,7 @@ pub use crate::commands::import::fuzz::{fuzz_lines, fuzz_tokyo_cabinet};
 pub fn run() -> ExitCode {
     // A node runs the tests of a library in a child process, which is this program again.
     let arguments = std::env::args_os().skip(1);
-    if arguments.eq([cirrus_server::TEST_WORKER_ARGUMENT]) {
+    if arguments.eq([cirrus_proto::TEST_WORKER_ARGUMENT]) {
         library_tests::worker::run();
     }
 

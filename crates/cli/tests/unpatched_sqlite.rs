@@ -48,7 +48,7 @@ async fn a_node_refuses_to_start_on_a_sqlite_without_the_patches() -> Result<()>
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success(), "{errors}");
     assert!(
-        errors.contains("lacks the patches in crates/data/sqlite/patches"),
+        errors.contains("lacks the patches in crates/features/sql/sqlite/patches"),
         "{errors}"
     );
     assert!(

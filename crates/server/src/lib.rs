@@ -1,4 +1,4 @@
-//! Configures, starts and stops a node, and attaches the protocols to its gateway.
+//! Configures, starts and stops a node, and attaches the features and protocols to its kernel.
 //!
 //! ```text
 //!                              ┌─► cirrus-grpc, -http, -redis, -memcached ─► cirrus-gateway ─► the cluster
@@ -12,7 +12,7 @@
 //! | [`config`] | its settings |
 //! | `descriptors` | divides its open files among storage, other nodes and clients |
 //! | `telemetry`, `probes` | its log, metrics and traces; `/livez`, `/readyz` and `/metrics` |
-//! | `redis`, `memcached` | turn the settings into those of a protocol |
+//! | `node`, `features` | build the kernel, and attach the features to it |
 //! | `peers` | the requests between nodes |
 //!
 //! Invariant: no body is read before the gateway has found out who sends it, and every body has a
@@ -25,22 +25,22 @@
 pub mod config;
 mod descriptors;
 mod error;
+mod features;
 mod lifecycle;
-mod memcached;
+mod node;
 mod peers;
 mod probes;
-mod redis;
 pub mod serve;
 mod simulated;
 mod telemetry;
 
 pub use cirrus_control_plane::{DATA_FORMAT, NodeReports, directory_owner, doctor};
-pub use cirrus_gateway::TEST_WORKER_ARGUMENT;
 pub use cirrus_http::console::ConsoleFiles;
 pub use cirrus_security_admin::fuzz_audit_file;
 pub use config::{ConfigError, Flags, ServerConfig};
 pub use error::ServeError;
 pub use lifecycle::installed::DataSettings;
+pub use node::{ClusterNode, NodeConfig};
 pub use serve::{check, http_routes, run};
 pub use simulated::{AfterStop, Incoming, SimulatedNode};
 pub use telemetry::logging::LogGuard;

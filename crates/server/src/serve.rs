@@ -9,12 +9,12 @@ use axum::Router;
 use cirrus_control_plane::Condition;
 use cirrus_gateway::drain::Drain;
 use cirrus_http::console::{self, Console, ConsoleFiles};
-use cirrus_http::{Ingress, Routers, sphivedb};
+use cirrus_http::{Ingress, Routers};
 use cirrus_listener::{Connections, PortLifetime, Protocol, serve_each};
-use cirrus_node::{ClusterNode, NodeConfig};
 use cirrus_platform::Machine;
 use cirrus_proto::Failure;
 use cirrus_security_admin::SecurityConfig;
+use cirrus_sql_http::{SqlIngress, libsql, sphivedb};
 use cirrus_tls::Tls;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use tokio::net::TcpListener;
@@ -25,15 +25,17 @@ use tonic_health::server::HealthReporter;
 use crate::config::{ServerConfig, validation};
 use crate::descriptors::Descriptors;
 use crate::error::ServeError;
+use crate::features::{memcached, redis};
 use crate::lifecycle::installed::{DataSettings, InstalledFile};
 use crate::lifecycle::liveness::Liveness;
 use crate::lifecycle::running::Running;
 use crate::lifecycle::stop::{AfterStop, Stop};
 use crate::lifecycle::{certificate, liveness, readiness, restart, supervisor, web_certificate};
+use crate::node::{ClusterNode, NodeConfig};
 use crate::telemetry::debugging::ProcessTelemetry;
 use crate::telemetry::traces::Traces;
 use crate::telemetry::{logging, memory, metrics};
-use crate::{memcached, peers, probes, redis};
+use crate::{peers, probes};
 
 /// How long a node that has stopped waits until its last audit events are written.
 const AUDIT_FLUSH_BOUND: Duration = Duration::from_secs(5);
@@ -130,7 +132,8 @@ pub async fn run(
         descriptors.http_requests.clone(),
         descriptors.subscriptions.clone(),
     ));
-    let api = cross_origin_router(&ingress, &config.http_origins);
+    let sql_ingress = SqlIngress::new(&ingress, config.sql.http_body_bytes);
+    let api = cross_origin_router(&ingress, &sql_ingress, &config.http_origins);
     let public = probes::public_router(stop.state.subscribe()).merge(api.clone());
     let main = probes::router(liveness.clone(), recorder.clone())
         .merge(api)
@@ -138,10 +141,7 @@ pub async fn run(
             files: console,
             needs_tls: tls.is_some() && !config.insecure,
         }))
-        .merge(sphivedb::router(
-            ingress.clone(),
-            config.sql.http_body_bytes,
-        ));
+        .merge(sphivedb::router(sql_ingress.clone()));
     background.spawn(cirrus_http::serve(
         http_connections,
         tls.clone(),
@@ -165,11 +165,11 @@ pub async fn run(
     node_config.health_sources.push(descriptors.health_source());
     node_config.health_sources.push(Arc::new(liveness));
     let node = ClusterNode::start(node_config).await?;
-    node.debugging().attach(Arc::new(ProcessTelemetry {
+    node.control().debugging.attach(Arc::new(ProcessTelemetry {
         config: config.clone(),
         recorder: recorder.clone(),
     }));
-    node.stop_orders().attach(Box::new(InstalledFile {
+    node.control().stop_orders.attach(Box::new(InstalledFile {
         running: DataSettings::of(&config),
     }));
     restart::force_after_timeout(&node, stop.state.subscribe(), stuck.subscribe());
@@ -183,16 +183,26 @@ pub async fn run(
     let running = Running::new(&node, &config, stop, health)?;
     let audit = running.audit.clone();
     background.spawn(audit.clone().run());
-    background.spawn(running.gateway.clone().follow_identity_provider());
-    background.spawn(running.gateway.clone().sample_metrics());
+    let security = node.features.security.clone();
+    let security_state = security.state().clone();
+    let report_jwt_keys = move |problem| security_state.set_jwt_keys_problem(problem);
+    background.spawn(
+        running
+            .gateway
+            .clone()
+            .follow_identity_provider(report_jwt_keys),
+    );
+    let data_metrics = running.gateway.data_metrics();
+    background.spawn(node.control().clone().sample_metrics(data_metrics));
     background.spawn(memory::sample(node.clone(), running.gateway.clone()));
+    sql_ingress.open(node.features.sql.clone(), security);
     ingress.open(running.gateway.clone());
 
     if let Some((listener, redis_address)) = redis_listener.zip(redis_address) {
         let connections =
             Connections::new(listener, descriptors.add_port("redis", Protocol::Pooled));
         let port_offset = i32::from(redis_address.port()) - i32::from(grpc_address.port());
-        let port = redis::port(&running.gateway, &config, port_offset);
+        let port = redis::port(&node, &running.gateway, &config, port_offset);
         background.spawn(port.clone().forget_erased_users());
         background.spawn(serve_redis(connections, tls.clone(), drain.clone(), port));
     }
@@ -303,7 +313,7 @@ pub fn check(config: &ServerConfig) -> Result<DataSettings, ServeError> {
         address.clone(),
         config.http_listen.clone(),
     );
-    node_config.check_command_line()?;
+    node_config.check_may_start_alone()?;
 
     web_certificate::load(config)?;
     certificate::check(config)?;
@@ -311,10 +321,14 @@ pub fn check(config: &ServerConfig) -> Result<DataSettings, ServeError> {
 }
 
 /// Returns a router for the protocols that web pages of the listed `origins` may use, too.
-fn cross_origin_router(ingress: &Arc<Ingress>, origins: &[String]) -> Router {
+fn cross_origin_router(
+    ingress: &Arc<Ingress>,
+    sql_ingress: &Arc<SqlIngress>,
+    origins: &[String],
+) -> Router {
     let router = cirrus_http::api::router(ingress.clone())
         .merge(cirrus_grpc::web::router(ingress.clone()))
-        .merge(cirrus_http::libsql::router(ingress.clone()));
+        .merge(libsql::router(sql_ingress.clone()));
     if origins.is_empty() {
         return router;
     }
@@ -356,7 +370,7 @@ pub fn http_routes() -> Vec<(&'static str, &'static str)> {
         probes::routes().list(),
         console::routes().list(),
         cirrus_http::api::routes().list(),
-        cirrus_http::libsql::routes().list(),
+        libsql::routes().list(),
         cirrus_grpc::web::routes().list(),
         sphivedb::routes().list(),
     ]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use cirrus_control_plane::{InstalledProgram, ProgramVersion};
-use cirrus_node::{ClusterNode, NodeConfig};
+use cirrus_listener::RequestInfo;
 use cirrus_platform::requesters::{self, Requester};
 use cirrus_platform::{Machine, Stream};
 use cirrus_proto::{Failure, LINK_FIRST_BYTE, feature_level};
@@ -24,8 +24,8 @@ use crate::error::ServeError;
 use crate::lifecycle::running::Running;
 pub use crate::lifecycle::stop::AfterStop;
 use crate::lifecycle::stop::Stop;
+use crate::node::{ClusterNode, NodeConfig};
 use crate::serve::node_config;
-use cirrus_listener::RequestInfo;
 
 /// A connection that the simulated network has accepted for a node.
 pub struct Incoming {
@@ -66,16 +66,16 @@ impl SimulatedNode {
         );
         adjust(&mut node_config);
         let node = ClusterNode::start(node_config).await?;
-        node.stop_orders().attach(Box::new(SameProgram));
+        node.control().stop_orders.attach(Box::new(SameProgram));
         let stop = Stop::new(config);
         let running = Running::new(&node, config, stop, HealthReporter::new())?;
 
         // A simulated node has one port for all protocols.
         let redis_port_offset = 0;
         Ok(SimulatedNode {
+            memcached: crate::features::memcached::service(&running.gateway, config),
+            redis: crate::features::redis::port(&node, &running.gateway, config, redis_port_offset),
             node,
-            memcached: crate::memcached::service(&running.gateway, config),
-            redis: crate::redis::port(&running.gateway, config, redis_port_offset),
             running,
         })
     }

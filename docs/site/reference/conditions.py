@@ -4,7 +4,7 @@ from . import comments, markdown
 from .sources import SourceError, Sources
 
 PAGE = "docs/operations/runbook.md"
-SOURCE = "crates/cluster/control-plane/src/health.rs"
+SOURCE = "crates/kernel/control-plane/src/health.rs"
 SECTIONS = {"CRITICAL": "Critical conditions", "WARNING": "Warnings"}
 ROW = rf'\w+: "(?P<name>[a-z_]+)", (?P<severity>{"|".join(SECTIONS)});'
 

@@ -10,7 +10,7 @@ from .sources import SourceError, Sources
 PAGE = "docs/reference/lua.md"
 DEFINITIONS = "crates/tools/lua-tools/src/types.d.luau"
 TEST_DEFINITIONS = "crates/tools/lua-tools/src/testing/types.d.luau"
-LIGHTCLOUD = "crates/data/lua-tyrant/src/lightcloud.luau"
+LIGHTCLOUD = "crates/features/tyrant/src/lightcloud.luau"
 # The title of the section with the types, in both definition files.
 TYPES = "Types"
 LIGHTCLOUD_INTRODUCTION = """\

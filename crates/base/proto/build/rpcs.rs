@@ -7,11 +7,10 @@ use protox::prost_reflect::DescriptorPool;
 
 use crate::rust_path;
 
-/// Generates an implementation of `Rpc` for each public request, and the macro `with_rpcs`.
+/// Generates an implementation of `Rpc` for each public request, and the list `RPCS`.
 pub(crate) fn generate(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
     let mut code = String::new();
-    let mut unary = String::new();
-    let mut streaming = String::new();
+    let mut list = String::new();
     for service in pool.services() {
         if service.package_name() != "cirrus.v1" {
             continue;
@@ -29,25 +28,18 @@ pub(crate) fn generate(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> 
                 }}"#
             )?;
 
-            if method.is_client_streaming() {
-                continue;
-            }
-            if method.is_server_streaming() {
-                write!(streaming, "${request},")?;
-            } else {
-                write!(unary, "${request},")?;
-            }
+            let takes_stream = method.is_client_streaming();
+            write!(
+                list,
+                r#"ListedRpc {{ name: "{name}", takes_stream: {takes_stream} }},"#
+            )?;
         }
     }
 
     writeln!(
         code,
-        "/// Calls a macro with the request types of all public methods that take one message:
-        /// `unary: [A, B,], streaming: [C, D,]`.
-        #[macro_export]
-        macro_rules! with_rpcs {{
-            ($callback:ident) => {{ $callback!(unary: [{unary}], streaming: [{streaming}]) }};
-        }}"
+        "/// All methods of `cirrus.v1`.
+        pub const RPCS: &[ListedRpc] = &[{list}];"
     )?;
     Ok(code)
 }

@@ -59,7 +59,7 @@ pub use hex::{from_hex, hex};
 pub use reason::{Advice, PROCEDURE_CODES, Reason, code_name};
 pub use redis_batch::is_redis_batch;
 pub use request_shape::{check_link_message, expect_operations};
-pub use rpc::Rpc;
+pub use rpc::{ListedRpc, RPCS, Rpc};
 pub use shard_map::{CATALOG_SHARD, SHARDS_MAX, ShardMap};
 pub use time::{time, time_with_ms};
 pub use unsent::was_never_sent;
@@ -100,6 +100,9 @@ pub const SHARD_COUNT_METADATA: &str = "shard_count";
 
 /// Metadata key of a node's own requests. Its value is the node's id.
 pub const NODE_METADATA: &str = "cirrus-node";
+/// A node starts its own program with this one argument. The program must then follow
+/// `test_worker.proto` on its standard input and output.
+pub const TEST_WORKER_ARGUMENT: &str = "--test-worker";
 
 /// Metadata key of a call between nodes. Its value is the id of the node for which the call is
 /// meant. Any other node refuses it.

@@ -12,4 +12,13 @@ pub trait Rpc: Message + Clone + 'static {
     const PATH: &'static str;
 }
 
+/// An entry of [`RPCS`].
+#[derive(Clone, Copy)]
+pub struct ListedRpc {
+    /// See [`Rpc::NAME`].
+    pub name: &'static str,
+    /// Whether the client sends a stream of requests, instead of one.
+    pub takes_stream: bool,
+}
+
 include!(concat!(env!("OUT_DIR"), "/rpcs.rs"));

@@ -4,8 +4,9 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use cirrus_gateway::registered::AnyAnswer;
 use cirrus_gateway::{Messages, Routed};
-use cirrus_proto::codec::{SizedEncoder, framing};
+use cirrus_proto::codec::{AnyEncoder, SizedEncoder, framing};
 use cirrus_proto::{Failure, LEADER_METADATA};
 use futures::TryStreamExt as _;
 use http::header::CONTENT_TYPE;
@@ -13,7 +14,7 @@ use http::{HeaderMap, HeaderValue, Response};
 use http_body::{Body, Frame};
 use prost::Message;
 use tonic::Status;
-use tonic::codec::EncodeBody;
+use tonic::codec::{EncodeBody, Encoder};
 use tonic::metadata::GRPC_CONTENT_TYPE;
 
 pub(crate) type Answer = Response<AnswerBody>;
@@ -39,21 +40,35 @@ pub(super) fn message(routed: Routed<impl Message>) -> Result<Answer, Status> {
     )
 }
 
+/// Returns the answer of a registered method.
+pub(super) fn any(routed: Routed<AnyAnswer>) -> Result<Answer, Status> {
+    let body = match routed.value {
+        AnyAnswer::One(response) => AnswerBody::Message(response.frame()?),
+        AnyAnswer::Stream(responses) => stream_body(responses, AnyEncoder),
+    };
+    with_headers(body, routed.leader_address)
+}
+
 /// Returns an answer with any number of messages.
 pub(super) fn stream<M: Message + 'static>(routed: Routed<Messages<M>>) -> Result<Answer, Status> {
+    let body = stream_body(routed.value, SizedEncoder::default());
+    with_headers(body, routed.leader_address)
+}
+
+fn stream_body<M: 'static>(
+    messages: Messages<M>,
+    encoder: impl Encoder<Item = M, Error = Status> + Send + 'static,
+) -> AnswerBody {
     let compression = None;
     let message_bytes_max = None;
     let body = EncodeBody::new_server(
-        SizedEncoder::default(),
-        routed.value.err_into(),
+        encoder,
+        messages.err_into(),
         compression,
         Default::default(),
         message_bytes_max,
     );
-    with_headers(
-        AnswerBody::Stream(tonic::body::Body::new(body)),
-        routed.leader_address,
-    )
+    AnswerBody::Stream(tonic::body::Body::new(body))
 }
 
 fn with_headers(body: AnswerBody, leader_address: Option<String>) -> Result<Answer, Status> {

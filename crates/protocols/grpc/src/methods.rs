@@ -1,5 +1,5 @@
-//! The methods of `cirrus.v1`. Each decodes its request, and passes it to the gateway, whose tables
-//! say what it needs and what it does.
+//! The methods of `cirrus.v1`. Each decodes its request, and passes it to the gateway, which
+//! knows what it needs and what it does.
 
 use std::future::ready;
 use std::pin::Pin;
@@ -7,13 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
+use cirrus_gateway::registered::AnyAnswer;
 use cirrus_gateway::{
-    Authenticated, Decoded, Gateway, Import, LARGE_REQUEST_BYTES, Messages, Operation, Pipeline,
+    Authenticated, Decoded, Gateway, LARGE_REQUEST_BYTES, Messages, Operation, Pipeline,
     RequestHead, RequestPermit,
 };
 use cirrus_proto::codec::framing::OneMessage;
-use cirrus_proto::codec::{Shaped, decode_request, decoded_bytes};
-use cirrus_proto::{Failure, Reason, Rpc as _, v1};
+use cirrus_proto::codec::{RequestDecoder, Shaped};
+use cirrus_proto::{Failure, ListedRpc, RPCS, Reason, Rpc as _, v1};
 use futures::TryStreamExt as _;
 use futures::future::{BoxFuture, Either};
 use futures::stream::BoxStream;
@@ -62,40 +63,65 @@ pub(super) type Pending = BoxFuture<'static, Result<Answer, Status>>;
 pub(super) struct Method {
     pub(super) expected: Expected,
     pub(super) message_bytes_max: usize,
-    pub(super) serve: fn(Call) -> Pending,
+    name: &'static str,
+    /// `None` if the method is registered at the gateway.
+    built_in: Option<fn(Call) -> Pending>,
+}
+
+impl Method {
+    fn of(rpc: ListedRpc) -> Method {
+        let message_bytes_max = match rpc.name.split('/').next() {
+            Some("KeyValue" | "Procedures" | "Sql" | "History" | "Redis") => MESSAGE_BYTES_MAX,
+            Some("Security") => SECURITY_MESSAGE_BYTES_MAX,
+            _ => ADMIN_MESSAGE_BYTES_MAX,
+        };
+        let expected = if rpc.takes_stream {
+            Expected::Stream
+        } else {
+            Expected::One
+        };
+        Method {
+            expected,
+            message_bytes_max,
+            name: rpc.name,
+            built_in: built_in(rpc.name),
+        }
+    }
+
+    #[inline]
+    pub(super) fn serve(&self, call: Call) -> Pending {
+        match self.built_in {
+            Some(serve) => serve(call),
+            None if self.expected == Expected::Stream => registered_with_stream(self.name, call),
+            None => registered(self.name, call),
+        }
+    }
 }
 
 /// Returns all methods, by their paths.
 pub(super) fn all() -> HashMap<String, Method> {
-    macro_rules! methods {
-        (unary: [$($unary:ty,)*], streaming: [$($streaming:ty,)*]) => {
-            HashMap::from([
-                $(method(<$unary>::NAME, Expected::One, unary::<$unary, _>),)*
-                $(method(<$streaming>::NAME, Expected::One, streaming::<$streaming, _>),)*
-                method(v1::PipelineRequest::NAME, Expected::Stream, pipeline),
-                method(v1::SqlImportRequest::NAME, Expected::Stream, import),
-            ])
-        };
-    }
-    cirrus_proto::with_rpcs!(methods)
+    let entry = |rpc: &ListedRpc| (format!("/cirrus.v1.{}", rpc.name), Method::of(*rpc));
+    RPCS.iter().map(entry).collect()
 }
 
-/// Returns an entry of the table: a method's path, and how it is served.
-fn method(name: &str, expected: Expected, serve: fn(Call) -> Pending) -> (String, Method) {
-    let service = name.split('/').next();
-    let message_bytes_max = match service {
-        Some("KeyValue" | "Procedures" | "Sql" | "History" | "Redis") => MESSAGE_BYTES_MAX,
-        Some("Security") => SECURITY_MESSAGE_BYTES_MAX,
-        _ => ADMIN_MESSAGE_BYTES_MAX,
-    };
-
-    let path = format!("/cirrus.v1.{name}");
-    let method = Method {
-        expected,
-        message_bytes_max,
-        serve,
-    };
-    (path, method)
+/// Returns the code that was compiled for one of the gateway's own methods.
+fn built_in(name: &str) -> Option<fn(Call) -> Pending> {
+    Some(match name {
+        v1::GetRequest::NAME => unary::<v1::GetRequest, _>,
+        v1::PutRequest::NAME => unary::<v1::PutRequest, _>,
+        v1::DeleteRequest::NAME => unary::<v1::DeleteRequest, _>,
+        v1::IncrementRequest::NAME => unary::<v1::IncrementRequest, _>,
+        v1::ExpireRequest::NAME => unary::<v1::ExpireRequest, _>,
+        v1::DeleteRangeRequest::NAME => unary::<v1::DeleteRangeRequest, _>,
+        v1::BatchRequest::NAME => unary::<v1::BatchRequest, _>,
+        v1::TransactRequest::NAME => unary::<v1::TransactRequest, _>,
+        v1::CallRequest::NAME => unary::<v1::CallRequest, _>,
+        v1::ListUsersRequest::NAME => unary::<v1::ListUsersRequest, _>,
+        v1::DeleteUserRequest::NAME => unary::<v1::DeleteUserRequest, _>,
+        v1::ScanRequest::NAME => scan,
+        v1::PipelineRequest::NAME => pipeline,
+        _ => return None,
+    })
 }
 
 /// Serves a method with one request and one response.
@@ -108,17 +134,20 @@ where
         let message = read_single_message(&mut call.body, call.message_bytes_max).await?;
         drop(call.body);
 
-        // `streaming` repeats this code on purpose. A shared `async fn` would add a nested future
-        // to every request, such as each put.
-        let operation: O = if message.len() < LARGE_REQUEST_BYTES {
+        // This repeats `decode_single` on purpose. That `async fn` would add a nested future to
+        // every request, such as each put.
+        let decoder = RequestDecoder::<O>::TYPED;
+        let operation = if message.len() < LARGE_REQUEST_BYTES {
+            let head = &mut call.head;
             decode(
                 &call.gateway,
-                &call.head.client,
-                &mut call.head.memory,
+                &head.client,
+                &mut head.memory,
+                decoder,
                 message,
             )?
         } else {
-            decode_large(&call.gateway, &mut call.head, message).await?
+            decode_large(&call.gateway, &mut call.head, decoder, message).await?
         };
 
         let response = call.gateway.serve(call.head, operation).await?;
@@ -134,31 +163,73 @@ fn pin_in_place<F: Future>(make: impl FnOnce() -> F) -> Pin<Box<F>> {
     Box::into_pin(Box::write(memory, make()))
 }
 
-/// Serves a method with one request and a stream of responses.
-fn streaming<O, M>(mut call: Call) -> Pending
-where
-    O: Operation<Response = Messages<M>> + Message + Default + Shaped + 'static,
-    M: Message + 'static,
-{
+/// Serves `KeyValue.Scan`, which has one request and a stream of responses.
+fn scan(mut call: Call) -> Pending {
     Box::pin(async move {
         let message = read_single_message(&mut call.body, call.message_bytes_max).await?;
         drop(call.body);
-
-        let operation: O = if message.len() < LARGE_REQUEST_BYTES {
-            decode(
-                &call.gateway,
-                &call.head.client,
-                &mut call.head.memory,
-                message,
-            )?
-        } else {
-            decode_large(&call.gateway, &mut call.head, message).await?
-        };
+        let decoder = RequestDecoder::<v1::ScanRequest>::TYPED;
+        let request = decode_single(&call.gateway, &mut call.head, decoder, message).await?;
 
         let memory = call.head.memory.clone();
-        let responses = call.gateway.serve(call.head, operation).await?;
+        let responses = call.gateway.serve(call.head, request).await?;
         answer::stream(responses.map(|messages| holding_permit(messages, memory)))
     })
+}
+
+/// Serves a registered method with one request.
+fn registered(name: &'static str, mut call: Call) -> Pending {
+    pin_in_place(move || async move {
+        let endpoint = call.gateway.endpoint(name)?;
+        let message = read_single_message(&mut call.body, call.message_bytes_max).await?;
+        drop(call.body);
+        let request =
+            decode_single(&call.gateway, &mut call.head, endpoint.decoder, message).await?;
+
+        let memory = call.head.memory.clone();
+        let routed = call
+            .gateway
+            .serve(call.head, endpoint.operation(request))
+            .await?;
+        answer::any(routed.map(|answer| match answer {
+            AnyAnswer::Stream(messages) => AnyAnswer::Stream(holding_permit(messages, memory)),
+            AnyAnswer::One(_) => answer,
+        }))
+    })
+}
+
+/// Serves a registered method with a stream of requests. Its handler must bound the memory of the
+/// requests that it has taken.
+fn registered_with_stream(name: &'static str, call: Call) -> Pending {
+    Box::pin(async move {
+        let gateway = &call.gateway;
+        let endpoint = gateway.endpoint(name)?;
+        let client = &call.head.client;
+        let requests = decode_stream(
+            gateway,
+            client,
+            endpoint.decoder,
+            call.body,
+            call.message_bytes_max,
+        )?;
+
+        let requests = Box::pin(requests.map_ok(|decoded| decoded.message));
+        let operation = endpoint.operation_on_stream(requests);
+        answer::any(gateway.serve(call.head, operation).await?)
+    })
+}
+
+/// Decodes a method's only request, on this thread unless it is large.
+async fn decode_single<M: Send + 'static>(
+    gateway: &Arc<Gateway>,
+    head: &mut RequestHead,
+    decoder: RequestDecoder<M>,
+    message: Bytes,
+) -> Result<M, Status> {
+    if message.len() < LARGE_REQUEST_BYTES {
+        return decode(gateway, &head.client, &mut head.memory, decoder, message);
+    }
+    decode_large(gateway, head, decoder, message).await
 }
 
 /// Returns the same stream, which keeps its request's permit until it ends.
@@ -171,28 +242,30 @@ fn holding_permit<M: 'static>(messages: Messages<M>, permit: RequestPermit) -> M
 
 /// Decodes a request on this thread, once its permit has grown to the decoded size.
 #[inline]
-fn decode<M: Message + Default + Shaped>(
+fn decode<M>(
     gateway: &Gateway,
     client: &Authenticated,
     permit: &mut RequestPermit,
+    decoder: RequestDecoder<M>,
     message: Bytes,
 ) -> Result<M, Status> {
-    gateway.resize_permit(client, permit, decoded_bytes::<M>(&message))?;
-    decode_request(message)
+    gateway.resize_permit(client, permit, (decoder.decoded_bytes)(&message))?;
+    (decoder.decode)(message)
 }
 
 /// Decodes a large request on another thread. The future is boxed, so that those of small requests
 /// stay small.
-fn decode_large<'a, M: Message + Default + Shaped + 'static>(
+fn decode_large<'a, M: Send + 'static>(
     gateway: &'a Arc<Gateway>,
     head: &'a mut RequestHead,
+    decoder: RequestDecoder<M>,
     message: Bytes,
 ) -> BoxFuture<'a, Result<M, Status>> {
     Box::pin(async move {
         let began = Instant::now();
         gateway.resize_permit(&head.client, &mut head.memory, message.len())?;
         let request = gateway
-            .parse_body(head, message, decoded_bytes::<M>, decode_request::<M>)
+            .parse_body(head, message, decoder.decoded_bytes, decoder.decode)
             .await??;
 
         // Decoding has used up some of the client's timeout.
@@ -207,23 +280,17 @@ fn decode_large<'a, M: Message + Default + Shaped + 'static>(
 fn pipeline(call: Call) -> Pending {
     Box::pin(async move {
         let client = &call.head.client;
-        let requests = decode_stream(&call.gateway, client, call.body, call.message_bytes_max)?;
+        let decoder = RequestDecoder::<v1::PipelineRequest>::TYPED;
+        let requests = decode_stream(
+            &call.gateway,
+            client,
+            decoder,
+            call.body,
+            call.message_bytes_max,
+        )?;
 
         let responses = call.gateway.serve(call.head, Pipeline(requests)).await?;
         answer::stream(responses)
-    })
-}
-
-/// Serves the import of a database, which has a stream of requests and one response.
-fn import(call: Call) -> Pending {
-    Box::pin(async move {
-        let client = &call.head.client;
-        let parts = decode_stream(&call.gateway, client, call.body, call.message_bytes_max)?;
-        // The limit on imports bounds the memory of the parts that they have taken.
-        let parts = Box::pin(parts.map_ok(|part| part.message));
-
-        let response = call.gateway.serve(call.head, Import(parts)).await?;
-        answer::message(response)
     })
 }
 
@@ -267,9 +334,10 @@ pub(super) fn explain_refusal(status: Status, message: &OneMessage, bytes_max: u
 }
 
 /// Turns a body into a stream of requests. Large ones are decoded on other threads.
-fn decode_stream<M: Message + Default + Shaped + 'static>(
+fn decode_stream<M: Send + 'static>(
     gateway: &Arc<Gateway>,
     client: &Authenticated,
+    decoder: RequestDecoder<M>,
     body: CallBody,
     bytes_max: usize,
 ) -> Result<Messages<Decoded<M>>, Status> {
@@ -291,13 +359,13 @@ fn decode_stream<M: Message + Default + Shaped + 'static>(
     let decode_next = move |message: Bytes| {
         let mut permit = RequestPermit::default();
         if message.len() < LARGE_REQUEST_BYTES {
-            let bytes = decoded_bytes::<M>(&message);
+            let bytes = (decoder.decoded_bytes)(&message);
             if gateway.resize_permit(&client, &mut permit, bytes).is_ok() {
-                let decoded = decode_request(message).map(|message| Decoded { message, permit });
+                let decoded = (decoder.decode)(message).map(|message| Decoded { message, permit });
                 return Either::Left(ready(decoded));
             }
         }
-        let decoding = decode_with_backpressure::<M>(gateway.clone(), client.clone(), message);
+        let decoding = decode_with_backpressure(gateway.clone(), client.clone(), decoder, message);
         Either::Right(Box::pin(decoding))
     };
 
@@ -308,14 +376,15 @@ fn decode_stream<M: Message + Default + Shaped + 'static>(
 
 /// Decodes a stream's message. A refusal would end the whole stream, so a service's message waits
 /// for room. An end user's message must not, since a waiting message has no permit.
-async fn decode_with_backpressure<M: Message + Default + Shaped + 'static>(
+async fn decode_with_backpressure<M: Send + 'static>(
     gateway: Arc<Gateway>,
     client: Authenticated,
+    decoder: RequestDecoder<M>,
     message: Bytes,
 ) -> Result<Decoded<M>, Status> {
     let may_wait = client.caller().end_user().is_none();
     loop {
-        match decode_stream_message(&gateway, &client, message.clone()).await {
+        match decode_stream_message(&gateway, &client, decoder, message.clone()).await {
             Err(refusal) if may_wait && is_lack_of_room(&refusal) => {}
             outcome => return outcome,
         }
@@ -333,9 +402,10 @@ fn is_lack_of_room(refusal: &Status) -> bool {
 }
 
 /// Decodes a stream's message on another thread.
-async fn decode_stream_message<M: Message + Default + Shaped + 'static>(
+async fn decode_stream_message<M: Send + 'static>(
     gateway: &Arc<Gateway>,
     client: &Authenticated,
+    decoder: RequestDecoder<M>,
     message: Bytes,
 ) -> Result<Decoded<M>, Status> {
     let mut permit = RequestPermit::default();
@@ -345,7 +415,7 @@ async fn decode_stream_message<M: Message + Default + Shaped + 'static>(
         let gateway = gateway.clone();
         let client = client.clone();
         move || {
-            let message = decode::<M>(&gateway, &client, &mut permit, message)?;
+            let message = decode(&gateway, &client, &mut permit, decoder, message)?;
             Ok::<_, Status>(Decoded { message, permit })
         }
     };

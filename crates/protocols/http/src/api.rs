@@ -490,7 +490,7 @@ pub fn router(ingress: Arc<Ingress>) -> Router {
 async fn status(request: ApiRequest) -> Result<impl IntoResponse, Problem> {
     request.parameters.end()?;
     let status = request
-        .serve(StatusRequest::from(StatusScope::Cluster))
+        .call(StatusRequest::from(StatusScope::Cluster))
         .await?;
     Ok(keys::json_line(&status.to_json()))
 }

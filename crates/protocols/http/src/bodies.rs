@@ -21,7 +21,7 @@ use serde_json::Value;
 const VALUE_BYTES: usize = 4 * size_of::<v1::LuaValue>();
 
 /// Returns about how much memory a request will take once its JSON is parsed, in bytes.
-pub(super) fn parsed_bytes(json: &[u8]) -> usize {
+pub fn parsed_bytes(json: &[u8]) -> usize {
     // More values are refused without being parsed.
     json.len() + count_values(json).min(VALUES_MAX) * VALUE_BYTES
 }

@@ -12,7 +12,7 @@ const JSON_FACTOR: usize = 6;
 
 /// Converts the answers for one client and one user's data.
 #[derive(Clone)]
-pub(super) struct Converter {
+pub struct Converter {
     pub(super) gateway: Arc<Gateway>,
     pub(super) client: Authenticated,
     pub(super) user: Bytes,
@@ -42,7 +42,7 @@ impl Converter {
     }
 
     /// Like [`Self::text`], for what would be a message of this size.
-    pub(super) async fn text_of_size(
+    pub async fn text_of_size(
         &self,
         bytes: usize,
         convert: impl FnOnce() -> String + Send + 'static,

@@ -57,7 +57,7 @@ pub(super) async fn watch(mut request: ApiRequest) -> Result<Response, Problem> 
         batch_size: 1,
         ..FollowRequest::default()
     };
-    let messages = resumable(request.serve(operation).await)?;
+    let messages = resumable(request.open_stream(operation).await)?;
     let events = messages.map_ok(|message| Bytes::from(event(message)));
     Ok(event_stream(events))
 }

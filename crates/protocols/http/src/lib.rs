@@ -1,17 +1,16 @@
 //! The protocols on the port for HTTP, as codecs on the gateway.
 //!
 //! ```text
-//! serve ─► a router ─► ingress: which site, who, the body ─► api, libsql, sphivedb ─► Gateway::serve
+//! serve ─► a router ─► ingress: which site, who, the body ─► api ─► Gateway::serve
 //! ```
 //!
 //! | module | serves |
 //! | --- | --- |
 //! | [`api`] | the public API, for clients without gRPC |
-//! | [`libsql`] | libSQL's protocol, which ORMs speak |
-//! | [`sphivedb`] | SPHiveDB's JSON-RPC |
 //! | [`console`] | the console's files |
 //!
-//! `cirrus-grpc` adds the routes of gRPC-Web, and `cirrus-server` the probes and metrics.
+//! `cirrus-grpc` adds the routes of gRPC-Web, `cirrus-sql-http` those of libSQL and SPHiveDB, and
+//! `cirrus-server` the probes and metrics.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 // The future of a handler contains the futures of all layers below it. Such deeply nested types
 // exceed the default limit.
@@ -29,7 +28,6 @@ mod hosts;
 mod ingress;
 mod key_ranges;
 mod keys;
-pub mod libsql;
 mod live;
 mod openapi;
 mod parameters;
@@ -37,7 +35,6 @@ mod problem;
 mod ranges;
 mod request;
 mod routes;
-pub mod sphivedb;
 mod sql;
 mod transactions;
 mod users;
@@ -55,25 +52,29 @@ use axum::http::header::{CONNECTION, CONTENT_TYPE};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Version};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
+pub use bodies::parsed_bytes;
 use cirrus_gateway::drain::{Drain, Phase};
+use cirrus_listener::{ConnectionState, Connections, CountedBody, Opened, PortLifetime};
 use cirrus_platform::requesters;
 use cirrus_tls::Tls;
+pub use conversion::Converter;
+pub use events::UNBUFFERED;
 use futures::{StreamExt as _, TryFutureExt as _};
+pub use hosts::{HttpHosts, host_of};
 use http_body::{Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto::Builder;
+pub use ingress::{Ingress, Received, SubscriptionSlots};
+pub use parameters::{Parameters, fuzz_address};
+pub use problem::Problem;
+pub use request::ApiRequest;
+pub use routes::Routes;
+pub use sql::database_in_path;
 use tokio::time::Instant;
 use tonic::Status;
 use tower_service::Service as _;
-
-use cirrus_listener::{ConnectionState, Connections, CountedBody, Opened, PortLifetime};
-pub use events::UNBUFFERED;
-pub use hosts::{HttpHosts, host_of};
-pub use ingress::{Ingress, Received, SubscriptionSlots};
-pub use parameters::fuzz_address;
-pub use routes::Routes;
 
 /// What each of the ports for HTTP serves.
 pub struct Routers {

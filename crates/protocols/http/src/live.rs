@@ -18,7 +18,7 @@ use super::request::ApiRequest;
 use super::{calls, sql};
 
 pub(super) async fn sql(mut request: ApiRequest) -> Result<Response, Problem> {
-    let database = sql::database(&mut request)?;
+    let database = sql::database_in_path(&mut request)?;
     let text = request
         .parameters
         .parsed("sql", "text")?
@@ -59,7 +59,7 @@ async fn subscribe(request: ApiRequest, user: Bytes, query: Query) -> Result<Res
         query: Some(query),
         ..LiveQuery::default()
     }];
-    let messages = resumable(request.serve(SubscribeRequest { queries }).await)?;
+    let messages = resumable(request.open_stream(SubscribeRequest { queries }).await)?;
 
     let converter = request.converter(&user);
     let events = messages.then(move |message| {

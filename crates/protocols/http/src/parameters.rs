@@ -35,7 +35,7 @@ fn decoded(text: &str) -> Result<Vec<u8>, Failure> {
 
 /// The parameters `name=value&…`. A handler takes those that it knows, and [`Parameters::end`]
 /// refuses the rest.
-pub(super) struct Parameters {
+pub struct Parameters {
     /// The names and values that the handler has not taken yet.
     remaining: Vec<(String, Vec<u8>)>,
 }
@@ -110,7 +110,7 @@ impl Parameters {
 
     /// Refuses parameters that the handler has not taken. Otherwise, for example, a value would
     /// never expire because `ttl_ms` was misspelt.
-    pub(super) fn end(&self) -> Result<(), Failure> {
+    pub fn end(&self) -> Result<(), Failure> {
         match self.remaining.first() {
             None => Ok(()),
             Some((name, _)) => Err(Failure::invalid_field(

@@ -14,7 +14,7 @@ use tonic::Code;
 
 /// A failure that will be sent to a client.
 #[derive(Debug)]
-pub(super) struct Problem(pub(super) Failure);
+pub struct Problem(pub Failure);
 
 impl From<Failure> for Problem {
     fn from(failure: Failure) -> Problem {

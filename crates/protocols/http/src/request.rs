@@ -7,9 +7,9 @@ use axum::extract::{FromRequest, Request};
 use axum::http::header::{AUTHORIZATION, CONTENT_TYPE};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use axum::response::{IntoResponse as _, Response};
-use cirrus_gateway::{Gateway, Operation, RequestHead};
-use cirrus_proto::Failure;
+use cirrus_gateway::{Gateway, Messages, Operation, RequestHead};
 use cirrus_proto::v1::{CallRequest, RequestId};
+use cirrus_proto::{Failure, Rpc};
 use serde_json::Value;
 
 use super::bodies::parsed_bytes;
@@ -24,13 +24,17 @@ const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 const ACCESS_TOKEN: &str = "access_token";
 
 /// What a handler of the API gets.
-pub(super) struct ApiRequest {
+pub struct ApiRequest {
     pub(super) headers: HeaderMap,
-    pub(super) parameters: Parameters,
+    /// What is left of the query.
+    pub parameters: Parameters,
     pub(super) body: Bytes,
-    pub(super) gateway: Arc<Gateway>,
-    pub(super) head: RequestHead,
-    pub(super) uri: Uri,
+    /// The gateway that serves the request.
+    pub gateway: Arc<Gateway>,
+    /// The authenticated client, and what else the gateway needs to know.
+    pub head: RequestHead,
+    /// The path and the query.
+    pub uri: Uri,
 }
 
 impl FromRequest<Arc<Ingress>> for ApiRequest {
@@ -95,9 +99,22 @@ fn take_token(mut parameters: Parameters, request: &mut Request) -> Result<Param
 
 impl ApiRequest {
     /// Runs an operation for the request's client.
-    pub(super) async fn serve<O: Operation>(&self, operation: O) -> Result<O::Response, Failure> {
+    pub async fn serve<O: Operation>(&self, operation: O) -> Result<O::Response, Failure> {
         let routed = self.gateway.serve(self.head.clone(), operation).await?;
         Ok(routed.value)
+    }
+
+    /// Like [`Self::serve`], for a registered method with one response.
+    pub(super) async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, Failure> {
+        self.gateway.call(self.head.clone(), request).await
+    }
+
+    /// Like [`Self::serve`], for a registered method with a stream of responses.
+    pub(super) async fn open_stream<R: Rpc>(
+        &self,
+        request: R,
+    ) -> Result<Messages<R::Response>, Failure> {
+        self.gateway.open_stream(self.head.clone(), request).await
     }
 
     /// Returns the path's third segment, for example the key in `/v1/keys/{key}`.
@@ -116,7 +133,7 @@ impl ApiRequest {
     }
 
     /// Returns what converts the answers with this user's data.
-    pub(super) fn converter(&self, user: &[u8]) -> Converter {
+    pub fn converter(&self, user: &[u8]) -> Converter {
         Converter {
             gateway: self.gateway.clone(),
             client: self.head.client.clone(),
@@ -134,7 +151,7 @@ impl ApiRequest {
     /// Takes the body, and parses it as JSON.
     ///
     /// A large one is parsed on another thread, at the client's cost.
-    pub(super) async fn parse_body<T: Send + 'static>(
+    pub async fn parse_body<T: Send + 'static>(
         &mut self,
         parse: fn(&[u8]) -> Result<T, Failure>,
     ) -> Result<T, Failure> {

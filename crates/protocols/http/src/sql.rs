@@ -13,7 +13,7 @@ use super::problem::Problem;
 use super::request::ApiRequest;
 
 /// Returns the database in the path `/v1/sql/{user}/{dbname}/…`.
-pub(super) fn database(request: &mut ApiRequest) -> Result<SqlDatabase, Failure> {
+pub fn database_in_path(request: &mut ApiRequest) -> Result<SqlDatabase, Failure> {
     let dbname = String::from_utf8(request.segment(3)?.into())
         .map_err(|_| Failure::invalid_field("dbname", "must be UTF-8"))?;
     let dbfile = request
@@ -29,7 +29,7 @@ pub(super) fn database(request: &mut ApiRequest) -> Result<SqlDatabase, Failure>
 
 pub(super) async fn execute(mut request: ApiRequest) -> Result<Response, Problem> {
     refuse_conditions(&request.headers)?;
-    let database = database(&mut request)?;
+    let database = database_in_path(&mut request)?;
     request.parameters.end()?;
     let statements = request.parse_body(parse_statements).await?;
 
@@ -38,7 +38,7 @@ pub(super) async fn execute(mut request: ApiRequest) -> Result<Response, Problem
         statements,
         request_id: request.request_id()?,
     };
-    let answer = request.serve(operation).await?;
+    let answer = request.call(operation).await?;
     Ok(request
         .answer_json(&database.user, answer, |answer| {
             results_to_json(&answer.results)
@@ -48,13 +48,13 @@ pub(super) async fn execute(mut request: ApiRequest) -> Result<Response, Problem
 
 pub(super) async fn query(mut request: ApiRequest) -> Result<Response, Problem> {
     refuse_conditions(&request.headers)?;
-    let database = database(&mut request)?;
+    let database = database_in_path(&mut request)?;
     let consistency = consistency(&mut request.parameters)?.into();
     request.parameters.end()?;
     let statements = request.parse_body(parse_statements).await?;
 
     let answer = request
-        .serve(SqlQueryRequest {
+        .call(SqlQueryRequest {
             database: Some(database.clone()),
             statements,
             consistency,

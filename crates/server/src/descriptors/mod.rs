@@ -11,7 +11,6 @@ use cirrus_gateway::Answers;
 use cirrus_http::SubscriptionSlots;
 use cirrus_limiter::Limiter;
 use cirrus_listener::{AcceptFailures, ConnectionTable, Protocol, SlotPool, Timeouts};
-use cirrus_node::NodeConfig;
 use cirrus_proto::v1::NodeDetails;
 use cirrus_replication::Replication;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -20,6 +19,7 @@ use tokio::time::Instant;
 use self::budget::{Budget, ClientShares, FILES_MIN, reserved_at_start};
 use crate::config::ServerConfig;
 use crate::error::ServeError;
+use crate::node::NodeConfig;
 
 /// How often the clients' shares are adjusted to the number of replicas.
 const ADJUST_INTERVAL: Duration = Duration::from_secs(1);

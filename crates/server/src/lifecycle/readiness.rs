@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_control_plane::Condition;
-use cirrus_node::ClusterNode;
 use tokio::sync::watch;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
+
+use crate::node::ClusterNode;
 
 /// How often the node's state is checked. Requests do not depend on this, since they notice changes
 /// themselves.
@@ -76,7 +77,7 @@ pub(crate) async fn follow(
             ends_streams.send_replace(true);
         }
 
-        let status = node.status();
+        let status = &node.control().status;
         let observed = match status.fault() {
             Some(fault) if fault.condition == Condition::NodeFailed => State::Failed(fault.reason),
             _ => status.not_ready().map_or(State::Ready, State::NotReady),

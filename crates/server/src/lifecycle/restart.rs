@@ -10,13 +10,13 @@ use std::process::Command;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use cirrus_node::ClusterNode;
 use cirrus_platform::threads;
 use tokio::sync::watch;
 
 use super::installed;
 use super::liveness::Stuck;
 use super::readiness::State;
+use crate::node::ClusterNode;
 use crate::telemetry::logging;
 
 /// A node that has neither stopped nor put off its restart for this long after an incident probably
@@ -55,7 +55,10 @@ pub(crate) fn force_after_timeout(
 
 /// Blocks for [`STOP_TIMEOUT`], and beyond that while the node works and waits for its turn.
 fn wait_until_hung(node: &Weak<ClusterNode>, stuck: &watch::Receiver<Stuck>) {
-    let postponements = || node.upgrade().map(|node| node.backstop().postponements());
+    let postponements = || {
+        node.upgrade()
+            .map(|node| node.control().backstop.postponements())
+    };
     loop {
         let before = postponements();
         threads::sleep(STOP_TIMEOUT);

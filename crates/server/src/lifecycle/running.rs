@@ -8,10 +8,9 @@ use std::time::Duration;
 
 use cirrus_auth::jwt::Provider;
 use cirrus_control_plane::StopOrder;
-use cirrus_gateway::{Deadlines, Gateway};
+use cirrus_gateway::{AuthenticationConfig, Deadlines, Gateway, GatewayConfig};
 use cirrus_grpc::Dispatcher;
 use cirrus_listener::RequestInfo;
-use cirrus_node::ClusterNode;
 use cirrus_security_admin::AuditLog;
 use futures::future::maybe_done;
 use futures::stream::FusedStream;
@@ -24,6 +23,8 @@ use super::stop::{AfterStop, Stop};
 use super::turn;
 use crate::config::{JwtSection, ServerConfig};
 use crate::error::ServeError;
+use crate::features::SLOW_REQUEST_DESCRIBERS;
+use crate::node::ClusterNode;
 use crate::peers::{self, GrpcForwarder, PeerTransit};
 
 /// A node that is ready to serve connections.
@@ -51,20 +52,11 @@ impl Running {
             config.audit.keep_mib << 20,
         );
 
-        let forwarder = GrpcForwarder::new(
-            node.replication(),
-            node.router(),
-            config.sql.exports.saturating_add(config.sql.query_streams),
-        );
-        let gateway = Arc::new(Gateway::new(
-            node,
-            audit.clone(),
-            Arc::new(forwarder),
-            identity_provider(&config.jwt),
-            stop.streams.subscribe(),
-            stop.drain.clone(),
-            Duration::from_millis(config.log.slow_request_ms),
-        ));
+        let gateway_config = gateway_config(node, config, &stop);
+        let mut gateway = Gateway::new(&node.path, &node.records, gateway_config);
+        node.control().register(&mut gateway);
+        node.features.register(&mut gateway, &audit);
+        let gateway = Arc::new(gateway);
 
         let dispatcher = Dispatcher::new(
             &gateway,
@@ -115,7 +107,7 @@ impl Running {
 
             // Whoever asks a restarting node to stop expects its process to end.
             let has_signal = hurry.take_output().is_some();
-            let has_order = self.node.stop_orders().current() == Some(StopOrder::Exit);
+            let has_order = self.node.control().stop_orders.current() == Some(StopOrder::Exit);
             if has_signal || has_order {
                 return AfterStop::Exit;
             }
@@ -124,6 +116,25 @@ impl Running {
 
         let ((), after) = tokio::join!(accepting, stopping);
         after
+    }
+}
+
+fn gateway_config(node: &ClusterNode, config: &ServerConfig, stop: &Stop) -> GatewayConfig {
+    let security = node.features.security.config();
+    let status = node.control().status.clone();
+    GatewayConfig {
+        authentication: AuthenticationConfig {
+            tls: security.tls.clone(),
+            cluster_id: security.cluster_id.clone(),
+            needs_tls: security.needs_tls,
+            identity_provider: identity_provider(&config.jwt),
+            is_ready: Box::new(move || status.not_ready().is_none()),
+        },
+        forwarder: Arc::new(GrpcForwarder::new(node.replication(), node.router())),
+        stopping: stop.streams.subscribe(),
+        drain: stop.drain.clone(),
+        slow_request: Duration::from_millis(config.log.slow_request_ms),
+        slow_request_describers: SLOW_REQUEST_DESCRIBERS.to_vec(),
     }
 }
 

@@ -20,7 +20,6 @@ use std::time::Duration;
 
 use cirrus_gateway::Gateway;
 use cirrus_gateway::drain::{Drain, Phase};
-use cirrus_node::ClusterNode;
 use cirrus_replication::EXTENDED_HAND_OVER_MAX;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -29,6 +28,7 @@ use super::delivery::{Delivery, Verdict};
 use super::readiness::{self, State};
 use super::turn::{StopTimes, Turn};
 use crate::config::ServerConfig;
+use crate::node::ClusterNode;
 
 /// Time limit for handing over leadership. If the other voters are healthy, this takes a few
 /// milliseconds. Open SQL transactions and slow elections extend this limit, and that of the second
@@ -108,7 +108,7 @@ impl Stop {
             AfterStop::RestartOnRequest => State::RestartingOnRequest,
         };
         readiness::advance(&self.state, state);
-        node.status().note_stopping();
+        node.control().status.note_stopping();
         drop(turn.lease);
 
         // The clients of a lone node have nowhere to go.
@@ -125,7 +125,7 @@ impl Stop {
         node.hand_over(HAND_OVER_BOUND).await;
 
         let handed_over = Instant::now();
-        finish_sql_transactions(gateway).await;
+        finish_sql_transactions(node).await;
         if has_peers {
             let time_left = LARGE_REPLIES_BOUND.saturating_sub(began.elapsed());
             finish_large_replies(node, time_left).await;
@@ -237,8 +237,8 @@ async fn stop_groups_and_flush(node: Arc<ClusterNode>) {
 
 /// Lets the SQL transactions that use this node send their remaining statements. The ports are
 /// still open, since each statement may come on a new connection.
-async fn finish_sql_transactions(gateway: &Gateway) {
-    let transactions = gateway.sql_transactions();
+async fn finish_sql_transactions(node: &ClusterNode) {
+    let transactions = &node.features.sql.open_transactions;
     transactions.refuse_new();
     if !wait_until(FINISH_BOUND, || !transactions.is_any_open(Instant::now())).await {
         tracing::info!("open SQL transactions must continue through other nodes");
@@ -247,7 +247,7 @@ async fn finish_sql_transactions(gateway: &Gateway) {
 
 /// Lets other nodes fetch the large Redis replies that this one holds, which needs open ports.
 async fn finish_large_replies(node: &ClusterNode, bound: Duration) {
-    let reader = node.redis().reply_reader();
+    let reader = node.features.redis.reply_reader();
     if !reader.has_open_replies() {
         return;
     }

@@ -5,12 +5,12 @@ use std::pin::pin;
 use std::time::Duration;
 
 use cirrus_control_plane::{StopLease, StopOrder};
-use cirrus_node::ClusterNode;
 use futures::{Stream, StreamExt as _};
 use tokio::time::timeout;
 
 use super::stop::{AfterStop, Pause};
 use super::supervisor;
+use crate::node::ClusterNode;
 
 /// The decision to stop now.
 pub(crate) struct Turn {
@@ -71,7 +71,7 @@ pub(crate) async fn wait(
 /// Waits for an operator's request, or for the restart after users' code was aborted.
 async fn wait_without_signal(node: &ClusterNode) -> Turn {
     tokio::select! {
-        order = node.stop_orders().wait() => Turn {
+        order = node.control().stop_orders.wait() => Turn {
             after: match order {
                 StopOrder::Exit => AfterStop::Exit,
                 StopOrder::Restart => AfterStop::RestartOnRequest,
@@ -80,7 +80,7 @@ async fn wait_without_signal(node: &ClusterNode) -> Turn {
             lease: None,
         },
         // A node in which code was aborted cannot be trusted for long.
-        lease = node.backstop().restart_due() => Turn {
+        lease = node.control().backstop.restart_due() => Turn {
             after: AfterStop::RestartAfterIncident,
             pause: Pause::Skip,
             lease: Some(lease),
@@ -103,7 +103,7 @@ async fn wait_for_lease(node: &ClusterNode, times: StopTimes) -> Option<StopLeas
         }
     };
 
-    let acquiring = node.stop_leases().acquire(report);
+    let acquiring = node.control().stop_leases.acquire(report);
     let lease = timeout(times.wait, acquiring).await.ok();
     if lease.is_none() {
         tracing::warn!(

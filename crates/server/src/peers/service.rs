@@ -9,7 +9,6 @@ use cirrus_gateway::trace::{self, TraceParent};
 use cirrus_gateway::{Deadlines, Gateway, MethodMetrics, Origin};
 use cirrus_grpc::timeout;
 use cirrus_listener::RequestInfo;
-use cirrus_node::ClusterNode;
 use cirrus_proto::internal::v1::node_server::{Node, NodeServer};
 use cirrus_proto::internal::v1::{
     DescribeReplicaRequest, DescribeReplicaResponse, ExecuteRequest, ExecuteResponse,
@@ -29,6 +28,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::Instrument as _;
 
 use super::streams::{self, StreamHandler};
+use crate::node::ClusterNode;
 
 static EXECUTE: MethodMetrics = MethodMetrics::new("Node/Execute");
 static JOIN: MethodMetrics = MethodMetrics::new("Node/Join");
@@ -103,7 +103,8 @@ impl NodeService {
                 // The sender has validated the command with its own limits, but this node's limits
                 // may be different.
                 cirrus_kv::validate(&command, &self.node.cluster().limits())?;
-                node.forwarded_commands()
+                node.control()
+                    .forwarded_commands
                     .check_forwarded(shard_id, &command)
                     .await?;
                 let command = Arc::new(command);
@@ -144,57 +145,38 @@ impl NodeService {
                 let errors = node.evaluators().call_errors(&request.library);
                 execute_response::Kind::ListCallErrors(errors)
             }
-            Some(execute_request::Kind::ShadowFindings(shadow_id)) => {
-                let findings = node.shadows().findings(shadow_id);
-                execute_response::Kind::ShadowFindings(findings)
-            }
             Some(execute_request::Kind::ListRunningCalls(_)) => {
-                execute_response::Kind::ListRunningCalls(node.calls().local_running_calls())
+                execute_response::Kind::ListRunningCalls(node.control().calls.local_running_calls())
             }
             Some(execute_request::Kind::Top(request)) => {
-                let report = node.top().watch_node(request, deadline).await?;
+                let report = node.control().top.watch_node(request, deadline).await?;
                 execute_response::Kind::Top(Box::new(report))
             }
             Some(execute_request::Kind::KillActivity(request)) => {
-                let response = node.top().kill(request, deadline, MAY_FORWARD).await?;
+                let response = node
+                    .control()
+                    .top
+                    .kill(request, deadline, MAY_FORWARD)
+                    .await?;
                 execute_response::Kind::KillActivity(response)
             }
             Some(execute_request::Kind::History(request)) => {
                 // Boxed, since the future of every forwarded request would otherwise be as large as
                 // this one.
                 let response =
-                    Box::pin(node.reader().answer_history(shard_id, request, deadline)).await?;
+                    Box::pin(node.path.reader.answer_history(shard_id, request, deadline)).await?;
                 execute_response::Kind::History(response)
             }
-            Some(execute_request::Kind::Recovery(request)) => {
-                let peers = node.recovery_peers();
-                let response = Box::pin(peers.answer_recovery(shard_id, request, deadline)).await?;
-                execute_response::Kind::Recovery(response)
-            }
-            Some(execute_request::Kind::LoadChunk(request)) => {
-                Box::pin(node.cluster_restore().chunks().load_chunk(&request)).await?;
-                return Ok(ExecuteResponse::default());
-            }
-            Some(execute_request::Kind::Redis(request)) => {
-                let response = Box::pin(node.redis_peers().answer(*request)).await;
-                execute_response::Kind::Redis(Box::new(response))
-            }
-            Some(execute_request::Kind::RedisReply(request)) => {
-                let _until_answered = self.gateway.drain().hold();
-                let reader = node.redis().reply_reader();
-                let result = Box::pin(reader.serve(*request, deadline)).await?;
-                execute_response::Kind::RedisReply(Box::new(result))
-            }
-            Some(execute_request::Kind::Archiving(request)) => {
-                execute_response::Kind::Archiving(node.archivers().describe_archiving(request))
-            }
             Some(execute_request::Kind::Incidents(list)) => {
-                execute_response::Kind::Incidents(node.backstop().answer_exchange(list))
+                execute_response::Kind::Incidents(node.control().backstop.answer_exchange(list))
             }
-            Some(execute_request::Kind::Security(request)) => {
-                let response =
-                    Box::pin(node.security().peers().answer_security(request, deadline)).await?;
-                execute_response::Kind::Security(response)
+            Some(other) => {
+                let drain = self.gateway.drain();
+                let answering = node.features.answer_peer(drain, shard_id, other, deadline);
+                return Ok(ExecuteResponse {
+                    kind: Box::pin(answering).await?,
+                    applied_index: 0,
+                });
             }
             None => return Err(Failure::unknown_kind()),
         };
@@ -290,7 +272,11 @@ impl NodeService {
         &self,
         request: Request<FollowLogsRequest>,
     ) -> Result<Response<LogStream>, Status> {
-        let messages = self.node.calls().follow_local_logs(&request.into_inner())?;
+        let messages = self
+            .node
+            .control()
+            .calls
+            .follow_local_logs(&request.into_inner())?;
         Ok(Response::new(messages.map_err(Status::from).boxed()))
     }
 
@@ -335,14 +321,23 @@ impl NodeService {
     ) -> Result<Response<GreetResponse>, Status> {
         check_sender(request.extensions(), request.get_ref().from.as_ref())?;
         Ok(Response::new(
-            self.node.membership().greet(request.into_inner()).await?,
+            self.node
+                .control()
+                .membership
+                .greet(request.into_inner())
+                .await?,
         ))
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
         check_sender(request.extensions(), request.get_ref().from.as_ref())?;
         let observation = JOIN.begin();
-        let outcome = self.node.registrar().join(request.into_inner()).await;
+        let outcome = self
+            .node
+            .control()
+            .registrar
+            .join(request.into_inner())
+            .await;
         observation.answer(&outcome);
         Ok(Response::new(outcome?))
     }
@@ -353,7 +348,8 @@ impl NodeService {
     ) -> Result<Response<DescribeReplicaResponse>, Status> {
         Ok(Response::new(
             self.node
-                .verifier()
+                .control()
+                .verifier
                 .local_replica(request.into_inner().shard_id),
         ))
     }
@@ -367,7 +363,8 @@ impl NodeService {
         let observation = HASH_REPLICA.begin();
         let outcome = self
             .node
-            .verifier()
+            .control()
+            .verifier
             .hash_replica(request.into_inner())
             .await;
         observation.answer(&outcome);

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_gateway::Gateway;
-use cirrus_node::ClusterNode;
 use cirrus_replication::Replication;
+
+use crate::node::ClusterNode;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 

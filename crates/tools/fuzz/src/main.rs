@@ -9,7 +9,7 @@
 // The targets only look for crashes, so they ignore what the decoders return.
 #![allow(unused_must_use)]
 
-#[path = "../../../data/lua/tests/procedures/differential/mod.rs"]
+#[path = "../../../kernel/lua/tests/procedures/differential/mod.rs"]
 mod differential;
 mod execution;
 
@@ -19,12 +19,13 @@ use bytes::Bytes;
 use cirrus_auth::{Policy, Rule, jwt, needs, token};
 use cirrus_encryption::KeyRing;
 use cirrus_kv::{MemoryView, ShardHead, Transaction};
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{
     Command, Effect, Proposal, StoredAccess, StoredAuthority, StoredKeyRing, StoredSecrets, Table,
 };
 use cirrus_proto::limits::{Limits, SqlLimits};
+use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::RequestId;
-use cirrus_proto::{Failure, name::ProcedureName};
 use prost::Message as _;
 
 type Target = fn(&[u8]);

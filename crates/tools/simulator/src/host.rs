@@ -10,13 +10,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
 use std::time::Duration;
 
-use cirrus_node::{ClusterNode, NodeConfig};
 use cirrus_platform::Machine;
 use cirrus_proto::CATALOG_SHARD;
 use cirrus_proto::limits::Limits;
 use cirrus_quarantine::Incidents;
 use cirrus_security_admin::ClusterKeys;
-use cirrus_server::{AfterStop, ServerConfig, SimulatedNode};
+use cirrus_server::{AfterStop, ClusterNode, NodeConfig, ServerConfig, SimulatedNode};
 use cirrus_storage::SimulatedDamage;
 use futures::FutureExt as _;
 use parking_lot::Mutex;
@@ -400,7 +399,7 @@ impl NodeHost {
             Started::Failed(problem) => Some(format!("failed: {problem}")),
             Started::Stopped => Some("has stopped".to_owned()),
             Started::Restarting => Some("restarts".to_owned()),
-            Started::Runs(node) => process.look(|| node.status().not_ready()),
+            Started::Runs(node) => process.look(|| node.control().status.not_ready()),
         }
     }
 

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cirrus_client::ClientConfig;
-use cirrus_node::ClusterNode;
+use cirrus_server::ClusterNode;
 
 use self::injection::{Condition, Later};
 use crate::disk::DISK_ERROR;

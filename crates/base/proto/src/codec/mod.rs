@@ -8,6 +8,7 @@
 //! Before a request is decoded, the elements of its repeated fields are counted: see
 //! `request_shape`.
 
+mod any;
 pub mod framing;
 
 use std::marker::PhantomData;
@@ -17,6 +18,7 @@ use prost::Message;
 use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
+pub use self::any::{AnyEncoder, AnyRequest, AnyResponse, RequestDecoder};
 use crate::request_shape;
 pub use crate::request_shape::{Shaped, decoded_bytes};
 
@@ -96,17 +98,22 @@ impl<T: Message> Encoder for SizedEncoder<T> {
     type Error = Status;
 
     fn encode(&mut self, item: T, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.reserve(item.encoded_len());
-        item.encode(buffer).map_err(|error| {
-            Status::internal(format!(
-                "cannot encode the message: {error}; this is a bug in Cirrus, please report it"
-            ))
-        })
+        encode_into(&item, buffer)
     }
 
     fn buffer_settings(&self) -> BufferSettings {
         buffers()
     }
+}
+
+#[inline]
+fn encode_into(item: &impl Message, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+    buffer.reserve(item.encoded_len());
+    item.encode(buffer).map_err(|error| {
+        Status::internal(format!(
+            "cannot encode the message: {error}; this is a bug in Cirrus, please report it"
+        ))
+    })
 }
 
 /// Decodes a message. Refuses a request whose repeated fields have too many elements.

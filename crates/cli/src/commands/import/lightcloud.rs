@@ -1,6 +1,6 @@
 //! Converts LightCloud's lists and counters from the format that its clients use to the format of
 //! the shipped library `lightcloud`, which is described in
-//! `crates/data/lua-tyrant/src/lightcloud.luau`.
+//! `crates/features/tyrant/src/lightcloud.luau`.
 //!
 //! | in LightCloud | here |
 //! | --- | --- |

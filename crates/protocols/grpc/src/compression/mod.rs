@@ -9,14 +9,14 @@ mod answers;
 mod gzip;
 mod requests;
 
+use answers::Compressor;
+pub use gzip::fuzz_gzip;
 use http::{HeaderMap, HeaderName, HeaderValue};
+pub(crate) use requests::{decompress_small_body, decompress_stream_body};
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
 use crate::methods::{Call, Method, Pending};
-use answers::Compressor;
-pub use gzip::fuzz_gzip;
-pub(crate) use requests::{decompress_small_body, decompress_stream_body};
 
 pub(crate) const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
@@ -53,7 +53,7 @@ impl Compression {
     #[inline]
     pub(crate) fn serve(self, method: &Method, call: Call) -> Pending {
         if self == Compression::Off {
-            return (method.serve)(call);
+            return method.serve(call);
         }
         self.serve_with_gzip(*method, call)
     }

@@ -31,14 +31,14 @@ pub(super) async fn decompress_and_serve(method: Method, mut call: Call) -> Resu
             };
             let messages = stream::try_unfold(requests, RequestStream::advance);
             call.body = CallBody::Decompressed(Box::pin(messages));
-            return (method.serve)(call).await;
+            return method.serve(call).await;
         }
         CallBody::Arriving(body) => only_message(Body::new(body), bytes_max).await?,
         CallBody::Whole(body) if method.expected == Expected::One => {
             only_message(Body::new(Full::new(body)), bytes_max).await?
         }
         // gRPC-Web has no streams of requests, as the method will say.
-        body => return (method.serve)(Call { body, ..call }).await,
+        body => return method.serve(Call { body, ..call }).await,
     };
 
     let message = match message {
@@ -48,7 +48,7 @@ pub(super) async fn decompress_and_serve(method: Method, mut call: Call) -> Resu
         }
     };
     call.body = CallBody::Decompressed(Box::pin(stream::iter([Ok::<_, Status>(message)])));
-    (method.serve)(call).await
+    method.serve(call).await
 }
 
 /// Returns the body of a request to the health service, with a plain message. It must not wait

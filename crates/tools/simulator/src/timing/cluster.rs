@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cirrus_client::{Client, ClientConfig};
-use cirrus_node::ClusterNode;
+use cirrus_server::ClusterNode;
 use cirrus_tests::node_client::NodeClient;
 use tokio::sync::oneshot;
 

@@ -17,7 +17,8 @@ fn critical_at(cluster: &mut Cluster, id: usize) -> Result<Vec<String>> {
     let Some(node) = cluster.node(id) else {
         return Ok(Vec::new());
     };
-    let mut findings = cluster.block_on_node(id, async move { node.status().own_findings() })?;
+    let mut findings =
+        cluster.block_on_node(id, async move { node.control().status.own_findings() })?;
     findings.retain(|finding| finding.is_critical());
     Ok(findings.into_iter().map(|found| found.condition).collect())
 }

@@ -9,12 +9,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use cirrus_client::{Client, ClientConfig, ClientError};
-use cirrus_node::{ClusterNode, NodeConfig};
 use cirrus_platform::Machine;
 use cirrus_proto::Failure;
 use cirrus_proto::v1::RestoreRequest;
 use cirrus_security_admin::ClusterKeys;
-use cirrus_server::{ServerConfig, SimulatedNode};
+use cirrus_server::{ClusterNode, NodeConfig, ServerConfig, SimulatedNode};
 use cirrus_tests::wait::within;
 use tokio::sync::oneshot;
 
@@ -104,7 +103,7 @@ impl Spare {
         let client = within(PATIENCE, "a new cluster is ready", async || {
             match nodes
                 .iter()
-                .find_map(|spare| spare.node.status().not_ready())
+                .find_map(|spare| spare.node.control().status.not_ready())
             {
                 Some(why) => bail!("{why}"),
                 None => Ok(Client::connect(config.clone()).await?),

@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use cirrus_node::ClusterNode;
+use cirrus_server::ClusterNode;
 use tokio::sync::oneshot;
 
 use super::{LOOK_INTERVAL, PATIENCE, World};

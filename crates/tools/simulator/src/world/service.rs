@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use anyhow::Result;
-use cirrus_node::ClusterNode;
+use cirrus_server::ClusterNode;
 
 use super::World;
 use crate::host::NodeHost;

@@ -1,0 +1,130 @@
+//! Builds and starts the parts of this crate.
+
+use std::sync::Arc;
+
+use cirrus_archive::Stores;
+use cirrus_control_plane::{
+    ControlPlane, Reconciliation, Recovery, RecoveryPeers, RestoreLock, SecurityRecovery,
+};
+use cirrus_limiter::Limiter;
+use cirrus_platform::tasks::Tasks;
+use cirrus_routing::RequestPath;
+
+use crate::operations::Capacity;
+use crate::{
+    Archivers, BackupSupervisor, Backups, ChangeFeed, ClusterRestore, Past, RestoreRunner,
+    SecurityRestore, TornSearch, UserRestore, UserRestoreRunner,
+};
+
+/// What restores and recoveries need from the cluster's security.
+pub struct SecurityHooks {
+    /// For a restore.
+    pub restore: Arc<dyn SecurityRestore>,
+    /// For a recovery.
+    pub recovery: Arc<dyn SecurityRecovery>,
+}
+
+/// A node's history. It only holds the parts, and none of them depends on it.
+pub struct History {
+    /// The node's progress with backups.
+    pub archivers: Arc<Archivers>,
+    /// Streams changes.
+    pub changes: Arc<ChangeFeed>,
+    /// Counts the open streams of changes.
+    pub watchers: Limiter,
+    /// Restores a whole cluster.
+    pub cluster_restore: Arc<ClusterRestore>,
+    /// Takes the steps of another node's recovery.
+    pub recovery_peers: Arc<RecoveryPeers>,
+    pub(crate) backups: Arc<Backups>,
+    pub(crate) past: Arc<Past>,
+    pub(crate) user_restore: Arc<UserRestore>,
+    pub(crate) recovery: Arc<Recovery>,
+    pub(crate) torn_search: Arc<TornSearch>,
+    pub(crate) capacity: Capacity,
+}
+
+impl History {
+    /// Builds the parts. The `archivers` exist earlier, since they report to the control plane.
+    pub fn new(
+        path: &RequestPath,
+        control: &ControlPlane,
+        stores: &Stores,
+        archivers: Arc<Archivers>,
+        security: SecurityHooks,
+    ) -> Arc<History> {
+        let RequestPath {
+            replication,
+            evaluators,
+            cluster,
+            peers,
+            router,
+            reader,
+        } = path;
+        let keys = evaluators.rights().keys();
+        let editor = &control.editor;
+
+        let recovery_peers = RecoveryPeers::new(cluster, router, replication, peers, editor);
+        let reconciliation =
+            Reconciliation::new(security.recovery, cluster, router, reader, &recovery_peers);
+        let recovery = Recovery::new(
+            reconciliation,
+            archivers.clone(),
+            cluster,
+            router,
+            replication,
+            editor,
+            &recovery_peers,
+        );
+
+        let past = Past::new(keys.clone(), cluster, reader, &archivers);
+        let quarantine = evaluators.quarantine().clone();
+        let user_restore =
+            UserRestore::new(keys.clone(), cluster, router, &past, reader, quarantine);
+        let restore_lock = RestoreLock::new(cluster, &control.surveyor, editor, &recovery_peers);
+        let cluster_restore = ClusterRestore::new(
+            stores.clone(),
+            keys.clone(),
+            security.restore,
+            cluster,
+            router,
+            reader,
+            peers,
+            &restore_lock,
+        );
+
+        Arc::new(History {
+            backups: Backups::new(
+                stores.clone(),
+                cluster,
+                router,
+                &control.surveyor,
+                &archivers,
+            ),
+            changes: ChangeFeed::new(keys.clone(), cluster, reader, &archivers),
+            watchers: Limiter::with_metric("watchers", cluster.limits().watchers),
+            torn_search: TornSearch::new(reader, &past),
+            capacity: Capacity::new(),
+            archivers,
+            cluster_restore,
+            recovery_peers,
+            past,
+            user_restore,
+            recovery,
+        })
+    }
+
+    /// Starts the tasks that make backups, and that run restores.
+    pub fn start(&self, path: &RequestPath, tasks: &Tasks) {
+        tasks.start(BackupSupervisor::new(
+            path.evaluators.rights().keys().clone(),
+            &path.cluster,
+            &path.router,
+            &path.reader,
+            &self.archivers,
+            &self.backups,
+        ));
+        tasks.start(RestoreRunner::new(&self.cluster_restore));
+        tasks.start(UserRestoreRunner::new(&self.user_restore));
+    }
+}

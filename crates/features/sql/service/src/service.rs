@@ -1,0 +1,88 @@
+//! Builds and starts the parts of this crate.
+
+use std::sync::Arc;
+
+use cirrus_limiter::Limiter;
+use cirrus_platform::tasks::Tasks;
+use cirrus_proto::limits::SqlLimits;
+use cirrus_routing::RequestPath;
+use cirrus_sql_evaluator::SqlFeature;
+
+use crate::databases::Databases;
+use crate::request_ids::RequestIds;
+use crate::rollouts::runner::RolloutRunner;
+use crate::schemas::catch_up::SchemaCatchUp;
+use crate::streams::databases::DatabaseStreams;
+use crate::{Rollouts, Schemas, SqlTransactions};
+
+const MIGRATIONS_MAX: usize = 8;
+/// Each of them makes all nodes work, and may hold a database of results in memory.
+const FLEET_QUERIES_MAX: usize = 8;
+
+/// A node's service for SQL.
+pub struct SqlService {
+    /// Serves the requests about schemas.
+    pub schemas: Arc<Schemas>,
+    /// Tries schemas, and changes their rollouts.
+    pub rollouts: Arc<Rollouts>,
+    /// The transactions that use this node.
+    pub open_transactions: SqlTransactions,
+    pub(crate) databases: Arc<Databases>,
+    pub(crate) streams: DatabaseStreams,
+    pub(crate) request_ids: RequestIds,
+    pub(crate) capacity: Capacity,
+    evaluator: Arc<SqlFeature>,
+}
+
+/// The work of which a node runs only so much at a time.
+pub(crate) struct Capacity {
+    pub(crate) imports: Limiter,
+    pub(crate) exports: Limiter,
+    pub(crate) query_streams: Limiter,
+    pub(crate) migrations: Limiter,
+    pub(crate) fleet_queries: Limiter,
+}
+
+impl Capacity {
+    fn new(limits: &SqlLimits) -> Capacity {
+        Capacity {
+            imports: Limiter::with_metric("imports", limits.imports),
+            exports: Limiter::with_metric("exports", limits.exports),
+            query_streams: Limiter::with_metric("query streams", limits.query_streams),
+            migrations: Limiter::with_metric("migrations", MIGRATIONS_MAX),
+            fleet_queries: Limiter::with_metric("queries over all users", FLEET_QUERIES_MAX),
+        }
+    }
+}
+
+impl SqlService {
+    /// Builds the parts. `evaluator` must be attached to the path's evaluators.
+    pub fn new(path: &RequestPath, evaluator: Arc<SqlFeature>) -> Arc<SqlService> {
+        let databases = Databases::new(&path.cluster, &path.router);
+        let schemas = Schemas::new(path, &databases);
+        Arc::new(SqlService {
+            rollouts: Rollouts::new(&path.cluster, &path.router, &databases, &schemas),
+            streams: DatabaseStreams::new(path, &databases, &evaluator),
+            capacity: Capacity::new(path.cluster.sql_limits()),
+            open_transactions: SqlTransactions::default(),
+            request_ids: RequestIds::default(),
+            schemas,
+            databases,
+            evaluator,
+        })
+    }
+
+    /// Starts the background tasks.
+    pub fn start(&self, path: &RequestPath, tasks: &Tasks) {
+        tasks.start(RolloutRunner::new(
+            &path.router,
+            &self.databases,
+            &path.replication,
+        ));
+        tasks.start(SchemaCatchUp::new(&path.evaluators, &path.reader));
+        tasks.spawn(
+            "closing erased users' databases",
+            self.evaluator.clone().forget_erased_users(),
+        );
+    }
+}

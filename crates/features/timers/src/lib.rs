@@ -1,0 +1,41 @@
+//! Runs the timers and messages of the shards that this node leads (`runner`, `worker`, `batches`),
+//! and serves operators' requests about them: here, and in `controls` those that change the
+//! catalog. `monitor` counts the ones that need an operator.
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
+mod batches;
+mod controls;
+mod monitor;
+mod operations;
+mod runner;
+mod service;
+mod time_slices;
+mod worker;
+
+use std::sync::Arc;
+
+use cirrus_gateway::Gateway;
+use cirrus_platform::tasks::Tasks;
+use cirrus_routing::RequestPath;
+
+use self::controls::TimerUpkeep;
+pub use self::monitor::TimerMonitor;
+use self::runner::TimerRunner;
+pub use self::service::Timers;
+
+impl Timers {
+    /// Starts the tasks that run the due timers and messages, and the jobs that change them.
+    pub fn start(self: &Arc<Self>, path: &RequestPath, tasks: &Tasks) {
+        tasks.start(TimerRunner::new(
+            &path.cluster,
+            &path.router,
+            &path.replication,
+        ));
+        tasks.start(TimerUpkeep::new(self));
+    }
+
+    /// Registers the methods about timers and messages.
+    pub fn register(self: &Arc<Self>, gateway: &mut Gateway) {
+        operations::register(gateway, self);
+    }
+}

@@ -1,0 +1,246 @@
+//! Builds and starts the parts of this crate.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use cirrus_gateway::MethodMetrics;
+use cirrus_platform::Disk;
+use cirrus_platform::tasks::Tasks;
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::NodeIdentity;
+use cirrus_replication::{ReadDiskUsage, WantedReplica};
+use cirrus_routing::{Calls, RequestPath, Top};
+use tokio::sync::mpsc;
+
+use crate::backstop::QuarantineFile;
+use crate::catalog_watcher::CatalogWatcher;
+use crate::definitions::schedule_runner::ScheduleRunner;
+use crate::migration::{LevelMigration, TagIndexBackfill};
+use crate::operations::Capacity;
+use crate::placement::planner::Planner;
+use crate::placement::reconciler::Reconciler;
+use crate::replicas::creation::ReplicaCreator;
+use crate::replicas::expiry::ExpirySweep;
+use crate::replicas::removal::ReplicaRemoval;
+use crate::replicas::split_reasons::SplitReasons;
+use crate::replicas::trends::{TrendSampler, Trends};
+use crate::status::metrics::StatusMetrics;
+use crate::status::recent_metrics::RecentMetrics;
+use crate::{
+    Backstop, Debugging, Definitions, ForwardedCommands, HealthSource, IdentityFile, LayoutEditor,
+    Linter, LocalStatus, Membership, MembershipConfig, Placement, Registrar, ReportedConfig,
+    StopLeases, StopOrders, Surveyor, Verifier,
+};
+
+/// What the control plane needs besides the request path.
+pub struct ControlPlaneConfig {
+    /// How the node finds or creates its cluster.
+    pub membership: MembershipConfig,
+    /// The settings that the node reports in its status.
+    pub reported: ReportedConfig,
+    /// The node's opened file IDENTITY.
+    pub identity_file: Arc<IdentityFile>,
+    /// The disk with `data_dir`.
+    pub disk: Arc<dyn Disk>,
+    /// The directory with all of the node's data.
+    pub data_dir: PathBuf,
+    /// Measures the file system of `data_dir`.
+    pub disk_usage: ReadDiskUsage,
+    /// The parts outside the kernel that report to the node's status.
+    pub health_sources: Vec<Arc<dyn HealthSource>>,
+    /// Gives an upload its warnings.
+    pub linter: Linter,
+}
+
+/// A node's control plane. It only holds the parts, and none of them depends on it.
+pub struct ControlPlane {
+    /// The node's own status and readiness.
+    pub status: Arc<LocalStatus>,
+    /// Collects the status of all nodes.
+    pub surveyor: Arc<Surveyor>,
+    /// Compares replicas.
+    pub verifier: Arc<Verifier>,
+    /// Serves `cirrus debug`.
+    pub debugging: Debugging,
+    /// Decides when the cluster can spare this node.
+    pub stop_leases: Arc<StopLeases>,
+    /// Takes operators' requests about this node's process.
+    pub stop_orders: StopOrders,
+    /// Acts after users' code has crashed or stalled.
+    pub backstop: Arc<Backstop>,
+    /// Creates a cluster, and answers other nodes' greetings.
+    pub membership: Arc<Membership>,
+    /// Admits other nodes.
+    pub registrar: Arc<Registrar>,
+    /// Changes the cluster's layout.
+    pub editor: Arc<LayoutEditor>,
+    /// Serves operators' requests about nodes, splits, settings and upgrades.
+    pub placement: Arc<Placement>,
+    /// Checks the commands of other nodes.
+    pub forwarded_commands: Arc<ForwardedCommands>,
+    /// Serves libraries and schedules.
+    pub definitions: Arc<Definitions>,
+    /// Lists calls, and streams their logs.
+    pub calls: Arc<Calls>,
+    /// Serves `cirrus top`, and kills calls and other work.
+    pub top: Arc<Top>,
+    pub(crate) recent_metrics: RecentMetrics,
+    pub(crate) capacity: Capacity,
+    watcher: Arc<CatalogWatcher>,
+    creator: Arc<ReplicaCreator>,
+    trends: Arc<Trends>,
+    split_reasons: Arc<SplitReasons>,
+}
+
+impl ControlPlane {
+    /// Builds the parts, and puts the quarantine into force. No replica runs yet. `serving` gets
+    /// the tasks that requests need, and `tasks` all others.
+    pub fn new(
+        path: &RequestPath,
+        config: ControlPlaneConfig,
+        tasks: &Arc<Tasks>,
+        serving: &Tasks,
+    ) -> Arc<ControlPlane> {
+        let RequestPath {
+            replication,
+            evaluators,
+            cluster,
+            peers,
+            router,
+            ..
+        } = path;
+        let identity_file = &config.identity_file;
+        let watcher = CatalogWatcher::new(cluster, router, replication, evaluators, identity_file);
+
+        // The parts that report their health, and the status that they report to.
+        let creator = ReplicaCreator::new(router, replication);
+        let trends = Trends::new(config.disk_usage, replication);
+        let split_reasons = SplitReasons::new(cluster, router, replication);
+        let mut health_sources = config.health_sources;
+        health_sources.push(creator.clone());
+        health_sources.push(trends.clone());
+        health_sources.push(split_reasons.clone());
+        let would_found_alone = config.reported.would_found_alone;
+        let status = LocalStatus::new(
+            config.reported,
+            health_sources,
+            cluster,
+            router,
+            replication,
+            &trends,
+            &split_reasons,
+        );
+        let surveyor = Surveyor::new(cluster, replication, peers, &status, &watcher);
+
+        // Stops and restarts.
+        let stop_leases = StopLeases::new(cluster, &status, &surveyor);
+        let quarantine = evaluators.quarantine().clone();
+        let file = QuarantineFile::open(config.disk, &config.data_dir, quarantine);
+        let backstop = Backstop::start(file, cluster, peers, &status, &stop_leases, serving);
+
+        // Nodes, and where the replicas belong.
+        let registrar = Registrar::new(
+            cluster,
+            router,
+            replication,
+            peers,
+            &surveyor,
+            would_found_alone,
+        );
+        let membership = Membership::new(
+            config.membership,
+            cluster,
+            replication,
+            peers,
+            identity_file,
+            &registrar,
+            tasks,
+        );
+        let editor = LayoutEditor::new(cluster, router, replication, &surveyor, &watcher);
+
+        Arc::new(ControlPlane {
+            verifier: Verifier::new(cluster, router, replication, peers, &status),
+            debugging: Debugging::new(cluster, replication, peers, &surveyor),
+            stop_orders: StopOrders::new(replication, &status, &stop_leases),
+            placement: Placement::new(cluster, replication, &surveyor, &editor, &registrar),
+            forwarded_commands: ForwardedCommands::new(&registrar, &editor),
+            definitions: Definitions::new(path, config.linter),
+            calls: Calls::new(cluster, router, evaluators, peers),
+            top: Top::new(cluster, router, replication, evaluators, peers),
+            recent_metrics: RecentMetrics::new(cluster, evaluators, &surveyor),
+            capacity: Capacity::new(evaluators.procedure_settings()),
+            status,
+            surveyor,
+            stop_leases,
+            backstop,
+            membership,
+            registrar,
+            editor,
+            watcher,
+            creator,
+            trends,
+            split_reasons,
+        })
+    }
+
+    /// Starts the node's replicas, reads its catalog, and starts the background tasks. A new node
+    /// then creates or joins a cluster. `wanted_replicas` has the leaders' requests for replicas.
+    ///
+    /// # Errors
+    /// Those of [`Membership::resume`]; INTERNAL if the catalog is unreadable.
+    pub async fn start(
+        &self,
+        path: &RequestPath,
+        identity: NodeIdentity,
+        wanted_replicas: mpsc::Receiver<WantedReplica>,
+        tasks: &Tasks,
+    ) -> Result<(), Failure> {
+        self.membership.resume(identity).await?;
+        self.watcher.refresh_at_start().await?;
+
+        let RequestPath {
+            replication,
+            cluster,
+            peers,
+            router,
+            ..
+        } = path;
+        self.membership.start();
+        self.creator.start(wanted_replicas, tasks);
+        self.watcher.start(tasks);
+        self.split_reasons.start(tasks);
+        tasks.start(Reconciler::new(cluster, router, replication));
+        tasks.start(Planner::new(
+            cluster,
+            router,
+            replication,
+            &self.surveyor,
+            &self.watcher,
+            &self.editor,
+        ));
+        tasks.start(ReplicaRemoval::new(cluster, replication, peers));
+        tasks.start(TrendSampler(self.trends.clone()));
+        tasks.start(ExpirySweep::new(cluster, replication));
+        tasks.start(LevelMigration::new(
+            replication,
+            &self.surveyor,
+            &self.editor,
+        ));
+        tasks.start(TagIndexBackfill::new(replication));
+        tasks.start(StatusMetrics::new(
+            cluster,
+            router,
+            replication,
+            &self.status,
+            &self.surveyor,
+            &self.backstop,
+        ));
+        tasks.start(ScheduleRunner::new(cluster, router, replication));
+        Ok(())
+    }
+
+    /// Takes the samples that `Cluster.GetMetrics` returns, until the future is dropped.
+    pub async fn sample_metrics(self: Arc<Self>, methods: Vec<&'static MethodMetrics>) {
+        self.recent_metrics.sample(methods).await;
+    }
+}

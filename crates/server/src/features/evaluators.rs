@@ -1,0 +1,69 @@
+//! The features' parts in the shards: what a node evaluates besides keys and procedures.
+
+use std::sync::Arc;
+
+use cirrus_catalog::SchemaEngine;
+use cirrus_control_plane::Linter;
+use cirrus_evaluator::{Attachments, NodeContext};
+use cirrus_kv::Transaction;
+pub(crate) use cirrus_lua_extensions::EXTENSIONS as LUA_EXTENSIONS;
+use cirrus_lua_lint::{Warning, lint, lint_test};
+use cirrus_proto::Failure;
+use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::v1::LintWarning;
+use cirrus_quarantine::Quarantine;
+use cirrus_redis_evaluator::RedisFeature;
+use cirrus_shadows::Shadows;
+use cirrus_sql_evaluator::{SqlFeature, SqliteSchemas};
+
+pub(crate) const LINTER: Linter = Linter {
+    library: |source| lint(source).into_iter().map(lint_warning).collect(),
+    test: |source| lint_test(source).into_iter().map(lint_warning).collect(),
+};
+
+/// The features that are attached to a node's evaluators.
+pub(crate) struct FeatureEvaluators {
+    pub(super) sql: Arc<SqlFeature>,
+    pub(super) redis: Arc<RedisFeature>,
+    pub(super) shadows: Arc<Shadows>,
+}
+
+impl FeatureEvaluators {
+    pub(crate) fn new(context: &NodeContext, sql_limits: SqlLimits) -> Result<Self, Failure> {
+        Ok(FeatureEvaluators {
+            sql: SqlFeature::new(context, sql_limits)?,
+            redis: RedisFeature::new(context),
+            shadows: Shadows::new(context, sql_limits),
+        })
+    }
+
+    pub(crate) fn attachments(&self) -> Attachments {
+        Attachments {
+            features: vec![self.redis.clone(), self.sql.clone()],
+            call_observer: Some(self.shadows.clone()),
+        }
+    }
+}
+
+pub(crate) fn schema_engine(
+    limits: SqlLimits,
+    quarantine: &Arc<Quarantine>,
+) -> Arc<dyn SchemaEngine> {
+    Arc::new(SqliteSchemas::new(limits, quarantine.clone()))
+}
+
+/// The [`PageSweep`](cirrus_control_plane::PageSweep) for databases and Redis's collections.
+pub(super) fn sweep_pages(transaction: &mut Transaction<'_>) -> Result<bool, Failure> {
+    let of_databases = cirrus_sql::sweep_page_sets(transaction)?;
+    let of_collections = cirrus_kv::collections::sweep(transaction)?;
+    Ok(of_databases.removed + of_collections.removed != 0)
+}
+
+fn lint_warning(warning: Warning) -> LintWarning {
+    LintWarning {
+        line: warning.line,
+        column: warning.column.unwrap_or(0),
+        code: warning.code.to_owned(),
+        message: warning.message,
+    }
+}
