@@ -46,7 +46,7 @@ conditions! {
     /// See docs/operations/restore.md.
     NoLeader: "no_leader", CRITICAL;
     /// Most replicas of a shard are out of disk space, so writes fail with `DISK_FULL`. Reads and
-    /// deletions of keys still work.
+    /// deletions of keys still work, unless another program has filled the disks completely.
     ///
     /// Free some space, or enlarge the disks. The nodes need no restart.
     DisksFull: "disks_full", CRITICAL;
@@ -172,7 +172,7 @@ conditions! {
     ///
     /// The cluster rebuilds replicas automatically. Check the node's disk, free space and log, and
     /// do not stop another node meanwhile. If a shard has lost its quorum because of a full disk,
-    /// free some space, and restart the node.
+    /// free some space. The shard then goes on by itself.
     ReplicaFailed: "replica_failed", WARNING;
     /// A disk is over 80% full, will be full within a day, or is so full that its node stores no
     /// new data.

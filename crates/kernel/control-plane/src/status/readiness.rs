@@ -82,6 +82,15 @@ impl LocalStatus {
             return Some(format!("not in a cluster yet{colon}{waits_for}"));
         }
 
+        let mut stopped = self.replication.waiting_for_space();
+        stopped.retain(|shard_id| self.counts_for_readiness(&layout, *shard_id));
+        if !stopped.is_empty() {
+            let shards = named_shards(&stopped);
+            return Some(format!(
+                "the disk is full, so this node cannot serve {shards}"
+            ));
+        }
+
         let leaderless: Vec<u64> = shards
             .iter()
             .filter(|(_, shard)| lacks_leader(shard, phase))
@@ -138,7 +147,8 @@ impl LocalStatus {
         let disk = self.replication.disk();
         if disk.hangs() {
             let seconds = disk.wait.as_secs();
-            let reason = format!("the disk with the log has not responded for {seconds} s");
+            let reason =
+                format!("the disk with the log has not responded for {seconds} s, or is full");
             return fault(Condition::DiskFailed, reason);
         }
         None

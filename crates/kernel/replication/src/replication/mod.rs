@@ -30,7 +30,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
 
 use cirrus_platform::{Machine, threads};
 use cirrus_proto::cipher::Cipher;
@@ -41,8 +40,11 @@ use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_storage::{SharedResources, StorageConfig, SyncWatch, remove_directory};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, mpsc};
+use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
+pub use self::groups::WantedReplica;
+pub use self::hand_over::EXTENDED_HAND_OVER_MAX;
 use crate::health::clock::{NodeClock, keep_correct};
 use crate::health::disk_health::DiskHealth;
 use crate::health::disk_reports;
@@ -75,9 +77,6 @@ use crate::timing::Timing;
 use crate::transport::links::Links;
 use crate::transport::peer_records::{PeerRecordsFile, keep_peer_records};
 use crate::transport::peers::Peers;
-
-pub use self::groups::WantedReplica;
-pub use self::hand_over::EXTENDED_HAND_OVER_MAX;
 
 /// Maximum number of requests to start a replica that can wait. A peer repeats one that is dropped.
 const WANTED_REPLICAS_MAX: usize = 64;
@@ -378,6 +377,11 @@ impl Replication {
     /// Returns the shards whose groups have failed on this node in the last 30 minutes.
     pub fn recently_failed_shards(&self) -> Vec<u32> {
         self.restarts.recent()
+    }
+
+    /// Returns the shards whose replicas serve nothing until the disk has space, in order.
+    pub fn waiting_for_space(&self) -> Vec<u32> {
+        self.restarts.waiting_for_space()
     }
 
     /// Returns the reason why the node cannot continue, if it failed.

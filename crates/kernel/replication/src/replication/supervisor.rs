@@ -1,6 +1,6 @@
 //! Restarts groups that fail, and stops all groups if the node must not go on.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -32,6 +32,8 @@ pub(super) struct Restarts {
     times: Mutex<BTreeMap<u32, Vec<Instant>>>,
     /// Why each group that is not restarted any more has failed.
     failures: Mutex<BTreeMap<u32, String>>,
+    /// The groups that have found the disk full, and have not been restarted since.
+    waiting_for_space: Mutex<BTreeSet<u32>>,
 }
 
 impl Restarts {
@@ -49,6 +51,22 @@ impl Restarts {
             }
         }
         shard_ids
+    }
+
+    /// Returns the shards whose groups stay stopped until the disk has space, in order.
+    pub(super) fn waiting_for_space(&self) -> Vec<u32> {
+        self.waiting_for_space.lock().iter().copied().collect()
+    }
+
+    fn note_full_disk(&self, shard_id: u32) {
+        let is_new = self.waiting_for_space.lock().insert(shard_id);
+        if is_new {
+            tracing::error!(
+                shard = shard_id,
+                "the disk is full, so this node's replica of the shard waits; it goes on by itself \
+                 once there is free space"
+            );
+        }
     }
 
     fn give_up(&self, shard_id: u32, failure: String) {
@@ -102,22 +120,18 @@ pub(super) async fn restart_or_give_up(
     failure: &str,
 ) {
     let mut is_disk_full = StorageError::is_full_disk_in(failure);
-    let mut has_reported_full_disk = false;
+    let waiting_for_space = &replication.restarts.waiting_for_space;
     // A log that has failed never works again.
     while replication.context.log.failure().is_none() {
         if !is_disk_full && !replication.restarts.may_restart(shard_id) {
             break;
         }
-        if is_disk_full && !has_reported_full_disk {
-            has_reported_full_disk = true;
-            tracing::error!(
-                shard = shard_id,
-                "the disk is full, so this node's replica of the shard waits; it goes on by itself \
-                 once there is free space"
-            );
+        if is_disk_full {
+            replication.restarts.note_full_disk(shard_id);
         }
 
         let Err(failure) = restart_after_lease(replication, shard_id, state).await else {
+            waiting_for_space.lock().remove(&shard_id);
             return;
         };
         is_disk_full = StorageError::is_full_disk_in(&failure.message);
@@ -131,6 +145,7 @@ pub(super) async fn restart_or_give_up(
         }
     }
 
+    waiting_for_space.lock().remove(&shard_id);
     replication
         .restarts
         .give_up(shard_id, format!("shard {shard_id} failed: {failure}"));

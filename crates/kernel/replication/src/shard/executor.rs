@@ -221,7 +221,7 @@ impl Executor {
                 Message::Stop => {
                     let failure = Failure::new(
                         Reason::ShuttingDown,
-                        "the node is stopping; retry on another node",
+                        "the shard has stopped on this node; retry on another node",
                     );
                     scheduler.reject_all(&failure);
                     self.close_inbox(&failure);

@@ -162,9 +162,11 @@ impl Shard {
     }
 
     /// Replaces the executor's NOT_LEADER, which names no leader, with an error that redirects the
-    /// caller to the current one. The same is needed if the command has met a damaged block.
+    /// caller to the current one. The same is needed if the command has met a damaged block, or if
+    /// only the group restarts, and the node stays.
     fn name_leader(&self, failure: Failure) -> Failure {
-        if failure.reason == Reason::NotLeader {
+        let restarts = failure.reason == Reason::ShuttingDown && self.lifecycle.will_be_back();
+        if failure.reason == Reason::NotLeader || restarts {
             self.elsewhere()
         } else {
             self.retryable_if_damaged(failure)
@@ -192,15 +194,7 @@ impl Shard {
         };
         self.waves.note_command();
 
-        queued.map_err(|failure| {
-            // If only the group restarts, and the node stays, the caller should look for the
-            // leader.
-            if failure.reason == Reason::ShuttingDown && self.lifecycle.will_be_back() {
-                self.elsewhere()
-            } else {
-                failure
-            }
-        })
+        queued.map_err(|failure| self.name_leader(failure))
     }
 
     /// Refuses a command with DISK_FULL if this leader or a majority of the voters has no space for

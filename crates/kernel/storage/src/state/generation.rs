@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use cirrus_platform::Disk;
 
 use crate::StorageError;
-use crate::durable_files::{create_directory, replace_file, sync_directory};
+use crate::durable_files::{create_directory, remove_directory, replace_file, sync_directory};
 use crate::sealed::{seal_text, unseal_text};
 
 const POINTER: &str = "LIVE";
@@ -112,6 +112,14 @@ impl Generations {
         )
     }
 
+    /// Like [`Self::discard`], after [`Self::publish`] has failed. That can also happen after `LIVE`
+    /// was replaced, so the generation stays unless `LIVE` is known to name another one.
+    pub(super) fn discard_unless_live(&self, generation: &NextGeneration) {
+        if live_directory(&*self.disk, &self.root).is_ok_and(|live| live != generation.path) {
+            self.discard(generation);
+        }
+    }
+
     /// Removes a generation that will not become the live one. If that fails, it is removed the
     /// next time the state is opened.
     pub(super) fn discard(&self, generation: &NextGeneration) {
@@ -165,7 +173,7 @@ impl Drop for Directory {
 }
 
 fn remove(disk: &dyn Disk, path: &Path) {
-    if let Err(error) = disk.remove_directory(path) {
+    if let Err(error) = remove_directory(disk, path) {
         tracing::warn!(
             %error,
             path = %path.display(),

@@ -57,7 +57,9 @@ impl ShardState {
 
         // A full disk can cause any number of attempts, whose states must not all stay open.
         let newest = replaced.newest();
-        let _skipped = self.successor.lock().replace(newest);
+        let skipped = self.successor.lock().replace(newest);
+        // Closing a state takes long, so it happens outside the lock.
+        drop(skipped);
         Ok(())
     }
 
@@ -66,6 +68,8 @@ impl ShardState {
         let live = self.live();
         let generation = self.generations.next()?;
 
+        // Its compactions would take the space that those of the successor need.
+        live.store.stop_background_work();
         live.store
             .copy_flushed(generation.path())
             .and_then(|()| live.damage.mark(generation.path()))
@@ -81,9 +85,13 @@ impl ShardState {
         );
         let opened = Live::open(generation.path().to_owned(), &self.resources)
             .inspect_err(|_| self.generations.discard(generation))?;
-        self.generations.publish(generation)?;
+        if let Err(error) = self.generations.publish(generation) {
+            // Its links would keep every file of the state from ever being freed.
+            drop(opened);
+            self.generations.discard_unless_live(generation);
+            return Err(error);
+        }
 
-        // Its compactions would take the space that those of the successor need.
         let replaced = self.live();
         replaced.store.stop_background_work();
         replaced.directory.remove_on_close();

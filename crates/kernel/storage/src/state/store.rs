@@ -79,7 +79,8 @@ pub(super) trait Store: Send + Sync {
     /// This also works if the store refuses writes.
     fn copy_flushed(&self, directory: &Path) -> Result<(), StorageError>;
 
-    /// Ends flushes and compactions for good, and waits for the running ones. Reads go on.
+    /// Tries a last flush, then ends flushes and compactions for good, and waits for the running
+    /// ones. Reads and [`Self::copy_flushed`] still work.
     fn stop_background_work(&self) {}
 
     /// Switches compactions on, in a store that was opened with [`Compactions::Off`].

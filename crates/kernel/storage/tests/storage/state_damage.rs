@@ -4,7 +4,9 @@ use std::ops::ControlFlow;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use cirrus_platform::FaultyDisk;
 use cirrus_proto::internal::v1::Table;
 use cirrus_proto::merge::Direction;
 use cirrus_storage::{Checkpoint, ShardState, SharedResources, StorageConfig, StorageError};
@@ -165,6 +167,35 @@ fn a_state_that_is_reopened_again_and_again_keeps_only_the_newest_copy_open() {
         first_value
     );
     fill(&state.newest(), 2).unwrap();
+}
+
+#[test]
+fn a_reopening_that_finds_no_space_leaves_no_copy_behind() {
+    let directory = scratch();
+    let root = directory.path().join("state");
+    let is_full = Arc::new(AtomicBool::new(false));
+    let fails = is_full.clone();
+    let disk = FaultyDisk::new(move || match fails.load(Ordering::Relaxed) {
+        true => Err(std::io::ErrorKind::StorageFull.into()),
+        false => Ok(()),
+    });
+    let resources = SharedResources::on(Arc::new(disk), StorageConfig::default()).unwrap();
+    let state = Arc::new(ShardState::open(&root, &resources).unwrap());
+    fill(&state, 1).unwrap();
+
+    is_full.store(true, Ordering::Relaxed);
+    for _ in 0..3 {
+        state.reopen().unwrap_err();
+    }
+    let entries = std::fs::read_dir(&root).unwrap();
+    let mut names = Vec::from_iter(entries.map(|entry| entry.unwrap().file_name()));
+    names.sort();
+    assert_eq!(names, ["LIVE", "state-000001"]);
+
+    is_full.store(false, Ordering::Relaxed);
+    state.reopen().unwrap();
+    let first = state.newest().get(Table::Data, key(0).as_bytes());
+    assert!(first.unwrap().is_some());
 }
 
 #[test]

@@ -30,6 +30,13 @@ pub(super) fn run(cluster: &mut Cluster) -> Result<()> {
     })?;
     cluster.run_for(FULL_TIME)?;
 
+    let reasons = NODES.map(|id| cluster.host(id).not_ready().unwrap_or_default());
+    let is_honest = |reason: &&String| reason.contains("the disk is full");
+    ensure!(
+        reasons.iter().filter(is_honest).count() >= 2,
+        "the nodes report {reasons:?}"
+    );
+
     for id in NODES {
         cluster.host(id).disk.leave_free(None);
     }

@@ -60,6 +60,29 @@ async fn commands_see_effects_in_flight_and_are_answered_once_these_are_durable_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_command_that_waits_while_its_group_restarts_is_not_told_that_the_node_stops() {
+    let node = TestNode::lead_alone(Settings::default()).await;
+    let shard = node.shard();
+    let stall = DiskStall::begin(&node);
+    let mut in_flight = Vec::new();
+    for nth in 1..=IN_FLIGHT_MIN {
+        in_flight.push(shard.submit(increment("counter"), soon(), None).unwrap());
+        until("it is evaluated", || node.evaluations.begun() == nth).await;
+    }
+
+    let waiting = async {
+        let result = shard.execute(increment("counter"), soon()).await;
+        drop(stall);
+        result
+    };
+    let (result, ()) = futures::join!(waiting, shard.stop_to_restart());
+
+    let reason = result.err().map(|failure| failure.reason);
+    let is_redirected = matches!(reason, Some(Reason::NoLeader | Reason::NotLeader));
+    assert!(is_redirected, "{reason:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_command_that_takes_too_long_is_evaluated_anew_on_the_shards_thread() {
     let node = TestNode::lead_alone(Settings::default()).await;
     let shard = node.shard();
