@@ -1,12 +1,10 @@
 //! Compiles the commit id of the source into the program: the value of `CIRRUS_COMMIT` or, if that
-//! is not set, the commit that is checked out. Also includes the console, if
-//! `scripts/setup/build-console` has made it.
+//! is not set, the commit that is checked out.
 
-use std::error::Error;
 use std::path::Path;
 use std::process::Command;
 
-fn main() -> Result<(), Box<dyn Error>> {
+fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     println!("cargo::rerun-if-env-changed=CIRRUS_COMMIT");
     let commit = std::env::var("CIRRUS_COMMIT")
@@ -17,29 +15,6 @@ fn main() -> Result<(), Box<dyn Error>> {
         "cargo::rustc-env=CIRRUS_COMMIT={}",
         commit.as_deref().unwrap_or("unknown").trim()
     );
-    Ok(std::fs::write(
-        Path::new(&std::env::var("OUT_DIR")?).join("console.rs"),
-        console_files()?,
-    )?)
-}
-
-/// Returns the source of a `ConsoleFiles`.
-fn console_files() -> Result<String, Box<dyn Error>> {
-    // The folder always exists, since git has a hidden file in it. For a missing one, cargo would
-    // run this script for every build.
-    const FOLDER: &str = "../clients/console/dist";
-    println!("cargo::rerun-if-changed={FOLDER}");
-    let mut files = Vec::new();
-    for entry in std::fs::read_dir(FOLDER).map_err(|error| format!("{FOLDER}: {error}"))? {
-        let name = entry?.file_name().to_string_lossy().into_owned();
-        if !name.starts_with('.') {
-            files.push(format!(
-                r#"({name:?}, include_bytes!(concat!(env!("CARGO_MANIFEST_DIR"), "/{FOLDER}/", {name:?})))"#
-            ));
-        }
-    }
-    files.sort();
-    Ok(format!("&[{}]", files.join(",")))
 }
 
 /// Returns the commit that is checked out; `None` if git is missing, or if the source is not a git

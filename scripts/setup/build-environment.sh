@@ -157,7 +157,7 @@ build_release() {
     # This overrides a ROCKSDB_LIB_DIR from the developer's shell, which may name a library for development.
     use_own_rocksdb
     scripts/setup/build-console || return
-    build_program cirrus --release -p cirrus-cli
+    build_program cirrus --release -p cirrus
     # shellcheck disable=SC2034  # Read by the scripts that source this.
     release_binary=$CARGO_TARGET_DIR/release/cirrus
 }
@@ -185,6 +185,11 @@ with_progress() {
     kill "$ticker" 2>/dev/null || true
     wait "$ticker" 2>/dev/null || true
     return "$status"
+}
+
+# Gives the program `cirrus` the name $2 in the copy of the source in $1. Its package keeps its name, which Cargo.lock has.
+rename_binary() {
+    sed -i -E "/^default-run = /s/\"cirrus\"/\"$2\"/; /^\[\[bin\]\]/,/^\$/s/^name = \"cirrus\"/name = \"$2\"/" "$1"/crates/*/Cargo.toml
 }
 
 # Prints the commit that CHANGELOG.md names for version $1, or for the last release if $1 is empty.

@@ -14,7 +14,7 @@ write_planted_source() {
     # builds would watch the copy's files, and miss changes to the real ones. For the same reason, the programs get names of their own.
     sed -i 's/^version = "\(.*\)"$/version = "\1-planted"/' "$directory/Cargo.toml"
     sed -i 's/^name = "cirrus-simulate"$/name = "cirrus-planted"/' "$directory/crates/tools/simulator/Cargo.toml"
-    sed -i -E 's/^(name|default-run) = "cirrus"$/\1 = "cirrus-planted-node"/' "$directory/crates/cli/Cargo.toml"
+    rename_binary "$directory" cirrus-planted-node
 }
 
 # Brings the copy in $1 up to date. Unchanged files and folders keep their times, so that cargo can reuse what it compiled.

@@ -19,14 +19,10 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::Duration;
 
+pub(crate) use backfill::BackfillArgs;
 use cirrus_client::{Client, ClientConfig, ClientError, Credentials, Failure};
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Args, Parser, Subcommand, ValueEnum};
-
-use crate::moments::parse_ttl;
-use crate::target::{DEFAULT_ENDPOINT, Target};
-use crate::version;
-pub(crate) use backfill::BackfillArgs;
 pub(crate) use cluster::{
     AddArgs, ChangeOptions, ClusterCommand, SettingsCommand, SplitArgs, UpgradeCommand,
     UpgradeRunArgs, VerifyArgs,
@@ -38,7 +34,6 @@ pub(crate) use history::{
 pub(crate) use import::{ImportCommand, ImportOptions, KeyOptions, LightCloudOptions, Notation};
 pub(crate) use jobs::{JobsArgs, JobsCommand};
 pub(crate) use kubernetes::{BackupOptions, KubernetesCommand};
-
 pub(crate) use procedures::{
     Author, CallArguments, EvalArguments, LibraryName, LogsArgs, Missed, ProcedureCommand,
     ScheduleArguments, TestArguments, TimerArguments, TimerVerb, interval,
@@ -50,12 +45,18 @@ pub(crate) use security::{
     AccountCommand, AuditCommand, AuthCommand, CertCommand, KeyCommand, NodeCommand, QuotaCommand,
     RoleCommand, SecurityCommand, TokenArgs, TokenCommand,
 };
-pub(crate) use serve::{DevArgs, DevCommand, DevTokenArgs, ServeArgs};
+pub use serve::ServeArgs;
+pub(crate) use serve::{DevArgs, DevCommand, DevTokenArgs};
 pub(crate) use sql::{
     ParameterArguments, QueryArguments, RolloutAction, RolloutArguments, SchemaCommand,
     SetSchemaArguments, SqlCommand,
 };
 pub(crate) use top::TopArguments;
+
+use crate::moments::parse_ttl;
+use crate::server::Server;
+use crate::target::{DEFAULT_ENDPOINT, Target};
+use crate::version;
 
 /// Server and command-line client of Cirrus, a strongly consistent key-value service.
 #[derive(Debug, Parser)]
@@ -104,13 +105,16 @@ pub(crate) struct Global {
     /// The output format: readable text, or JSON for programs.
     #[arg(short = 'o', long, global = true, value_enum, default_value_t = Format::Table)]
     pub(crate) output: Format,
+    /// Knows the names of all settings. It is set before a command runs.
+    #[arg(skip)]
+    pub(crate) server: Option<&'static dyn Server>,
     #[arg(skip)]
     target: OnceLock<Result<Target, String>>,
 }
 
 /// The format of answers and errors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Format {
+pub enum Format {
     /// Readable text, often as a table.
     Table,
     /// JSON for programs.
@@ -146,9 +150,10 @@ impl Global {
         if self.output == Format::Json {
             return;
         }
-        for variable in cirrus_server::ServerConfig::unknown_variables() {
-            if variable.is_about_clients() {
-                crate::output::explain(format!("warning: {variable}"));
+        let variables = self.server.map(Server::unknown_variables);
+        for variable in variables.unwrap_or_default() {
+            if variable.is_about_clients {
+                crate::output::explain(format!("warning: {}", variable.problem));
             }
         }
     }
@@ -583,8 +588,9 @@ fn non_empty() -> impl TypedValueParser<Value = OsString> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use super::*;
     use clap::CommandFactory as _;
+
+    use super::*;
 
     fn parse(line: &str) -> Cli {
         Cli::try_parse_from(std::iter::once("cirrus").chain(line.split_whitespace())).unwrap()

@@ -10,11 +10,11 @@ use crate::arguments::Format;
 use crate::output;
 
 /// A command's exit code, or the failure to report.
-pub(crate) type Outcome = Result<ExitCode, CommandError>;
+pub type Outcome = Result<ExitCode, CommandError>;
 
 /// Why a command failed.
 #[derive(Debug)]
-pub(crate) struct CommandError {
+pub struct CommandError {
     /// A reason from the API, the name of a gRPC status code, or `LOCAL` for an error in this
     /// process.
     reason: String,
@@ -36,11 +36,11 @@ const LOCAL: &str = "LOCAL";
 
 /// The exit code for errors. Negative answers, for example that a condition did not hold, have exit
 /// code 1.
-pub(crate) const EXIT_ERROR: u8 = 2;
+pub const EXIT_ERROR: u8 = 2;
 
 /// Returns the exit code of a command that has printed its answer: 1 if that answer is a no, or if
 /// a part of it is missing.
-pub(crate) fn success_if(is_good: bool) -> ExitCode {
+pub fn success_if(is_good: bool) -> ExitCode {
     if is_good {
         ExitCode::SUCCESS
     } else {
@@ -49,7 +49,8 @@ pub(crate) fn success_if(is_good: bool) -> ExitCode {
 }
 
 impl CommandError {
-    pub(crate) fn local(message: impl Into<String>) -> Self {
+    /// Creates an error that has arisen in this program, and not in a node.
+    pub fn local(message: impl Into<String>) -> Self {
         CommandError {
             reason: LOCAL.to_owned(),
             message: message.into(),
@@ -228,8 +229,9 @@ impl From<anyhow::Error> for CommandError {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use cirrus_client::Failure;
+
+    use super::*;
 
     #[test]
     fn people_read_a_line_and_programs_an_object() {

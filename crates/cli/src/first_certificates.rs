@@ -16,19 +16,19 @@ const NODE_LIFETIME_MS: u64 = 90 * DAY_MS;
 pub(crate) const ACCOUNT_LIFETIME_MS: u64 = 365 * DAY_MS;
 /// The life of an administrator's certificate that stays beside the nodes, where nobody would
 /// notice it expire.
-pub(crate) const UNATTENDED_LIFETIME_MS: u64 = 3650 * DAY_MS;
+pub const UNATTENDED_LIFETIME_MS: u64 = 3650 * DAY_MS;
 /// The directory with the administrator's certificate, among the others, or in the data directory
 /// of `serve --auto-tls`.
-pub(crate) const ADMIN_DIRECTORY: &str = "admin";
+pub const ADMIN_DIRECTORY: &str = "admin";
 
 /// Creates the authority of a new cluster, whose id is random unless it is given.
-pub(crate) fn new_authority(cluster_id: Option<String>) -> io::Result<Authority> {
+pub fn new_authority(cluster_id: Option<String>) -> io::Result<Authority> {
     let cluster_id = cluster_id.unwrap_or_else(|| format!("{:032x}", rand::random::<u128>()));
     Authority::create(&cluster_id, now_ms())
 }
 
 /// Writes a node's certificate, and the authority's key, without which the node creates no cluster.
-pub(crate) fn write_node(authority: &Authority, node_id: u64, files: &Files) -> io::Result<()> {
+pub fn write_node(authority: &Authority, node_id: u64, files: &Files) -> io::Result<()> {
     // The certificate comes last, since it shows that the directory is complete.
     files.store_authority(authority)?;
     write(
@@ -40,7 +40,11 @@ pub(crate) fn write_node(authority: &Authority, node_id: u64, files: &Files) -> 
     )
 }
 
-pub(crate) fn write_administrator(
+/// Issues a certificate for the first administrator, and writes it and its key to `files`.
+///
+/// # Errors
+/// If the certificate cannot be made, or a file cannot be written.
+pub fn write_administrator(
     authority: &Authority,
     lifetime_ms: u64,
     files: &Files,

@@ -1,8 +1,7 @@
-//! `cirrus`, the only binary: starts nodes, and sends them requests.
+//! The command line of the program `cirrus`: a client of nodes.
 //!
-//! This crate owns the command line (`arguments`, `help`), the output (`output`, `failure`) and the
-//! commands (`commands`). `cirrus serve` runs a node with `cirrus_server::run`; all other commands
-//! are clients of nodes.
+//! This crate owns the arguments (`arguments`, `help`), the output (`output`, `failure`) and the
+//! commands (`commands`). It leaves `cirrus serve` and `cirrus doctor` to a [`Server`].
 //!
 //! Invariants:
 //! - Standard output contains only the answer; errors go to standard error, with exit status 2.
@@ -20,19 +19,19 @@ mod dev_socket;
 mod export_format;
 mod exported_database;
 mod failure;
-mod first_certificates;
+pub mod first_certificates;
 mod help;
-mod idle_polling;
 mod json_arguments;
 mod library_directory;
 mod library_tests;
 mod moments;
-mod output;
+pub mod output;
 mod project;
 mod project_sources;
 mod retry;
 mod scheduling;
 mod schema_directory;
+mod server;
 mod sqlite_file;
 mod target;
 mod timer_line;
@@ -40,10 +39,15 @@ mod version;
 
 use std::process::ExitCode;
 
+pub use crate::arguments::{Format, ServeArgs};
 pub use crate::commands::import::fuzz::{fuzz_lines, fuzz_tokyo_cabinet};
+pub use crate::commands::signals::StopSignals;
+pub use crate::failure::{CommandError, EXIT_ERROR, Outcome, success_if};
+pub use crate::scheduling::worker_threads;
+pub use crate::server::{Server, UnknownVariable};
 
 /// Runs the command that the process's arguments name.
-pub fn run() -> ExitCode {
+pub fn run(server: &'static dyn Server) -> ExitCode {
     // A node runs the tests of a library in a child process, which is this program again.
     let arguments = std::env::args_os().skip(1);
     if arguments.eq([cirrus_proto::TEST_WORKER_ARGUMENT]) {
@@ -52,7 +56,7 @@ pub fn run() -> ExitCode {
 
     let cli = help::parse();
     let format = cli.global.output;
-    match commands::run(cli) {
+    match commands::run(cli, server) {
         Ok(code) => code,
         Err(error) => error.report(format),
     }

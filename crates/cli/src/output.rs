@@ -6,15 +6,14 @@ use std::os::unix::ffi::OsStringExt as _;
 use std::process::ExitCode;
 
 use bytes::Bytes;
+pub(crate) use cirrus_client::json::insert_bytes;
 use cirrus_client::v1::SqlDatabase;
+pub(crate) use cirrus_proto::{time, time_with_ms};
 use comfy_table::{ContentArrangement, Table, presets};
 use serde_json::Value;
 
 use crate::arguments::Format;
 use crate::failure::Outcome;
-
-pub(crate) use cirrus_client::json::insert_bytes;
-pub(crate) use cirrus_proto::{time, time_with_ms};
 
 /// Maximum length of arbitrary text in a table cell, in characters.
 const CELL_CHARACTERS: usize = 64;
@@ -30,7 +29,7 @@ pub(crate) fn at(path: &std::path::Path, problem: impl std::fmt::Display) -> Str
 }
 
 /// Prints a line of text.
-pub(crate) fn line(text: impl AsRef<str>) -> io::Result<()> {
+pub fn line(text: impl AsRef<str>) -> io::Result<()> {
     bytes(text.as_ref().as_bytes(), true)
 }
 
@@ -45,7 +44,7 @@ pub(crate) fn bytes(bytes: &[u8], newline: bool) -> io::Result<()> {
 }
 
 /// Prints a JSON value on one line.
-pub(crate) fn json(value: &Value) -> io::Result<()> {
+pub fn json(value: &Value) -> io::Result<()> {
     line(value.to_string())
 }
 
@@ -58,7 +57,7 @@ pub(crate) fn text_or_json(format: Format, text: &str, object: &Value) -> io::Re
 }
 
 /// Like [`text_or_json`], as the end of a command that has succeeded.
-pub(crate) fn conclude(format: Format, text: &str, object: &Value) -> Outcome {
+pub fn conclude(format: Format, text: &str, object: &Value) -> Outcome {
     text_or_json(format, text, object)?;
     Ok(ExitCode::SUCCESS)
 }
@@ -104,7 +103,7 @@ pub(crate) fn is_coloured(stream: &impl IsTerminal) -> bool {
 }
 
 /// Replaces line breaks and all characters that a terminal would interpret.
-pub(crate) fn on_one_line(text: &str) -> String {
+pub fn on_one_line(text: &str) -> String {
     escaped(text.as_bytes(), "")
 }
 

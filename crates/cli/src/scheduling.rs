@@ -6,7 +6,7 @@
 const PROCESSORS_OF_ONE_THREAD: usize = 2;
 
 /// Returns the default number of threads for a node on a machine with that many processors.
-pub(crate) fn worker_threads(processors: usize) -> usize {
+pub fn worker_threads(processors: usize) -> usize {
     if processors <= PROCESSORS_OF_ONE_THREAD {
         1
     } else {

@@ -2,8 +2,8 @@
 
 use std::sync::LazyLock;
 
+use cirrus_proto::DATA_FORMAT;
 use cirrus_proto::feature_level::MAX as FEATURE_LEVEL;
-use cirrus_server::DATA_FORMAT;
 
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The commit that the build script found.

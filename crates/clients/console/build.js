@@ -1,4 +1,4 @@
-// Bundles the console into dist/, which crates/cli/build.rs includes in the binary. Run it with scripts/setup/build-console.
+// Bundles the console into dist/, which crates/cirrus/build.rs includes in the binary. Run it with scripts/setup/build-console.
 import { existsSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { basename, extname } from "node:path";
 import { gzipSync } from "node:zlib";

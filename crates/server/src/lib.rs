@@ -34,7 +34,7 @@ pub mod serve;
 mod simulated;
 mod telemetry;
 
-pub use cirrus_control_plane::{DATA_FORMAT, NodeReports, directory_owner, doctor};
+pub use cirrus_control_plane::{directory_owner, doctor};
 pub use cirrus_http::console::ConsoleFiles;
 pub use cirrus_security_admin::fuzz_audit_file;
 pub use config::{ConfigError, Flags, ServerConfig};

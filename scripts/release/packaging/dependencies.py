@@ -17,7 +17,7 @@ nodes = {node["id"]: node for node in metadata["resolve"]["nodes"]}
 
 def linked():
     """The packages that are linked into the command-line program, without those that are only needed to build or test it."""
-    waiting = [id for id, package in packages.items() if package["name"] == "cirrus-cli"]
+    waiting = [id for id, package in packages.items() if package["name"] == "cirrus"]
     found = set()
     while waiting:
         id = waiting.pop()

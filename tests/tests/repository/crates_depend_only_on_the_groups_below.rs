@@ -1,4 +1,4 @@
-//! Checks the dependencies between the groups in `crates/` (docs/decisions/0091).
+//! Checks the dependencies between the groups in `crates/` (docs/internals/architecture.md).
 //!
 //! What only the tests of a crate use does not count.
 #![allow(clippy::unwrap_used)]
@@ -13,38 +13,38 @@ use serde_json::Value;
 /// a crate counts.
 #[rustfmt::skip]
 const ALLOWED: &[(&str, &[&str])] = &[
-    ("cli", &["server", "clients", "tools", "cluster/archive", "shard", "security", "data"]),
-    ("server", &["protocols", "cluster", "shard", "security", "data"]),
-    ("protocols/gateway", &["cluster", "shard", "security", "data"]),
+    ("cirrus", &["cli", "server", "kernel/tls"]),
+    // A client, which checks libraries, schemas and archives with the node's own code.
+    ("cli", &["clients", "tools", "features", "kernel"]),
+    ("server", &["features", "protocols", "kernel"]),
     // A protocol is a codec. It reaches the node only through the gateway.
-    ("protocols", &["protocols", "security/tls", "data"]),
-    ("cluster", &["cluster", "shard", "security", "data"]),
-    // Replication knows neither Lua nor SQL.
-    ("shard/replication", &["shard/storage", "data/kv"]),
-    ("shard", &["shard", "security", "data"]),
-    ("security", &["security", "data"]),
-    ("data", &["data"]),
+    ("protocols", &["protocols", "kernel/gateway", "kernel/tls"]),
+    ("features", &["protocols", "kernel"]),
+    // Replication knows no Lua.
+    ("kernel/replication", &["kernel/storage", "kernel/kv"]),
+    ("kernel/storage", &[]),
+    ("kernel/kv", &[]),
+    ("kernel", &["kernel"]),
     ("base", &[]),
-    // It uses the node's codec (docs/decisions/0093).
-    ("clients/redis-client", &["data/redis-commands"]),
-    ("clients", &["clients", "security/tls"]),
-    ("tools/lua-tools", &["data"]),
-    ("tools", &["cli", "server", "protocols", "cluster", "shard", "security", "data", "clients"]),
+    // It uses the node's codec.
+    ("clients/redis-client", &["features/redis/commands"]),
+    ("clients", &["clients", "kernel/tls"]),
+    ("tools/lua-tools", &["features/lua-extensions", "features/tyrant", "kernel/kv", "kernel/lua"]),
+    ("tools/bench", &["clients", "features/sql/sqlite"]),
+    ("tools", &["cli", "server", "features", "protocols", "kernel", "clients"]),
 ];
 
-/// The crates that can be read and run without any feature (docs/decisions/0146).
-const CORE: &[&str] = &[
-    "data/kv",
-    "data/lua",
-    "security/auth",
-    "shard/storage",
-    "shard/replication",
-    "shard/catalog",
-    "shard/evaluator",
+/// The other features that each feature may use. The crates of one feature may use each other.
+#[rustfmt::skip]
+const FEATURE_USES: &[(&str, &[&str])] = &[
+    ("history", &["redis/commands", "sql"]),
+    ("lint", &["lua-extensions"]),
+    ("live", &["history", "sql"]),
+    ("lua-extensions", &["redis/lua", "tyrant"]),
+    ("releases", &["lint", "lua-extensions", "redis/commands", "security-admin", "sql", "timers"]),
+    ("security-admin", &["history/archive", "timers"]),
+    ("sql", &["security-admin"]),
 ];
-
-/// The core reaches no crate or library with one of these words in its name, not even indirectly.
-const FEATURES: &[&str] = &["sql", "redis", "shadows"];
 
 /// Every crate may depend on this group.
 const BASE: &str = "base";
@@ -101,12 +101,29 @@ fn edges() -> Vec<Edge> {
     edges
 }
 
+fn is_within(path: &str, folder: &str) -> bool {
+    Path::new(path).starts_with(folder)
+}
+
 fn is_allowed(from: &str, to: &str) -> bool {
-    let is_within = |path: &str, folder: &str| Path::new(path).starts_with(folder);
+    let user = from.strip_prefix("features/");
+    let used = to.strip_prefix("features/");
+    if let Some((user, used)) = user.zip(used) {
+        return may_use_feature(user, used);
+    }
+
     let Some((_, allowed)) = ALLOWED.iter().find(|(folder, _)| is_within(from, folder)) else {
         return false;
     };
     is_within(to, BASE) || allowed.iter().any(|folder| is_within(to, folder))
+}
+
+/// Both folders are within `crates/features/`.
+fn may_use_feature(user: &str, used: &str) -> bool {
+    let feature = user.split('/').next().unwrap();
+    let row = FEATURE_USES.iter().find(|(name, _)| *name == feature);
+    let others = row.map_or(&[][..], |(_, others)| others);
+    is_within(used, feature) || others.iter().any(|other| is_within(used, other))
 }
 
 #[test]
@@ -123,8 +140,8 @@ fn every_edge_is_in_the_list() {
     assert!(forbidden.is_empty(), "\n{}", forbidden.join("\n"));
 }
 
-/// Returns the features' crates and libraries that a crate reaches through crates of ours.
-fn features_below<'e>(folder: &'e str, edges: &'e [Edge]) -> BTreeSet<&'e str> {
+/// Returns the crates of ours and the libraries that a crate reaches through crates of ours.
+fn reached_from<'e>(folder: &'e str, edges: &'e [Edge]) -> BTreeSet<&'e str> {
     assert!(
         edges.iter().any(|edge| edge.from == folder),
         "{folder} is no crate"
@@ -140,34 +157,53 @@ fn features_below<'e>(folder: &'e str, edges: &'e [Edge]) -> BTreeSet<&'e str> {
             }
         }
     }
-    reached.retain(|name| FEATURES.iter().any(|feature| name.contains(feature)));
     reached
 }
 
 #[test]
-fn the_core_depends_on_no_feature() {
+fn the_kernel_and_the_protocols_depend_on_no_feature() {
     let edges = edges();
-    assert!(features_below("cluster/node", &edges).contains("data/sqlite"));
+    let features_below = |folder| {
+        let mut reached = reached_from(folder, &edges);
+        reached.retain(|name| is_within(name, "features") || name.contains("sqlite"));
+        reached
+    };
+    assert!(features_below("server").contains("features/sql/sqlite"));
 
-    for folder in CORE {
-        let features = features_below(folder, &edges);
-        assert!(features.is_empty(), "{folder} depends on {features:?}");
+    for Edge { from, .. } in &edges {
+        if is_within(from, "kernel") || is_within(from, "protocols") {
+            let features = features_below(from);
+            assert!(features.is_empty(), "{from} depends on {features:?}");
+        }
+    }
+}
+
+#[test]
+fn the_command_line_depends_on_no_server() {
+    let edges = edges();
+    let reached = reached_from("cli", &edges);
+
+    assert!(reached.contains("clients/rust"));
+    for part in ["server", "kernel/gateway", "kernel/control-plane"] {
+        assert!(!reached.contains(part), "the command line reaches {part}");
     }
 }
 
 #[test]
 fn the_list_forbids_what_would_break_the_design() {
-    assert!(!is_allowed("protocols/redis", "cluster/routing"));
-    assert!(!is_allowed("protocols/gateway", "protocols/grpc"));
-    assert!(!is_allowed("shard/replication", "data/lua"));
-    assert!(!is_allowed("data/kv", "shard/storage"));
+    assert!(!is_allowed("kernel/gateway", "features/timers"));
+    assert!(!is_allowed("kernel/gateway", "protocols/grpc"));
+    assert!(!is_allowed("protocols/http", "kernel/routing"));
+    assert!(!is_allowed("features/timers", "features/sql/engine"));
+    assert!(!is_allowed("kernel/replication", "kernel/lua"));
+    assert!(!is_allowed("kernel/kv", "kernel/storage"));
     assert!(!is_allowed("a-new-group/one", "base/proto"));
 }
 
 #[test]
 fn the_gateway_depends_on_no_library_for_a_protocol() {
     let mut edges = edges();
-    edges.retain(|edge| edge.from == "protocols/gateway" && edge.is_library);
+    edges.retain(|edge| edge.from == "kernel/gateway" && edge.is_library);
     assert!(edges.iter().any(|edge| edge.to == "tokio"));
 
     for edge in edges {

@@ -1,5 +1,4 @@
-//! What a node knows for `cirrus top`
-//! ([decision 130](../../../../docs/decisions/0130-top-counts-only-while-somebody-looks.md)).
+//! What operators learn about nodes: the figures of `cirrus top`, and whether a node may stop.
 //!
 //! | file | does |
 //! | --- | --- |
@@ -11,6 +10,7 @@
 //! | `tally` | keeps the heaviest of any number of names, in bounded memory |
 //! | `scope` | lets Lua and SQLite find the monitor of the node for which they run |
 //! | `profile` | finds the lines of Lua at which a call spends its time |
+//! | `node_reports`, [`majority`] | judge from the nodes' answers whether one may stop, for nodes and the command line alike |
 //!
 //! Invariants:
 //! - No name is kept beyond its window or its activity.
@@ -21,8 +21,10 @@
 mod activity;
 mod handlers;
 mod kills;
+pub mod majority;
 mod monitor;
 mod names;
+mod node_reports;
 mod profile;
 mod scope;
 mod tally;
@@ -32,6 +34,7 @@ pub use handlers::HandlerRun;
 pub use kills::{AttemptShard, KilledAttempt, Uncertainty};
 pub use monitor::{Monitor, Registration, Window};
 pub use names::{NAME_BYTES_MAX, printable, short_name};
+pub use node_reports::{NodeReports, second_cluster_risk};
 pub use profile::{Line, wants_sample};
 pub use scope::{MonitorScope, with_scope};
 pub use tally::{Access, Tally};

@@ -100,6 +100,8 @@ pub const SHARD_COUNT_METADATA: &str = "shard_count";
 
 /// Metadata key of a node's own requests. Its value is the node's id.
 pub const NODE_METADATA: &str = "cirrus-node";
+/// The newest version of the data directory's format.
+pub const DATA_FORMAT: u32 = 3;
 /// A node starts its own program with this one argument. The program must then follow
 /// `test_worker.proto` on its standard input and output.
 pub const TEST_WORKER_ARGUMENT: &str = "--test-worker";

@@ -5,85 +5,87 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
+// A doc comment would replace the subcommand's help.
+#[expect(missing_docs)]
 #[derive(Debug, Args)]
-pub(crate) struct ServeArgs {
+pub struct ServeArgs {
     /// This node's id: 1 or higher, and never reused in a cluster. With --join, the default is the
     /// id in the node's certificate. Without --node-id and --join, a node that has no data becomes
     /// node 1 of a new cluster, which other nodes can join later.
     #[arg(long)]
-    pub(crate) node_id: Option<u64>,
+    pub node_id: Option<u64>,
     /// The address on which the node listens for gRPC requests. [default: 127.0.0.1:7100]
     #[arg(long, value_name = "HOST:PORT")]
-    pub(crate) listen: Option<String>,
+    pub listen: Option<String>,
     /// The address on which the node listens for HTTP requests, including metrics and probes.
     /// [default: 127.0.0.1:7180]
     #[arg(long, value_name = "HOST:PORT")]
-    pub(crate) http_listen: Option<String>,
+    pub http_listen: Option<String>,
     /// The gRPC address at which clients and other nodes reach this node. [default: the listen
     /// address]
     #[arg(long, value_name = "HOST:PORT")]
-    pub(crate) advertise: Option<String>,
+    pub advertise: Option<String>,
     /// The node's data directory. [default: ./cirrus-data]
     #[arg(long, value_name = "DIR")]
-    pub(crate) data_dir: Option<PathBuf>,
+    pub data_dir: Option<PathBuf>,
     /// gRPC addresses of the cluster's nodes, which may include this node's own. If this node has
     /// no data, it joins their cluster, or waits for `cirrus cluster init`.
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT,…")]
-    pub(crate) join: Option<Vec<String>>,
+    pub join: Option<Vec<String>>,
     /// Create a cluster automatically, without `cirrus cluster init`, whenever this many empty
     /// nodes have found each other through --join. Use this option only for disposable clusters.
     #[arg(long, value_name = "N")]
-    pub(crate) expect: Option<u32>,
+    pub expect: Option<u32>,
     /// The directory with the node's TLS certificate, from `cirrus cert init` or from your own
     /// certificate authority. [default: tls in the data directory]
     #[arg(long, value_name = "DIR")]
-    pub(crate) tls_dir: Option<PathBuf>,
+    pub tls_dir: Option<PathBuf>,
     /// An invitation from `cirrus node invite`, with which this node gets its certificate from the
     /// nodes in --join. You can also set CIRRUS_INVITATION.
     #[arg(long, value_name = "TEXT")]
-    pub(crate) invitation: Option<String>,
+    pub invitation: Option<String>,
     /// Set up TLS automatically for a single-node cluster. At its first start, the node creates its
     /// own certificate, writes the administrator's credentials to `admin` in the data directory,
     /// and prints how to connect. Has no effect with --insecure.
     #[arg(long, conflicts_with_all = ["join", "tls_dir", "invitation"])]
-    pub(crate) auto_tls: bool,
+    pub auto_tls: bool,
     /// Allow connections without TLS, even from other machines. Anyone who can reach the node can
     /// then read and change everything.
     #[arg(long)]
-    pub(crate) insecure: bool,
+    pub insecure: bool,
     /// Enable encryption at rest, and keep the cluster key (the master key) in this directory.
     /// Every node of the cluster needs this option from its first start.
     #[arg(long, value_name = "DIR")]
-    pub(crate) key_dir: Option<PathBuf>,
+    pub key_dir: Option<PathBuf>,
     /// Number of data shards, if this node creates a cluster. [default: 1]
     #[arg(long)]
-    pub(crate) shards: Option<u32>,
+    pub shards: Option<u32>,
     /// The node's failure zone, such as its rack. The replicas of a shard are spread over as many
     /// zones as possible.
     #[arg(long, value_name = "NAME")]
-    pub(crate) zone: Option<String>,
+    pub zone: Option<String>,
     /// For tests: create a cluster at the previous feature level, as if it had just been upgraded.
     #[arg(long, hide = true)]
-    pub(crate) found_unfinalized: bool,
+    pub found_unfinalized: bool,
     /// The node's memory limit, from which the default cache sizes are derived. [default: the limit
     /// of the node's container or service, or else the machine's memory]
     #[arg(long, value_name = "MIB")]
-    pub(crate) memory_mib: Option<u64>,
+    pub memory_mib: Option<u64>,
     /// Number of threads that serve requests and replicate data. 0 means one thread per CPU, but a
     /// single thread on a machine with two CPUs. [default: 0]
     #[arg(long, value_name = "N")]
-    pub(crate) worker_threads: Option<usize>,
+    pub worker_threads: Option<usize>,
     /// A TOML configuration file. CIRRUS_* environment variables override the file, and flags
     /// override both.
     #[arg(long, value_name = "FILE")]
-    pub(crate) config: Option<PathBuf>,
+    pub config: Option<PathBuf>,
     /// Validate the configuration, and exit. The check changes nothing, and also works while the
     /// node is running.
     #[arg(long)]
-    pub(crate) check: bool,
+    pub check: bool,
     /// Stop when standard input ends, which happens when the parent process dies.
     #[arg(long, hide = true)]
-    pub(crate) exit_with_parent: bool,
+    pub exit_with_parent: bool,
 }
 
 #[derive(Debug, Args)]

@@ -4,17 +4,17 @@
 use std::path::Path;
 use std::process::ExitCode;
 
-use cirrus_server::ServerConfig;
 use clap::CommandFactory as _;
 use clap_complete::Shell;
 
 use crate::arguments::Cli;
 use crate::failure::{CommandError, Outcome};
+use crate::server::Server;
 use crate::{help, output};
 
 /// Prints a configuration file that explains every setting.
-pub(super) fn config() -> Outcome {
-    output::bytes(ServerConfig::explained().as_bytes(), false)?;
+pub(super) fn config(server: &dyn Server) -> Outcome {
+    output::bytes(server.explained_config().as_bytes(), false)?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -4,7 +4,6 @@ mod backup;
 mod cluster;
 mod debug;
 mod dev;
-mod doctor;
 mod export;
 mod export_pause;
 mod health;
@@ -19,8 +18,7 @@ mod procedures;
 mod projects;
 mod recover;
 mod security;
-mod serve;
-mod signals;
+pub(crate) mod signals;
 mod sql;
 mod status;
 mod top;
@@ -33,19 +31,25 @@ use tokio::runtime::Builder;
 
 use crate::arguments::{Cli, Command, Format, Global};
 use crate::failure::Outcome;
+use crate::server::Server;
 
 /// Runs a command on a runtime with as many threads as the command needs.
-pub(crate) fn run(cli: Cli) -> Outcome {
-    let Cli { global, command } = cli;
+pub(crate) fn run(cli: Cli, server: &'static dyn Server) -> Outcome {
+    let Cli {
+        mut global,
+        command,
+    } = cli;
+    global.server = Some(server);
+
     match command {
-        Command::Serve(arguments) => serve::run(&arguments, global.output),
-        Command::Dev(arguments) => on_one_thread(dev::run(arguments, global.output)),
+        Command::Serve(arguments) => server.serve(&arguments, global.output),
+        Command::Dev(arguments) => on_one_thread(dev::run(server, arguments, global.output)),
         Command::Cluster(command) => on_one_thread(cluster::run(&global, command)),
         Command::Upgrade(command) => on_one_thread(upgrade::run(&global, command)),
         Command::Status { watch, check } => on_one_thread(status::run(&global, watch, check)),
         Command::Top(arguments) => on_one_thread(top::run(&global, arguments)),
         Command::Health { address, live } => on_one_thread(health::run(&global, address, live)),
-        Command::Kubernetes(command) => on_one_thread(kubernetes::run(&global, command)),
+        Command::Kubernetes(command) => on_one_thread(kubernetes::run(server, &global, command)),
         Command::Backup(command) => on_one_thread(backup::run(&global, command)),
         Command::Restore(arguments) => on_one_thread(backup::restore::run(&global, arguments)),
         Command::Jobs(arguments) => on_one_thread(jobs::run(&global, arguments)),
@@ -55,7 +59,7 @@ pub(crate) fn run(cli: Cli) -> Outcome {
         }
         Command::ForkUser(arguments) => on_one_thread(history::users::fork(&global, arguments)),
         Command::Debug(command) => on_one_thread(debug::run(&global, command)),
-        Command::Doctor { directory } => doctor::run(global.output, &directory),
+        Command::Doctor { directory } => server.doctor(&directory, global.output),
         Command::Recover {
             list_torn_since: Some(since_ms),
             ..
@@ -93,7 +97,7 @@ pub(crate) fn run(cli: Cli) -> Outcome {
         Command::Sql(command) => on_one_thread(sql::run(&global, command)),
         Command::Security(command) => on_one_thread(security::run(&global, command)),
         Command::Bench(arguments) => bench(&global, arguments),
-        Command::Config => manual::config(),
+        Command::Config => manual::config(server),
         Command::Completions { shell } => manual::completions(shell),
         Command::ManPages { directory } => manual::pages(&directory),
         Command::Version => version::print(global.output),

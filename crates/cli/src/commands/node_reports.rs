@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use cirrus_client::Client;
 use cirrus_client::v1::{NodeDetails, NodeStatus, StatusResponse, StatusScope};
+use cirrus_diagnosis::NodeReports;
 use cirrus_platform::retry::RetryPolicy;
-use cirrus_server::NodeReports;
 use futures::future::join_all;
 
 use crate::failure::CommandError;

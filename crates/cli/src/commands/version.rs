@@ -1,7 +1,7 @@
 //! `cirrus version`.
 
+use cirrus_proto::DATA_FORMAT;
 use cirrus_proto::feature_level::MAX as FEATURE_LEVEL;
-use cirrus_server::DATA_FORMAT;
 use serde_json::json;
 
 use crate::arguments::Format;

@@ -5,16 +5,14 @@ use std::sync::Arc;
 
 use cirrus_platform::{Disk, SystemDisk, threads};
 use cirrus_proto::internal::v1::{Founding, NodeIdentity};
-use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_proto::{DATA_FORMAT, Failure, Reason, feature_level};
 use cirrus_storage::{create_directory, replace_file, seal, unseal};
 use tokio::sync::{Mutex, MutexGuard};
 
 use crate::migration::migrate_identity;
 
-/// The newest version of the data directory's format.
-pub const FORMAT_VERSION: u32 = 3;
 /// The version that the first release has written.
-const FIRST_FORMAT_VERSION: u32 = 2;
+const FIRST_DATA_FORMAT: u32 = 2;
 const FILE_NAME: &str = "IDENTITY";
 
 /// The file of a running node.
@@ -167,14 +165,14 @@ fn check_has_no_shards(disk: &dyn Disk, data_dir: &Path) -> Result<(), Failure> 
 
 /// Checks that this program knows the format and the feature level in the file at `path`.
 fn check_is_supported(identity: &NodeIdentity, path: &Path) -> Result<(), Failure> {
-    if !(FIRST_FORMAT_VERSION..=FORMAT_VERSION).contains(&identity.format_version) {
-        let age = if identity.format_version > FORMAT_VERSION {
+    if !(FIRST_DATA_FORMAT..=DATA_FORMAT).contains(&identity.format_version) {
+        let age = if identity.format_version > DATA_FORMAT {
             "a newer"
         } else {
             "an earlier, unreleased"
         };
         return Err(Failure::internal(format!(
-            "{} has format version {}, but this program supports format {FORMAT_VERSION}: the file \
+            "{} has format version {}, but this program supports format {DATA_FORMAT}: the file \
              was written by {age} version. Run the node with the version that wrote the file",
             path.display(),
             identity.format_version
@@ -209,7 +207,7 @@ fn is_unused(disk: &dyn Disk, data_dir: &Path, identity: &NodeIdentity) -> bool 
 /// Writes the identity atomically and durably.
 fn store(disk: &dyn Disk, data_dir: &Path, identity: &NodeIdentity) -> Result<(), Failure> {
     let identity = NodeIdentity {
-        format_version: FORMAT_VERSION,
+        format_version: DATA_FORMAT,
         ..identity.clone()
     };
     let written = replace_file(disk, &data_dir.join(FILE_NAME), &seal(&identity));
@@ -275,7 +273,7 @@ mod tests {
         let write = |bytes: &[u8]| std::fs::write(directory.path().join(FILE_NAME), bytes).unwrap();
         write(
             &NodeIdentity {
-                format_version: FORMAT_VERSION + 1,
+                format_version: DATA_FORMAT + 1,
                 ..Default::default()
             }
             .encode_to_vec(),

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use cirrus_client::Client;
 use cirrus_client::v1::{NodeStatus, StopNodeRequest};
+use cirrus_diagnosis::NodeReports;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::counted;
-use cirrus_server::NodeReports;
 use futures::future::{join_all, try_join_all};
 use serde_json::json;
 

@@ -24,7 +24,6 @@ use cirrus_client::Credentials;
 use cirrus_platform::ResourceLimits;
 use cirrus_proto::counted;
 use cirrus_proto::settings::too_many_shards;
-use cirrus_server::ServerConfig;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -43,6 +42,7 @@ use crate::arguments::{DevArgs, DevCommand, Format};
 use crate::dev_socket::{self, DevCluster, NodeReply, NodeRequest, SocketFile};
 use crate::failure::{CommandError, Outcome};
 use crate::output;
+use crate::server::Server;
 
 /// Number of lines to show from the end of a failed node's log.
 const LOG_LINES: usize = 10;
@@ -51,7 +51,7 @@ const LOG_LINES: usize = 10;
 const EXIT_WAIT: Duration = Duration::from_secs(3);
 
 /// Starts a cluster, says how to use it once it is ready, and runs it until a signal arrives.
-pub(crate) async fn run(mut arguments: DevArgs, format: Format) -> Outcome {
+pub(crate) async fn run(server: &dyn Server, mut arguments: DevArgs, format: Format) -> Outcome {
     match &arguments.command {
         Some(DevCommand::StartNode { node, data_dir }) => {
             let ready_timeout = Duration::from_millis(arguments.wait);
@@ -74,8 +74,8 @@ pub(crate) async fn run(mut arguments: DevArgs, format: Format) -> Outcome {
     }
 
     // The nodes log these, too, but only to their files.
-    for variable in ServerConfig::unknown_variables() {
-        output::explain(format!("warning: {variable}"));
+    for variable in server.unknown_variables() {
+        output::explain(format!("warning: {}", variable.problem));
     }
 
     let is_new = !arguments.data_dir.exists();

@@ -21,6 +21,7 @@ use super::{credentials, retry_forever};
 use crate::arguments::Global;
 use crate::commands::cluster::plan;
 use crate::failure::CommandError;
+use crate::server::Server;
 use crate::{first_certificates, output};
 
 /// Time limit for asking the cluster whether this node was removed. It is short, since the cluster
@@ -28,7 +29,12 @@ use crate::{first_certificates, output};
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Gives the pod's volume a certificate, unless it belongs to a node that has one.
-pub(super) async fn run(global: &Global, pod: &Pod, data_dir: &Path) -> Result<(), CommandError> {
+pub(super) async fn run(
+    server: &dyn Server,
+    global: &Global,
+    pod: &Pod,
+    data_dir: &Path,
+) -> Result<(), CommandError> {
     let files = Files::at(data_dir.join("tls"));
     let Some(secret) = global.target()?.credentials.clone() else {
         return Err(CommandError::local(
@@ -39,7 +45,7 @@ pub(super) async fn run(global: &Global, pod: &Pod, data_dir: &Path) -> Result<(
     let administrator = Tls::load(Files::at(&secret))?.certificate();
     let secret_cluster_id = administrator.as_ref().and_then(Certificate::cluster_id);
 
-    if let Some((cluster_id, node_id)) = cirrus_server::directory_owner(data_dir)? {
+    if let Some((cluster_id, node_id)) = server.directory_owner(data_dir)? {
         // Either the volume or the Secret may be the wrong one, so the node starts. Nodes of
         // different clusters refuse each other.
         if Some(cluster_id.as_str()) != secret_cluster_id {

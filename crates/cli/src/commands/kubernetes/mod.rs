@@ -31,8 +31,13 @@ use crate::arguments::{Global, KubernetesCommand};
 use crate::failure::{CommandError, Outcome};
 use crate::output;
 use crate::retry::retry_while;
+use crate::server::Server;
 
-pub(super) async fn run(global: &Global, command: KubernetesCommand) -> Outcome {
+pub(super) async fn run(
+    server: &dyn Server,
+    global: &Global,
+    command: KubernetesCommand,
+) -> Outcome {
     match command {
         KubernetesCommand::Credentials { name } => credentials::print(global, &name).await?,
         KubernetesCommand::Setup {
@@ -41,7 +46,7 @@ pub(super) async fn run(global: &Global, command: KubernetesCommand) -> Outcome 
             backups,
         } => setup::run(global, &name, &founders, &backups).await?,
         KubernetesCommand::Enroll { pod, data_dir } => {
-            enroll::run(global, &Pod::named(&pod)?, &data_dir).await?
+            enroll::run(server, global, &Pod::named(&pod)?, &data_dir).await?
         }
         KubernetesCommand::PreStop { pod, log } => {
             pre_stop::run(global, &Pod::named(&pod)?, &log).await?
@@ -50,7 +55,7 @@ pub(super) async fn run(global: &Global, command: KubernetesCommand) -> Outcome 
             name,
             replicas,
             config,
-        } => pre_upgrade::run(global, &name, replicas, config.as_deref()).await?,
+        } => pre_upgrade::run(server, global, &name, replicas, config.as_deref()).await?,
     }
     Ok(ExitCode::SUCCESS)
 }

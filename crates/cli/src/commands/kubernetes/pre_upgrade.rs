@@ -10,11 +10,8 @@ use cirrus_client::v1::{
     DrainNodeRequest, NodeState, NodeStatus, Plan, RemoveNodeRequest, StatusResponse,
 };
 use cirrus_client::{Client, ClientError};
-use cirrus_platform::ResourceLimits;
-use cirrus_proto::counted;
-use cirrus_proto::feature_level;
 use cirrus_proto::settings::REPLICATION_FACTOR;
-use cirrus_server::{Flags, ServerConfig};
+use cirrus_proto::{counted, feature_level};
 
 use super::credentials;
 use super::pod::Pod;
@@ -22,17 +19,18 @@ use crate::arguments::Global;
 use crate::commands::cluster::{plan, settings};
 use crate::failure::CommandError;
 use crate::output;
-use crate::target::DEFAULT_ENDPOINT;
+use crate::server::Server;
 
 /// Checks that this version can run the cluster with the new configuration, and drains the nodes
 /// whose pods go if the StatefulSet shrinks to `replicas` pods.
 pub(super) async fn run(
+    server: &dyn Server,
     global: &Global,
     name: &str,
     replicas: u64,
     config: Option<&Path>,
 ) -> Result<(), CommandError> {
-    check_config(config)?;
+    server.check_pod_config(config)?;
 
     let Cluster { client, status } = match Cluster::connect(global).await {
         Ok(cluster) => cluster,
@@ -62,19 +60,6 @@ pub(super) async fn run(
     }
 
     output::line("The upgrade can begin.")?;
-    Ok(())
-}
-
-/// Checks that a node of this version would accept the configuration.
-fn check_config(config: Option<&Path>) -> Result<(), CommandError> {
-    // These flags stand in for those that each pod adds.
-    let flags = Flags {
-        node_id: Some(1),
-        advertise: Some(DEFAULT_ENDPOINT.to_owned()),
-        ..Flags::default()
-    };
-    ServerConfig::from_layers(config, [], &flags, ResourceLimits::default())
-        .map_err(|error| CommandError::local(error.to_string()))?;
     Ok(())
 }
 

@@ -5,9 +5,9 @@ mod roll;
 
 use cirrus_client::Client;
 use cirrus_client::v1::NodeStatus;
+use cirrus_diagnosis::NodeReports;
 use cirrus_proto::feature_level;
 use cirrus_proto::json::array;
-use cirrus_server::NodeReports;
 use serde_json::{Value, json};
 
 use super::node_reports::ask_cluster;

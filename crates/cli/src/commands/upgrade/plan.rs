@@ -2,7 +2,7 @@
 
 use cirrus_client::Client;
 use cirrus_client::v1::{NodeDetails, NodeStatus, RestartNodeRequest, RestartNodeResponse};
-use cirrus_server::NodeReports;
+use cirrus_diagnosis::NodeReports;
 use futures::future::join_all;
 
 use crate::commands::node_reports::takes_orders;

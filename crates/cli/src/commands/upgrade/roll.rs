@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use cirrus_client::Client;
 use cirrus_client::v1::{NodeDetails, NodeStatus};
+use cirrus_diagnosis::NodeReports;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::{counted, feature_level};
-use cirrus_server::NodeReports;
 use serde_json::json;
 use tokio::time::Instant;
 

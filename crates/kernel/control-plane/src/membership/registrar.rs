@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_diagnosis::second_cluster_risk;
 use cirrus_platform::Disk;
 use cirrus_platform::tcp::is_loopback;
 use cirrus_proto::internal::v1::command::Kind;
@@ -299,15 +300,6 @@ pub fn check_may_start_alone(disk: &dyn Disk, data_dir: &Path) -> Result<(), Fai
         return Err(conflict(second_cluster_risk(identity.node_id)));
     }
     Ok(())
-}
-
-/// Tells the operator how to start a node that would found a cluster alone.
-pub(crate) fn second_cluster_risk(node_id: u64) -> String {
-    format!(
-        "node {node_id} would create a second cluster if it lost its disk. Restart node {node_id} \
-         with --node-id {node_id}, with the addresses of all nodes in --join, and without \
-         --expect. The node keeps its data (docs/operations/growing.md)"
-    )
 }
 
 /// Refuses a new node on another machine while a member advertises a loopback address. The new node

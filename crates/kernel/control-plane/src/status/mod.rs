@@ -3,7 +3,6 @@
 //! `readiness` says whether the node can serve, `survey` combines the answers of all nodes,
 //! `warnings` finds what is wrong in them, and `metrics` records that for alerts.
 
-pub(crate) mod majority;
 pub(crate) mod metrics;
 mod readiness;
 pub(crate) mod recent_metrics;

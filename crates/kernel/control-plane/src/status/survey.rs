@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use cirrus_diagnosis::NodeReports;
+use cirrus_diagnosis::majority::has_majority;
 use cirrus_proto::internal::v1::{GreetRequest, StoredLayout};
 use cirrus_proto::v1::{
     GetMetricsRequest, GetMetricsResponse, NodeStatus, ShardStatus, StatusResponse, StatusScope,
@@ -15,12 +17,10 @@ use cirrus_routing::{Answers, ClusterView, PeerClient, ask_all};
 use tokio::time::{Instant, timeout};
 
 use super::LocalStatus;
-use super::majority::has_majority;
 use super::warnings::{findings, has_hung_disk, notes};
 use crate::catalog_watcher::CatalogWatcher;
 use crate::health::Condition;
 use crate::planning::{Draft, NodeFacts, Observed, ShardFacts};
-use crate::stops::reports::NodeReports;
 
 /// How long to wait for a node. A client's deadline may be as short as two seconds, and its request
 /// must have time left to act on the answers.

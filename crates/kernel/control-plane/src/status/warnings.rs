@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cirrus_diagnosis::majority::{has_majority, voter_count};
+use cirrus_diagnosis::second_cluster_risk;
 use cirrus_proto::internal::v1::StoredLayout;
 use cirrus_proto::settings::{self, REPLACE_AFTER_SECONDS, REPLICATION_FACTOR};
 use cirrus_proto::v1::{HealthFinding, NodeState, NodeStatus, ShardStatus, StatusResponse};
 use cirrus_proto::{CATALOG_SHARD, feature_level};
 use cirrus_replication::DiskHealth;
 
-use super::majority::{has_majority, voter_count};
 use super::timer_warnings::timer_findings;
 use crate::health::Condition;
-use crate::membership::registrar::second_cluster_risk;
 use crate::wording::{named_nodes, named_shards};
 
 /// A node whose system clock differs by more than this from the median of all nodes' clocks uses a

@@ -9,10 +9,10 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_diagnosis::NodeReports;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_routing::ClusterView;
 
-use super::reports::NodeReports;
 use crate::status::LocalStatus;
 use crate::status::survey::Surveyor;
 

@@ -9,4 +9,3 @@
 
 pub(crate) mod lease;
 pub(crate) mod orders;
-pub(crate) mod reports;

@@ -2,12 +2,9 @@
 
 use std::path::Path;
 
+use cirrus_cli::{Format, Outcome, output, success_if};
 use cirrus_server::doctor::{Finding, examine};
 use serde_json::json;
-
-use crate::arguments::Format;
-use crate::failure::{Outcome, success_if};
-use crate::output;
 
 pub(super) fn run(format: Format, directory: &Path) -> Outcome {
     let mut findings = Vec::new();

@@ -6,8 +6,7 @@ use std::time::Duration;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::v1::{NodeDetails, NodeState, NodeStatus, ShardStatus, StatusResponse};
 
-use crate::membership::registrar::second_cluster_risk;
-use crate::status::majority::{has_majority, voter_count};
+use crate::majority::{has_majority, voter_count};
 
 /// A voter that needs longer than this to apply what the others have would hold up writes if
 /// another voter stopped. The number of entries does not tell, since a few may be very large.
@@ -17,6 +16,15 @@ const CATCH_UP_POLL: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(200)
 
 /// A shard with fewer voters can never spare one, so waiting would not help it.
 const VOTERS_MIN: usize = 3;
+
+/// Tells the operator how to start a node that would found a cluster alone.
+pub fn second_cluster_risk(node_id: u64) -> String {
+    format!(
+        "node {node_id} would create a second cluster if it lost its disk. Restart node {node_id} \
+         with --node-id {node_id}, with the addresses of all nodes in --join, and without \
+         --expect. The node keeps its data (docs/operations/growing.md)"
+    )
+}
 
 /// The cluster's nodes, with what each of them reports about itself.
 pub struct NodeReports {
@@ -66,7 +74,7 @@ impl NodeReports {
     }
 
     /// Takes newer answers, but keeps the indexes that the voters must reach.
-    pub(crate) fn update(&mut self, newer: NodeReports) {
+    pub fn update(&mut self, newer: NodeReports) {
         self.members = newer.members;
         self.answers = newer.answers;
 
@@ -97,7 +105,7 @@ impl NodeReports {
     ///
     /// # Errors
     /// The reasons why the node must not stop now, for people. There is at least one.
-    pub(crate) fn check_may_stop(&self, stopping_id: u64) -> Result<(), Vec<String>> {
+    pub fn check_may_stop(&self, stopping_id: u64) -> Result<(), Vec<String>> {
         let mut others = self.answers.keys().filter(|id| **id != stopping_id);
         if let Some(holder_id) = others.find(|id| self.holds_lease(**id)) {
             return Err(vec![format!(

@@ -5,6 +5,10 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use cirrus_cli::first_certificates::{self, ADMIN_DIRECTORY, UNATTENDED_LIFETIME_MS};
+use cirrus_cli::{
+    CommandError, EXIT_ERROR, Format, Outcome, ServeArgs, StopSignals, output, worker_threads,
+};
 use cirrus_proto::feature_level;
 use cirrus_server::{Flags, LogGuard, ServerConfig};
 use cirrus_tls::Files;
@@ -14,12 +18,7 @@ use serde_json::json;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;
 
-use super::signals::StopSignals;
-use crate::arguments::{Format, ServeArgs};
-use crate::failure::{CommandError, EXIT_ERROR, Outcome};
-use crate::first_certificates::{self, ADMIN_DIRECTORY, UNATTENDED_LIFETIME_MS};
-use crate::scheduling::worker_threads;
-use crate::{idle_polling, output};
+use crate::idle_polling;
 
 /// How long a node that has failed waits for standard error to take the reason.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
