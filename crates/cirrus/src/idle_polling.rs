@@ -11,7 +11,10 @@
 //!
 //! tokio runs a callback before it parks its thread. If polling is worthwhile, the callback wakes a
 //! task. tokio then runs the task, checks for events without blocking, and calls the callback
-//! again.
+//! again. With several threads, the others would try to steal that task, so they never poll.
+//!
+//! A longer window gains little, and adds latency if other processes are busy, since each yield
+//! gives them a time slice.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -8,7 +8,7 @@
 //! | `replication.heartbeat_ms` | `CIRRUS_REPLICATION_HEARTBEAT_MS` | `[replication]` `heartbeat_ms = 100` |
 //!
 //! An unknown key in the file is an error that names the key. An unknown `CIRRUS_*` variable only
-//! causes a warning, unless it could leave data unencrypted (docs/decisions/0134).
+//! causes a warning, unless it could leave data unencrypted.
 //!
 //! Each section of the file is a struct, which declares the keys with their explanations and
 //! defaults. If another crate uses a section as it is, the struct is in that crate, as [`Limits`]

@@ -10,7 +10,7 @@
 //! | `tally` | keeps the heaviest of any number of names, in bounded memory |
 //! | `scope` | lets Lua and SQLite find the monitor of the node for which they run |
 //! | `profile` | finds the lines of Lua at which a call spends its time |
-//! | `node_reports`, [`majority`] | judge from the nodes' answers whether one may stop, for nodes and the command line alike |
+//! | `node_reports`, [`majority`] | judge from the nodes' answers whether one may stop |
 //!
 //! Invariants:
 //! - No name is kept beyond its window or its activity.

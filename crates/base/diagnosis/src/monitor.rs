@@ -1,4 +1,6 @@
 //! One node's open windows and activities.
+//!
+//! A window counts every request. Sampling would miss the rare slow statement.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;

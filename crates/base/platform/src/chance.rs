@@ -1,9 +1,11 @@
-//! The random numbers that users' code draws
-//! ([decision 101](../../../../docs/decisions/0101-a-request-has-one-seed.md)).
+//! The random numbers that users' code draws.
 //!
 //! A request may run several times before it takes effect. If each run drew new numbers, an outcome
 //! that needs another run would be less likely than one that does not. So a request gets one
 //! [`Seed`], from which each run derives the same [`Generator`]s.
+//!
+//! The seed must not derive from the request id, which the client chooses. A request that is sent
+//! again has had no effect, and gets a new seed.
 
 use std::cell::Cell;
 use std::convert::Infallible;

@@ -1,4 +1,4 @@
-//! Stops reading from an HTTP/2 peer that does not read our replies (docs/decisions/0026).
+//! Stops reading from an HTTP/2 peer that does not read our replies.
 //!
 //! h2 answers an invalid frame with a reset, and queues resets without a bound (RUSTSEC-2024-0003).
 //! Its own defence limits the resets in a connection's whole life. But the late frames of cancelled

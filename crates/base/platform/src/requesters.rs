@@ -1,4 +1,4 @@
-//! Tells a task whether the clients for whom it works have disconnected (docs/decisions/0133).
+//! Tells a task whether the clients for whom it works have disconnected.
 //!
 //! TCP shows no difference between a client that has given up, and one that has only finished
 //! sending, as in `printf … | nc -N`. So a connection is probed only when its work has been

@@ -91,7 +91,7 @@ impl<T: 'static> Future for BlockingTask<T> {
 }
 
 /// Does the work of [`spawn_blocking`]. Tokio's code for a task is compiled again for each type of
-/// work and of result. With both in boxes, that code is compiled once (docs/decisions/0054).
+/// work and of result. With both in boxes, that code is compiled once.
 fn spawn_boxed(work: Box<dyn FnOnce() -> AnyResult + Send>) -> JoinHandle<AnyResult> {
     if let Some(next_delay) = DELAY.get() {
         let delay = next_delay();

@@ -4,6 +4,9 @@
 //! - `request.into()` gives the `kind` of a `Command` or a `Query`.
 //! - `kind.try_into()` gives the message in a `Reply`, a `QueryResult` or an `ExecuteResponse`. If
 //!   that has another type, it fails with INTERNAL.
+//!
+//! No trait ties a command to its reply: some commands have two kinds of replies, and a generic
+//! router would be compiled again for each request.
 
 use crate::Failure;
 use crate::internal::v1::reply;

@@ -61,7 +61,8 @@ impl Failure {
 
 impl Reason {
     /// Whether stored data can make the evaluation of a request fail for this reason, so that the
-    /// same request may succeed after somebody else's write.
+    /// same request may succeed after somebody else's write. Timeouts and kills do not count: they
+    /// say more about the machine, and are answered without waiting for a commit.
     pub fn depends_on_data(self) -> bool {
         matches!(
             self,

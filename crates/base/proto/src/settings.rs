@@ -251,7 +251,7 @@ impl StoredLayout {
     /// Returns the size above which a shard splits, in MiB; 0 if none does. It grows by `split_mib`
     /// with every [`SHARDS_PER_NODE`] data shards for each node, so that more data makes larger
     /// shards rather than many. Unless `split_mib` is set, shards may be larger until the data is
-    /// spread (docs/decisions/0179).
+    /// spread.
     pub fn split_mib(&self) -> u64 {
         // The catalog is no data shard.
         let data_shards = self.shards.len().saturating_sub(1);

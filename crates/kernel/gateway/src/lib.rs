@@ -35,6 +35,7 @@
 //!   enabled spans.
 //!
 //! Next stop on a request's path: `cirrus-routing`, which finds the shard's leader.
+//! docs/internals/requests.md explains the design of both.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 // The future of an operation contains the futures of all layers below it. Such deeply nested types
 // exceed the default limit.

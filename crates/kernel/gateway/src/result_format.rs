@@ -1,7 +1,10 @@
-//! The formats in which a client can get a call's result (docs/decisions/0137).
+//! The formats in which a client can get a call's result.
 //!
 //! Shards know two formats: a typed value if a request has `typed_result`, and otherwise Tokyo
 //! Tyrant's text. The gateway makes the default format from the typed value.
+//!
+//! A result is never sent in both formats, since a large one would then exceed the 4 MiB that
+//! gRPC's libraries accept by default.
 
 use cirrus_proto::json::to_json;
 use cirrus_proto::v1::lua_value::Kind;

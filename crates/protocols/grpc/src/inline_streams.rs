@@ -1,9 +1,10 @@
-//! Serves the single-key requests of a busy connection in the connection's own task
-//! (docs/decisions/0161).
+//! Serves the single-key requests of a busy connection in the connection's own task.
 //!
 //! hyper gives each stream a task. With several worker threads, the tasks of one connection then
 //! contend for h2's lock, and each reply wakes the connection for a write of its own. For a get or
 //! a put, that costs as much as the request itself.
+//!
+//! A node with one worker thread never does this, so only the tests with real nodes cover it.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;

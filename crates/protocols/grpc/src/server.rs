@@ -1,5 +1,7 @@
-//! Serves HTTP/2 connections, and passes their requests straight to the dispatcher
-//! (docs/decisions/0069).
+//! Serves HTTP/2 connections, and passes their requests straight to the dispatcher.
+//!
+//! tonic's server would clone and box the whole service for each request, and start a timer beside
+//! the gateway's. h2 is costly too, but it is what withstands hostile clients.
 
 use std::convert::Infallible;
 use std::future::poll_fn;

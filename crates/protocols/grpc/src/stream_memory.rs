@@ -1,4 +1,4 @@
-//! Bounds the memory that the HTTP/2 streams of all connections take (docs/decisions/0026).
+//! Bounds the memory that the HTTP/2 streams of all connections take.
 //!
 //! The limits on running requests do not cover a stream that waits for its request's body, or for
 //! the client's flow-control window. Nor can such a stream be refused, since the refusal would

@@ -1,6 +1,8 @@
 //! gRPC-Web: the methods of `cirrus.v1` over HTTP/1.1, for browsers. It differs from gRPC in one
 //! thing: the trailers are the last frame of the body
 //! (<https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-WEB.md>).
+//!
+//! Unlike Connect, it shares gRPC's frames and errors. Connect's JSON would have keys in base64.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! The console's files (docs/decisions/0078). They are open to all, since they contain no data: the
-//! page is a client like any other.
+//! The console's files. They are open to all, since they contain no data: the page is a client like
+//! any other.
 
 use axum::Router;
 use axum::extract::connect_info::ConnectInfo;

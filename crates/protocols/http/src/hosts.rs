@@ -6,6 +6,10 @@
 //! rebinding). In that case, the browser believes that the page comes from the node, and only the
 //! header `Host` shows that the name is not one of the node's. The GET of an image, a frame or a
 //! link has no `Origin`, and only `Sec-Fetch-Site` shows where it comes from.
+//!
+//! No content type or special header can be required instead, since SPHiveDB's clients send
+//! neither. The list of origins has no `*`, which would open a cluster without accounts to every
+//! page that its operator visits.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 

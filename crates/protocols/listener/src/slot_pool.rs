@@ -1,5 +1,5 @@
 //! Shares the node's slots for clients among its ports, so that an unused port keeps few of them
-//! from the others (docs/decisions/0181).
+//! from the others.
 
 use std::sync::Arc;
 

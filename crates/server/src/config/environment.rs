@@ -1,4 +1,8 @@
 //! Reads the layer of the configuration that comes from `CIRRUS_*` variables.
+//!
+//! An unknown variable is no error: other programs use the prefix, too, and a node that goes back
+//! to the previous version would fail on a newer setting. Only a node without data refuses a
+//! misspelled setting for encryption, which cannot be switched on after a cluster's first start.
 
 use std::fmt;
 

@@ -1,5 +1,4 @@
-//! Keeps the connections of all ports within the node's budget of file descriptors
-//! (docs/decisions/0097).
+//! Keeps the connections of all ports within the node's budget of file descriptors.
 
 mod budget;
 

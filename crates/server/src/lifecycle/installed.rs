@@ -1,5 +1,5 @@
 //! The program that is installed where this node was started from, which may be another version by
-//! now (docs/decisions/0164).
+//! now.
 
 use std::ffi::OsString;
 use std::io;

@@ -1,5 +1,4 @@
-//! Starts the node again: after users' code was aborted in it (docs/decisions/0090), or on an
-//! operator's request (docs/decisions/0164).
+//! Starts the node again: after users' code was aborted in it, or on an operator's request.
 //!
 //! The process replaces its own program. It keeps its id, so the node comes back with or without a
 //! process manager.

@@ -1,5 +1,5 @@
-//! Stops a node in steps, each with a time limit (docs/decisions/0099). Each part of the node keeps
-//! working until the step that stops it:
+//! Stops a node in steps, each with a time limit. Each part of the node keeps working until the
+//! step that stops it:
 //!
 //! | step | effect for clients |
 //! | --- | --- |

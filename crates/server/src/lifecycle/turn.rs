@@ -1,5 +1,5 @@
-//! Waits until the node has a reason to stop, and until it is its turn (docs/decisions/0163). The
-//! node serves as usual meanwhile.
+//! Waits until the node has a reason to stop, and until it is its turn. The node serves as usual
+//! meanwhile.
 
 use std::pin::pin;
 use std::time::Duration;

@@ -227,7 +227,7 @@ type ResponseStream = RequestReceiver<Streaming<RequestBatch>, StreamHandler>;
 /// Implements a method of [`Node`] with the inherent method of the same name.
 ///
 /// `async_trait` would box the future under the bound `'s: 'f`, where the compiler needs seconds to
-/// prove it `Send` (docs/decisions/0054). An inner function does not inherit that bound.
+/// prove it `Send`. An inner function does not inherit that bound.
 macro_rules! delegate {
     ($method:ident, $request:ty, $response:ty) => {
         fn $method<'s: 'f, 'f>(

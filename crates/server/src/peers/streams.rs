@@ -1,4 +1,4 @@
-//! Serves the streams on which other nodes send their requests in batches (docs/decisions/0113).
+//! Serves the streams on which other nodes send their requests in batches.
 
 use std::time::Duration;
 

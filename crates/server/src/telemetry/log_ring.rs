@@ -1,4 +1,4 @@
-//! Keeps the latest lines of the log in memory, for debug bundles (docs/decisions/0131).
+//! Keeps the latest lines of the log in memory, for debug bundles.
 //!
 //! Lines are redacted before they are kept. What remains is the message of Cirrus's own lines,
 //! their numbers, and the texts of listed fields. So whatever may contain a secret or users' data

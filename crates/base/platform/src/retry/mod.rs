@@ -1,4 +1,4 @@
-//! Says how long to pause after a failed attempt, and when to give up (docs/decisions/0092).
+//! Says how long to pause after a failed attempt, and when to give up.
 //!
 //! A [`RetryPolicy`] is usually a constant. Each loop starts its own [`Retries`] from it:
 //!
@@ -25,6 +25,9 @@
 //! | linear, 10 ms | 10 | 20 | 30 | 40 | 50 |
 //! | exponential, 10 to 100 ms | 10 | 20 | 40 | 80 | 100 |
 //! | the same with jitter | 5 to 10 | 10 to 20 | 20 to 40 | 40 to 80 | 50 to 100 |
+//!
+//! The crate `backon` does not fit: it has no deadline that includes the attempts, and it repeats a
+//! closure, whereas most loops here keep state between attempts.
 
 mod budget;
 mod cooldown;

@@ -1,5 +1,5 @@
 //! The body of a gRPC request or answer that has exactly one message. Clients and nodes handle
-//! these without tonic, whose decoder and encoder are made for streams (docs/decisions/0069).
+//! these without tonic, whose decoder and encoder are made for streams.
 //!
 //! Source: "gRPC over HTTP/2", Length-Prefixed-Message.
 //!

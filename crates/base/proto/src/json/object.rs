@@ -1,4 +1,8 @@
-//! Builds JSON objects from the fields of structs (docs/decisions/0150).
+//! Builds JSON objects from the fields of structs.
+//!
+//! Scripts depend on the output, so a renamed field must keep its old name in the list. Protobuf's
+//! JSON mapping and `Serialize` would show every field, and the former writes 64-bit numbers as
+//! strings and all bytes as base64.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Drains the connections of all protocols when the node stops (docs/decisions/0099).
+//! Drains the connections of all protocols when the node stops.
 //!
 //! Invariant: every request that has taken effect gets its reply, and every other one is either not
 //! read or refused.

@@ -10,6 +10,9 @@
 //!   run again to produce it. Above that, answers are dropped ([`ConnectionAnswers::dropped`]).
 //!
 //! Small answers are never dropped. The limit on open requests per connection is enough for them.
+//!
+//! A read cannot reserve room beforehand, since its answer's size is unknown. Smaller HTTP/2
+//! windows would not help, since the whole answer is in memory anyway.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,5 +1,8 @@
-//! Limits the memory of complete requests, by their decoded size
-//! ([decision 144](../../../../../docs/decisions/0144-a-request-holds-one-permit.md)).
+//! Limits the memory of complete requests, by their decoded size.
+//!
+//! Nested lists take many times their encoded size. The permit counts one copy. Forwarding a
+//! request or running a live query makes further ones, so the real memory can be a small multiple
+//! of the budget.
 
 use std::fmt;
 use std::sync::{Arc, Weak};

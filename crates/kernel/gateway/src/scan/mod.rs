@@ -2,6 +2,9 @@
 //!
 //! A task reads the next page while the client takes the last one, but not more. A slow client
 //! therefore slows down the scan, and the scan ends if the client disconnects.
+//!
+//! Each shard is asked by itself, since each needs its own read barrier, rights and check for
+//! splits. The stream between two nodes already joins these requests.
 
 mod merge;
 

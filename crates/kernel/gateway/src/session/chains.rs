@@ -1,5 +1,5 @@
 //! Sends several changes to a shard at once, as a chain, so that they share their commits. The
-//! shard runs each only after the one before it has succeeded (docs/decisions/0159).
+//! shard runs each only after the one before it has succeeded.
 
 use cirrus_kv::sessions::is_out_of_order;
 use cirrus_platform::requesters;

@@ -1,4 +1,4 @@
-//! Carries one node's requests to another in batches, on one stream (docs/decisions/0113).
+//! Carries one node's requests to another in batches, on one stream.
 //!
 //! A gRPC call of its own costs both nodes more than most requests do. On the stream, all requests
 //! that are ready share one message, and so do all responses. They are matched by id, in any order,

@@ -1,5 +1,4 @@
-//! Refuses clients' requests that would not be answered in time, before they cost much
-//! ([decision 98](../../../../../docs/decisions/0098-overload-is-shed-by-the-expected-wait.md)).
+//! Refuses clients' requests that would not be answered in time, before they cost much.
 //!
 //! A request counts from here until its answer, so it does not matter where its queue stands: in
 //! the runtime, on the way to the leader, in the shard's mailbox, or before a pool of threads. A

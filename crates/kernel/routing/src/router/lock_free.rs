@@ -1,5 +1,4 @@
-//! Answers a request that only reads, but needs several shards, without locks or log entries
-//! ([decision 117](../../../../../docs/decisions/0117-reads-across-shards-take-no-locks.md)).
+//! Answers a request that only reads, but needs several shards, without locks or log entries.
 //!
 //! ```text
 //! other shards   ── Fetch ──┐                       ┌── Validate ──┐

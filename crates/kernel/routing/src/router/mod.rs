@@ -12,8 +12,7 @@
 //! | `catalog` | asks and changes the catalog, and makes all shards require a change |
 //!
 //! All rare or slow branches return boxed futures. Every request's future is as large as its
-//! largest branch, and an `async fn` is compiled again in each crate that awaits it
-//! (docs/decisions/0054).
+//! largest branch, and an `async fn` is compiled again in each crate that awaits it.
 
 mod catalog;
 mod fetch_budget;

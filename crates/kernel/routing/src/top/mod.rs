@@ -1,4 +1,7 @@
 //! Serves `cirrus top`: has all nodes count for a while, and kills what they have listed.
+//!
+//! `KillCall` kills the same activities, but accepts only the id of a call, since it needs the
+//! right `upload` instead of `cluster`.
 
 mod id;
 mod merge;

@@ -1,7 +1,11 @@
-//! Serves calls that use gzip (docs/decisions/0129).
+//! Serves calls that use gzip.
 //!
 //! Compression is a layer around a method, which only sees plain messages. All its work runs on the
-//! gateway's threads for parsing, at the caller's cost. Only health checks are an exception.
+//! gateway's threads for parsing, at the caller's cost. Only health checks are an exception, so
+//! that they never wait behind strangers' work.
+//!
+//! Only a client that compresses gets compressed answers, since most libraries always announce that
+//! they accept gzip. A message with several gzip members is refused.
 //!
 //! Source: "gRPC Compression" (<https://github.com/grpc/grpc/blob/master/doc/compression.md>).
 
