@@ -1,9 +1,13 @@
-//! A client of Redis's protocol, for `cirrus import redis`, the benchmark and the tests
-//! (docs/decisions/0093).
+//! A client of Redis's protocol, for `cirrus import redis`, the benchmark and the tests.
 //!
 //! It hides nothing. A [`Connection`] sends any bytes, and returns each [`Reply`] as it has
 //! arrived, in RESP2 or RESP3. Errors and pushes are replies, too. Connecting, TLS, logging in,
 //! timeouts and retries are left to the caller.
+//!
+//! The crate `redis` would not do: it merges RESP2's two nulls, parses doubles, sends only
+//! well-formed commands, and does not limit a reply's length. This client shares the node's codec,
+//! so only tests with a real Redis or other clients find a mistake that it makes in both
+//! directions.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod connection;

@@ -1,5 +1,4 @@
-//! memcached's text and meta protocols, as a codec on the gateway
-//! ([decision 81](../../../../docs/decisions/0081-memcached-items-are-keys.md)).
+//! memcached's text and meta protocols, as a codec on the gateway.
 //!
 //! ```text
 //! socket: a line ─► request: what it asks ─► connection ─► store: the gateway, with retries ─► reply ─► socket

@@ -10,7 +10,8 @@ use std::{env, fs};
 use patching::{PATCHES, apply, patch_files};
 
 /// SQLite's compile-time options. They decide which statements a node accepts, so
-/// docs/sql/compatibility.md must follow a change.
+/// docs/sql/compatibility.md must follow a change. Compare them with those of `libsqlite3-sys` when
+/// you upgrade that crate.
 const OPTIONS: &[&str] = &[
     // What `libsqlite3-sys` sets, and `rusqlite` may therefore rely on.
     "SQLITE_CORE",

@@ -107,7 +107,7 @@ pub fn note_erasure(transaction: &mut Transaction<'_>) -> Result<(), Failure> {
 }
 
 /// Like [`note_erasure`], for users with these slots. If no archive's newest copy has ever had
-/// these slots, those copies stay in use (decision 183).
+/// these slots, those copies stay in use.
 pub fn note_erasure_in(slots: &[u32], transaction: &mut Transaction<'_>) -> Result<(), Failure> {
     let mut earliest_ms = None;
     for log in read_archives(transaction)?.logs {

@@ -1,4 +1,4 @@
-//! The marks by which a backfill recognises the users whom it has called (docs/decisions/0174).
+//! The marks by which a backfill recognises the users whom it has called.
 //!
 //! A mark is stored like that of an import, so splits, deletions, erasures and restores treat it as
 //! its user's data. Its expiry is never reached, and only groups a backfill's marks in their index.

@@ -4,8 +4,8 @@
 //! shard's slots are the *leftovers*. They are hidden at once. Both shards keep the sessions, the
 //! revision and the clock, so request ids, versions and expiry go on as before.
 //!
-//! One later entry gives up all leftovers, and each replica then drops them by itself
-//! (docs/decisions/0184). So a reader may meet any part of them, and nothing may write new ones.
+//! One later entry gives up all leftovers, and each replica then drops them by itself. So a reader
+//! may meet any part of them, and nothing may write new ones.
 
 use std::borrow::Cow;
 use std::ops::ControlFlow;

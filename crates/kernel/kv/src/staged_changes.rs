@@ -1,5 +1,4 @@
-//! Changes to one user's collections that are too large for a log entry
-//! ([decision 125](../../../../docs/decisions/0125-large-commands-are-staged.md)).
+//! Changes to one user's collections that are too large for a log entry.
 //!
 //! Such a change runs on a snapshot, and copies each page on its first write. The copies have
 //! numbers above the collection's `last_page`, so they can be stored in many commands while

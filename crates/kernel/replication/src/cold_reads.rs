@@ -1,5 +1,4 @@
-//! Lets a read outside the executor find out what it needs from the disk, without waiting for it
-//! ([decision 158](../../../../docs/decisions/0158-reads-stay-out-of-the-log.md)).
+//! Lets a read outside the executor find out what it needs from the disk, without waiting for it.
 
 use std::cell::RefCell;
 use std::time::Duration;

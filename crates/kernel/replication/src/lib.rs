@@ -29,6 +29,8 @@
 //! - openraft's own types are never sent to other nodes or stored on disk: `convert` translates
 //!   them.
 //!
+//! docs/internals/replication.md explains the design.
+//!
 //! Next, read `cirrus-evaluator`, which this crate calls through the trait [`Evaluator`], and then
 //! `cirrus-storage`.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]

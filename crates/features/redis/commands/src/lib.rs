@@ -1,5 +1,4 @@
-//! Redis's commands, evaluated on a [`Transaction`](cirrus_kv::Transaction)
-//! ([decision 82](../../../../../docs/decisions/0082-collections-are-trees-of-sealed-pages.md)).
+//! Redis's commands, evaluated on a [`Transaction`](cirrus_kv::Transaction).
 //!
 //! ```text
 //! request      ─► Runner: units, watches ─► table: the command's row ─► commands/* ─► Context: keys, rights, work ─► Transaction

@@ -1,11 +1,13 @@
-//! Counts keys for Redis's DBSIZE and INFO
-//! ([decision 126](../../../../../docs/decisions/0126-time-and-counts-come-from-the-leader.md)).
+//! Counts keys for Redis's DBSIZE and INFO.
 //!
 //! A few keys are simply read. For more, the leader keeps its tally together with the snapshot that
 //! it has counted. The next request finds in the log which keys were written since, and compares
 //! only those with a new snapshot.
 //!
 //! Invariant: a baseline is exact for its snapshot, so dropping one only costs a scan.
+//!
+//! The sums for quotas cannot serve here: they are estimates, and a DBSIZE after a write must be
+//! exact.
 
 use std::sync::Arc;
 use std::time::Duration;

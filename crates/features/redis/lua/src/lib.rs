@@ -12,7 +12,7 @@
 //!
 //! Invariants:
 //! - Scripts share nothing: all globals are read-only, and a library runs again for each call that
-//!   could change what it has made (docs/decisions/0118).
+//!   could change what it has made.
 //! - Callers with different rights never use the same heap.
 //! - As in Redis, a script's writes before its error stay. Those of a script that exceeds a limit
 //!   do not.

@@ -1,7 +1,7 @@
 //! What connections need from their node.
 //!
-//! The methods box their futures by hand, since `async_trait` is slow to compile here
-//! (docs/decisions/0054).
+//! The methods box their futures by hand, since `async_trait` adds bounds between lifetimes, under
+//! which the compiler does not cache its proofs of `Send` and becomes very slow.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,4 @@
-//! RESP2 and RESP3, as a codec on the gateway
-//! ([decision 83](../../../../../docs/decisions/0083-a-redis-connection-belongs-to-its-node.md)).
+//! RESP2 and RESP3, as a codec on the gateway.
 //!
 //! ```text
 //! socket ─► connection ─┬─► pipeline ─► lanes: one request for many connections ─► Backend ─► the shard's leader

@@ -1,4 +1,4 @@
-//! Carries requests between the nodes' services for Redis's clients (docs/decisions/0127).
+//! Carries requests between the nodes' services for Redis's clients.
 //!
 //! Clients wait for these requests, so a node that has failed to answer one counts as absent, and
 //! most requests leave it out until a task in the background has reached it again.
@@ -103,8 +103,8 @@ impl RedisPeers {
         }
     }
 
-    /// Fetches a part of a large reply, or closes it, on the node that holds the reply
-    /// (docs/decisions/0125). No other node can answer, so the holder never counts as absent.
+    /// Fetches a part of a large reply, or closes it, on the node that holds the reply. No other
+    /// node can answer, so the holder never counts as absent.
     ///
     /// # Errors
     /// The holder's own; NO_LEADER or NOT_READY if it is not reached, so that the request is

@@ -1,5 +1,9 @@
 //! Makes the nodes one Redis. Each keeps its own connections, and a command that concerns those of
-//! all nodes asks the others on behalf of its caller (docs/decisions/0127).
+//! all nodes asks the others on behalf of its caller.
+//!
+//! A node that refuses connections may still have its state, since a firewall refuses in the same
+//! way. Whoever may subscribe in one database sees the channel names of those who listen to all
+//! databases.
 
 use std::sync::Arc;
 use std::time::Duration;

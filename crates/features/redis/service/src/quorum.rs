@@ -1,4 +1,7 @@
 //! Sends the clients of a node without a quorum elsewhere.
+//!
+//! Readiness would be too strict for this: one shard without a leader would take all nodes out of
+//! the load balancer.
 
 use std::time::Duration;
 

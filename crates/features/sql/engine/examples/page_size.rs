@@ -1,5 +1,4 @@
-//! Measures the cost of different page sizes for docs/decisions/0018: bytes stored and replicated,
-//! and time.
+//! Measures the cost of different page sizes: bytes stored and replicated, and time.
 //!
 //! `cargo run --release -p cirrus-sql --example page_size`
 

@@ -1,11 +1,14 @@
 //! One-shot transactions: those of a client's connection that arrive whole, and so need neither a
-//! lock nor a private copy. They run where `Execute` runs, on its connection
-//! ([decision 119](../../../../../docs/decisions/0119-one-shot-transactions-run-in-the-executor.md)).
+//! lock nor a private copy. They run where `Execute` runs, on its connection.
 //!
 //! The law: a one-shot transaction either is declined and has no effect, or has the results, the
 //! failure, the connection's state and the rows that its statements would have had on a
 //! [`PrivateCopy`](crate::PrivateCopy). Both run them with [`ConnectionState`], and whatever else
 //! could differ is declined.
+//!
+//! A declined statement goes on to a private copy with the same request id. A declined batch runs
+//! step by step under other ids, so its refusal is stored: no late attempt can then commit it
+//! again.
 
 use cirrus_proto::Failure;
 use cirrus_proto::v1::SqlConnection;

@@ -1,6 +1,5 @@
 //! Lets slow SQL yield to other commands. Its statements then run on a snapshot, and the command is
-//! evaluated again with their outcomes
-//! ([decision 65](../../../../../docs/decisions/0065-slow-commands-yield.md)).
+//! evaluated again with their outcomes.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,7 +2,7 @@
 //!
 //! | module | what it does |
 //! | --- | --- |
-//! | `operations`, `dialects` | the methods of `cirrus.v1`, and the operations of libSQL and SPHiveDB |
+//! | `operations`, `dialects` | the operations of `cirrus.v1`, libSQL and SPHiveDB |
 //! | `streams` | exports, imports, streamed results, and queries over all users |
 //! | `databases` | imports, removes and lists databases, in several steps or shards |
 //! | `schemas`, `rollouts` | store a schema's version, and take it to all its databases |

@@ -1,5 +1,4 @@
-//! SQLite's C library, with the patches that let a statement be stopped anywhere
-//! (docs/decisions/0084).
+//! SQLite's C library, with the patches that let a statement be stopped anywhere.
 //!
 //! The build script applies the files in `patches/`, in the order of their names, to the source
 //! that `libsqlite3-sys` ships. Each file begins with its reason. A crate that uses `rusqlite` must

@@ -1,5 +1,4 @@
-//! Describes and evaluates the deletion of a range, one bounded step at a time
-//! (docs/decisions/0139).
+//! Describes and evaluates the deletion of a range, one bounded step at a time.
 //!
 //! The steps visit the shards in the order of their slots. A step depends only on its request, so a
 //! repeated request reaches the same slot, and gets the stored reply.

@@ -96,9 +96,8 @@ pub struct Properties {
     /// Whether it waits for locks, and may use other shards. The cluster's maintenance does
     /// neither.
     pub isolated: bool,
-    /// Whether a refusal that depends on the data is stored under the request id
-    /// (docs/decisions/0138). All senders of the command, also in the previous version, must
-    /// understand a failure as a reply.
+    /// Whether a refusal that depends on the data is stored under the request id. All senders of
+    /// the command, also in the previous version, must understand a failure as a reply.
     pub stores_refusals: bool,
     /// The index that the node's replica of the catalog must reach before the command goes to its
     /// shard.

@@ -1,5 +1,4 @@
-//! Keeps the sessions of one batch decoded, and writes each of them once, at the batch's end
-//! ([decision 112](../../../../../docs/decisions/0112-a-session-is-written-once-for-a-batch.md)).
+//! Keeps the sessions of one batch decoded, and writes each of them once, at the batch's end.
 //!
 //! Three puts of the clients `c` and `d` become this proposal:
 //!
@@ -13,6 +12,9 @@
 //!
 //! Replicas apply a proposal as a whole, so a request's effects are never there without its id.
 //! Only a restore can end between two commands of one proposal, and it uses [`effects_after`].
+//!
+//! Sessions do not stay decoded between batches, since sweeps, restores and failed proposals would
+//! all have to invalidate them.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

@@ -1,4 +1,4 @@
-//! Keeps requests in order that are sent without waiting for each other (docs/decisions/0159).
+//! Keeps requests in order that are sent without waiting for each other.
 //!
 //! A **chain** is a run of consecutive sequences that all acknowledge the sequences below the
 //! first. Each later request of a chain is evaluated only if the session has a successful reply to

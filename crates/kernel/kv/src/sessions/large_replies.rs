@@ -4,7 +4,7 @@
 //! lists each user's large replies, and drops the oldest ones to make room. Their sessions still
 //! know that the requests have run, so a retry fails with `REQUEST_ID_EXPIRED` and never runs
 //! again. Refusing new requests instead would shut out a user whose clients are too short-lived to
-//! acknowledge anything.
+//! acknowledge anything. So would counting these replies towards the user's quota.
 //!
 //! | key in `TABLE_SESSIONS` | value |
 //! | --- | --- |

@@ -62,8 +62,8 @@
 //! removed. They do not check a stored session's contents, since damaged data must not cause a
 //! panic.
 //!
-//! A refusal that depends on the data is remembered, too, as a `Reply` with a `CommandFailure`
-//! (docs/decisions/0138). After any other failure, the command may be evaluated again.
+//! A refusal that depends on the data is remembered, too, as a `Reply` with a `CommandFailure`.
+//! After any other failure, the command may be evaluated again.
 //!
 //! **A repeated reply may depend on a proposal that is still in flight**: send it only after
 //! everything that the transaction read is committed.

@@ -1,5 +1,4 @@
-//! Keeps a shard from giving out versions again after a part of its history is lost
-//! ([decision 60](../../../../../docs/decisions/0060-a-new-history-reuses-no-numbers.md)).
+//! Keeps a shard from giving out versions again after a part of its history is lost.
 //!
 //! Nobody knows how far the lost writes have counted. But no shard writes `VERSIONS_PER_MS` values
 //! in each millisecond, so no revision gets ahead of the time multiplied by that number. The new

@@ -1,5 +1,4 @@
-//! Fetches what a batch of messages needs from its sender's shard
-//! ([decision 185](../../../../../docs/decisions/0185-messages-travel-in-batches.md)).
+//! Fetches what a batch of messages needs from its sender's shard.
 //!
 //! To read an entry of another shard is to ask for it. So the first run of a batch asks for the
 //! queues, the second one for their messages, and the third one delivers these.

@@ -1,5 +1,4 @@
-//! Timers and messages: calls that a procedure stores, and that the shard's leader makes later
-//! ([decision 74](../../../../../docs/decisions/0074-timers-and-messages.md)).
+//! Timers and messages: calls that a procedure stores, and that the shard's leader makes later.
 //!
 //! Both belong to the user whose call stored them, and are that user's data.
 //! [`crate::tables::timer_keys`] has their keys.

@@ -1,5 +1,4 @@
-//! How the clocks of a transaction's shards relate
-//! ([decision 101](../../../../../docs/decisions/0101-a-request-has-one-seed.md)).
+//! How the clocks of a transaction's shards relate.
 //!
 //! Invariant: a run that reads the time sees no data from a later time, and leaves none in a shard
 //! whose time stays earlier. Usually the shards ensure that by following each other's clocks. But

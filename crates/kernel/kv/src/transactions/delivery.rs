@@ -1,5 +1,4 @@
-//! The view through which one message of a batch is delivered
-//! ([decision 185](../../../../../docs/decisions/0185-messages-travel-in-batches.md)).
+//! The view through which one message of a batch is delivered.
 //!
 //! Each delivery is a transaction nested in that of its batch, with limits and a seed of its own.
 //!

@@ -1,5 +1,4 @@
-//! Skips the first run of a request if it is known what that would miss in other shards
-//! ([decision 116](../../../../../docs/decisions/0116-releases-ride-along.md)).
+//! Skips the first run of a request if it is known what that would miss in other shards.
 //!
 //! A call names its users, but not the entries that it uses. Those are learned from earlier calls:
 //!

@@ -1,6 +1,5 @@
 //! What a read across shards has fetched without locks, and how it finds out whether that is still
-//! current
-//! ([decision 117](../../../../../docs/decisions/0117-reads-across-shards-take-no-locks.md)).
+//! current.
 //!
 //! Invariant: an entry that is applied after a Fetch has begun, and that changes anything in its
 //! answer, makes the next Validate fail. Values are not compared, since a key that was created and

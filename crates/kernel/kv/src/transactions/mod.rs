@@ -1,5 +1,4 @@
-//! What a shard stores and checks for transactions across shards
-//! ([decision 73](../../../../../docs/decisions/0073-transactions-across-shards.md)).
+//! What a shard stores and checks for transactions across shards.
 //!
 //! ```text
 //! home                                                          another shard

@@ -1,5 +1,4 @@
-//! Brings a transaction to an end whose runs keep missing other data
-//! ([decision 101](../../../../../docs/decisions/0101-a-request-has-one-seed.md)).
+//! Brings a transaction to an end whose runs keep missing other data.
 //!
 //! All runs have the same seed, and what is locked does not change. So a run gets further than the
 //! one before it, unless its keys depend on the home shard's data or on the time. If it does not,

@@ -1,6 +1,5 @@
 //! Divides a scan of all users' keys among the shards, so that what it fetches depends on what it
-//! visits, and not on their number
-//! ([decision 182](../../../../../docs/decisions/0182-limits-follow-the-request.md)).
+//! visits, and not on their number.
 //!
 //! At first, each shard sends its *share* of one page, and says at which key it has stopped. A run
 //! gets as far as the nearest of these boundaries. If it wants more, the nearer half of the shards

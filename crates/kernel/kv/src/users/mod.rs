@@ -1,4 +1,4 @@
-//! Works on one user at the cost of that user's size (docs/decisions/0140).
+//! Works on one user at the cost of that user's size.
 
 mod deletion;
 mod listing;

@@ -3,6 +3,9 @@
 //!
 //! Each node judges only itself (`slowness`), and reports the verdict in its pings. So all nodes
 //! agree about who is slow, and a slow leader hands over without asking anybody.
+//!
+//! A slow node keeps its replicas: a slow follower does little harm, and copying its data would
+//! load the healthy nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};

@@ -1,4 +1,4 @@
-//! What the parts of a replica share about its slots and its splits (docs/decisions/0046).
+//! What the parts of a replica share about its slots and its splits.
 
 use std::io;
 use std::sync::Arc;

@@ -1,5 +1,4 @@
-//! Abandons a replica whose node has no room for both its old state and the snapshot that it needs
-//! (docs/decisions/0180).
+//! Abandons a replica whose node has no room for both its old state and the snapshot that it needs.
 //!
 //! The replica counts as lost from then on, and is replaced like any other lost one:
 //!

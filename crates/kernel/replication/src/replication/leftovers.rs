@@ -1,5 +1,5 @@
-//! Drops the leftovers of splits from this node's replicas, once their logs have given them up
-//! (docs/decisions/0184). It does not involve their groups, so a sleeping shard sleeps on.
+//! Drops the leftovers of splits from this node's replicas, once their logs have given them up. It
+//! does not involve their groups, so a sleeping shard sleeps on.
 //!
 //! The replicas take turns. Both shards of a split begin with the same files, and a file frees its
 //! space only when both have rewritten it.

@@ -1,4 +1,4 @@
-//! Rebuilds the damaged state of a replica from that of its leader (docs/decisions/0096).
+//! Rebuilds the damaged state of a replica from that of its leader.
 //!
 //! The replica keeps its id, its vote and its log, so to Raft, a rebuild is only a restart:
 //!

@@ -1,6 +1,5 @@
 //! The applied state as one run of a command reads it. This decides what happens if a read needs
-//! the disk
-//! ([decision 157](../../../../../docs/decisions/0157-the-executor-does-not-wait-for-the-disk.md)):
+//! the disk:
 //!
 //! ```text
 //!                              on a shared thread              on the shard's own thread

@@ -1,5 +1,4 @@
-//! What a damaged block means for a replica's leadership and for its requests
-//! (docs/decisions/0096).
+//! What a damaged block means for a replica's leadership and for its requests.
 
 use std::time::Duration;
 

@@ -10,8 +10,8 @@
 //!
 //! If a command panics, its client gets a final error, so that the command is not sent again to the
 //! next leader. The evaluator is dropped, and the next batch gets a new one. If the evaluator
-//! cannot be created or the thread cannot be started, the executor ends, and its group is restarted
-//! ([decision 28](../../../../../docs/decisions/0028-a-panic-costs-its-command.md)).
+//! cannot be created or the thread cannot be started, the executor ends, and its group is
+//! restarted.
 
 use std::sync::Arc;
 use std::sync::mpsc;

@@ -1,4 +1,8 @@
 //! Decides which commands may wait while the node's pool reads for them, and what is read.
+//!
+//! Keys are not prefetched when a command arrives, since warm commands would pay for a second
+//! lookup. A run that has missed is repeated and not suspended, since other commands may change
+//! what it has read.
 
 use std::sync::Arc;
 use std::time::Duration;

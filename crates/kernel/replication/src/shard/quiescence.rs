@@ -1,5 +1,4 @@
-//! Lets a shard's open transactions end before a planned change would abort them
-//! ([decision 100](../../../../../docs/decisions/0100-planned-changes-wait-for-transactions.md)).
+//! Lets a shard's open transactions end before a planned change would abort them.
 //!
 //! A transaction that spans requests lives in its leader's memory, so it does not survive a
 //! hand-over or a split. Before either, the shard is quiesced:

@@ -14,7 +14,7 @@
 //!
 //! A follower whose node does not answer keeps nobody awake, since the group's own heartbeats would
 //! not reach it either. A follower whose node answers without a confirmation lacks something, and
-//! wakes the leader. That is how a node catches up when it returns (docs/decisions/0181).
+//! wakes the leader. That is how a node catches up when it returns.
 //!
 //! This file owns openraft's switches for heartbeats and elections. So it also knows whether the
 //! replica has resigned, which keeps its elections off when it wakes. Waiting for an election that

@@ -1,5 +1,4 @@
-//! Answers a batch without effects, and writes no log entry for it
-//! ([decision 158](../../../../../docs/decisions/0158-reads-stay-out-of-the-log.md)).
+//! Answers a batch without effects, and writes no log entry for it.
 //!
 //! The commit of an entry would prove two things. The replies wait for each of them instead:
 //! - The effects in flight that the batch may have read take effect: the last proposal before the

@@ -1,5 +1,5 @@
 //! Lets the proposals of all shards that a busy node leads leave together, and so makes their
-//! batches larger (docs/decisions/0114).
+//! batches larger.
 //!
 //! While a wave of proposals is in flight, the node's executors gather commands. They go on doing
 //! so after it has landed, until the next command arrives: the clients that were just answered tend
@@ -13,7 +13,8 @@
 //!                            ▲ replies    ▲ the next command: the wave ends, and another leaves
 //! ```
 //!
-//! Waves only decide when an executor evaluates its next batch. No commit depends on them.
+//! Waves only decide when an executor evaluates its next batch. No commit depends on them. The
+//! price is that a command for an idle shard of a busy node waits for another shard's commit.
 //!
 //! A slow or stuck shard cannot hold the others for long: a wave lands with half of its proposals,
 //! and each shard waits only as long as its own commits make reasonable.

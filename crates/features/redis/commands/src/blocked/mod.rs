@@ -1,5 +1,4 @@
-//! Lets blocked clients go first
-//! ([decision 128](../../../../../../docs/decisions/0128-blocked-clients-go-first.md)).
+//! Lets blocked clients go first.
 //!
 //! Only a blocked client's own node runs its command, since only that knows whether the client is
 //! still there. The leader keeps the client's place, and postpones a unit that would take away what

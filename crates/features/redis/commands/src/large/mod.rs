@@ -1,5 +1,4 @@
-//! Units that need more time, memory or space than a shard's executor can give them
-//! ([decision 125](../../../../../../docs/decisions/0125-large-commands-are-staged.md)).
+//! Units that need more time, memory or space than a shard's executor can give them.
 //!
 //! Such a unit runs on a snapshot, with the same code as any other. Its writes become a
 //! [`StagedChange`], and its replies are fetched in parts. This module has the steps, which do no

@@ -12,7 +12,7 @@ enum Bound {
     Linear,
     /// The function is replaced by one of this crate.
     Replaced,
-    /// Its loops allocate, or count their steps (docs/decisions/0142).
+    /// Its loops allocate, or count their steps.
     Interruptible,
     /// The authorizer refuses the function.
     Refused,

@@ -5,8 +5,7 @@
 //! If a running request exceeds its allowance, the allocation fails, and SQLite cancels the
 //! statement, as it does when the machine is out of memory.
 //!
-//! The same mechanism ends a request whose time is up: it loses its allowance
-//! (docs/decisions/0142).
+//! The same mechanism ends a request whose time is up: it loses its allowance.
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_void};

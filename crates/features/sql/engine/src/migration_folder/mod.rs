@@ -1,5 +1,4 @@
-//! Reads a folder of migrations as the tool for which it was written would
-//! ([decision 106](../../../../../../docs/decisions/0106-a-folder-is-read-by-its-tools-rules.md)).
+//! Reads a folder of migrations as the tool for which it was written would.
 //!
 //! ```text
 //! the files ─► their format ─► which of them count, in which order, and which part of each

@@ -1,5 +1,4 @@
-//! Keeps connections open between requests, for all shards, readers and private copies of a node
-//! ([decision 156](../../../../../../docs/decisions/0156-a-node-has-one-pool-of-open-databases.md)).
+//! Keeps connections open between requests, for all shards, readers and private copies of a node.
 //!
 //! A request takes its connection out of the pool, so nobody else can use or close it meanwhile.
 //!

@@ -3,6 +3,9 @@
 //! SQLite derives a connection's schema from the file's header and from the table `sqlite_schema`,
 //! a b-tree that begins on page 1 (<https://sqlite.org/fileformat2.html>). This module collects the
 //! pages of that tree. They are compared byte by byte, so a crafted file cannot pass for another.
+//!
+//! A digest in the database's entry would save these reads, but the isolation of users would then
+//! rest on every writer keeping it true.
 
 use std::hash::{DefaultHasher, Hasher as _};
 use std::ops::Range;

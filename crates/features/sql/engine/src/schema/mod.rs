@@ -1,5 +1,4 @@
-//! The schema that all databases with the same dbname share
-//! ([decision 80](../../../../../../docs/decisions/0080-each-schema-version-is-a-step.md)).
+//! The schema that all databases with the same dbname share.
 //!
 //! A schema consists of DDL, numbered migrations, or both. When a version is stored, `planning`
 //! derives the step that leads to it, and checks that the result equals a new database. `upgrade`

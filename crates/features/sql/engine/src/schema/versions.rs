@@ -1,5 +1,4 @@
-//! The versions of a dbname's schema: storing one, and withdrawing one
-//! ([decision 107](../../../../../../docs/decisions/0107-a-withdrawn-version-is-a-side-branch.md)).
+//! The versions of a dbname's schema: storing one, and withdrawing one.
 //!
 //! The versions that count form a line, which has a step for each of them. A withdrawal cuts off
 //! the end of that line. What is cut off becomes a side branch, which databases leave but never
@@ -10,6 +9,10 @@
 //!  ▲                    ▲
 //!  └─ undo ─ 2 ─ step ──┘     a database at 2 needs one of these ways back, or a restore
 //! ```
+//!
+//! Numbers are never used again, so a database's entry alone says whether it has run a withdrawn
+//! version. That its tables fit is not enough to go on, since a migration may have changed only
+//! rows.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,12 @@
-//! Decides what `"text"` means where no column has that name
-//! ([decision 108](../../../../../../docs/decisions/0108-double-quotes-name-columns.md)).
+//! Decides what `"text"` means where no column has that name.
 //!
 //! SQLite has two separate switches here. One is for the statements that it compiles. The other,
 //! which a patch adds, is for the SQL that a database has stored: views and triggers are compiled
 //! again with each statement that uses them, whoever sends it.
+//!
+//! A stored record without the field for this rule allows strings. Stored SQL is not rewritten with
+//! single quotes, since that would change the names of a view's columns. So in a database that is
+//! not strict, a misspelt name in a new view or trigger is still read as a string.
 
 use cirrus_proto::internal::v1::StoredDatabase;
 use rusqlite::config::DbConfig;

@@ -1,5 +1,4 @@
-//! Answers the commands that carry a whole transaction of a client's connection
-//! (docs/decisions/0119).
+//! Answers the commands that carry a whole transaction of a client's connection.
 
 use cirrus_kv::Transaction;
 use cirrus_proto::Failure;

@@ -1,6 +1,5 @@
 //! SQL that runs on a private copy of its database, on the shard's leader but off its executor:
-//! clients' connections, large changes and large upgrades
-//! ([decision 79](../../../../../../docs/decisions/0079-transactions-run-on-private-copies.md)).
+//! clients' connections, large changes and large upgrades.
 //!
 //! ```text
 //! connections ─► request ─► transaction ─┐                 ┌─ small ─────────────────┐

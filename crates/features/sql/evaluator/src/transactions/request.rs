@@ -566,7 +566,7 @@ impl ConnectionRequest<'_> {
     }
 
     /// Stores the response to a write that has changed nothing, so that a late copy of the request
-    /// cannot take effect (docs/decisions/0138).
+    /// cannot take effect.
     async fn store_outcome(
         &self,
         connection: &mut ServerConnection,

@@ -1,5 +1,8 @@
 //! Hrana's messages in JSON, from `docs/HRANA_3_SPEC.md` in tursodatabase/libsql. The fields
 //! have the specification's names, such as `stmt` and `cols`.
+//!
+//! The crate `libsql-hrana` is not used: it cannot read Base64 with escaped slashes, writes
+//! infinity as null, and gives a cursor's row id as a number, where the specification has a string.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD_NO_PAD;

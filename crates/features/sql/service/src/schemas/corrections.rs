@@ -1,5 +1,9 @@
-//! Lets a schema replace the latest versions if no database has run them
-//! ([decision 175](../../../../../docs/decisions/0175-an-unused-version-can-be-replaced.md)).
+//! Lets a schema replace the latest versions if no database has run them.
+//!
+//! The catalog cannot see databases, so this node counts them, before the change and again once
+//! every shard requires it. A database that runs a replaced version in between keeps its rows, but
+//! takes no writes until an undo or a restore, and the reply warns of it. Holding upgrades back
+//! during the count would close that race, but live code would meet the old tables meanwhile.
 
 use std::time::Duration;
 

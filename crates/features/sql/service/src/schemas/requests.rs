@@ -188,7 +188,7 @@ impl Schemas {
 
     /// Upgrades the outdated databases of a dbname to its schema's version, at most
     /// `databases_per_second`. Sends the totals to `progress` at least once per page. Unlike a
-    /// rollout, it stops when their receiver has gone (docs/decisions/0151).
+    /// rollout, it stops when their receiver has gone.
     ///
     /// # Errors
     /// SCHEMA_NOT_FOUND, and those of [`Router::query`](cirrus_routing::Router::query). A database

@@ -1,5 +1,4 @@
-//! Decides which of a shard's commands is evaluated next, and keeps all that cannot run yet
-//! ([decision 86](../../../../../../docs/decisions/0086-one-scheduler-for-each-shard.md)).
+//! Decides which of a shard's commands is evaluated next, and keeps all that cannot run yet.
 //!
 //! ```text
 //! mailbox ─► arrivals ─► next ─► evaluation ─► done or failed ─► finish

@@ -1,5 +1,4 @@
-//! Holds back the last steps of transactions until their shard writes a log entry anyway
-//! ([decision 116](../../../../../../docs/decisions/0116-releases-ride-along.md)).
+//! Holds back the last steps of transactions until their shard writes a log entry anyway.
 //!
 //! A transaction's client has its answer before the Unlocks are sent. So they, and the deletion of
 //! the commit record, can *ride* in an entry that another command needs. All riders *board*, which

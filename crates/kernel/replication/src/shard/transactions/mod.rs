@@ -1,5 +1,4 @@
-//! A shard's side of transactions across shards
-//! ([decision 73](../../../../../../docs/decisions/0073-transactions-across-shards.md)).
+//! A shard's side of transactions across shards.
 //!
 //! ```text
 //!                       ┌─ met a lock ───────────► waits, until its Unlock
