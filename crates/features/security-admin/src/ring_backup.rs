@@ -1,5 +1,5 @@
 //! Stores this node's key ring with the backups, so that a restore needs only these and a cluster
-//! key (decision 166).
+//! key.
 
 mod earlier_places;
 

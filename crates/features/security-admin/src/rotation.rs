@@ -21,6 +21,8 @@ use crate::abandoned_keys::KeyRegistry;
 use crate::peers::SecurityPeers;
 
 /// Each erased user adds about 2 KB to the key ring, which must fit into one message between nodes.
+/// A running cluster cannot get a new key ring: it would have to encrypt all data again while two
+/// are in use.
 const ERASED_MAX: usize = 25_000;
 /// The way out needs a new cluster and a pause of all writes, so operators get much time to plan.
 const ERASED_WARNING_MIN: usize = 15_000;

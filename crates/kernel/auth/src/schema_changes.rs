@@ -3,6 +3,9 @@
 //! In SQLite's grammar, the first word decides what kind of statement follows, and neither WITH nor
 //! a trigger can contain DDL. Only words that are known to be harmless pass, so text that this
 //! module does not understand counts as a change.
+//!
+//! SQLite's authorizer cannot decide this. It is only asked while a statement is compiled, and
+//! compiled statements are cached for all callers of a database.
 
 use cirrus_proto::sql_tokens::{Token, behind_empty_statements, tokens};
 

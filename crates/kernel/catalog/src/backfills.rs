@@ -1,4 +1,4 @@
-//! Stores the backfills in shard 0's TABLE_CATALOG (docs/decisions/0174).
+//! Stores the backfills in shard 0's TABLE_CATALOG.
 //!
 //! | key | value |
 //! | --- | --- |

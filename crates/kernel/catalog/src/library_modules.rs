@@ -1,5 +1,4 @@
-//! Stores the modules that a version of a library carries
-//! ([decision 172](../../../../docs/decisions/0172-a-version-carries-its-modules.md)).
+//! Stores the modules that a version of a library carries.
 //!
 //! They have a key of their own, since lists of libraries and pruning read all headers.
 

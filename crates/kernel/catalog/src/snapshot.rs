@@ -1,5 +1,4 @@
-//! The catalog at one index of its log
-//! ([decision 147](../../../../docs/decisions/0147-a-call-uses-one-snapshot-of-the-catalog.md)).
+//! The catalog at one index of its log.
 //!
 //! All shards of a node share the snapshot. It decodes each part when that is first needed. Since
 //! its entries never change, nothing is ever invalidated: the next log entry gets a new snapshot.

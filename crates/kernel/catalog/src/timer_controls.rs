@@ -1,5 +1,4 @@
-//! The catalog's pauses of timers and messages, and the jobs that retry or drop them
-//! ([decision 104](../../../../docs/decisions/0104-the-catalog-holds-timers-back.md)).
+//! The catalog's pauses of timers and messages, and the jobs that retry or drop them.
 //!
 //! | key | value |
 //! | --- | --- |

@@ -1,4 +1,4 @@
-//! The catalog's restores of users, which the cluster finishes by itself (decision 169).
+//! The catalog's restores of users, which the cluster finishes by itself.
 //!
 //! | key | value |
 //! | --- | --- |

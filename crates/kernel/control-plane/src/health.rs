@@ -1,5 +1,5 @@
-//! The one list of what can be wrong with a cluster (docs/decisions/0168). The status, the probes,
-//! the console, the metric `cirrus_health_condition` and the alerts all derive from it.
+//! The one list of what can be wrong with a cluster. The status, the probes, the console, the
+//! metric `cirrus_health_condition` and the alerts all derive from it.
 //!
 //! To add a condition, add a row below, and one place that raises it: a rule in
 //! `status/warnings.rs` if it follows from the status or the layout, and otherwise a

@@ -1,4 +1,4 @@
-//! The data keys of all users, as the leaves of a binary tree (docs/decisions/0053).
+//! The data keys of all users, as the leaves of a binary tree.
 //!
 //! A child's key is a hash of its parent's, and a user's leaf is a salted hash of the user's name.
 //! A new key ring has only the root, so a new user needs no change to it. Erasing a user replaces

@@ -18,7 +18,7 @@ use rustls::{DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use crate::Certificate;
 
 /// Returns the only crypto provider.
-// rustls prefers AWS-LC, whose build takes minutes (docs/decisions/0050).
+// rustls prefers AWS-LC, whose build takes minutes.
 #[allow(deprecated)]
 pub(crate) fn provider() -> CryptoProvider {
     rustls::crypto::ring::default_provider()

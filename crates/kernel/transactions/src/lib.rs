@@ -1,5 +1,4 @@
-//! Coordinates transactions across shards, and finishes those whose coordinator has failed
-//! ([decision 73](../../../../docs/decisions/0073-transactions-across-shards.md)).
+//! Coordinates transactions across shards, and finishes those whose coordinator has failed.
 //!
 //! ```text
 //! a shard's executor ── Handover ─► coordinator ─► home_queue ─► concurrency ─► attempt: Lock, run, Lock, run, … ─► the client's answer
@@ -8,7 +7,7 @@
 //! ```
 //!
 //! `cirrus-kv` owns what the shards store, and `cirrus-replication` decides who waits for a lock.
-//! This crate only sends commands.
+//! This crate only sends commands. `docs/internals/cluster.md` explains the protocol.
 //!
 //! Invariants:
 //! - Locks are released without their writes only once their transaction cannot commit any more.

@@ -1,7 +1,5 @@
-//! Changes a project's libraries, schemas, roles and schedules in one transaction
-//! ([decision 123](../../../../../docs/decisions/0123-a-release-is-one-catalog-entry.md)). Nothing
-//! else changes the code that calls run
-//! ([decision 171](../../../../../docs/decisions/0171-a-project-has-one-history.md)).
+//! Changes a project's libraries, schemas, roles and schedules in one transaction. Nothing else
+//! changes the code that calls run.
 //!
 //! | key | value |
 //! | --- | --- |

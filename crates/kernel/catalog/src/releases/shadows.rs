@@ -1,5 +1,4 @@
-//! Stores the releases that are tried on live calls
-//! ([decision 124](../../../../../docs/decisions/0124-a-shadow-runs-both-versions-again.md)).
+//! Stores the releases that are tried on live calls.
 //!
 //! | key | value |
 //! | --- | --- |

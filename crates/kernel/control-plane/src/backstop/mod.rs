@@ -1,10 +1,10 @@
-//! What the cluster does after users' code has crashed or stalled on a node (docs/decisions/0090).
+//! What the cluster does after users' code has crashed or stalled on a node.
 //!
 //! 1. While the code's thread waits, the node stores the incident, and warns the other nodes.
 //! 2. The request fails with QUARANTINED, as do its repetitions on any node.
 //! 3. The node waits until no other one is restarting. After a stall, it also waits for the stop
-//!    lease, so that its shards keep their majority (docs/decisions/0143). It then stops in the
-//!    usual steps, and starts again.
+//!    lease, so that its shards keep their majority. It then stops in the usual steps, and starts
+//!    again.
 //!
 //! Nodes that have missed the warning learn of the incident later, since all who know of any keep
 //! exchanging their lists.

@@ -1,6 +1,5 @@
-//! Creates a cluster at an operator's request (docs/decisions/0071). Nothing in the nodes'
-//! configuration asks for that, so they never create a second one, even if all of them lose their
-//! disks.
+//! Creates a cluster at an operator's request. Nothing in the nodes' configuration asks for that,
+//! so they never create a second one, even if all of them lose their disks.
 
 use std::sync::Arc;
 

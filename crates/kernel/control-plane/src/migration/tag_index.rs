@@ -1,5 +1,4 @@
-//! Builds the tag index of shards that have keys from before feature level 4
-//! (docs/decisions/0140).
+//! Builds the tag index of shards that have keys from before feature level 4.
 //!
 //! The leader reads its keys beside the executor, and proposes only those that need an entry. A new
 //! leader begins again: a stored position would be a key, whose name could outlive an erasure.

@@ -1,8 +1,11 @@
-//! Judges how full the nodes' disks are, compared with the whole cluster (docs/decisions/0178).
+//! Judges how full the nodes' disks are, compared with the whole cluster.
 //!
 //! A node is *short* of space if its free share is less than half of the cluster's. Replicas leave
 //! such a node. Balancing only brings a replica to a node that stays [`MARGIN`] above that mark, so
-//! the two never undo each other's moves.
+//! the two never undo each other's moves. A fixed mark would either stop balancing in a well-used
+//! cluster, or leave no room for splits.
+//!
+//! A larger disk earns a node no more replicas otherwise, since it says nothing about processors.
 
 use std::collections::BTreeMap;
 

@@ -2,7 +2,8 @@
 //!
 //! A split cannot be undone, and one or two further nodes are often about to replace others. They
 //! therefore wait for `split_spare_seconds`. Nodes that can hold all replicas of a further shard
-//! get one at once.
+//! get one at once. The transactions that such a split would cut do not count against it, nor
+//! against a split for size: a shard that cannot be moved or stored is worse than slower requests.
 
 use cirrus_proto::counted;
 use cirrus_proto::settings::SPLIT_SPARE_SECONDS;

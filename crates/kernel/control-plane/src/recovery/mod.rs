@@ -1,5 +1,4 @@
-//! Makes a cluster go on after some shards have lost the majority of their replicas for good
-//! ([decision 49](../../../../../docs/decisions/0049-a-recovery-begins-a-new-branch.md)).
+//! Makes a cluster go on after some shards have lost the majority of their replicas for good.
 //!
 //! 1. If the catalog has no majority, its most complete survivor makes the survivors its only
 //!    members.

@@ -1,5 +1,4 @@
-//! Decides when a node may stop, and takes operators' requests to stop or restart it
-//! (docs/decisions/0163).
+//! Decides when a node may stop, and takes operators' requests to stop or restart it.
 //!
 //! ```text
 //! SIGTERM (systemd, Kubernetes) ─┐
