@@ -1,5 +1,4 @@
-//! Applies `patches/` to Luau's virtual machine, and compiles the changed files
-//! (docs/decisions/0141).
+//! Applies `patches/` to Luau's virtual machine, and compiles the changed files.
 //!
 //! `mlua-sys` compiles all of Luau into archives. The linker gets our objects first, and so has no
 //! reason to take the unpatched ones. If it did, it would fail with duplicate symbols.

@@ -1,10 +1,9 @@
-//! The large stack on which Lua and SQLite compile, run and free what users have written
-//! (docs/decisions/0089).
+//! The large stack on which Lua and SQLite compile, run and free what users have written.
 //!
 //! Both recurse as deeply as their input is nested, and an overflow ends the process. [`run`]
 //! therefore switches the calling thread to a second stack, so that it does not matter who has
 //! started the thread. The work stays on its thread, with its thread-local variables and its CPU
-//! clock.
+//! clock. Limits for each kind of nesting would not do, since they multiply.
 //!
 //! ```text
 //! base ─► │ kept for the next run │ canary │ given back if the canary was overwritten … │ guard page │

@@ -3,8 +3,8 @@
 //!
 //! | file | does |
 //! | --- | --- |
-//! | `large_stack` | [`run`] switches to a stack that no nesting overflows (docs/decisions/0089) |
-//! | `supervision` | [`supervise`] also returns if the code faults, or ignores its time limit (docs/decisions/0090) |
+//! | `large_stack` | [`run`] switches to a stack that no nesting overflows |
+//! | `supervision` | [`supervise`] also returns if the code faults, or ignores its time limit |
 //! | `worker` | what a supervised thread shares with the watchdog |
 //! | `watchdog`, `signals`, `allocator` | notice such code, and interrupt it |
 

@@ -4,6 +4,9 @@
 //! worker    supervise ─► work … ─► signal or safepoint ─► waits ──────► leaves the large stack ─► supervise returns the cause
 //! watchdog                                                  └─► report ─┘
 //! ```
+//!
+//! Abandoning a stack is outside what Rust guarantees. But the thread cannot simply be parked: it
+//! may be the runtime's only one, or hold the waiting commands of a whole shard.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;

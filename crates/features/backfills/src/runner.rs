@@ -1,5 +1,5 @@
 //! The task with which the catalog's leader calls the procedures of backfills, a page of users at a
-//! time (docs/decisions/0174). Each of its commands can safely be repeated, by any node.
+//! time. Each of its commands can safely be repeated, by any node.
 
 use std::sync::Arc;
 

@@ -17,8 +17,11 @@
 //!
 //! Lint reads the bytecode from Luau's own compiler ([`cirrus_lua::bytecode`]). It therefore
 //! agrees with Luau about every source, and deeply nested hostile sources use up neither its stack
-//! nor its time (docs/decisions/0015). The known names are read from a real sandbox, and the
-//! numbers of arguments come from the functions' own checks.
+//! nor its time. The known names are read from a real sandbox, and the numbers of arguments come
+//! from the functions' own checks.
+//!
+//! The parser `full_moon` would not do: its syntax lags behind Luau's, and it overflows its stack
+//! on sources that Luau compiles. `selene` builds on it, and has checks that take quadratic time.
 
 mod constants;
 mod locals;

@@ -1,5 +1,4 @@
-//! `Live.Subscribe`: queries whose results stay current
-//! ([decision 76](../../../../docs/decisions/0076-live-queries.md)).
+//! `Live.Subscribe`: queries whose results stay current.
 //!
 //! ```text
 //! a client's stream ─► subscriber ─┐                    ┌─► a linearizable read, in the name of one of the subscribers

@@ -1,5 +1,4 @@
-//! Sends a user's messages to their receivers' shards in batches
-//! ([decision 185](../../../../../docs/decisions/0185-messages-travel-in-batches.md)).
+//! Sends a user's messages to their receivers' shards in batches.
 //!
 //! ```text
 //! a pass through the due index ─► Outbox ─► Batcher::send ─► DeliverMessages, one after another

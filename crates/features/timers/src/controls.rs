@@ -1,5 +1,4 @@
-//! Pauses timers and messages, and runs the jobs that retry or drop them
-//! ([decision 104](../../../../../docs/decisions/0104-the-catalog-holds-timers-back.md)).
+//! Pauses timers and messages, and runs the jobs that retry or drop them.
 //!
 //! The node that gets the request for a job works on it. If the job stalls, because its client or
 //! that node has gone, the catalog's leader finishes it. It does no harm if both work at once.

@@ -614,7 +614,7 @@ fn without_procedure(reply: Reply) -> Evaluated {
 
 /// Ends a command that was deferred, or has failed. A failure that depends on the data replaces the
 /// command's writes since `start`, and becomes the reply to the request id. Otherwise a delayed
-/// copy could take effect after the client was told of the refusal (docs/decisions/0138).
+/// copy could take effect after the client was told of the refusal.
 #[cold]
 fn end_stopped(
     command: &Command,

@@ -1,5 +1,4 @@
-//! Where features attach to the core, which only knows keys and procedures
-//! ([decision 146](../../../../docs/decisions/0146-features-attach-to-the-core.md)).
+//! Where features attach to the core, which only knows keys and procedures.
 //!
 //! A request that the core does not know is offered to each feature in turn.
 

@@ -1,5 +1,9 @@
 //! The interface through which a call uses the SQLite databases in its shard. `cirrus-evaluator`
 //! implements it.
+//!
+//! Each request is a SQLite transaction of its own. One for the whole call would keep connections
+//! open, and need matching savepoints in SQLite and in the call's writes. There are no cursors,
+//! since a script could write to the table that it reads, or end without closing them.
 
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;

@@ -1,5 +1,7 @@
-//! Turns code that is sent with a call into a library, so that it runs like any procedure
-//! (docs/decisions/0176).
+//! Turns code that is sent with a call into a library, so that it runs like any procedure.
+//!
+//! The code cannot use `require`, which would need a choice among releases, and would run private
+//! code with other rights than it was written for.
 
 use cirrus_proto::Failure;
 use cirrus_proto::name::{EVAL_FUNCTION, EVAL_LIBRARY};

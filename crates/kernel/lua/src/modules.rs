@@ -1,5 +1,4 @@
-//! Modules: the files of a project that only its own code can require
-//! ([decision 172](../../../../docs/decisions/0172-a-version-carries-its-modules.md)).
+//! Modules: the files of a project that only its own code can require.
 //!
 //! A file's *path* begins at the top of its project, and has no extension: `lib/text`. The path of
 //! a library is its name.

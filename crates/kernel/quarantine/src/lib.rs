@@ -1,5 +1,4 @@
-//! Refuses to run users' code again after it has crashed or ignored its time limit
-//! (docs/decisions/0090).
+//! Refuses to run users' code again after it has crashed or ignored its time limit.
 //!
 //! All users' Lua and SQL on a node runs through [`Quarantine::run`], with a [`Suspect`] that says
 //! whose it is. If the code must be aborted, that is an *incident*. Until an operator lifts it, a
@@ -15,9 +14,10 @@
 //! So one user's poisoned data costs the others little, and new keys or new identities cannot cause
 //! restarts without end.
 //!
-//! Mere data can cause a stall, so the caller may be innocent (docs/decisions/0143). A stall blocks
-//! the same caller for the same user, and expires. Only a caller who sends the code itself is
-//! blocked for all users, after 3 stalls.
+//! Mere data can cause a stall, so the caller may be innocent. A stall blocks the same caller for
+//! the same user, and expires. Only a caller who sends the code itself is blocked for all users,
+//! after 3 stalls. Blocking a user for all callers would let a stranger aim a stall at others,
+//! through a shared function.
 //!
 //! This crate has no I/O. `cirrus-control-plane` stores the incidents, exchanges them with the
 //! other nodes, and decides when to restart.

@@ -1,5 +1,10 @@
-//! Lets a deploy replace the versions of a schema that no database has run
-//! ([decision 175](../../../../../docs/decisions/0175-an-unused-version-can-be-replaced.md)).
+//! Lets a deploy replace the versions of a schema that no database has run.
+//!
+//! The catalog cannot see databases, so this node counts them before the release, and again once
+//! every shard requires it. A database that runs a replaced version in between keeps its rows, but
+//! takes no writes until an undo or a restore, and the reply warns of it. The last count misses a
+//! transaction across shards that commits later. Closing this race would take a step before the
+//! release, in which live code meets the old tables, and which a node that dies would leave behind.
 
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::change_release::Change;

@@ -1,5 +1,4 @@
-//! Checks a deploy, a promotion or a rollback, and then has the catalog apply it
-//! ([decision 123](../../../../../docs/decisions/0123-a-release-is-one-catalog-entry.md)).
+//! Checks a deploy, a promotion or a rollback, and then has the catalog apply it.
 //!
 //! ```text
 //! preview ────────► the tests ──────► check_data ─────────► the caller's rights ─► conclude

@@ -1,4 +1,5 @@
-//! The methods for deploys, shadows, promotions, rollbacks and tests, with the rights that they need.
+//! The methods for deploys, shadows, promotions, rollbacks and tests, with the rights that they
+//! need.
 
 use cirrus_auth::needs::Check;
 use cirrus_auth::{Action, Resource, changes};

@@ -1,4 +1,7 @@
 //! Keeps all inputs of a live call, so that it can run again on another thread.
+//!
+//! That includes what the call has read in other shards. A shadow fetches nothing more, since that
+//! data would be of another moment, and counts a call that needs more as incomparable.
 
 use std::sync::Arc;
 

@@ -1,5 +1,4 @@
-//! Tries a release on this node's live calls, without any effect
-//! ([decision 124](../../../../../docs/decisions/0124-a-shadow-runs-both-versions-again.md)).
+//! Tries a release on this node's live calls, without any effect.
 //!
 //! ```text
 //! a call ends ─► `job`: its inputs, and a snapshot ─► queue ─► `worker`: runs both versions

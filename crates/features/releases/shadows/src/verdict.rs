@@ -1,5 +1,7 @@
-//! Decides what a shadow's findings say about its release
-//! ([decision 173](../../../../../docs/decisions/0173-the-server-judges-a-shadow.md)).
+//! Decides what a shadow's findings say about its release.
+//!
+//! The sample has no minimum for each function. Most projects have new or rarely called functions,
+//! so no shadow would pass.
 
 use std::collections::BTreeSet;
 

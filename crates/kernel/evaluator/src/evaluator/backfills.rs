@@ -1,5 +1,4 @@
-//! One user's turn in a backfill. The call and the mark that records it are one transaction
-//! (docs/decisions/0174).
+//! One user's turn in a backfill. The call and the mark that records it are one transaction.
 
 use cirrus_catalog::CATALOG_WAIT;
 use cirrus_catalog::backfills::{self, BackfillRecord};

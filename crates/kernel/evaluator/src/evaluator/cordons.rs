@@ -1,5 +1,4 @@
-//! Keeps the users who wait for a restore out of new transactions
-//! ([decision 103](../../../../../docs/decisions/0103-a-restore-fences-its-users.md)).
+//! Keeps the users who wait for a restore out of new transactions.
 //!
 //! The restore would undo such a user's part of a transaction, and leave the others theirs. What
 //! concerns one user alone goes on, and is undone with the rest.

@@ -1,9 +1,11 @@
-//! Delivers many messages of one sender in their receivers' shard
-//! ([decision 185](../../../../../docs/decisions/0185-messages-travel-in-batches.md)).
+//! Delivers many messages of one sender in their receivers' shard.
 //!
 //! A batch is one transaction across shards, which locks only the sender. It evaluates an ordinary
 //! `RunTimer` for each message, in a nested transaction. So pauses, cordons, quotas and failures
 //! are treated as for a single message.
+//!
+//! Each of the sender's own requests waits for one batch at most. The change feed shows a batch as
+//! one change, and for a restore its receivers are each other's partners.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,7 @@
 //! Creates the errors for refused calls.
+//!
+//! All have the code `RESOURCE_EXHAUSTED`. After `UNAVAILABLE`, clients and load balancers would
+//! take the node for unhealthy, and try the next one at once.
 
 use std::time::Duration;
 

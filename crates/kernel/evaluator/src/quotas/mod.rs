@@ -1,5 +1,4 @@
-//! Shares a node between callers, and between users, and holds users to their quotas
-//! (docs/decisions/0052).
+//! Shares a node between callers, and between users, and holds users to their quotas.
 //!
 //! Each client's request counts in two ledgers: for its caller, and for its user. It runs once both
 //! allow it. `ledger` decides that, `partitions` keeps requests from waiting for one lock, and

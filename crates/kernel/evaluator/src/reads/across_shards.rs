@@ -1,7 +1,6 @@
 //! Runs a request that only reads on a snapshot of its home shard, together with what it has
-//! fetched from other shards
-//! ([decision 117](../../../../../docs/decisions/0117-reads-across-shards-take-no-locks.md)).
-//! `cirrus-routing` gets that data, and makes sure that all of it is of one moment.
+//! fetched from other shards. `cirrus-routing` gets that data, and makes sure that all of it is of
+//! one moment.
 
 use std::sync::Arc;
 

@@ -1,5 +1,4 @@
-//! Answers another shard's read that takes no locks
-//! ([decision 117](../../../../../docs/decisions/0117-reads-across-shards-take-no-locks.md)).
+//! Answers another shard's read that takes no locks.
 
 use std::sync::Arc;
 

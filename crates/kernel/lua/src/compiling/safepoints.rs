@@ -5,6 +5,10 @@
 //! through a function, and inserts a safepoint wherever one has gone too far without. A safepoint
 //! is a long jump to the next instruction, since Luau checks the time at long jumps. Most functions
 //! need none.
+//!
+//! The patches of Luau do not replace this, since comparing long strings allocates nothing. Luau's
+//! single-step mode would slow down every instruction. A library that recurses through metamethods
+//! or caught errors can still outlast its limit, by up to 16 slow instructions for each level.
 
 use super::chunk::{Chunk, Function, Unreadable};
 

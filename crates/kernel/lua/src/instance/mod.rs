@@ -1,5 +1,5 @@
 //! What the top levels of a library and of its required libraries create, and which calls may share
-//! it (docs/decisions/0118).
+//! it.
 //!
 //! **The law:** each call behaves as if the top levels had run just before it, in new environments.
 //! Running them takes time in proportion to their size, so a runtime keeps one [`Instance`] of each
@@ -10,6 +10,9 @@
 //!   [`escape_analysis`] has proved that they cannot.
 //!
 //! Every call to another function gets an instance of its own.
+//!
+//! Freezing the instance instead would break the libraries that change it, and `pcall` could hide
+//! that error. Comparing it with a copy after each call would take time in proportion to its size.
 
 mod body;
 mod escape_analysis;

@@ -1,16 +1,19 @@
 //! Handles Luau's interrupts, which stop code whose time is up, and start the garbage collector.
 //!
 //! Luau calls back at function calls, returns and loop iterations, and at every step of a pattern
-//! search. Our patches skip most of the former while only quick instructions run
-//! (docs/decisions/0155). A full check, with mlua's wrapper and a reading of the time, would still
-//! cost too much. So [`filter`] stands before it, and lets an interrupt pass only if
+//! search. Our patches skip most of the former while only quick instructions run. A full check,
+//! with mlua's wrapper and a reading of the time, would still cost too much. So [`filter`] stands
+//! before it, and lets an interrupt pass only if
 //! - the call is known to be over, so that no `pcall` can keep it alive;
 //! - the heap's size has changed noticeably; or
 //! - the time is up. That is checked after [`INTERRUPTS_PER_CHECK`] interrupts and, since any
 //!   number of them may take long, also after each tick of the kernel's timer.
 //!
 //! Luau has no interrupts within most built-in functions. There, our patches ask [`must_stop`] from
-//! the allocator, and from the loops that allocate nothing (docs/decisions/0141).
+//! the allocator, and from the loops that allocate nothing.
+//!
+//! No thread or timer arms the interrupt. A timer takes system calls, a thread could starve just
+//! when a call must be stopped, and a simulation has no threads.
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, c_int};

@@ -1,5 +1,5 @@
-//! Builds and reads Lua values directly on Luau's stack (docs/decisions/0154). mlua would make a
-//! protected call and a handle for each string and field, which costs more than the value itself.
+//! Builds and reads Lua values directly on Luau's stack. mlua would make a protected call and a
+//! handle for each string and field, which costs more than the value itself.
 //!
 //! This module has all unsafe code of the conversions. Its interface is safe for these reasons:
 //! - **Errors.** Luau throws a C++ exception when the memory or the time runs out. It unwinds the
@@ -12,6 +12,9 @@
 //! - **Space.** Each push reserves its slot, which counts towards the call's memory.
 //! - **Other users of the stack.** Luau refuses to call functions during a conversion. Conversions
 //!   must be `Send`, and these types are not, so a nested conversion cannot use the outer one's.
+//!
+//! Luau must never be built with `longjmp`, which runs no destructors. This module uses methods
+//! that mlua hides from its documentation, so review it after each update of mlua.
 #![allow(unsafe_code)]
 
 use std::ffi::{c_int, c_void};

@@ -1,5 +1,6 @@
-//! The conversions of version 0.3, which use only mlua's safe interface. They are slow, and have
-//! no limits on time and memory here, but they define the right values and messages.
+//! Conversions that use only mlua's safe interface. They are slow, and have no limits on time and
+//! memory here, but they define the right values and messages. Delete one when the real conversion
+//! changes on purpose.
 
 pub(super) mod decode;
 pub(super) mod encode;
