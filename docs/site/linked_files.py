@@ -1,8 +1,6 @@
 """A preprocessor for mdBook, which makes the links that work in the repository work in the site, too.
 
-- A file or folder outside docs/ that a page links to becomes a page under repository/, and so does an example.
-- The README.md of a folder in docs/ gets the folder's other pages as its chapters, so SUMMARY.md need not list each decision.
-
+A file or folder outside docs/ that a page links to becomes a page under repository/, and so does an example.
 Links to files that do not exist stay as they are, and the link check reports them.
 """
 
@@ -63,19 +61,9 @@ def relink(text, file, linked):
     return CODE_OR_LINK.sub(replace, text)
 
 
-def add_pages_of_folder(index, folder):
-    for number, file in enumerate(sorted(set(folder.glob("*.md")) - {folder / "README.md"}), 1):
-        text = markdown(file)
-        title = text.partition("\n")[0].removeprefix("# ")
-        index["content"] += f"\n- [{title}]({file.name})"
-        index["sub_items"].append(chapter(title, place(file), text, [*index["number"], number]))
-
-
 def visit(items, linked):
     for page in (item["Chapter"] for item in items if "Chapter" in item):
         file = DOCS / page["source_path"]
-        if file.name == "README.md" and file.parent != DOCS:
-            add_pages_of_folder(page, file.parent)
         page["content"] = relink(page["content"], file, linked)
         visit(page["sub_items"], linked)
 

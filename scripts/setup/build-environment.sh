@@ -61,7 +61,7 @@ install_node_modules() {
     npm ci --ignore-scripts --prefer-offline --install-links=false --no-audit --loglevel=error
 }
 
-# Makes cargo link a RocksDB for development: a ready library if there is one, and otherwise our own (docs/decisions/0085).
+# Makes cargo link a RocksDB for development: a ready library if there is one, and otherwise our own.
 # A ROCKSDB_LIB_DIR that is set already stays, unless CIRRUS_COMPILE_ROCKSDB=1 asks for our own.
 use_any_rocksdb() {
     if [[ -n ${CIRRUS_COMPILE_ROCKSDB:-} ]]; then
@@ -116,7 +116,8 @@ build_program() {
 }
 
 # Builds a program with the profile `dev`. Cargo chooses the features of dependencies for the selected packages, and compiles a dependency
-# and all that use it again for each choice. So every build with this profile selects the whole workspace (docs/decisions/0054).
+# and all that use it again for each choice. So every build with this profile selects the whole workspace.
+# cargo-hakari would align the features, too, but the release binary and the wheel would then depend on its list.
 build_dev() {
     use_any_rocksdb
     [[ $1 != cirrus ]] || build_console_if_possible

@@ -1,4 +1,5 @@
-# Finds, checks and installs the programs that builds and tests need (docs/decisions/0135). build-environment.sh sources this file.
+# Finds, checks and installs the programs that builds and tests need. build-environment.sh sources this file.
+# Programs such as Node.js are not downloaded from their makers: we would have to track checksums, and run what no administrator has chosen.
 # shellcheck shell=bash
 
 # The packages of each prerequisite. One without a row is a command whose package has the same name.

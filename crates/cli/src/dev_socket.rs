@@ -1,5 +1,4 @@
-//! How other commands find a running `cirrus dev`, and ask it to start or stop a node
-//! (docs/decisions/0064).
+//! How other commands find a running `cirrus dev`, and ask it to start or stop a node.
 //!
 //! Each `dev` listens on a socket in a directory that only its user can enter. A socket does not
 //! outlive its process, so what a command learns there is never stale. The protocol is lines of

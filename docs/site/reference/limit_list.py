@@ -1,6 +1,7 @@
 """The limits that an application or an operator can meet, by topic. It has no values: limits.py reads those from the code.
 
 Every field of `Limits` and `SqlLimits` must be here. Add a constant if a user can reach it and must then act, but not an internal threshold.
+No check notices a constant that is missing here.
 """
 
 from __future__ import annotations

@@ -1,6 +1,11 @@
 """The systems: how each one is started, and which load generator measures it.
 
 A system's constructor starts it, and returns when it is ready. `measure(work, clients)` returns a `Result`.
+
+Each system is measured with its usual client, since no application would get the rates of one minimal generator for all protocols.
+`cirrus bench` uses the Rust client with its defaults, and so with request ids, and sends etcd's requests to the leader. Tarantool has
+`net.box`, PostgreSQL `pgbench`, Valkey `valkey-benchmark`, and libSQL `wrk`. A generator takes its processor time from the servers, so the
+tables also compare the servers' times alone. A machine's speed drifts, so a ratio is only taken within a round.
 """
 
 import binascii

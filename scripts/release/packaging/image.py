@@ -3,6 +3,7 @@
 Usage: image.py ROOT VERSION LEVEL DIRECTORY
 
 The archive is an OCI image layout, with the file manifest.json that older versions of `docker load` need. The same files give the same bytes.
+The usual tools for images are not used, since they need a daemon or user namespaces.
 """
 
 import gzip

@@ -155,14 +155,14 @@ fn unquoted(text: &str) -> Result<String> {
     Ok(inner.context("the command needs double quotes")?.to_owned())
 }
 
-/// Returns the paths of the manual's pages, relative to its folder `docs`. Decisions and examples
-/// are not part of the manual.
+/// Returns the paths of the manual's pages, relative to its folder `docs`. Examples are not part
+/// of the manual.
 pub fn manual_pages(docs: &Path) -> Result<Vec<String>> {
     let mut pages = Vec::new();
     for file in files_below(docs)? {
         let path = file.strip_prefix(docs)?;
         let is_markdown = path.extension().is_some_and(|found| found == "md");
-        if is_markdown && !path.starts_with("decisions") && !path.starts_with("examples") {
+        if is_markdown && !path.starts_with("examples") {
             pages.push(path.display().to_string());
         }
     }

@@ -269,7 +269,7 @@ async fn the_debian_packages_service_runs_and_reports() -> TestResult {
     for library in ["libc6 (>= 2.", "libgcc-s1 (>= "] {
         assert!(depends.contains(library), "{depends}");
     }
-    // With a fetched RocksDB, the binary contains its libstdc++ (docs/decisions/0085).
+    // With a fetched RocksDB, the binary contains its libstdc++.
     let loads_libstdcxx = run("ldd", &[text(&cirrus_binary()?)])
         .await?
         .contains("libstdc++");

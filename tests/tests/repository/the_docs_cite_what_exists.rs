@@ -142,13 +142,6 @@ impl Repository {
 
     /// Returns what a page cites although it does not exist.
     fn dead_citations<'a>(&self, page: &'a str) -> Vec<&'a str> {
-        // A decision that was replaced describes the code of its time.
-        if page
-            .lines()
-            .any(|line| line.starts_with("Replaced by [decision"))
-        {
-            return Vec::new();
-        }
         let mut words = words_in_code(handwritten_part(page));
         words.retain(|word| Citation::parse(word).is_some_and(|citation| !self.has(&citation)));
         words
@@ -287,10 +280,4 @@ fn an_example_may_invent_files_outside_our_folders() {
 fn generated_text_cites_nothing() {
     let page = format!("See `scripts/walk`.{GENERATED_MARKER}proto -->\n`a_field_of_a_message`");
     assert_eq!(small_repository().dead_citations(&page), ["scripts/walk"]);
-}
-
-#[test]
-fn a_replaced_decision_may_cite_what_is_gone() {
-    let page = "# Walking\n\nReplaced by [decision 2](0002-running.md).\n\nUse `scripts/walk`.";
-    assert!(small_repository().dead_citations(page).is_empty());
 }

@@ -128,15 +128,13 @@ fn every_page_is_in_the_table_of_contents() {
     assert_none(&problems);
 }
 
-/// Returns the handwritten part of each page that is written for users, by the page's path.
+/// Returns each page of the manual without its generated part, by the page's path.
 fn handwritten_pages() -> BTreeMap<String, String> {
     let docs = root().join("docs");
     let mut pages = BTreeMap::new();
     for name in manual_pages(&docs).unwrap() {
-        if !name.starts_with("contributing/") {
-            let text = std::fs::read_to_string(docs.join(&name)).unwrap();
-            pages.insert(name, handwritten_part(&text).to_owned());
-        }
+        let text = std::fs::read_to_string(docs.join(&name)).unwrap();
+        pages.insert(name, handwritten_part(&text).to_owned());
     }
     pages
 }
@@ -213,8 +211,7 @@ fn compiled(edges: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// If only tests switch a feature on, its crate and all that use it are compiled twice
-/// (docs/decisions/0054).
+/// If only tests switch a feature on, its crate and all that use it are compiled twice.
 #[test]
 fn tests_reuse_what_was_compiled_for_the_binary() {
     let for_programs = compiled("normal,build");

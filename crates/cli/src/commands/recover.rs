@@ -56,6 +56,7 @@ pub(super) async fn run(
         Format::Table => print(&answer, mode)?,
     }
 
+    // The status is 0 even with an incomplete list: a script must not take the cluster for down.
     let is_list_complete = answer.torn.as_ref().is_none_or(names_all_users);
     if !is_list_complete {
         output::explain(

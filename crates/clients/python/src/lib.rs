@@ -11,7 +11,7 @@
 //!
 //! Invariants:
 //! - No thread of this crate ever takes the interpreter's lock, since it could hang when the
-//!   interpreter exits (docs/decisions/0037).
+//!   interpreter exits. That rules out `pyo3-async-runtimes`, whose threads take the lock.
 //! - Nobody holds the interpreter's lock while waiting for the network.
 //! - A forked process neither uses nor drops its parent's objects, since both processes share the
 //!   sockets.

@@ -1,5 +1,7 @@
-//! `cirrus kubernetes`: what a StatefulSet cannot do by itself (docs/decisions/0072). The Helm
-//! chart only calls these commands.
+//! `cirrus kubernetes`: what a StatefulSet cannot do by itself. The Helm chart only calls these
+//! commands, since the image has no shell, and an operator would be a second product. Helm cannot
+//! make the certificates: its functions write no URIs, and give other keys each time the chart is
+//! rendered.
 //!
 //! ```text
 //! helm install ─► Job: setup ─► Secret NAME-admin, with the authority's key

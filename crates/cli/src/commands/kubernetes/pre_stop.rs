@@ -7,6 +7,10 @@
 //! | will replace this pod | does nothing: after SIGTERM, the node itself waits for the lease |
 //!
 //! Kubernetes waits for the hook and for the node until the grace period is over.
+//!
+//! A pod waits before it stops, not before it is ready: a readiness probe that asked about other
+//! nodes would take healthy pods out of the service. A node that goes is removed, not only drained,
+//! since a drained node that is gone would hold up every later upgrade, erasure and rotation.
 
 use std::fs::File;
 use std::io::{self, Write as _};

@@ -1,4 +1,8 @@
 //! `cirrus call` and `cirrus eval`: run a procedure or a piece of Lua, and print the result.
+//!
+//! Arguments are text unless `--json` is given, since `007` and `1e3` can be names as well as
+//! numbers. A failed call's trace comes in a normal response (`failure_in_response`): a status
+//! travels in HTTP/2's trailers, which clients limit to a few kilobytes.
 
 use std::io;
 use std::process::ExitCode;

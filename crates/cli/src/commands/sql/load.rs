@@ -1,5 +1,7 @@
 //! Builds a database's file from a dump. Stored as an import, a dump is one request of any size,
-//! and can fill the tables behind full-text indexes, which statements on a node must not write.
+//! and can fill the tables behind full-text indexes, which statements on a node must not write:
+//! forged contents there can crash SQLite. Several requests would not do either, since a failure
+//! would leave half of the dump.
 
 use anyhow::{Context as _, Result};
 use cirrus_client::ClientError;

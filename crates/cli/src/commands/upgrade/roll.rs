@@ -1,5 +1,4 @@
-//! `cirrus upgrade run`: restarts one node after the other with its installed program
-//! (docs/decisions/0164).
+//! `cirrus upgrade run`: restarts one node after the other with its installed program.
 //!
 //! The cluster stores nothing about a roll. If this command ends, no further node restarts, and the
 //! command can simply be run again.

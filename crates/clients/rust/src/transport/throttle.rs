@@ -1,5 +1,4 @@
-//! Holds back the requests that the cluster could not answer in time
-//! ([decision 98](../../../../../docs/decisions/0098-overload-is-shed-by-the-expected-wait.md)).
+//! Holds back the requests that the cluster could not answer in time.
 //!
 //! Refusing a put costs a node a good part of what serving it does. Far beyond its capacity, it
 //! would do nothing but refuse, and answer nobody. So requests wait here, where they cost nothing.

@@ -1,4 +1,5 @@
-// On Node.js, `fetch` and its web streams take several times the CPU time of `node:http` (docs/decisions/0160).
+// On Node.js, `fetch` and its web streams take several times the CPU time of `node:http`.
+// `node:http2` is no cheaper, and only the port for gRPC accepts HTTP/2, which a client behind a proxy may not reach.
 import http, { type ClientRequest, type IncomingMessage } from "node:http";
 import https from "node:https";
 import type { Socket } from "node:net";

@@ -1,5 +1,4 @@
-//! Checks that code which crashes costs a healthy cluster one restart, and other users nothing
-//! (docs/decisions/0090).
+//! Checks that code which crashes costs a healthy cluster one restart, and other users nothing.
 //!
 //! [`Cluster`] itself checks that no two nodes restart at the same time.
 

@@ -1,6 +1,6 @@
 //! Commands need keys that only a slow disk has. They must wait for it together, keep their order,
-//! take effect once, and not delay the writes to other keys (docs/decisions/0157). A call that does
-//! delay others pays for that.
+//! take effect once, and not delay the writes to other keys. A call that does delay others pays for
+//! that.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! Reads need keys that only a slow disk has. They must wait for it together, and write no log
-//! entry (docs/decisions/0158). Each key's value is its name.
+//! entry. Each key's value is its name.
 
 use std::sync::Arc;
 use std::time::Duration;

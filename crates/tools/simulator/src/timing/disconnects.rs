@@ -1,6 +1,6 @@
-//! Clients send writes, and close their connections (docs/decisions/0133). A healthy cluster runs
-//! those writes. After an outage, it runs only those of the clients that have stayed, and those for
-//! which no reply was wanted.
+//! Clients send writes, and close their connections. A healthy cluster runs those writes. After an
+//! outage, it runs only those of the clients that have stayed, and those for which no reply was
+//! wanted.
 
 use std::time::Duration;
 

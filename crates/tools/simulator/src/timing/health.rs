@@ -1,4 +1,4 @@
-//! Checks the conditions that nodes record for their alerts (docs/decisions/0168).
+//! Checks the conditions that nodes record for their alerts.
 
 use std::time::Duration;
 

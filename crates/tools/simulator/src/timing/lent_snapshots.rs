@@ -1,5 +1,5 @@
 //! A reader never gives its snapshot of the catalog back, like a call whose stack the quarantine
-//! has abandoned. The replica takes it back a minute after the next one (docs/decisions/0147).
+//! has abandoned. The replica takes it back a minute after the next one.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Payments are refused, and arrive again once they could succeed (docs/decisions/0138). Each copy
-//! must get the first refusal, also from a new leader and after a split.
+//! Payments are refused, and arrive again once they could succeed. Each copy must get the first
+//! refusal, also from a new leader and after a split.
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
-//! Nodes that are told to stop wait until the cluster can spare them, but not forever
-//! (docs/decisions/0163).
+//! Nodes that are told to stop wait until the cluster can spare them, but not forever.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,5 +1,4 @@
-//! Checks that `cirrus top` counts exactly, finds who waits for whom, and kills as it says
-//! (docs/decisions/0130).
+//! Checks that `cirrus top` counts exactly, finds who waits for whom, and kills as it says.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

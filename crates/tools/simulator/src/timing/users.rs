@@ -1,5 +1,5 @@
-//! Users come and go during failovers and splits (docs/decisions/0140). Lists and the counts of
-//! deletions must match a model, and in the end nothing may be left.
+//! Users come and go during failovers and splits. Lists and the counts of deletions must match a
+//! model, and in the end nothing may be left.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;

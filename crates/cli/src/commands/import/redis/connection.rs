@@ -82,7 +82,7 @@ fn connect(url: &Url) -> Result<Box<dyn Stream>> {
 }
 
 fn wrap_in_tls(socket: TcpStream, host: &str) -> Result<Box<dyn Stream>> {
-    // `ring` is the only provider (docs/decisions/0050).
+    // `ring` is the only provider.
     #[allow(deprecated)]
     let builder = rustls::ClientConfig::builder_with_provider(Arc::new(
         rustls::crypto::ring::default_provider(),

@@ -1,6 +1,9 @@
 //! Fixed loads on three healthy nodes, for `scripts/ci/cost`. A load is exactly the same in each
-//! run, so its instructions can be counted
-//! ([decision 68](../../../../../../docs/decisions/0068-cost-is-counted-in-the-simulator.md)).
+//! run, so its instructions can be counted.
+//!
+//! Much of a request's cost is its share of a log entry, so batches must form as in a real cluster.
+//! Every message, fsync and piece of blocking work therefore takes a fixed, short time. Real nodes
+//! under Valgrind would be so slow that their batches formed differently in each run.
 
 mod callgrind;
 mod requests;
