@@ -1,5 +1,4 @@
-//! The nodes' copies of the key ring, each encrypted with its node's cluster key
-//! ([decision 166](../../../../../docs/decisions/0166-the-key-ring-is-stored-with-the-backups.md)).
+//! The nodes' copies of the key ring, each encrypted with its node's cluster key.
 //!
 //! A file never changes, so a write that arrives late cannot replace a newer key ring.
 

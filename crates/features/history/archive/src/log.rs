@@ -1,4 +1,7 @@
 //! The archived log: writes and reads its segments.
+//!
+//! There is no index of the segments, since it could disagree with them. A directory cannot list
+//! from a given name on, so there a listing still reads all names in a shard's folder.
 
 use std::collections::HashMap;
 

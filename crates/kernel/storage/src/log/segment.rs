@@ -9,6 +9,9 @@
 //!
 //! Files are filled with zeros before they are used, so that writing a record neither allocates
 //! blocks nor changes the file's size. The fsync after it therefore has no metadata to write.
+//!
+//! A log in RocksDB would also pay for memtables, flushes and compactions of data that is read once
+//! or never. `O_DIRECT` gains too little to be worth aligned buffers.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};

@@ -41,7 +41,7 @@ impl Damage {
     }
 
     /// Says how to open the store. After a compaction has met a damaged block, RocksDB refuses all
-    /// writes, so a damaged state has none.
+    /// writes, so a damaged state has none. Compactions cannot leave the damaged file out.
     pub(super) fn compactions(&self) -> Compactions {
         if self.is_found() {
             Compactions::Off

@@ -1,7 +1,8 @@
 //! Estimates the space of values that were deleted or have shrunk, and frees it in steps.
 //!
 //! RocksDB compacts by the amount of new data, and a tombstone is small whatever it deletes. Its
-//! option to compact files with many tombstones is off (docs/decisions/0188).
+//! option to compact files with many tombstones is off: it also picks tiny files, and one that
+//! spans a table makes RocksDB rewrite the whole table.
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::Table;

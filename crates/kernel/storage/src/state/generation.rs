@@ -2,9 +2,9 @@
 //! one. Each of these directories is called a generation of the state.
 //!
 //! ```text
-//!   shard-3/LIVE            names the live generation: "state-000002", and a checksum
-//!   shard-3/state-000002/   its RocksDB instance
-//!   shard-3/state-000003/   a new generation that is not published yet, or an old one that is not removed yet
+//!   shards/3/LIVE            names the live generation: "state-000002", and a checksum
+//!   shards/3/state-000002/   its RocksDB instance
+//!   shards/3/state-000003/   a generation that is not published yet, or not removed yet
 //! ```
 //! `LIVE` is replaced atomically, and only after the new generation is complete and durable. It
 //! therefore always names a complete state. Any other generation is a leftover, which is removed

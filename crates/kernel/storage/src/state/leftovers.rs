@@ -1,5 +1,4 @@
-//! Drops the entries that a split has given to another shard, without the log
-//! (docs/decisions/0184).
+//! Drops the entries that a split has given to another shard, without the log.
 //!
 //! A pass searches for the next leftover, and rewrites the files from there on without leftovers.
 //! It ends when the search finds none, so it does not have to trust a compaction. It then stores
@@ -13,6 +12,9 @@
 //!   filters ignore snapshots, and the reader of such a snapshot may still own the entries.
 //! - A step rewrites only as much as the disk has room for. Its old files free no space as long as
 //!   the other shard of the split links to them.
+//!
+//! Deleting the leftovers one by one would respect snapshots, but would write each key once more,
+//! and the compactions would still have to follow.
 
 use std::ops::ControlFlow;
 

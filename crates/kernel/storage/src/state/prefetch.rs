@@ -1,5 +1,4 @@
-//! Reads from the disk for those who must not wait for it, with many reads in flight
-//! ([decision 157](../../../../../docs/decisions/0157-the-executor-does-not-wait-for-the-disk.md)).
+//! Reads from the disk for those who must not wait for it, with many reads in flight.
 //!
 //! A prefetch only fills the block cache, and returns no data. So nothing that was prefetched can
 //! be out of date, and it takes no memory of its own. But the next read may miss again.

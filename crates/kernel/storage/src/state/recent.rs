@@ -18,6 +18,9 @@
 //!   state in RocksDB, both in memory and on disk, always corresponds to exactly one applied id.
 //! - Effects that are being written stay readable here until RocksDB has them.
 //! - Batches are written one at a time, in the order in which their entries were applied.
+//!
+//! A buffer is not kept sorted, since every put on every replica would pay for that. It cannot be
+//! ingested as table files, since RocksDB cannot add files to several tables in one step.
 
 use std::sync::{Arc, OnceLock};
 

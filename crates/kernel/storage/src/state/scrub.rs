@@ -4,6 +4,9 @@
 //! a scrub reads a copy that consists of hard links. The copy keeps files on the disk that the
 //! state has deleted, so a long pass uses one copy after the other. The file SCRUB among the
 //! state's files says where to go on, also after a restart.
+//!
+//! Comparing the replicas' hashes cannot replace a scrub: that needs all replicas at one index,
+//! reads from caches, and cannot go on after a restart.
 
 use std::ops::ControlFlow;
 use std::path::Path;

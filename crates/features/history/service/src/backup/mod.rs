@@ -1,5 +1,4 @@
-//! Writes backups and the archive
-//! ([decision 47](../../../../../../docs/decisions/0047-a-backup-is-a-base-and-the-log.md)).
+//! Writes backups and the archive.
 //!
 //! The catalog names the URLs, which operators change through `requests`. For each URL, every node
 //! runs three tasks, which share an `archiver`:

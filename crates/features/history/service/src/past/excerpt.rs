@@ -3,6 +3,9 @@
 //! Each owner gets a prefix of its changes, so its data is a state that has existed. A change holds
 //! only the pages that it has written, and these would not fit a database that lacks an earlier
 //! one.
+//!
+//! A part of a transaction across shards counts at the time of the commit, or at its own time if
+//! that is earlier.
 
 use std::collections::{HashMap, HashSet};
 

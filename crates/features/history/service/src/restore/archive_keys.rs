@@ -1,5 +1,4 @@
-//! Finds the keys that open an encrypted archive
-//! ([decision 166](../../../../../../docs/decisions/0166-the-key-ring-is-stored-with-the-backups.md)).
+//! Finds the keys that open an encrypted archive.
 //!
 //! A new cluster has a key ring of its own. A restore decrypts each value with the archive's key
 //! ring, and the shards encrypt the value again.

@@ -1,5 +1,4 @@
-//! Fills an empty cluster from an archive, whatever the numbers of nodes and shards on either side
-//! ([decision 167](../../../../../../docs/decisions/0167-a-restore-belongs-to-the-cluster.md)).
+//! Fills an empty cluster from an archive, whatever the numbers of nodes and shards on either side.
 //!
 //! A request only stores the restore in the layout, which closes the cluster. The catalog's leader
 //! does the work, and stores its progress there, so that the next leader can continue.

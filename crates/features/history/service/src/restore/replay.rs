@@ -7,6 +7,9 @@
 //! No transaction is cut in half. The logs are loaded up to just before the wanted moment, `survey`
 //! reads what follows, and `cut` decides where each log ends, and which writes of committed
 //! transactions must still be applied.
+//!
+//! Locks and commit records are not restored for the new shards to finish: their slots and shards
+//! differ there, and they could bring back the names of erased users.
 
 use std::collections::BTreeMap;
 

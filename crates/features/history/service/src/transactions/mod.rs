@@ -1,5 +1,4 @@
-//! What the readers of the history must know about transactions across shards
-//! ([decision 75](../../../../../../docs/decisions/0075-the-history-keeps-transactions-whole.md)).
+//! What the readers of the history must know about transactions across shards.
 //!
 //! | file | holds |
 //! | --- | --- |

@@ -1,5 +1,4 @@
-//! Takes the users of one request and their partners through a restore
-//! ([decision 103](../../../../../../docs/decisions/0103-a-restore-fences-its-users.md)).
+//! Takes the users of one request and their partners through a restore.
 //!
 //! ```text
 //! cordon users ────► find their partners ─► restore each ─► check: does everybody fit? ─► done

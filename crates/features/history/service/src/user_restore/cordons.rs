@@ -1,5 +1,8 @@
-//! Tells the shards' leaders which users wait for a restore, for as long as it runs
-//! ([decision 103](../../../../../../docs/decisions/0103-a-restore-fences-its-users.md)).
+//! Tells the shards' leaders which users wait for a restore, for as long as it runs.
+//!
+//! A check afterwards would not be enough: among busy users, each round would make new partners.
+//! Durable locks would need somebody to release them after a crash, and every command would have to
+//! look them up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,5 +1,4 @@
-//! Gives users their data, one after the other
-//! ([decision 48](../../../../../../docs/decisions/0048-a-user-is-restored-by-one-entry.md)).
+//! Gives users their data, one after the other.
 //!
 //! This node reads the users' present data from their shard, and keeps that copy current from the
 //! log. For each user, it

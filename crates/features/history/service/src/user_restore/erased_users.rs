@@ -1,6 +1,5 @@
 //! Finds the timers and messages that would give an erased user data again if a restore brought
-//! them back
-//! ([decision 102](../../../../../../docs/decisions/0102-partners-agree-on-each-transaction.md)).
+//! them back.
 //!
 //! Every shard's log records each erasure. So the restored user's own log says who was erased after
 //! the moment, and to whom its timers and messages have written. No other shard is needed.

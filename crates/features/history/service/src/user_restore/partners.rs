@@ -1,6 +1,5 @@
 //! Decides who the partners of a restore are: the users who would disagree with a restored user
-//! about whether a transaction has happened
-//! ([decision 102](../../../../../../docs/decisions/0102-partners-agree-on-each-transaction.md)).
+//! about whether a transaction has happened.
 //!
 //! Each user keeps a prefix of its [timeline](super::timelines). A transaction is examined if a
 //! dropped step has switched it. The user who has gone back the furthest in it decides whether it

@@ -2,6 +2,9 @@
 //!
 //! The catalog only has a job's plan. The shards' logs say which of its users are restored already,
 //! so a later attempt leaves those alone, with all that was written after their restore.
+//!
+//! A job's plan is stored only after the search, so interrupting a mistyped request is harmless.
+//! The users' differences are never stored, since they contain users' values.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,5 +1,4 @@
-//! Which transactions each user's data contains, at each place in the user's log
-//! ([decision 102](../../../../../../docs/decisions/0102-partners-agree-on-each-transaction.md)).
+//! Which transactions each user's data contains, at each place in the user's log.
 //!
 //! A write adds its transaction to the user's data. A restore returns the data to an earlier state,
 //! which takes some transactions out, and may put others back in. Either *switches* the user's part
