@@ -4,6 +4,8 @@
 //! outlive its process, so what a command learns there is never stale. The protocol is lines of
 //! JSON: `dev` sends a [`DevCluster`]; the command may send a [`NodeRequest`]; `dev` then sends a
 //! [`NodeReply`].
+//!
+//! If a command finds several clusters, it fails, so that it never changes its target unnoticed.
 
 use std::fs::{self, DirBuilder};
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Write as _};

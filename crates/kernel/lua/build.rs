@@ -93,6 +93,7 @@ fn patch_one_file(patch: &Path, directory: &Path) -> Result<PathBuf> {
 fn compile(luau: &Path, files: &BTreeSet<PathBuf>) -> Result<()> {
     let mut build = cc::Build::new();
     // Only the interpreter depends on this. All other files always have their assertions.
+    // Those cost little, and are a second defence against users' code that finds a fault in Luau.
     if env::var_os("CARGO_CFG_DEBUG_ASSERTIONS").is_some() {
         build.define("LUAU_ENABLE_ASSERT", None);
     }

@@ -2,6 +2,9 @@
 //!
 //! It reads only the shards' heads, so waiting timers cost nothing, however many there are. An
 //! executor wakes it if a timer falls due before its next round.
+//!
+//! Schedules have a runner of their own, because a tick ignores quotas and is not retried, and
+//! failing timers must not delay ticks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

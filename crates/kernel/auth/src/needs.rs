@@ -120,6 +120,9 @@ fn of_eval(call: &CallRequest, check: Check<'_>) -> Result<(), Failure> {
         key: &call.key,
         dry_run: call.dry_run,
     };
+    // Otherwise, whoever may send Redis's scripts would gain a second API. This right
+    // also puts the request into the default audit log, but without its code, which
+    // may contain data that an erasure must remove.
     check(Action::Upload, eval)?;
 
     let mut keys = [&call.key].into_iter().chain(&call.more_keys);

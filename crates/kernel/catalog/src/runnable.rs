@@ -22,6 +22,7 @@ pub struct Runnable {
     /// Whether double quotes only stand for names in the SQL of its calls.
     pub strict_quotes: bool,
     /// Whether a call fails if its function returns several values.
+    /// Returning them as a list would change the type of results such as `return text:gsub(a, b)`.
     pub strict_returns: bool,
     /// Sorted by name.
     declarations: Vec<ProcedureDeclaration>,

@@ -288,6 +288,7 @@ impl Evaluators {
 
     /// Returns the caller as a guest, if it is an end user who calls a shared function with another
     /// user's key. This goes by this node's catalog, so the node that runs the call checks again.
+    /// Only guests pay themselves: a service that calls for many users keeps charging those users.
     ///
     /// # Errors
     /// NOT_READY or INTERNAL if the catalog cannot be read.

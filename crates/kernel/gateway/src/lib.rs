@@ -1,10 +1,9 @@
 //! What happens to every request, whichever protocol has brought it.
 //!
 //! ```text
-//! a protocol          Gateway::authenticate      Gateway::serve                         the
-//! operation reads the head ───► who is it? ───► reads ────► admit ─► deadline ─► the method's
-//! ────► validate ─► authorize and audit the body                         right              ─►
-//! route ─► charge ─► answer
+//! Gateway::authenticate   who is it? The protocol has only read the head so far
+//! Gateway::serve          admit ─► deadline ─► the method's right
+//! the operation           validate ─► authorize and audit ─► route ─► charge ─► answer
 //! ```
 //!
 //! A protocol is a codec. It passes an [`Operation`] to [`Gateway::serve`], which takes an

@@ -6,6 +6,9 @@
 //!
 //! That limit does not hold for a scan, which opens all of a table's files that were not compacted
 //! yet. They pile up in a damaged state, so such a state must borrow descriptors for them.
+//!
+//! What a state has not opened yet is not lent to clients: RocksDB does not wait for a descriptor,
+//! and a replica fails if it gets none.
 
 use std::collections::BTreeMap;
 use std::io;

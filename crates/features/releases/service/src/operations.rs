@@ -20,17 +20,20 @@ cirrus_gateway::handlers! {
 
     v1::DeployRequest => one, Need::Right(Action::Upload),
         |gateway, context, request| {
-            let report = release(releases, gateway, context, ReleaseRequest::deploy(request)?).await?;
+            let request = ReleaseRequest::deploy(request)?;
+            let report = release(releases, gateway, context, request).await?;
             Ok(v1::DeployResponse { report: Some(report) })
         };
     v1::PromoteRequest => one, Need::Right(Action::Upload),
         |gateway, context, request| {
-            let report = release(releases, gateway, context, ReleaseRequest::promote(request)?).await?;
+            let request = ReleaseRequest::promote(request)?;
+            let report = release(releases, gateway, context, request).await?;
             Ok(v1::PromoteResponse { report: Some(report) })
         };
     v1::RollbackRequest => one, Need::Right(Action::Upload),
         |gateway, context, request| {
-            let report = release(releases, gateway, context, ReleaseRequest::rollback(request)?).await?;
+            let request = ReleaseRequest::rollback(request)?;
+            let report = release(releases, gateway, context, request).await?;
             Ok(v1::RollbackResponse { report: Some(report) })
         };
     v1::ListReleasesRequest => one, Need::RightToLook(Action::Upload),

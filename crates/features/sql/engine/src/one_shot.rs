@@ -9,6 +9,9 @@
 //! A declined statement goes on to a private copy with the same request id. A declined batch runs
 //! step by step under other ids, so its refusal is stored: no late attempt can then commit it
 //! again.
+//!
+//! They are not rewritten as `Execute`, which has neither a connection's counts and pragmas, nor
+//! its errors.
 
 use cirrus_proto::Failure;
 use cirrus_proto::v1::SqlConnection;

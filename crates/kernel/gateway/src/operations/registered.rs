@@ -37,14 +37,21 @@ macro_rules! handlers {
             |$gateway:pat_param, $context:pat_param, $message:pat_param| $run:expr;
         )*
     ) => {
-        pub(crate) fn register(gateway: &mut $crate::Gateway, service: &::std::sync::Arc<$service_type>) {
+        pub(crate) fn register(
+            gateway: &mut $crate::Gateway,
+            service: &::std::sync::Arc<$service_type>,
+        ) {
             $({
                 static METHOD: $crate::Method = $crate::Method::of::<$request>($need);
-                gateway.register(&METHOD, service, |$service, $gateway, $context, $message: $request| {
-                    // Not every row uses the service.
-                    let _ = $service;
-                    $crate::registered::$shape::<$request>(async move { $run })
-                });
+                gateway.register(
+                    &METHOD,
+                    service,
+                    |$service, $gateway, $context, $message: $request| {
+                        // Not every row uses the service.
+                        let _ = $service;
+                        $crate::registered::$shape::<$request>(async move { $run })
+                    },
+                );
             })*
         }
     };

@@ -2,6 +2,8 @@
 //!
 //! The steps visit the shards in the order of their slots. A step depends only on its request, so a
 //! repeated request reaches the same slot, and gets the stored reply.
+//!
+//! It writes no range tombstone, since watchers, quotas and the history need each deleted key.
 
 use std::ops::ControlFlow;
 
@@ -145,6 +147,7 @@ struct Step {
 ///
 /// As in a scan, keys that `scope` does not show are left out. Fails with `PERMISSION_DENIED` if a
 /// key is shown but must not be written, or if too many keys in a row are hidden.
+/// A hidden key alone is no failure, or any user could block the deletion of a shared prefix.
 pub fn delete_range(
     request: &DeleteRangeRequest,
     shard_slots: SlotRange,

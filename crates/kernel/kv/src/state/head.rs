@@ -34,6 +34,7 @@ pub struct ShardHead {
     pub security_index: u64,
     /// Number of stored values with an expiry, including expired ones. Leftovers that the replicas
     /// have dropped by themselves stay in the count.
+    /// So a shard that had such values at its split keeps reading each key before overwriting it.
     pub expiring_values: u64,
     /// No timer or message is due before this time, in Unix milliseconds. 0: none is due at any
     /// time. Each new entry of the due index lowers it, and only [`crate::timers::advance`] raises

@@ -15,6 +15,9 @@
 //! with the current time has that from the clocks that locks and unlocks pass on. A run with a
 //! fixed time uses only what is locked, even in its home shard, and the time is set free again if a
 //! user was written between that time and its lock.
+//!
+//! Fixing the time in the first run would let a call act before others whose writes it reads. A
+//! user who is locked after the time was fixed is checked for later writes, not for later reads.
 
 use super::Needs;
 

@@ -7,6 +7,10 @@
 //! 2. The leader commits an entry without it, and adds a learner with a new id on the same node.
 //! 3. The node begins that learner. Only this deletes the old state.
 //! 4. The learner gets a snapshot, and takes the old replica's place.
+//!
+//! Deleting only the state would leave a voter without one, which would be a new case for
+//! elections, restarts, reads and recoveries. Replicas share no files, so the state cannot be
+//! replaced file by file either.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

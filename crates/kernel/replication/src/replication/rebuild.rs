@@ -7,6 +7,9 @@
 //! 3. The replica reads all blocks of the snapshot, and checks that its own log continues it.
 //! 4. It stops its group, and replaces its state. Only this discards the damaged one.
 //! 5. It starts its group again, which first applies the entries after the snapshot.
+//!
+//! Without an intact replica, writes are not refused when uncompacted files pile up, since the
+//! shard's own entries would still add files.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

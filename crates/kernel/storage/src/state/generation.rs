@@ -112,8 +112,8 @@ impl Generations {
         )
     }
 
-    /// Like [`Self::discard`], after [`Self::publish`] has failed. That can also happen after `LIVE`
-    /// was replaced, so the generation stays unless `LIVE` is known to name another one.
+    /// Like [`Self::discard`], after [`Self::publish`] has failed. That can also happen after
+    /// `LIVE` was replaced, so the generation stays unless `LIVE` is known to name another one.
     pub(super) fn discard_unless_live(&self, generation: &NextGeneration) {
         if live_directory(&*self.disk, &self.root).is_ok_and(|live| live != generation.path) {
             self.discard(generation);

@@ -3,6 +3,9 @@
 //!
 //! Each shard goes on from its own best replica. So a commit may name writes that their shard never
 //! applies, and a shard may have applied the writes of a commit that is lost.
+//!
+//! The users are searched each time, and not stored in the catalog: their list has no useful bound,
+//! and an erasure would not find their names there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;

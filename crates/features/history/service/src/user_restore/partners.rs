@@ -10,6 +10,10 @@
 //! been interrupted, so all else that it has switched for this user is examined, too. If it took
 //! partners along, so is all that it has switched for them. Repeating a restore therefore finishes
 //! it.
+//!
+//! Counting each restore as one transaction of all its users would be simpler. But after a repair
+//! of many users, taking one of them back would then damage all the others again. A partner never
+//! goes forward, since logged pages and values only fit the state that they were made for.
 
 #[cfg(test)]
 mod tests;

@@ -44,6 +44,7 @@ struct DieselMetadata {
 
 /// Reads a folder as Drizzle's migrator for libSQL does: it switches foreign keys off, and begins a
 /// transaction.
+/// Drizzle's drivers differ: with better-sqlite3, Drizzle Kit's rebuilds delete child rows.
 pub(super) fn read_drizzle(files: &FolderFiles) -> Result<Vec<MigrationFile<'_>>, Failure> {
     let mut found = match files.get(DRIZZLE_JOURNAL) {
         Some(journal) => listed_in_journal(files, journal)?,

@@ -1,5 +1,8 @@
 //! Runs a migration as its tool would on a new connection. A plain one runs as SQLite's shell would
 //! run its file.
+//!
+//! Each migration gets a new connection, so that the result does not depend on how many versions a
+//! database has skipped.
 
 use cirrus_proto::v1::{SqlMigration, SqlMigrationFormat as Format};
 use cirrus_proto::{Failure, Reason};

@@ -29,8 +29,8 @@ fn check_patches() -> Result<(), Failure> {
     match has_compile_option(cirrus_sqlite::PATCHES_OPTION) {
         Ok(true) => Ok(()),
         Ok(false) => Err(Failure::internal(format!(
-            "this program's SQLite {} lacks the patches in crates/features/sql/sqlite/patches: build it \
-             with scripts/build",
+            "this program's SQLite {} lacks the patches in crates/features/sql/sqlite/patches: \
+             build it with scripts/build",
             rusqlite::version()
         ))),
         Err(error) => Err(Failure::internal(format!(

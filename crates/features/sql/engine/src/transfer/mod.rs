@@ -1,4 +1,7 @@
 //! Exports databases as files for SQLite's own tools, and imports such files.
+//!
+//! An import uses no staged page set, which would not reserve the database's name: a request could
+//! create an empty database meanwhile.
 
 mod conversion;
 mod mark;

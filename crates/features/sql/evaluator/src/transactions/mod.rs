@@ -43,6 +43,9 @@
 //! - A change is stored by one command, and only if the database is still as it was when the copy
 //!   was made. Correctness therefore does not rest on the lock, which is only in the leader's
 //!   memory.
+//!
+//! The lock is not put off until the first write. Earlier reads could then be outdated, and ORMs do
+//! not retry.
 
 mod connections;
 mod gate;

@@ -4,6 +4,10 @@
 //! every shard requires it. A database that runs a replaced version in between keeps its rows, but
 //! takes no writes until an undo or a restore, and the reply warns of it. Holding upgrades back
 //! during the count would close that race, but live code would meet the old tables meanwhile.
+//!
+//! The catalog does not record which versions are in use, since the first write after each deploy
+//! would then depend on its leader. If a database runs a replaced version before the fence, the
+//! correction stays, since other databases may have run it by then.
 
 use std::time::Duration;
 

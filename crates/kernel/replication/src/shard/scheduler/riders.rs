@@ -10,6 +10,8 @@
 //! | another step of a transaction arrives | the same, and it must not lose against a finished one |
 //! | a command or a read waits for a lock | nobody may wait for a rider |
 //! | a rider's patience ends | the change feed and the timers of an idle shard need the writes |
+//!
+//! Riders save log entries, but gain little throughput. Remove them if they stand in the way.
 
 use std::time::Duration;
 
