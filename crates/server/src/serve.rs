@@ -25,13 +25,13 @@ use tonic_health::server::HealthReporter;
 use crate::config::{ServerConfig, validation};
 use crate::descriptors::Descriptors;
 use crate::error::ServeError;
-use crate::features::{memcached, redis};
+use crate::features::{self, memcached, redis};
 use crate::lifecycle::installed::{DataSettings, InstalledFile};
 use crate::lifecycle::liveness::Liveness;
 use crate::lifecycle::running::Running;
 use crate::lifecycle::stop::{AfterStop, Stop};
 use crate::lifecycle::{certificate, liveness, readiness, restart, supervisor, web_certificate};
-use crate::node::{ClusterNode, NodeConfig};
+use crate::node::NodeConfig;
 use crate::telemetry::debugging::ProcessTelemetry;
 use crate::telemetry::traces::Traces;
 use crate::telemetry::{logging, memory, metrics};
@@ -164,7 +164,7 @@ pub async fn run(
     descriptors.limit_storage(&mut node_config);
     node_config.health_sources.push(descriptors.health_source());
     node_config.health_sources.push(Arc::new(liveness));
-    let node = ClusterNode::start(node_config).await?;
+    let (node, features) = features::start_node(node_config, &config.audit).await?;
     node.control().debugging.attach(Arc::new(ProcessTelemetry {
         config: config.clone(),
         recorder: recorder.clone(),
@@ -180,10 +180,11 @@ pub async fn run(
     background.spawn(readiness::report(stop.state.subscribe(), health.clone()));
 
     cirrus_proto::expect_operations(config.limits.operations);
-    let running = Running::new(&node, &config, stop, health)?;
-    let audit = running.audit.clone();
+    let security = features.security.clone();
+    let services = features.clone();
+    let running = Running::new(&node, services, &config, security.config(), stop, health)?;
+    let audit = features.audit.clone();
     background.spawn(audit.clone().run());
-    let security = node.features.security.clone();
     let security_state = security.state().clone();
     let report_jwt_keys = move |problem| security_state.set_jwt_keys_problem(problem);
     background.spawn(
@@ -195,14 +196,14 @@ pub async fn run(
     let data_metrics = running.gateway.data_metrics();
     background.spawn(node.control().clone().sample_metrics(data_metrics));
     background.spawn(memory::sample(node.clone(), running.gateway.clone()));
-    sql_ingress.open(node.features.sql.clone(), security);
+    sql_ingress.open(features.sql.clone(), security);
     ingress.open(running.gateway.clone());
 
     if let Some((listener, redis_address)) = redis_listener.zip(redis_address) {
         let connections =
             Connections::new(listener, descriptors.add_port("redis", Protocol::Pooled));
         let port_offset = i32::from(redis_address.port()) - i32::from(grpc_address.port());
-        let port = redis::port(&node, &running.gateway, &config, port_offset);
+        let port = redis::port(&node, &features, &running.gateway, &config, port_offset);
         background.spawn(port.clone().forget_erased_users());
         background.spawn(serve_redis(connections, tls.clone(), drain.clone(), port));
     }

@@ -21,6 +21,7 @@ use tonic_health::server::HealthReporter;
 
 use crate::config::ServerConfig;
 use crate::error::ServeError;
+use crate::features::{self, memcached, redis};
 use crate::lifecycle::running::Running;
 pub use crate::lifecycle::stop::AfterStop;
 use crate::lifecycle::stop::Stop;
@@ -65,16 +66,24 @@ impl SimulatedNode {
             http_address,
         );
         adjust(&mut node_config);
-        let node = ClusterNode::start(node_config).await?;
+        let (node, features) = features::start_node(node_config, &config.audit).await?;
         node.control().stop_orders.attach(Box::new(SameProgram));
         let stop = Stop::new(config);
-        let running = Running::new(&node, config, stop, HealthReporter::new())?;
+        let security = features.security.config();
+        let health = HealthReporter::new();
+        let running = Running::new(&node, features.clone(), config, security, stop, health)?;
 
         // A simulated node has one port for all protocols.
         let redis_port_offset = 0;
         Ok(SimulatedNode {
-            memcached: crate::features::memcached::service(&running.gateway, config),
-            redis: crate::features::redis::port(&node, &running.gateway, config, redis_port_offset),
+            memcached: memcached::service(&running.gateway, config),
+            redis: redis::port(
+                &node,
+                &features,
+                &running.gateway,
+                config,
+                redis_port_offset,
+            ),
             node,
             running,
         })

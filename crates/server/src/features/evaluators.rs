@@ -6,7 +6,7 @@ use cirrus_catalog::SchemaEngine;
 use cirrus_control_plane::Linter;
 use cirrus_evaluator::{Attachments, NodeContext};
 use cirrus_kv::Transaction;
-pub(crate) use cirrus_lua_extensions::EXTENSIONS as LUA_EXTENSIONS;
+pub(super) use cirrus_lua_extensions::EXTENSIONS as LUA_EXTENSIONS;
 use cirrus_lua_lint::{Warning, lint, lint_test};
 use cirrus_proto::Failure;
 use cirrus_proto::limits::SqlLimits;
@@ -16,20 +16,20 @@ use cirrus_redis_evaluator::RedisFeature;
 use cirrus_shadows::Shadows;
 use cirrus_sql_evaluator::{SqlFeature, SqliteSchemas};
 
-pub(crate) const LINTER: Linter = Linter {
+pub(super) const LINTER: Linter = Linter {
     library: |source| lint(source).into_iter().map(lint_warning).collect(),
     test: |source| lint_test(source).into_iter().map(lint_warning).collect(),
 };
 
 /// The features that are attached to a node's evaluators.
-pub(crate) struct FeatureEvaluators {
+pub(super) struct FeatureEvaluators {
     pub(super) sql: Arc<SqlFeature>,
     pub(super) redis: Arc<RedisFeature>,
     pub(super) shadows: Arc<Shadows>,
 }
 
 impl FeatureEvaluators {
-    pub(crate) fn new(context: &NodeContext, sql_limits: SqlLimits) -> Result<Self, Failure> {
+    pub(super) fn new(context: &NodeContext, sql_limits: SqlLimits) -> Result<Self, Failure> {
         Ok(FeatureEvaluators {
             sql: SqlFeature::new(context, sql_limits)?,
             redis: RedisFeature::new(context),
@@ -37,7 +37,7 @@ impl FeatureEvaluators {
         })
     }
 
-    pub(crate) fn attachments(&self) -> Attachments {
+    pub(super) fn attachments(&self) -> Attachments {
         Attachments {
             features: vec![self.redis.clone(), self.sql.clone()],
             call_observer: Some(self.shadows.clone()),
@@ -45,7 +45,7 @@ impl FeatureEvaluators {
     }
 }
 
-pub(crate) fn schema_engine(
+pub(super) fn schema_engine(
     limits: SqlLimits,
     quarantine: &Arc<Quarantine>,
 ) -> Arc<dyn SchemaEngine> {

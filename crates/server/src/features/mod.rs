@@ -1,26 +1,31 @@
-//! Attaches the features to the kernel. A feature can have four parts:
+//! Attaches the features to the kernel. A feature can have these parts:
 //!
 //! | part | attached by |
 //! | --- | --- |
 //! | commands and Lua functions | `evaluators` |
 //! | services, and their background tasks | [`Features::new`], [`Features::start`] |
-//! | methods for clients | [`Features::register`] |
+//! | methods for clients | [`Services::register`] |
 //! | requests between nodes | `peers` |
+//! | work that a stop waits for | `stopping` |
 
 mod evaluators;
 pub(crate) mod memcached;
 mod peers;
 pub(crate) mod redis;
 mod restored_security;
+mod stopping;
 
 use std::sync::Arc;
 
 use cirrus_backfills::BackfillRunner;
-use cirrus_control_plane::{ControlPlane, HealthSource, LeftoverSweep};
+use cirrus_control_plane::{HealthSource, LeftoverSweep};
+use cirrus_evaluator::Evaluators;
+use cirrus_gateway::drain::Drain;
 use cirrus_gateway::slow_log::Describer;
 use cirrus_gateway::{Gateway, Records};
 use cirrus_history::{Archivers, History, SecurityHooks};
-use cirrus_platform::tasks::Tasks;
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::{execute_request, execute_response};
 use cirrus_redis::RedisPeers;
 use cirrus_redis_evaluator::RedisFeature;
 use cirrus_releases::Releases;
@@ -28,18 +33,39 @@ use cirrus_routing::RequestPath;
 use cirrus_security_admin::{AuditLog, Security};
 use cirrus_sql_service::SqlService;
 use cirrus_timers::{TimerMonitor, Timers};
+use futures::future::BoxFuture;
+use tokio::time::Instant;
 
-pub(crate) use self::evaluators::{FeatureEvaluators, LINTER, LUA_EXTENSIONS, schema_engine};
+use self::evaluators::{FeatureEvaluators, LINTER, LUA_EXTENSIONS, schema_engine};
 use self::restored_security::RestoredSecurity;
-use crate::node::NodeConfig;
+use crate::config::AuditSection;
+use crate::node::{ClusterNode, DataDirectory, NodeConfig, Services};
 
-pub(crate) const SLOW_REQUEST_DESCRIBERS: [Describer; 2] = [
-    cirrus_sql_service::describe_slow_request,
-    cirrus_redis::describe_slow_request,
-];
+/// Opens a node's storage, attaches all features, and starts the node.
+///
+/// # Errors
+/// INVALID_FIELD for an invalid setting, NODE_CONFLICT for a data directory that is incomplete or
+/// belongs to another node, INTERNAL if storage cannot be opened.
+pub(crate) async fn start_node(
+    mut config: NodeConfig,
+    audit: &AuditSection,
+) -> Result<(Arc<ClusterNode>, Arc<Features>), Failure> {
+    let directory = DataDirectory::check(&mut config)?;
+    let context = directory.create_context(&config, LUA_EXTENSIONS, schema_engine);
+    let evaluators = FeatureEvaluators::new(&context, config.sql)?;
+    let opened = directory.open(&config, Evaluators::new(context, evaluators.attachments()))?;
+
+    let reporters = HealthReporters::new(&config, &opened.path, &opened.records);
+    let (node, startup) = ClusterNode::new(&config, opened, reporters.sources(), LINTER);
+    let features = Features::new(&config, audit, &node, evaluators, reporters);
+
+    node.start(startup).await?;
+    features.start(&node);
+    Ok((node, Arc::new(features)))
+}
 
 /// The parts that report to the node's status, and so are built before the control plane.
-pub(crate) struct HealthReporters {
+struct HealthReporters {
     timers: Arc<Timers>,
     timer_monitor: Arc<TimerMonitor>,
     security: Arc<Security>,
@@ -47,7 +73,7 @@ pub(crate) struct HealthReporters {
 }
 
 impl HealthReporters {
-    pub(crate) fn new(config: &NodeConfig, path: &RequestPath, records: &Arc<Records>) -> Self {
+    fn new(config: &NodeConfig, path: &RequestPath, records: &Arc<Records>) -> Self {
         let timers = Timers::new(&path.cluster, &path.router);
         let security = Security::new(
             &Arc::new(config.security.clone()),
@@ -66,7 +92,7 @@ impl HealthReporters {
         }
     }
 
-    pub(crate) fn sources(&self) -> Vec<Arc<dyn HealthSource>> {
+    fn sources(&self) -> Vec<Arc<dyn HealthSource>> {
         vec![
             self.security.state().clone(),
             self.archivers.clone(),
@@ -79,7 +105,8 @@ impl HealthReporters {
 pub(crate) struct Features {
     pub(crate) sql: Arc<SqlService>,
     pub(crate) security: Arc<Security>,
-    pub(crate) redis: Arc<RedisFeature>,
+    pub(crate) audit: Arc<AuditLog>,
+    redis: Arc<RedisFeature>,
     redis_peers: Arc<RedisPeers>,
     timers: Arc<Timers>,
     timer_monitor: Arc<TimerMonitor>,
@@ -88,10 +115,10 @@ pub(crate) struct Features {
 }
 
 impl Features {
-    pub(crate) fn new(
+    fn new(
         config: &NodeConfig,
-        path: &RequestPath,
-        control: &ControlPlane,
+        audit: &AuditSection,
+        node: &ClusterNode,
         evaluators: FeatureEvaluators,
         reporters: HealthReporters,
     ) -> Features {
@@ -106,6 +133,9 @@ impl Features {
             redis,
             shadows,
         } = evaluators;
+
+        let path = &node.path;
+        let control = node.control();
 
         let sql = SqlService::new(path, sql);
         let redis_peers = RedisPeers::new(
@@ -127,10 +157,18 @@ impl Features {
             recovery: security.erasure().clone(),
         };
         let history = History::new(path, control, &config.stores, archivers, hooks);
+        let audit = AuditLog::new(
+            &path.cluster,
+            &path.evaluators,
+            &config.data_dir.join("audit"),
+            audit.keep_ms,
+            audit.keep_mib << 20,
+        );
 
         Features {
             sql,
             security,
+            audit,
             redis,
             redis_peers,
             timers,
@@ -140,8 +178,9 @@ impl Features {
         }
     }
 
-    /// Starts the background tasks. `serving` gets those that requests need.
-    pub(crate) fn start(&self, path: &RequestPath, tasks: &Tasks, serving: &Tasks) {
+    /// Starts the background tasks.
+    fn start(&self, node: &ClusterNode) {
+        let ClusterNode { path, tasks, .. } = node;
         self.security.start(tasks);
         self.sql.start(path, tasks);
         self.timers.start(path, tasks);
@@ -159,15 +198,16 @@ impl Features {
             "dropping counts of keys",
             self.redis.clone().evict_periodically(),
         );
-        serving.spawn(
+        node.serving.spawn(
             "reaching absent nodes for Redis's clients",
             self.redis_peers.clone().follow_absent_nodes(),
         );
     }
+}
 
-    /// Registers the methods for clients.
-    pub(crate) fn register(&self, gateway: &mut Gateway, audit: &Arc<AuditLog>) {
-        self.security.register(gateway, audit);
+impl Services for Features {
+    fn register(&self, gateway: &mut Gateway) {
+        self.security.register(gateway, &self.audit);
         self.sql.register(gateway);
         self.timers.register(gateway);
         self.releases.register(gateway);
@@ -175,5 +215,31 @@ impl Features {
         cirrus_backfills::register(gateway);
         cirrus_live::register(gateway, &self.history);
         cirrus_redis::register(gateway);
+    }
+
+    fn slow_request_describers(&self) -> Vec<Describer> {
+        vec![
+            cirrus_sql_service::describe_slow_request,
+            cirrus_redis::describe_slow_request,
+        ]
+    }
+
+    fn answer_peer<'a>(
+        &'a self,
+        drain: &'a Drain,
+        shard_id: u32,
+        request: execute_request::Kind,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Option<execute_response::Kind>, Failure>> {
+        Box::pin(self.dispatch_peer_request(drain, shard_id, request, deadline))
+    }
+
+    fn finish(&self, hand_over_began: Instant, has_peers: bool) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.finish_sql_transactions().await;
+            if has_peers {
+                self.finish_large_replies(hand_over_began).await;
+            }
+        })
     }
 }

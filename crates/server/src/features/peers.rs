@@ -10,7 +10,7 @@ use super::Features;
 
 impl Features {
     /// Answers a request that the kernel does not know. Returns `None` if it has no response.
-    pub(crate) async fn answer_peer(
+    pub(super) async fn dispatch_peer_request(
         &self,
         drain: &Drain,
         shard_id: u32,

@@ -6,12 +6,14 @@ use std::time::Duration;
 use cirrus_gateway::Gateway;
 use cirrus_redis::{Port, Settings};
 
+use super::Features;
 use crate::config::ServerConfig;
 use crate::node::ClusterNode;
 
 /// `port_offset` is the distance from the node's port for gRPC to its port for Redis.
 pub(crate) fn port(
     node: &ClusterNode,
+    features: &Features,
     gateway: &Arc<Gateway>,
     config: &ServerConfig,
     port_offset: i32,
@@ -22,5 +24,5 @@ pub(crate) fn port(
         transfer_timeout: Duration::from_millis(config.limits.answer_idle_ms),
     };
     let surveyor = &node.control().surveyor;
-    Port::new(gateway, &node.features.redis_peers, surveyor, settings)
+    Port::new(gateway, &features.redis_peers, surveyor, settings)
 }

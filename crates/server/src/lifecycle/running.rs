@@ -11,7 +11,7 @@ use cirrus_control_plane::StopOrder;
 use cirrus_gateway::{AuthenticationConfig, Deadlines, Gateway, GatewayConfig};
 use cirrus_grpc::Dispatcher;
 use cirrus_listener::RequestInfo;
-use cirrus_security_admin::AuditLog;
+use cirrus_security_admin::SecurityConfig;
 use futures::future::maybe_done;
 use futures::stream::FusedStream;
 use futures::{FutureExt as _, Stream, StreamExt as _};
@@ -23,15 +23,14 @@ use super::stop::{AfterStop, Stop};
 use super::turn;
 use crate::config::{JwtSection, ServerConfig};
 use crate::error::ServeError;
-use crate::features::SLOW_REQUEST_DESCRIBERS;
-use crate::node::ClusterNode;
+use crate::node::{ClusterNode, Services};
 use crate::peers::{self, GrpcForwarder, PeerTransit};
 
 /// A node that is ready to serve connections.
 pub(crate) struct Running {
     pub(crate) gateway: Arc<Gateway>,
-    pub(crate) audit: Arc<AuditLog>,
     node: Arc<ClusterNode>,
+    services: Arc<dyn Services>,
     dispatcher: Dispatcher,
     stop: Stop,
 }
@@ -39,36 +38,29 @@ pub(crate) struct Running {
 impl Running {
     pub(crate) fn new(
         node: &Arc<ClusterNode>,
+        services: Arc<dyn Services>,
         config: &ServerConfig,
+        security: &SecurityConfig,
         stop: Stop,
         health: HealthReporter,
     ) -> Result<Running, ServeError> {
-        let directory = config.data_dir.join("audit");
-        let audit = AuditLog::new(
-            node.cluster(),
-            node.evaluators(),
-            &directory,
-            config.audit.keep_ms,
-            config.audit.keep_mib << 20,
-        );
-
-        let gateway_config = gateway_config(node, config, &stop);
+        let gateway_config = gateway_config(node, &*services, config, security, &stop);
         let mut gateway = Gateway::new(&node.path, &node.records, gateway_config);
         node.control().register(&mut gateway);
-        node.features.register(&mut gateway, &audit);
+        services.register(&mut gateway);
         let gateway = Arc::new(gateway);
 
         let dispatcher = Dispatcher::new(
             &gateway,
-            peers::service(node, &gateway, Deadlines::of(&config.limits)),
+            peers::service(node, &services, &gateway, Deadlines::of(&config.limits)),
             PeerTransit::new(node.replication(), node.cluster()),
             health,
             config.accepted_hosts(),
         )?;
         Ok(Running {
             gateway,
-            audit,
             node: node.clone(),
+            services,
             dispatcher,
             stop,
         })
@@ -102,7 +94,13 @@ impl Running {
 
             let mut hurry = pin!(maybe_done(stop_requests.next().map(drop)));
             self.stop
-                .run(turn, &self.node, &self.gateway, hurry.as_mut())
+                .run(
+                    turn,
+                    &self.node,
+                    &*self.services,
+                    &self.gateway,
+                    hurry.as_mut(),
+                )
                 .await;
 
             // Whoever asks a restarting node to stop expects its process to end.
@@ -119,8 +117,13 @@ impl Running {
     }
 }
 
-fn gateway_config(node: &ClusterNode, config: &ServerConfig, stop: &Stop) -> GatewayConfig {
-    let security = node.features.security.config();
+fn gateway_config(
+    node: &ClusterNode,
+    services: &dyn Services,
+    config: &ServerConfig,
+    security: &SecurityConfig,
+    stop: &Stop,
+) -> GatewayConfig {
     let status = node.control().status.clone();
     GatewayConfig {
         authentication: AuthenticationConfig {
@@ -134,7 +137,7 @@ fn gateway_config(node: &ClusterNode, config: &ServerConfig, stop: &Stop) -> Gat
         stopping: stop.streams.subscribe(),
         drain: stop.drain.clone(),
         slow_request: Duration::from_millis(config.log.slow_request_ms),
-        slow_request_describers: SLOW_REQUEST_DESCRIBERS.to_vec(),
+        slow_request_describers: services.slow_request_describers(),
     }
 }
 

@@ -28,17 +28,18 @@ use super::delivery::{Delivery, Verdict};
 use super::readiness::{self, State};
 use super::turn::{StopTimes, Turn};
 use crate::config::ServerConfig;
-use crate::node::ClusterNode;
+use crate::node::{ClusterNode, Services};
 
 /// Time limit for handing over leadership. If the other voters are healthy, this takes a few
 /// milliseconds. Open SQL transactions and slow elections extend this limit, and that of the second
 /// hand-over.
 const HAND_OVER_BOUND: Duration = Duration::from_secs(1);
 /// How long a client may take to finish a transaction or a pipeline that it has begun.
-const FINISH_BOUND: Duration = Duration::from_secs(2);
+pub(crate) const FINISH_BOUND: Duration = Duration::from_secs(2);
 /// How long large Redis replies may keep the ports open, from the beginning of the hand-over. That
 /// and the SQL transactions may take as long together, so this adds nothing to the stop's limit.
-const LARGE_REPLIES_BOUND: Duration = EXTENDED_HAND_OVER_MAX.saturating_add(FINISH_BOUND);
+pub(crate) const LARGE_REPLIES_BOUND: Duration =
+    EXTENDED_HAND_OVER_MAX.saturating_add(FINISH_BOUND);
 /// How long requests may still wait for a leader after the ports have closed.
 const LEADERLESS_BOUND: Duration = Duration::from_millis(300);
 /// Time limit for stopping the groups that have no quorum, which waits for the disk. It runs within
@@ -99,6 +100,7 @@ impl Stop {
         &self,
         turn: Turn,
         node: &Arc<ClusterNode>,
+        services: &dyn Services,
         gateway: &Gateway,
         hurry: impl Future<Output = ()>,
     ) {
@@ -125,11 +127,7 @@ impl Stop {
         node.hand_over(HAND_OVER_BOUND).await;
 
         let handed_over = Instant::now();
-        finish_sql_transactions(node).await;
-        if has_peers {
-            let time_left = LARGE_REPLIES_BOUND.saturating_sub(began.elapsed());
-            finish_large_replies(node, time_left).await;
-        }
+        services.finish(began, has_peers).await;
         self.close_connections(node, gateway).await;
 
         // Another stopping node may have made this one a leader in the meantime.
@@ -235,31 +233,8 @@ async fn stop_groups_and_flush(node: Arc<ClusterNode>) {
     }
 }
 
-/// Lets the SQL transactions that use this node send their remaining statements. The ports are
-/// still open, since each statement may come on a new connection.
-async fn finish_sql_transactions(node: &ClusterNode) {
-    let transactions = &node.features.sql.open_transactions;
-    transactions.refuse_new();
-    if !wait_until(FINISH_BOUND, || !transactions.is_any_open(Instant::now())).await {
-        tracing::info!("open SQL transactions must continue through other nodes");
-    }
-}
-
-/// Lets other nodes fetch the large Redis replies that this one holds, which needs open ports.
-async fn finish_large_replies(node: &ClusterNode, bound: Duration) {
-    let reader = node.features.redis.reply_reader();
-    if !reader.has_open_replies() {
-        return;
-    }
-
-    tracing::info!("stopping: waiting until large Redis replies are read");
-    if !wait_until(bound, || !reader.has_open_replies()).await {
-        tracing::warn!("the shutdown cut off large Redis replies that clients were still reading");
-    }
-}
-
 /// Waits until a condition holds, and returns whether it did within `bound`.
-async fn wait_until(bound: Duration, holds: impl Fn() -> bool) -> bool {
+pub(crate) async fn wait_until(bound: Duration, holds: impl Fn() -> bool) -> bool {
     let deadline = Instant::now() + bound;
     while !holds() {
         if Instant::now() >= deadline {

@@ -1,12 +1,17 @@
-//! Builds, starts and stops a node: its kernel, and the [`Features`] on it.
+//! Builds, starts and stops a node's kernel. A start has these steps, between which `features`
+//! attaches its parts: [`DataDirectory::check`], [`DataDirectory::open`], [`ClusterNode::new`],
+//! [`ClusterNode::start`].
 
 mod config;
 mod open;
+mod services;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_control_plane::{ControlPlane, ControlPlaneConfig};
+use cirrus_control_plane::{ControlPlane, ControlPlaneConfig, HealthSource, Linter};
 use cirrus_evaluator::Evaluators;
 use cirrus_gateway::{Records, RightsCatchUp};
 use cirrus_platform::tasks::Tasks;
@@ -16,86 +21,78 @@ use cirrus_routing::{ClusterView, RequestPath, Router};
 use cirrus_transactions::{Coordinator, Resolver};
 
 pub use self::config::NodeConfig;
-use self::open::{Opened, disk_usage_of, open};
-use crate::features::{self, Features, HealthReporters};
+pub(crate) use self::open::DataDirectory;
+use self::open::{Opened, Startup, disk_usage_of};
+pub(crate) use self::services::Services;
 
-/// A running node. It only holds the parts, and none of them depends on it.
+/// A node's kernel. It only holds the parts, and none of them depends on it.
 pub struct ClusterNode {
     pub(crate) path: RequestPath,
     pub(crate) records: Arc<Records>,
-    pub(crate) features: Features,
-    control: Arc<ControlPlane>,
-    tasks: Arc<Tasks>,
+    pub(crate) tasks: Arc<Tasks>,
     /// The tasks that requests need, and that therefore go on while the node hands over its shards.
-    serving: Tasks,
+    pub(crate) serving: Tasks,
+    control: Arc<ControlPlane>,
 }
 
 impl ClusterNode {
-    /// Opens the node's storage and starts its replicas. A new node then creates or joins a cluster
-    /// in the background. Until that is done, its status says what the node is waiting for.
-    ///
-    /// # Errors
-    /// INVALID_FIELD for an invalid setting, NODE_CONFLICT for a data directory that is incomplete
-    /// or belongs to another node, INTERNAL if storage cannot be opened.
-    pub async fn start(mut config: NodeConfig) -> Result<Arc<ClusterNode>, Failure> {
-        let Opened {
-            replication,
-            evaluators,
-            feature_evaluators,
-            limits,
-            identity_file,
-            identity,
-            wanted_replicas,
-        } = open(&mut config)?;
+    /// Builds the control plane, whose status also includes the reports of `health_sources`.
+    pub(crate) fn new(
+        config: &NodeConfig,
+        opened: Opened,
+        health_sources: Vec<Arc<dyn HealthSource>>,
+        linter: Linter,
+    ) -> (Arc<ClusterNode>, Startup) {
+        let path = opened.path;
         let tasks = Arc::new(Tasks::default());
         let serving = Tasks::default();
-
-        let connector = config.machine.connector.clone();
-        let path = RequestPath::new(replication, evaluators, connector, limits, config.sql);
-        let records = Records::new(&path);
-        let monitor = path.evaluators.monitor();
         Coordinator::start(
             &path.cluster,
             &path.router,
             &path.replication,
-            monitor,
+            path.evaluators.monitor(),
             &serving,
         );
 
-        let reporters = HealthReporters::new(&config, &path, &records);
         let disk = &config.machine.disk;
         let control_config = ControlPlaneConfig {
             membership: config.membership(),
             reported: config.reported(),
-            identity_file,
+            identity_file: opened.identity_file,
             disk: disk.clone(),
             data_dir: config.data_dir.clone(),
             disk_usage: disk_usage_of(disk.clone(), config.data_dir.clone()),
-            health_sources: [reporters.sources(), config.health_sources.clone()].concat(),
-            linter: features::LINTER,
+            health_sources: [health_sources, config.health_sources.clone()].concat(),
+            linter,
         };
-        let control = ControlPlane::new(&path, control_config, &tasks, &serving);
-        let features = Features::new(&config, &path, &control, feature_evaluators, reporters);
+        let node = ClusterNode {
+            control: ControlPlane::new(&path, control_config, &tasks, &serving),
+            records: opened.records,
+            path,
+            tasks,
+            serving,
+        };
+        (Arc::new(node), opened.startup)
+    }
 
-        control
-            .start(&path, identity, wanted_replicas, &tasks)
+    /// Starts the replicas. A new node then creates or joins a cluster in the background. Until
+    /// that is done, its status says what the node is waiting for.
+    ///
+    /// # Errors
+    /// NODE_CONFLICT if the settings do not fit the node's cluster, INTERNAL if storage fails.
+    pub(crate) async fn start(&self, startup: Startup) -> Result<(), Failure> {
+        let ClusterNode { path, tasks, .. } = self;
+        self.control
+            .start(path, startup.identity, startup.wanted_replicas, tasks)
             .await?;
-        tasks.start(RightsCatchUp(records.clone()));
+
+        tasks.start(RightsCatchUp(self.records.clone()));
         tasks.start(Resolver::new(&path.router, &path.replication));
         tasks.spawn(
             "cleaning up after calls and queries",
             path.evaluators.clone().evict_periodically(),
         );
-        features.start(&path, &tasks, &serving);
-
-        Ok(Arc::new(ClusterNode {
-            path,
-            records,
-            features,
-            control,
-            tasks,
-            serving,
-        }))
+        Ok(())
     }
 
     /// The first of three steps that stop the node: ends its tasks, and hands over the leadership

@@ -3,96 +3,157 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use cirrus_catalog::SchemaEngine;
 use cirrus_control_plane::{IdentityFile, start_migrates};
 use cirrus_encryption::Keys;
 use cirrus_evaluator::{EvaluatorSettings, Evaluators, NodeContext, RightsSettings};
+use cirrus_gateway::Records;
+use cirrus_lua::Extensions;
 use cirrus_platform::Disk;
 use cirrus_proto::internal::v1::NodeIdentity;
-use cirrus_proto::limits::CurrentLimits;
+use cirrus_proto::limits::{CurrentLimits, SqlLimits};
 use cirrus_proto::{Failure, Reason, SHARDS_MAX};
 use cirrus_quarantine::{Quarantine, QuarantineSettings};
 use cirrus_replication::{ReadDiskUsage, Replication, ReplicationConfig, WantedReplica};
+use cirrus_routing::RequestPath;
 use tokio::sync::mpsc;
 
 use super::NodeConfig;
-use crate::features::{self, FeatureEvaluators};
 
 /// The cache of users' keys has the block cache's size divided by this, and so follows the memory.
 const KEY_CACHE_DIVISOR: usize = 8;
 
-/// A node whose storage is open, and whose replicas do not run yet.
-pub(crate) struct Opened {
-    pub(crate) replication: Arc<Replication>,
-    pub(crate) evaluators: Arc<Evaluators>,
-    pub(crate) feature_evaluators: FeatureEvaluators,
-    pub(crate) limits: CurrentLimits,
-    pub(crate) identity_file: Arc<IdentityFile>,
-    pub(crate) identity: NodeIdentity,
-    /// The leaders' requests for new replicas.
-    pub(crate) wanted_replicas: mpsc::Receiver<WantedReplica>,
+/// Creates the engine with which the catalog checks schemas.
+pub(crate) type CreateSchemaEngine = fn(SqlLimits, &Arc<Quarantine>) -> Arc<dyn SchemaEngine>;
+
+/// A data directory that fits the node's settings. Nothing in it has changed yet.
+pub(crate) struct DataDirectory {
+    identity_file: Arc<IdentityFile>,
+    stored_identity: Option<NodeIdentity>,
+    keys: Keys,
 }
 
-/// Opens the data directory. Corrects the node's id in the settings if the directory decides it.
-pub(crate) fn open(config: &mut NodeConfig) -> Result<Opened, Failure> {
-    check_ranges(config)?;
+/// A node whose storage is open, and whose replicas do not run yet.
+pub(crate) struct Opened {
+    pub(crate) path: RequestPath,
+    pub(crate) records: Arc<Records>,
+    pub(super) identity_file: Arc<IdentityFile>,
+    pub(super) startup: Startup,
+}
 
-    let disk = config.machine.disk.clone();
-    let (identity_file, stored_identity) = IdentityFile::open(disk, config.data_dir.clone())?;
-    if let Some(stored) = &stored_identity {
-        if config.is_default_id {
-            config.node_id = stored.node_id;
-        } else {
-            check_owns_directory(config, &identity_file, stored)?;
+/// What only a node's start needs.
+pub(crate) struct Startup {
+    pub(super) identity: NodeIdentity,
+    /// The leaders' requests for new replicas.
+    pub(super) wanted_replicas: mpsc::Receiver<WantedReplica>,
+}
+
+impl DataDirectory {
+    /// Checks the directory. Corrects the node's id in the settings if the directory decides it.
+    ///
+    /// # Errors
+    /// INVALID_FIELD for an invalid setting, NODE_CONFLICT for a directory that is incomplete or
+    /// belongs to another node.
+    pub(crate) fn check(config: &mut NodeConfig) -> Result<DataDirectory, Failure> {
+        check_ranges(config)?;
+
+        let disk = config.machine.disk.clone();
+        let (identity_file, stored_identity) = IdentityFile::open(disk, config.data_dir.clone())?;
+        if let Some(stored) = &stored_identity {
+            if config.is_default_id {
+                config.node_id = stored.node_id;
+            } else {
+                check_owns_directory(config, &identity_file, stored)?;
+            }
         }
+        check_can_find_cluster(config, stored_identity.as_ref())?;
+        // Otherwise the catalog decides later, which is never outdated.
+        if start_migrates(&*config.machine.disk, &config.data_dir)? {
+            config.check_may_start_alone()?;
+        }
+        config
+            .security
+            .check_fits(config.node_id, &config.data_dir, stored_identity.as_ref())?;
+
+        let keys = if config.security.encryption.is_some() {
+            Keys::encrypting(config.storage.block_cache_bytes / KEY_CACHE_DIVISOR)
+        } else {
+            Keys::default()
+        };
+        Ok(DataDirectory {
+            identity_file,
+            stored_identity,
+            keys,
+        })
     }
-    check_can_find_cluster(config, stored_identity.as_ref())?;
-    // Otherwise the catalog decides later, which is never outdated.
-    if start_migrates(&*config.machine.disk, &config.data_dir)? {
-        config.check_may_start_alone()?;
+
+    /// Creates what the evaluators of the kernel and of the features share.
+    pub(crate) fn create_context(
+        &self,
+        config: &NodeConfig,
+        lua_extensions: Extensions,
+        create_schema_engine: CreateSchemaEngine,
+    ) -> NodeContext {
+        let settings = EvaluatorSettings {
+            node_id: config.node_id,
+            limits: config.limits,
+            procedures: config.procedures,
+            lua_extensions,
+        };
+        let rights = RightsSettings {
+            needs_administrator: config.security.needs_tls,
+            audit: config.security.audit,
+            keys: self.keys.clone(),
+        };
+        let quarantine = Arc::new(Quarantine::new(QuarantineSettings {
+            node_id: config.node_id,
+            encrypts: config.security.encryption.is_some(),
+            clock: config.machine.clock.clone(),
+        }));
+        let schema_engine = create_schema_engine(config.sql, &quarantine);
+        NodeContext::new(settings, rights, quarantine, schema_engine)
     }
-    config
-        .security
-        .check_fits(config.node_id, &config.data_dir, stored_identity.as_ref())?;
 
-    let encrypts = config.security.encryption.is_some();
-    let keys = if encrypts {
-        Keys::encrypting(config.storage.block_cache_bytes / KEY_CACHE_DIVISOR)
-    } else {
-        Keys::default()
-    };
-    let context = create_context(config, &keys);
-    let feature_evaluators = FeatureEvaluators::new(&context, config.sql)?;
-    let evaluators = Arc::new(Evaluators::new(context, feature_evaluators.attachments()));
+    /// Opens the storage. Fails with INTERNAL if that is impossible.
+    pub(crate) fn open(
+        self,
+        config: &NodeConfig,
+        evaluators: Evaluators,
+    ) -> Result<Opened, Failure> {
+        let evaluators = Arc::new(evaluators);
+        let limits = CurrentLimits::from(config.limits);
+        let shard_evaluators = evaluators.clone();
+        let (replication, wanted_replicas) = Replication::open(
+            replication_config(config, self.stored_identity.as_ref(), &limits, &self.keys),
+            Arc::new(move |shard_id| shard_evaluators.for_shard(shard_id)),
+        )?;
 
-    let limits = CurrentLimits::from(config.limits);
-    let shard_evaluators = evaluators.clone();
-    let (replication, wanted_replicas) = Replication::open(
-        replication_config(config, stored_identity.as_ref(), &limits, &keys),
-        Arc::new(move |shard_id| shard_evaluators.for_shard(shard_id)),
-    )?;
+        // The log has already recorded the owner: the node's incarnation, and how many times it has
+        // started. If the node crashes before it writes the file IDENTITY, the log has counted one
+        // more start than the file, which the next start accepts.
+        let identity = NodeIdentity {
+            node_id: config.node_id,
+            owner: Some(replication.owner()),
+            encrypts: config.security.encryption.is_some(),
+            ..self.stored_identity.unwrap_or_default()
+        };
+        self.identity_file.store_at_start(&identity)?;
 
-    // The log has already recorded the owner: the node's incarnation, and how many times it has
-    // started. If the node crashes before it writes the file IDENTITY, the log has counted one more
-    // start than the file, which the next start accepts.
-    let identity = NodeIdentity {
-        node_id: config.node_id,
-        owner: Some(replication.owner()),
-        encrypts,
-        ..stored_identity.unwrap_or_default()
-    };
-    identity_file.store_at_start(&identity)?;
+        replication.raise_feature_level(identity.feature_level);
+        evaluators.rights().use_clock(replication.clock());
 
-    replication.raise_feature_level(identity.feature_level);
-    evaluators.rights().use_clock(replication.clock());
-    Ok(Opened {
-        replication,
-        evaluators,
-        feature_evaluators,
-        limits,
-        identity_file,
-        identity,
-        wanted_replicas,
-    })
+        let connector = config.machine.connector.clone();
+        let path = RequestPath::new(replication, evaluators, connector, limits, config.sql);
+        Ok(Opened {
+            records: Records::new(&path),
+            path,
+            identity_file: self.identity_file,
+            startup: Startup {
+                identity,
+                wanted_replicas,
+            },
+        })
+    }
 }
 
 /// Checks the node's id and the number of shards.
@@ -147,27 +208,6 @@ fn check_can_find_cluster(
         config.data_dir.display()
     );
     Err(Failure::invalid_field("join", problem))
-}
-
-fn create_context(config: &NodeConfig, keys: &Keys) -> NodeContext {
-    let settings = EvaluatorSettings {
-        node_id: config.node_id,
-        limits: config.limits,
-        procedures: config.procedures,
-        lua_extensions: features::LUA_EXTENSIONS,
-    };
-    let rights = RightsSettings {
-        needs_administrator: config.security.needs_tls,
-        audit: config.security.audit,
-        keys: keys.clone(),
-    };
-    let quarantine = Arc::new(Quarantine::new(QuarantineSettings {
-        node_id: config.node_id,
-        encrypts: config.security.encryption.is_some(),
-        clock: config.machine.clock.clone(),
-    }));
-    let schema_engine = features::schema_engine(config.sql, &quarantine);
-    NodeContext::new(settings, rights, quarantine, schema_engine)
 }
 
 fn replication_config(

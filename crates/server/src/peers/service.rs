@@ -28,7 +28,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::Instrument as _;
 
 use super::streams::{self, StreamHandler};
-use crate::node::ClusterNode;
+use crate::node::{ClusterNode, Services};
 
 static EXECUTE: MethodMetrics = MethodMetrics::new("Node/Execute");
 static JOIN: MethodMetrics = MethodMetrics::new("Node/Join");
@@ -40,11 +40,13 @@ const MAY_FORWARD: bool = false;
 /// Returns the service for other nodes.
 pub(crate) fn service(
     node: &Arc<ClusterNode>,
+    services: &Arc<dyn Services>,
     gateway: &Arc<Gateway>,
     deadlines: Deadlines,
 ) -> Routes {
     let service = NodeServer::new(NodeService {
         node: node.clone(),
+        services: services.clone(),
         gateway: gateway.clone(),
         deadlines,
     });
@@ -54,6 +56,7 @@ pub(crate) fn service(
 #[derive(Clone)]
 pub(super) struct NodeService {
     node: Arc<ClusterNode>,
+    services: Arc<dyn Services>,
     pub(super) gateway: Arc<Gateway>,
     deadlines: Deadlines,
 }
@@ -172,9 +175,9 @@ impl NodeService {
             }
             Some(other) => {
                 let drain = self.gateway.drain();
-                let answering = node.features.answer_peer(drain, shard_id, other, deadline);
+                let answering = self.services.answer_peer(drain, shard_id, other, deadline);
                 return Ok(ExecuteResponse {
-                    kind: Box::pin(answering).await?,
+                    kind: answering.await?,
                     applied_index: 0,
                 });
             }
