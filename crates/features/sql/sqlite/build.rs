@@ -1,4 +1,7 @@
 //! Applies `patches/` to the source of SQLite that `libsqlite3-sys` ships, and compiles the result.
+//!
+//! `libsqlite3-sys` only says where its source is if it also compiles it. The linker gets our
+//! library first and whole, and so has no reason to take the unpatched one.
 
 #[path = "../../../kernel/lua/patching.rs"]
 mod patching;
@@ -71,5 +74,6 @@ fn compile(source: &Path) -> Result<(), cc::Error> {
     build
         .file(source)
         .warnings(false)
+        .link_lib_modifier("+whole-archive")
         .try_compile("cirrus_sqlite3")
 }
