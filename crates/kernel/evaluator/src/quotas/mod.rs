@@ -1,45 +1,38 @@
 //! Shares a node between callers, and between users, and holds users to their quotas.
 //!
 //! Each client's request counts in two ledgers: for its caller, and for its user. It runs once both
-//! allow it. `ledger` decides that, `partitions` keeps requests from waiting for one lock, and
-//! `stored` counts the bytes that users have stored.
+//! allow it. `ledger` decides that, with the costs from `charges`, and `obstacles` says why a
+//! request must be `waiting`. `partitions` keeps requests from waiting for one lock, and `stored`
+//! counts the bytes that users have stored.
 
+mod charges;
 mod ledger;
+mod obstacles;
 mod partitions;
 mod stored;
 mod turns;
+mod waiting;
 
 use std::hash::BuildHasher as _;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_auth::Policy;
-use cirrus_platform::threads::CpuTimer;
 use cirrus_proto::internal::v1::{Caller, Command, Query};
-use cirrus_proto::v1::{Quota, Usage};
+use cirrus_proto::v1::Usage;
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_quarantine::{Code, Suspect};
-use cirrus_storage::DiskWaitTimer;
 use hashbrown::DefaultHashBuilder;
 use tokio::time::Instant;
 
-use self::ledger::{Allowance, Bill, Tenant, UserLoad};
+use self::obstacles::{QuotaLimit, longest_debt, take_from_quota};
 use self::partitions::{Ledgers, Partitions};
 pub use self::stored::{Growth, StoredBytes, growth_since};
 pub use self::turns::Turn;
-use crate::token_bucket::TokenBucket;
+use self::waiting::PERMIT_POLL;
 
-/// About the processor time that all replicas together need for a written byte, and that a byte of
-/// an answer needs, in nanoseconds.
-const WRITTEN_BYTE_NS: u64 = 6;
-const READ_BYTE_NS: u64 = 3;
-/// Smaller requests and answers cost nothing.
-const CHARGED_FROM_BYTES: usize = 32 * 1024;
 /// Maximum number of one tenant's requests that wait for their turn.
 const WAITING_MAX: usize = 256;
-/// How often the first waiting request checks for a free permit.
-const PERMIT_POLL: Duration = Duration::from_millis(1);
 /// A refusal leaves this long before the deadline, so that it arrives in time.
 const REFUSAL_MARGIN: Duration = Duration::from_millis(50);
 const EVICTION_INTERVAL: Duration = Duration::from_secs(2);
@@ -173,151 +166,11 @@ struct Obstacle {
     pause: Duration,
 }
 
-/// What a tenant is charged for.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum CostKind {
-    /// Processor time, which also counts towards a user's quota.
-    Cpu,
-    /// The estimated time that bytes take.
-    Bytes,
-    /// The time for which a shard or a reader's thread has waited for the disk.
-    DiskWait,
-}
-
 /// Returns the tenants for which a request counts, the caller first.
 fn tenants(ids: Ids) -> impl DoubleEndedIterator<Item = TenantKey> {
     ids.into_iter()
         .enumerate()
         .filter_map(|(ledger, id)| Some(TenantKey { ledger, id: id? }))
-}
-
-/// Returns the longest debt that a request must wait for, if there is one.
-fn longest_debt(ledgers: &Ledgers<'_>, ids: Ids, now: Instant) -> Option<Obstacle> {
-    tenants(ids)
-        .map(|tenant| debt_of(ledgers, tenant, ids[USERS], now))
-        .filter(|debt| !debt.pause.is_zero())
-        .max_by_key(|debt| debt.pause)
-}
-
-/// Returns where and how long a request for `user` waits for the debt of one of its tenants. The
-/// pause is zero if it need not wait.
-#[inline]
-fn debt_of(ledgers: &Ledgers<'_>, tenant: TenantKey, user: Option<u64>, now: Instant) -> Obstacle {
-    if tenant.ledger == CALLERS
-        && let Some(user) = user
-    {
-        let debt = ledgers[CALLERS].debt_for(tenant.id, user, now);
-        // In the account's queue, a debtor would hold up the other users.
-        let waits_at = if debt.is_debtor {
-            TenantKey::of_user(user)
-        } else {
-            tenant
-        };
-        return Obstacle {
-            tenant: waits_at,
-            pause: debt.wait,
-        };
-    }
-
-    let pause = ledgers[tenant.ledger].debt(tenant.id, now);
-    Obstacle { tenant, pause }
-}
-
-/// Returns how many requests wait in a tenant's queue. A token for one user does not queue behind
-/// the strangers in its account.
-#[inline]
-fn waiting_before(ledgers: &Ledgers<'_>, claim: Claim<'_>, tenant: TenantKey) -> usize {
-    if tenant.ledger == CALLERS && claim.is_confined() {
-        return 0;
-    }
-    ledgers[tenant.ledger]
-        .tenants
-        .get(&tenant.id)
-        .map_or(0, |tenant| tenant.waiting)
-}
-
-/// Counts a request towards its user's quota, or refuses it if the user has used up its requests or
-/// its processor time.
-fn take_from_quota(
-    tenant: &mut Tenant,
-    user: &[u8],
-    quota: &Quota,
-    now: Instant,
-) -> Result<(), Failure> {
-    let limits = [
-        QuotaLimit::of_requests(quota),
-        QuotaLimit {
-            name: "cpu_percent",
-            value: quota.cpu_percent,
-            tokens_per_unit: 0.01,
-        },
-    ];
-    for (allowance, limit) in tenant.allowances.iter_mut().zip(&limits) {
-        limit.update_allowance(allowance, now);
-        let Some(allowance) = allowance else {
-            continue;
-        };
-
-        let wait = allowance.bucket.wait(now);
-        if !wait.is_zero() {
-            tenant.sums.refused += 1.0;
-            return Err(limit.refusal(user).retry_after(wait));
-        }
-    }
-
-    // Processor time is taken later, once it is known.
-    if let Some(requests) = &mut tenant.allowances[REQUESTS] {
-        requests.bucket.take(1.0, now);
-    }
-    Ok(())
-}
-
-/// One of the rates that a user's quota limits.
-struct QuotaLimit {
-    name: &'static str,
-    /// 0: no limit.
-    value: u32,
-    /// Converts `value` to what the bucket gains per second: requests, or seconds of processor
-    /// time.
-    tokens_per_unit: f64,
-}
-
-impl QuotaLimit {
-    fn of_requests(quota: &Quota) -> QuotaLimit {
-        QuotaLimit {
-            name: "requests_per_second",
-            value: quota.requests_per_second,
-            tokens_per_unit: 1.0,
-        }
-    }
-
-    /// Makes an allowance agree with this limit. A new or changed limit begins with a full bucket.
-    fn update_allowance(&self, allowance: &mut Option<Allowance>, now: Instant) {
-        if self.value == 0 {
-            *allowance = None;
-            return;
-        }
-
-        let per_second = f64::from(self.value) * self.tokens_per_unit;
-        let is_current = matches!(allowance, Some(known) if known.per_second == per_second);
-        if !is_current {
-            let bucket = TokenBucket::new(per_second, now);
-            *allowance = Some(Allowance { per_second, bucket });
-        }
-    }
-
-    fn refusal(&self, user: &[u8]) -> Failure {
-        let text = format!(
-            "user {} has used up its quota of {} {}; slow down, or ask an administrator to raise \
-             the quota",
-            user.escape_ascii(),
-            self.value,
-            self.name
-        );
-        Failure::new(Reason::QuotaExceeded, text)
-            .with("quota", self.name)
-            .with("limit", self.value)
-    }
 }
 
 impl Shares {
@@ -364,148 +217,6 @@ impl Shares {
             tenant,
             pause: PERMIT_POLL,
         })
-    }
-
-    /// Returns the tenant in whose queue a request must wait for a permit, if it lacks one.
-    #[inline]
-    fn queue_for_permit(
-        &self,
-        ledgers: &Ledgers<'_>,
-        claim: Claim<'_>,
-        ids: Ids,
-    ) -> Option<TenantKey> {
-        if let Some(account) = ids[CALLERS]
-            && !ledgers[CALLERS].has_permit(account, None)
-        {
-            match ids[USERS] {
-                // Another user may have taken all permits of the account. So a token for one user
-                // may take a spare one, and otherwise waits in its own user's queue.
-                Some(user) if claim.is_confined() => {
-                    let gets_spare =
-                        ledgers[USERS].is_idle(user) && ledgers[CALLERS].has_spare_permit(account);
-                    if !gets_spare {
-                        return Some(TenantKey::of_user(user));
-                    }
-                }
-                _ => {
-                    return Some(TenantKey {
-                        ledger: CALLERS,
-                        id: account,
-                    });
-                }
-            }
-        }
-
-        if let Some(user) = ids[USERS]
-            && !ledgers[USERS].has_permit(user, Some(self.user_permits))
-        {
-            return Some(TenantKey::of_user(user));
-        }
-        None
-    }
-
-    /// Waits for a request's turn.
-    ///
-    /// # Errors
-    /// QUOTA_EXCEEDED; SHARE_EXCEEDED if the turn does not come before the deadline.
-    pub async fn enter(
-        self: &Arc<Self>,
-        claim: Claim<'_>,
-        policy: &Policy,
-        deadline: Instant,
-    ) -> Result<Running, Failure> {
-        let ids = self.ids(claim);
-        let now = Instant::now();
-
-        let tenant = {
-            let mut ledgers = self.ledgers.lock(ids);
-            let has_queue = |tenant: &TenantKey| waiting_before(&ledgers, claim, *tenant) > 0;
-            // A request does not overtake those that wait, even if nothing else holds it back.
-            let with_queue = tenants(ids).find(has_queue);
-            if let Some(tenant) = with_queue {
-                tenant
-            } else if let Some(obstacle) = self.obstacle(&ledgers, claim, ids, now) {
-                obstacle.tenant
-            } else {
-                return self.begin(&mut ledgers, claim, ids, policy, now);
-            }
-        };
-        Box::pin(self.enter_in_turn(claim, tenant, policy, deadline)).await
-    }
-
-    /// Waits in a tenant's queue, and then in that of whichever tenant holds the request back,
-    /// until it may begin.
-    async fn enter_in_turn(
-        self: &Arc<Self>,
-        claim: Claim<'_>,
-        mut tenant: TenantKey,
-        policy: &Policy,
-        deadline: Instant,
-    ) -> Result<Running, Failure> {
-        loop {
-            let (queue, queue_length) = self.join_queue(claim, tenant);
-            let _waiting = Waiting {
-                shares: self,
-                tenant,
-            };
-
-            // If the queue is too long, the request is refused unless it can go on at once.
-            let give_up_at = if queue_length > WAITING_MAX {
-                Instant::now()
-            } else {
-                deadline - REFUSAL_MARGIN
-            };
-            let in_turn = async {
-                let _first = queue.lock().await;
-                self.wait_at_head(claim, tenant, policy).await
-            };
-            let outcome = tokio::time::timeout_at(give_up_at, in_turn).await;
-
-            match outcome {
-                Ok(ControlFlow::Continue(next_tenant)) => tenant = next_tenant,
-                Ok(ControlFlow::Break(entered)) => return entered,
-                Err(_) => return Err(self.refuse(claim, tenant)),
-            }
-        }
-    }
-
-    /// Counts a request as waiting in a tenant's queue. The caller must create a [`Waiting`] to
-    /// undo that. Returns the lock that orders the queue, and the queue's new length.
-    fn join_queue(&self, claim: Claim<'_>, key: TenantKey) -> (Arc<tokio::sync::Mutex<()>>, usize) {
-        let mut ledger = self.ledgers.lock_one(key);
-        let tenant = ledger.tenant(key.id, claim.user, Instant::now());
-        tenant.waiting += 1;
-
-        let queue = tenant.queue.get_or_insert_default().clone();
-        (queue, tenant.waiting)
-    }
-
-    /// Waits at the head of a tenant's queue while that tenant holds the request back. Then either
-    /// begins the request (`Break`), or returns the tenant whose queue comes next (`Continue`).
-    async fn wait_at_head(
-        self: &Arc<Self>,
-        claim: Claim<'_>,
-        tenant: TenantKey,
-        policy: &Policy,
-    ) -> ControlFlow<Result<Running, Failure>, TenantKey> {
-        let ids = self.ids(claim);
-        loop {
-            let obstacle = {
-                let mut ledgers = self.ledgers.lock(ids);
-                let now = Instant::now();
-                let Some(obstacle) = self.obstacle(&ledgers, claim, ids, now) else {
-                    return ControlFlow::Break(self.begin(&mut ledgers, claim, ids, policy, now));
-                };
-                obstacle
-            };
-
-            // A user's debt must not hold up the caller's other users, nor a caller's debt the
-            // user's other callers.
-            if obstacle.tenant.ledger != tenant.ledger {
-                return ControlFlow::Continue(obstacle.tenant);
-            }
-            tokio::time::sleep(obstacle.pause).await;
-        }
     }
 
     /// Admits a request without queueing, because it must keep its place in a sequence of requests.
@@ -702,101 +413,6 @@ impl Shares {
         }
 
         for_share.max(for_quota)
-    }
-
-    /// Runs users' code on this thread, and charges its processor time. Its waits for a slow disk
-    /// count towards the fair share, but not towards the quota.
-    pub fn measure<T>(&self, claim: Claim<'_>, work: impl FnOnce() -> T) -> T {
-        let (outcome, _cpu) = self.measure_and_report(claim, work);
-        outcome
-    }
-
-    /// Like [`Self::measure`], and also returns the processor time.
-    #[inline]
-    pub(crate) fn measure_and_report<T>(
-        &self,
-        claim: Claim<'_>,
-        work: impl FnOnce() -> T,
-    ) -> (T, Duration) {
-        let began = Instant::now();
-        let cpu_timer = CpuTimer::start();
-        let disk_timer = DiskWaitTimer::start();
-        let outcome = work();
-
-        let cpu = cpu_timer.used();
-        self.charge(claim, cpu, CostKind::Cpu, began);
-
-        let disk_wait = disk_timer.waited();
-        if !disk_wait.is_zero() {
-            self.charge(claim, disk_wait, CostKind::DiskWait, began);
-        }
-        (outcome, cpu)
-    }
-
-    /// Charges processor time that could not be measured on this thread.
-    pub fn charge_time(&self, claim: Claim<'_>, time: Duration) {
-        self.charge(claim, time, CostKind::Cpu, Instant::now());
-    }
-
-    /// Charges a request's bytes: those that it writes if `is_written`, and otherwise those that it
-    /// reads or answers.
-    pub fn charge_bytes(&self, claim: Claim<'_>, bytes: usize, is_written: bool) {
-        if bytes < CHARGED_FROM_BYTES {
-            return;
-        }
-
-        let byte_ns = if is_written {
-            WRITTEN_BYTE_NS
-        } else {
-            READ_BYTE_NS
-        };
-        let cost = Duration::from_nanos(bytes as u64 * byte_ns);
-        self.charge(claim, cost, CostKind::Bytes, Instant::now());
-    }
-
-    /// Charges the cost of work that has run since `began` to the request's user and caller.
-    fn charge(&self, claim: Claim<'_>, cost: Duration, kind: CostKind, began: Instant) {
-        let ids = self.ids(claim);
-        let now = Instant::now();
-
-        // The user comes first, since the account needs to know its load.
-        let mut user = None;
-        for key in tenants(ids).rev() {
-            let mut ledger = self.ledgers.lock_one(key);
-            let bill = ledger.charge(key.id, claim.user, cost, began, now);
-            if kind == CostKind::Cpu {
-                ledger.tenant(key.id, claim.user, now).use_cpu(cost, now);
-            }
-            if key.ledger == USERS && ids[CALLERS].is_some() {
-                user = Some(UserLoad {
-                    id: key.id,
-                    load_s: ledger.load_s(key.id),
-                });
-            }
-            drop(ledger);
-
-            if let Some(bill) = bill {
-                self.settle(claim, key, &bill, user, now);
-            }
-        }
-    }
-
-    /// Turns a tenant's bill into debt. `user` has caused it, if the tenant is an account.
-    fn settle(
-        &self,
-        claim: Claim<'_>,
-        key: TenantKey,
-        bill: &Bill,
-        user: Option<UserLoad>,
-        now: Instant,
-    ) {
-        let debt = self.ledgers.debt_from(bill, key.ledger);
-
-        let mut ledger = self.ledgers.lock_one(key);
-        ledger.add_debt(key.id, claim.user, debt, now);
-        if key.ledger == CALLERS && !debt.is_zero() {
-            ledger.attribute(key.id, debt, user, now);
-        }
     }
 
     /// Returns the rates of the users who were active lately.

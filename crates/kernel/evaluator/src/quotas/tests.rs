@@ -3,6 +3,7 @@
 
 use futures::FutureExt as _;
 
+use super::charges::CostKind;
 use super::*;
 
 #[tokio::test]

@@ -8,7 +8,8 @@ use futures::future::BoxFuture;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::Instant;
 
-use super::{Claim, Shares, TenantKey, Waiting, tenants, waiting_before};
+use super::obstacles::waiting_before;
+use super::{Claim, Shares, TenantKey, Waiting, tenants};
 
 /// How long the queue waits for a stream to use its turn.
 const TURN_MAX: Duration = Duration::from_millis(10);

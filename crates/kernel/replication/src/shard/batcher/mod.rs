@@ -19,6 +19,9 @@
 //! - A batch with effects has a reply, and is therefore proposed.
 //! - A command that changes the shard's slots is the last of its batch.
 
+mod batch;
+mod run;
+
 use std::any::Any;
 use std::cell::Cell;
 use std::ops::ControlFlow;
@@ -27,27 +30,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_kv::sessions::{OpenSessions, Remembered, SmallReplies};
-use cirrus_kv::transactions::{Blocked, Footprint, Interruption, Isolation, locks};
 use cirrus_kv::users::tag_index;
-use cirrus_kv::{
-    Scheduling, ShardHead, Transaction, View, ViewError, describe, effect, record_of, split,
-};
+use cirrus_kv::{Scheduling, ShardHead, ViewError, effect, record_of, split};
 use cirrus_platform::threads;
 use cirrus_proto::cipher::Sealer;
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Reply, reply};
 use cirrus_proto::limits::{CurrentLimits, Limits};
-use cirrus_proto::v1::{Cause, SlotRange};
+use cirrus_proto::v1::Cause;
 use cirrus_proto::{Failure, Reason};
 use cirrus_storage::ShardState;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use self::batch::BATCH_COMMANDS_MAX;
+use self::run::run_command;
 use crate::health::clock::ShardClock;
 use crate::shard::batch_time::BatchTime;
 use crate::shard::command_view::{CommandView, Obstacle};
-use crate::shard::evaluator::{Attempt, Deferral, Evaluated, Evaluator, Stopped, ThreadKind};
+use crate::shard::evaluator::{Deferral, Evaluated, Evaluator, Stopped, ThreadKind};
 use crate::shard::mailbox::{CommandResult, Envelope};
 use crate::shard::prefetches;
 use crate::shard::scheduler::{LocalLocks, Scheduler, TIME_SLICE};
@@ -56,10 +58,6 @@ use crate::shard::term::Leadership;
 use crate::shard::transactions::run::OpenIds;
 use crate::state_view::StateView;
 
-/// Maximum number of commands in one proposal.
-const BATCH_COMMANDS_MAX: usize = 512;
-/// A batch takes no further command once its effects have reached this size, in bytes.
-const BATCH_BYTES_TARGET: usize = 1024 * 1024;
 /// A command whose preparation was outdated this often holds its shard up instead, so that it does
 /// not starve.
 const YIELDS_MAX: u8 = 3;
@@ -609,157 +607,6 @@ fn command_record(command: &pb::Command, procedure: Option<(String, u64)>) -> pb
     }
 }
 
-/// Evaluates one command in its own transaction, and returns its effects without applying them.
-/// Defers the command if it meets a locked user, or needs data of other shards.
-fn run_command(
-    evaluator: &mut dyn Evaluator,
-    envelope: &mut Envelope,
-    view: &dyn View,
-    mut head: ShardHead,
-    scheduling: &CommandScheduling<'_>,
-    batch: &mut Batch,
-) -> Result<Change, Stopped> {
-    let _evaluating = envelope.span.enter();
-    // Traces leave out this module's own target, whose other events have the messages of panics.
-    tracing::debug!(target: "cirrus_replication::shard::evaluation", "evaluate");
-
-    let command = &envelope.command;
-    if let Some(Kind::Lock(lock)) = &command.kind {
-        check_users_are_free(lock, view, &head)?;
-    }
-
-    let shard_slots = if needs_isolation(command, &head) {
-        Some(evaluator.shard_slots(&head)?)
-    } else {
-        None
-    };
-    envelope.shard_slots = shard_slots;
-
-    let mut isolation = shard_slots
-        .map(|shard_slots| Isolation::new(view, &head, shard_slots, describe(command).scope()));
-    if let Some(run) = &envelope.run {
-        let clocks = scheduling.clock.clocks_of_run(&head, &run.remote);
-        isolation = isolation.map(|isolation| isolation.with_remote(&run.remote, clocks));
-        head.revision = head.revision.max(run.remote.revision());
-    }
-
-    let mut transaction = match &isolation {
-        Some(isolation) => Transaction::isolated(isolation, head, &batch.limits),
-        None => Transaction::new(view, head, &batch.limits),
-    };
-    transaction.set_scheduling(scheduling);
-    transaction.set_open_sessions(&batch.sessions);
-    envelope.runs.begin(command, &mut transaction);
-
-    let prefetched_bytes = match &mut envelope.prefetches {
-        Some(prefetches) => prefetches.take_uncharged_bytes(),
-        None => 0,
-    };
-    let attempt = Attempt {
-        thread: scheduling.thread,
-        is_prepared: envelope.preparation.is_some(),
-        may_yield: envelope.yields < YIELDS_MAX,
-        prefetched_bytes,
-    };
-    // Any run of a transaction across shards may be the one that commits.
-    if let Some(activity) = envelope.activity() {
-        activity.begin_commit()?;
-    }
-    if let Some(preparation) = envelope.preparation.take() {
-        preparation.deliver();
-    }
-
-    // Only the runs of a transaction across shards report their processor time.
-    let cpu_before = envelope.run.as_ref().map(|_| threads::cpu_time());
-    let outcome = evaluator.evaluate(command, &mut transaction, attempt);
-
-    // A command that has met a lock or missed another shard's data runs again later, whatever its
-    // outcome. But one that an operator has killed must not run again.
-    let was_killed = outcome.as_ref().is_err_and(Stopped::is_killed);
-    if !was_killed
-        && let Some(shard_slots) = shard_slots
-        && let Some(isolation) = &isolation
-        && let Some(interruption) = isolation.take_interruption()
-    {
-        let cpu = match cpu_before {
-            Some(before) => threads::cpu_time().saturating_sub(before),
-            None => Duration::ZERO,
-        };
-        return Err(stopped_by(interruption, shard_slots, cpu));
-    }
-
-    // This comes before the outcome is checked, since a failure may rest on an expiry as well.
-    batch.expiry_ms = batch.expiry_ms.max(transaction.expiry().latest_ms());
-
-    let evaluated = outcome?;
-    // A script may have caught the error that was to end its run.
-    if transaction.is_discarded() {
-        return Err(Deferral::Noted.into());
-    }
-    if let Some(isolation) = &isolation
-        && isolation.would_be_cut_by_split()
-    {
-        batch.cut_by_split += 1;
-    }
-
-    let remembered = transaction.take_remembered();
-    let (mut effects, head) = transaction.finish();
-    let remote_effects = match &isolation {
-        Some(isolation) if envelope.run.is_some() => isolation.take_remote_effects(&mut effects),
-        _ => Vec::new(),
-    };
-    Ok(Change {
-        evaluated,
-        effects,
-        remote_effects,
-        remembered,
-        head,
-    })
-}
-
-/// Defers a `Lock` while other transactions hold locks that conflict with it.
-fn check_users_are_free(lock: &pb::Lock, view: &dyn View, head: &ShardHead) -> Result<(), Stopped> {
-    let footprint = Footprint::of_lock(lock);
-    let holders = locks::against_lock(view, head.lock_buckets, lock.transaction_id, &footprint)?;
-    if holders.is_empty() {
-        return Ok(());
-    }
-
-    let mut blocked = Blocked {
-        footprint,
-        ..Blocked::default()
-    };
-    blocked.add_holders(&holders);
-    Err(Deferral::UserLocks(blocked).into())
-}
-
-/// Decides how to continue with a command that was interrupted: it waits for locks, or is passed
-/// to the coordinator to get other shards' data. `cpu` is the processor time of the discarded
-/// evaluation.
-fn stopped_by(interruption: Interruption, shard_slots: SlotRange, cpu: Duration) -> Stopped {
-    match interruption {
-        Interruption::Blocked(blocked) => Deferral::UserLocks(blocked).into(),
-        Interruption::Incomplete(mut needs) => {
-            needs.cpu = cpu;
-            let home_slot = shard_slots.first;
-            Deferral::OtherShards { needs, home_slot }.into()
-        }
-    }
-}
-
-/// Whether a command may meet a lock, or need another shard.
-#[inline]
-fn needs_isolation(command: &pb::Command, head: &ShardHead) -> bool {
-    match command.kind {
-        // These use a single key, so only a lock can be in their way.
-        // `lock_buckets` is 0 if the shard has no locks.
-        Some(Kind::Put(_) | Kind::Delete(_) | Kind::Increment(_) | Kind::Expire(_)) => {
-            head.lock_buckets != 0
-        }
-        _ => describe(command).properties().isolated,
-    }
-}
-
 /// Returns the time that a command is charged for. See [`SIMULATED_SLOW_ONE_IN`].
 fn time_taken(measured: Duration, thread: ThreadKind) -> Duration {
     if thread == ThreadKind::Own
@@ -769,89 +616,6 @@ fn time_taken(measured: Duration, thread: ThreadKind) -> Duration {
         return TIME_SLICE;
     }
     measured
-}
-
-impl Batch {
-    /// Estimates how much of the batch's time went to commands that a split would turn into
-    /// transactions across shards.
-    #[inline]
-    pub(crate) fn time_cut_by_split(&self) -> Duration {
-        if self.cut_by_split == 0 {
-            return Duration::ZERO;
-        }
-        let commands = self.replies.len().max(self.cut_by_split);
-        self.evaluated_in * self.cut_by_split as u32 / commands as u32
-    }
-
-    /// Whether the batch has only read, and so can be answered without a log entry.
-    pub(crate) fn is_read_only(&self) -> bool {
-        self.effects.is_empty() && self.commands.is_empty() && !self.needs_entry
-    }
-
-    fn has_room(&self) -> bool {
-        let session_bytes = self.sessions.bytes_max();
-        self.replies.len() < BATCH_COMMANDS_MAX
-            && self.bytes + session_bytes < BATCH_BYTES_TARGET
-            && self.own_slots.is_none()
-    }
-
-    #[inline]
-    fn add_effects(&mut self, effects: Vec<pb::Effect>) {
-        self.bytes += effects.iter().map(effect_bytes).sum::<usize>();
-        self.effects.extend(effects);
-    }
-
-    /// Adds the effects that store the sessions of all commands. They need no sealing: in a cluster
-    /// that encrypts, they contain no replies.
-    fn store_sessions(&mut self, leading: &mut Leadership) {
-        let sessions = std::mem::take(&mut self.sessions);
-        let effects = sessions.close(leading.head.clock_ms);
-        leading.overlay.push(leading.sequence + 1, &effects);
-        self.add_effects(effects);
-    }
-
-    fn add_reply(&mut self, envelope: Envelope, result: Result<Reply, Failure>) {
-        if self.effects.is_empty() && envelope.needs_entry() {
-            self.needs_entry = true;
-        }
-        if self.first_command.is_none() {
-            self.first_command = Some(envelope.command);
-        }
-        self.replies.push(PendingReply {
-            reply_to: envelope.reply_to,
-            result,
-            span: envelope.span,
-        });
-    }
-
-    /// Ends the batch with an effect that stores the shard's head, if the batch has effects.
-    ///
-    /// Later leaders need to know the shard's slots, and which catalog index it requires, so a
-    /// change of these must be stored even if there are no other effects. They also need the clock
-    /// if a reply treats a value as expired that has not expired according to the stored clock, and
-    /// the latest time that Redis's TIME has shown. In all other cases, a batch without effects
-    /// stores nothing.
-    fn store_head_if_needed(&mut self, leading: &mut Leadership, before: &ShardHead) {
-        // A batch without replies is not proposed.
-        if self.replies.is_empty() {
-            return;
-        }
-
-        let head = &leading.head;
-        let changes_what_leaders_need = head.catalog_index != before.catalog_index
-            || head.security_index != before.security_index
-            || head.next_timer_ms != before.next_timer_ms
-            || head.shown_time_us != before.shown_time_us
-            || head.own_slots != before.own_slots
-            || head.tag_index != before.tag_index
-            || head.timer_holds != before.timer_holds;
-        let relies_on_clock = self.expiry_ms > leading.stored_clock_ms;
-
-        if !self.effects.is_empty() || changes_what_leaders_need || relies_on_clock {
-            self.effects.push(head.effect());
-            leading.stored_clock_ms = head.clock_ms;
-        }
-    }
 }
 
 /// Whether a failure is independent of the state that the command read, because the call was
@@ -870,12 +634,4 @@ pub fn is_final(reason: Reason) -> bool {
             | Reason::ShareExceeded
             | Reason::LibraryBudgetExceeded
     )
-}
-
-fn effect_bytes(effect: &pb::Effect) -> usize {
-    let value_bytes = match &effect.change {
-        Some(pb::effect::Change::Put(value)) => value.len(),
-        _ => 0,
-    };
-    effect.key.len() + value_bytes
 }

@@ -1,37 +1,33 @@
 //! A transaction: the reads and writes of one command.
 
+mod indexes;
+mod time;
+mod values;
+
 use std::cell::Cell;
-use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use cirrus_platform::chance::{Generator, Seed, Source};
-use cirrus_proto::internal::v1::{Effect, Table, TagIndexState};
+use cirrus_platform::chance::{Seed, Source};
+use cirrus_proto::internal::v1::{Effect, Table};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::merge::Direction;
-use cirrus_proto::{Failure, Reason, routing};
+use cirrus_proto::{Failure, Reason};
 
 use super::value::Value;
 use crate::sessions::{Admitted, OpenSessions, Remembered};
-use crate::state::bounds::{check_key, check_value};
-use crate::state::encoding::{decode_header, decode_value, encode_value, expiry_key};
-use crate::state::isolated::{IsolatedView, Reach, Within};
+use crate::state::encoding::decode_value;
+use crate::state::isolated::IsolatedView;
 use crate::state::scheduling::{Scheduling, Unscheduled};
-use crate::state::view::WithErased;
 use crate::state::write_set::{TooLarge, WriteSet};
-use crate::tables::collection_keys::PageSet;
-use crate::tables::tag_keys;
-use crate::tables::timer_keys::{NOT_DUE, due_time};
+use crate::tables::timer_keys::due_time;
 use crate::timers::Fullness;
 use crate::transactions::RemoteData;
-use crate::{ExpiryCheck, ShardHead, View, ViewError, Visit, effect, page_sets};
+use crate::{ExpiryCheck, ShardHead, View, ViewError, Visit, effect};
 
 /// A batch or a transaction may read this many times as much as it may write.
 const READ_PER_WRITTEN_BYTE: usize = 16;
 /// A command moves from a shared thread to its shard's own once it has read more bytes than this.
 const SHARED_READ_BYTES_MAX: usize = 1 << 20;
-/// A time in microseconds follows the node's clock this far into its command's millisecond. The
-/// rest is room for the later times of the same batch.
-const MEASURED_US_MAX: u64 = 900;
 
 /// A view of the applied state, with the effects in flight and the command's own writes on top.
 ///
@@ -164,19 +160,6 @@ impl<'v> Transaction<'v> {
         self.is_repeated
     }
 
-    /// Sets the latest time that all shards of a read have stored, in Unix milliseconds. A command
-    /// needs no such limit, since it stores its own time.
-    pub fn set_durable_clock(&mut self, clock_ms: u64) {
-        self.durable_clock_ms = clock_ms;
-    }
-
-    /// Whether a value has counted as expired after the durable clock. A later leader could bring
-    /// it back, so the read must run again once its time is stored.
-    #[inline]
-    pub fn relies_on_clock(&self) -> bool {
-        self.expiry.latest_ms() > self.durable_clock_ms
-    }
-
     /// Whether this run belongs to a transaction across shards. A request's first run never does.
     #[inline]
     pub fn is_across_shards(&self) -> bool {
@@ -186,104 +169,6 @@ impl<'v> Transaction<'v> {
     /// Returns what such a transaction has read in other shards.
     pub fn remote_data(&self) -> Option<&'v RemoteData> {
         self.isolation?.remote_data()
-    }
-
-    /// Sets the seed of the request's random numbers. All its runs must get the same one, before
-    /// they draw any.
-    #[inline]
-    pub fn set_seed(&mut self, seed: Option<Seed>) {
-        self.seed = seed;
-    }
-
-    /// Returns the request's seed. Without one, each run draws other numbers.
-    #[inline]
-    pub fn seed(&self) -> Option<Seed> {
-        self.seed
-    }
-
-    /// Returns a generator whose numbers this run has not drawn yet. Each run of the request gets
-    /// the same generators, in the same order.
-    #[inline]
-    pub fn next_generator(&self, source: Source) -> Generator {
-        let count = &self.generator_counts[source as usize];
-        let index = count.get();
-        count.set(index + 1);
-        Generator::new(self.seed, source, index)
-    }
-
-    /// Returns the time of an earlier run, in Unix milliseconds, if users' code must see that one
-    /// again: see [`Settling`](crate::transactions::Settling).
-    #[inline]
-    pub fn fixed_time_ms(&self) -> Option<u64> {
-        self.fixed_time_ms
-            .or_else(|| self.isolation?.fixed_time_ms())
-    }
-
-    /// Makes all clocks that users' code can read stand still at this time, in Unix milliseconds.
-    pub fn fix_time(&mut self, time_ms: u64) {
-        self.fixed_time_ms = Some(time_ms);
-    }
-
-    /// Returns the time that users' code sees, in Unix milliseconds. Expiry never uses it, since it
-    /// may be earlier than [`now_ms`](Self::now_ms). Whoever shows it to such code must call
-    /// [`note_time_read`](Self::note_time_read).
-    #[inline]
-    pub fn request_time_ms(&self) -> u64 {
-        self.fixed_time_ms().unwrap_or(self.head.clock_ms)
-    }
-
-    /// Returns the [request's time](Self::request_time_ms) in Unix microseconds, and notes that it
-    /// was read. Unless the time is fixed, the result is above all earlier ones that the head has
-    /// recorded.
-    pub fn next_time_us(&mut self) -> u64 {
-        self.note_time_read();
-        let start_us = self.request_time_ms().saturating_mul(1000);
-
-        let time_us = if self.fixed_time_ms().is_some() {
-            // Each run must see the same times, whatever other commands have seen in between.
-            let earlier_reads = self.fixed_time_reads;
-            self.fixed_time_reads = earlier_reads.saturating_add(1);
-            start_us.saturating_add(earlier_reads.into())
-        } else {
-            let measured_us = start_us.saturating_add(self.microseconds_since(start_us));
-            measured_us.max(self.head.shown_time_us.saturating_add(1))
-        };
-
-        self.head.shown_time_us = self.head.shown_time_us.max(time_us);
-        time_us
-    }
-
-    /// Returns how far the node's clock is into the millisecond that begins at `start_us`.
-    fn microseconds_since(&self, start_us: u64) -> u64 {
-        match self.scheduling.node_time_us() {
-            // A run across shards may have to be repeated with its time, which is only remembered
-            // in milliseconds.
-            Some(node_us) if !self.is_across_shards() => {
-                node_us.saturating_sub(start_us).min(MEASURED_US_MAX)
-            }
-            _ => 0,
-        }
-    }
-
-    /// Notes that users' code has read the time. That discards a run across shards whose clocks are
-    /// too far apart.
-    #[inline]
-    pub fn note_time_read(&self) {
-        self.note_time_dependence();
-        if let Some(isolation) = self.isolation {
-            isolation.note_time_read();
-        }
-    }
-
-    /// Notes that users' code has got something that changes as time passes, such as a TTL.
-    #[inline]
-    pub fn note_time_dependence(&self) {
-        self.depends_on_time.set(true);
-    }
-
-    /// Whether users' code may give another result later, even if no data changes.
-    pub fn depends_on_time(&self) -> bool {
-        self.depends_on_time.get()
     }
 
     /// Returns the failure with which a procedure must end instead of running, since its
@@ -506,136 +391,6 @@ impl<'v> Transaction<'v> {
         Ok(self.scan_over(self.view, direction, table, start, end, visit)?)
     }
 
-    /// Returns the key's value, or `None` if it is missing or expired. Fails with `WRONG_TYPE` if
-    /// it is a collection.
-    pub fn get(&self, key: &[u8]) -> Result<Option<Value>, Failure> {
-        match self.get_any(key)? {
-            Some(value) => Ok(Some(value.into_string()?)),
-            None => Ok(None),
-        }
-    }
-
-    /// Like [`get`](Self::get), but also returns a collection.
-    pub fn get_any(&self, key: &[u8]) -> Result<Option<Value>, Failure> {
-        Ok(self.stored(key)?.filter(|value| self.is_live(value)))
-    }
-
-    /// Stores a value and returns its version. If `expires_at_ms` is 0, the value never expires.
-    /// Fails with `KEY_EMPTY`, `KEY_TOO_LARGE`, `VALUE_TOO_LARGE` or `WRITE_SET_TOO_LARGE`.
-    pub fn put(
-        &mut self,
-        key: Bytes,
-        value: Bytes,
-        expires_at_ms: u64,
-        flags: u32,
-    ) -> Result<u64, Failure> {
-        let value = Value {
-            value,
-            expires_at_ms,
-            flags,
-            ..Value::default()
-        };
-        self.put_any(key, value)
-    }
-
-    /// Like [`put`](Self::put), but also stores a collection. Ignores the value's own version.
-    pub fn put_any(&mut self, key: Bytes, value: Value) -> Result<u64, Failure> {
-        let replaced = if self.must_read_before_put(&key) {
-            self.stored(&key)?
-        } else {
-            None
-        };
-        self.put_over(replaced.as_ref(), key, value)
-    }
-
-    /// Whether a put must read the value that it replaces, to clean up after it.
-    #[inline]
-    fn must_read_before_put(&self, key: &[u8]) -> bool {
-        if !self.head.has_dependent_entries() {
-            return false;
-        }
-
-        // The shard that owns a remote key cleans up after its stored value by itself. It cannot do
-        // so for a value that this transaction has written earlier, and now replaces.
-        !self.is_remote(Table::Data, key) || self.writes.get(Table::Data, key).is_some()
-    }
-
-    /// Removes a key. Returns its value, or `None` if it was missing or expired.
-    pub fn delete(&mut self, key: &[u8]) -> Result<Option<Value>, Failure> {
-        let previous = self.get_any(key)?;
-        if let Some(previous) = &previous {
-            self.remove_value(Bytes::copy_from_slice(key), previous)?;
-        }
-        Ok(previous)
-    }
-
-    /// Visits the keys with `start <= key < end` in byte order, until `visit` returns `Break`.
-    /// Without an `end`, visits all later keys.
-    ///
-    /// A key that has expired, or that a split has given to another shard, is visited without a
-    /// value. There may be millions of those in a row, so the caller must be able to stop among
-    /// them.
-    pub fn scan(
-        &self,
-        start: &[u8],
-        end: Option<&[u8]>,
-        visit: &mut impl FnMut(&[u8], Option<Value>) -> ControlFlow<()>,
-    ) -> Result<(), Failure> {
-        self.scan_within(Direction::Ascending, Reach::Cluster, start, end, visit)
-    }
-
-    /// Like [`scan`](Self::scan), but only asks other shards, and waits for locks, as far as
-    /// `reach` requires.
-    pub fn scan_within(
-        &self,
-        direction: Direction,
-        reach: Reach<'_>,
-        start: &[u8],
-        end: Option<&[u8]>,
-        visit: &mut impl FnMut(&[u8], Option<Value>) -> ControlFlow<()>,
-    ) -> Result<(), Failure> {
-        let within = self.isolation.map(|view| Within { view, reach });
-        let view: &dyn View = match &within {
-            Some(within) => within,
-            None => self.view,
-        };
-
-        // An isolated view deals with the keys that a split has given away: if it has no value for
-        // one, it visits the key with an empty one. Otherwise, each key's slot must be checked.
-        let slots_to_check = match self.head.own_slots {
-            Some(own_slots) if within.is_none() => Some(own_slots),
-            _ => None,
-        };
-
-        let mut outcome = Ok(());
-        let mut visit_stored = |key: &[u8], stored: &[u8]| {
-            let is_leftover = stored.is_empty()
-                || slots_to_check.is_some_and(|slots| !slots.range().has_key(key));
-            if is_leftover {
-                return visit(key, None);
-            }
-            match self.decode_if_live(stored) {
-                Ok(value) => visit(key, value),
-                Err(failure) => {
-                    outcome = Err(failure);
-                    ControlFlow::Break(())
-                }
-            }
-        };
-        self.writes
-            .scan_over(view, direction, Table::Data, start, end, &mut visit_stored)?;
-        outcome
-    }
-
-    /// Decodes a stored value. If it has expired, decodes only its header, and returns `None`.
-    fn decode_if_live(&self, stored: &[u8]) -> Result<Option<Value>, Failure> {
-        let header = decode_header(stored)?;
-        if self.expiry.has_passed(header.expires_at_ms) {
-            return Ok(None);
-        }
-        Ok(Some(decode_value(stored)?))
-    }
-
     /// Returns a point to which the transaction can be rolled back.
     pub fn savepoint(&self) -> Savepoint {
         Savepoint {
@@ -710,87 +465,6 @@ impl<'v> Transaction<'v> {
         self.head = head;
     }
 
-    /// Returns the expiry of a value that is written now with this time to live; 0 if it never
-    /// expires. If the sum overflows, returns the largest possible time, so that the value
-    /// practically never expires.
-    pub(crate) fn expiry_after(&self, ttl_ms: u64) -> u64 {
-        if ttl_ms == 0 {
-            0
-        } else {
-            self.head.clock_ms.saturating_add(ttl_ms)
-        }
-    }
-
-    /// Visits a table's pairs from `start` on, like [`View::scan_with_erased`].
-    pub(crate) fn scan_with_erased(
-        &self,
-        table: Table,
-        start: &[u8],
-        visit: Visit<'_>,
-    ) -> Result<(), Failure> {
-        let view = WithErased(self.view);
-        Ok(self
-            .writes
-            .scan_over(&view, Direction::Ascending, table, start, None, visit)?)
-    }
-
-    /// Returns the key's value even if it has expired.
-    pub(crate) fn stored(&self, key: &[u8]) -> Result<Option<Value>, Failure> {
-        let Some(stored) = self.read(Table::Data, key)? else {
-            return Ok(None);
-        };
-        self.read_bytes.set(self.read_bytes.get() + stored.len());
-        Ok(Some(decode_value(stored)?))
-    }
-
-    /// Whether a value has not expired. If it has, the [expiry check](Self::expiry) notes that.
-    pub(crate) fn is_live(&self, value: &Value) -> bool {
-        !self.expiry.has_passed(value.expires_at_ms)
-    }
-
-    /// Stores a value in place of `replaced`. The caller must pass the stored value even if it has
-    /// expired, since its expiry index entry must be removed.
-    pub(crate) fn put_over(
-        &mut self,
-        replaced: Option<&Value>,
-        key: Bytes,
-        value: Value,
-    ) -> Result<u64, Failure> {
-        check_key(&key, &self.limits)?;
-        check_value(&value.value, &self.limits)?;
-        self.note_change(&key)?;
-
-        let version = self.head.revision + 1;
-        let expires_at_ms = value.expires_at_ms;
-        let page_set = value.page_set();
-        let encoded = encode_value(Value { version, ..value });
-        self.write(Table::Data, key.clone(), encoded)?;
-
-        // Nothing can fail from here on, so a refused write uses up no revision.
-        self.head.revision = version;
-        self.move_dependent_entries(&key, replaced, expires_at_ms, page_set);
-        if replaced.is_none() {
-            self.write_tag_entry(Table::Data, &key, Some(Bytes::new()));
-        }
-        Ok(version)
-    }
-
-    /// Removes a value that the caller has read.
-    pub(crate) fn remove_value(&mut self, key: Bytes, stored: &Value) -> Result<(), Failure> {
-        self.note_change(&key)?;
-        self.remove(Table::Data, key.clone())?;
-        self.move_dependent_entries(&key, Some(stored), 0, 0);
-        self.write_tag_entry(Table::Data, &key, None);
-        Ok(())
-    }
-
-    /// Removes a value in a sweep. Does not check the write-set limit, since a sweep stops before
-    /// its write set grows too large.
-    pub(crate) fn sweep_value(&mut self, key: Bytes, expired: &Value) {
-        self.write_unlimited(Table::Data, key.clone(), None);
-        self.move_dependent_entries(&key, Some(expired), 0, 0);
-    }
-
     /// Writes data that the command did not ask for, such as session records. Its size counts
     /// towards the write set, but the write never fails.
     pub(crate) fn write_unlimited(&mut self, table: Table, key: Bytes, value: Option<Bytes>) {
@@ -810,53 +484,6 @@ impl<'v> Transaction<'v> {
             written.is_ok(),
             "no write set holds more than usize::MAX bytes"
         );
-    }
-
-    /// Stores or removes a key's entry in the tag index, if the key needs one. Another shard keeps
-    /// its own index.
-    #[inline]
-    pub(crate) fn write_tag_entry(&mut self, table: Table, key: &[u8], entry: Option<Bytes>) {
-        if let Some(index_key) = self.tag_index_key(table, key) {
-            self.write_unlimited(Table::Objects, index_key, entry);
-        }
-    }
-
-    #[inline]
-    fn tag_index_key(&self, table: Table, key: &[u8]) -> Option<Bytes> {
-        if self.head.tag_index == TagIndexState::Unspecified {
-            return None;
-        }
-        tag_keys::index_key_in(table, key).filter(|_| !self.is_remote(table, key))
-    }
-
-    /// Lowers the head's time of the next timer for a new entry of the due index, or notes a new
-    /// entry of the index of failures.
-    fn note_due_time(&mut self, due_at_ms: u64) {
-        if due_at_ms == NOT_DUE {
-            self.head.has_timer_failures = true;
-            return;
-        }
-
-        let is_none_due = self.head.next_timer_ms == 0;
-        if is_none_due || due_at_ms < self.head.next_timer_ms {
-            self.head.next_timer_ms = due_at_ms;
-        }
-    }
-
-    /// Drops the [`Guard`](crate::Guard) if it covers a key that is about to change.
-    pub(crate) fn note_change(&mut self, key: &[u8]) -> Result<(), Failure> {
-        let Some(guard) = self.head.guard else {
-            return Ok(());
-        };
-        if guard.slot != routing::slot(key) {
-            return Ok(());
-        }
-
-        let may_change = guard.creations_only && self.read(Table::Data, key)?.is_some();
-        if !may_change {
-            self.head.guard = None;
-        }
-        Ok(())
     }
 
     /// Drops the [`Guard`](crate::Guard) if it covers the slot of a new database.
@@ -891,54 +518,6 @@ impl<'v> Transaction<'v> {
 
     pub(crate) fn take_admitted(&mut self) -> Option<Admitted> {
         self.admitted.take()
-    }
-
-    /// Updates the entries that depend on a key's value, after `old` was replaced or removed: moves
-    /// the key's entry in the expiry index, and retires the old value's pages, so that a sweep
-    /// deletes them. `expires_at_ms` and `page_set` are those of the new value; 0 means none.
-    #[inline]
-    pub(crate) fn move_dependent_entries(
-        &mut self,
-        key: &Bytes,
-        old: Option<&Value>,
-        expires_at_ms: u64,
-        page_set: u64,
-    ) {
-        let old_expires_at_ms = old.map_or(0, |old| old.expires_at_ms);
-        self.move_expiry(key, old_expires_at_ms, expires_at_ms);
-
-        if page_set != 0 {
-            self.head.has_page_sets = true;
-        }
-        let old_page_set = old.map_or(0, Value::page_set);
-        if old_page_set != 0 && old_page_set != page_set {
-            let unused = PageSet::new(routing::routing_key(key), old_page_set);
-            let record = Bytes::from_static(page_sets::RETIRED);
-            self.write_unlimited(Table::Objects, unused.record_key(), Some(record));
-        }
-    }
-
-    /// Moves a key's entry in the expiry index after its value was written. The time 0 stands for
-    /// no entry. Does not check the write-set limit, so that it cannot fail after that write.
-    fn move_expiry(&mut self, key: &Bytes, from_ms: u64, to_ms: u64) {
-        // Another shard keeps its own index.
-        if from_ms == to_ms || self.is_remote(Table::Data, key) {
-            return;
-        }
-
-        if from_ms != 0 {
-            self.write_unlimited(Table::Expiry, expiry_key(from_ms, key), None);
-            self.head.expiring_values = self.head.expiring_values.saturating_sub(1);
-        }
-        if to_ms != 0 {
-            self.write_unlimited(Table::Expiry, expiry_key(to_ms, key), Some(Bytes::new()));
-            self.head.expiring_values += 1;
-        }
-    }
-
-    /// Removes a key's entry from the expiry index, and leaves its value alone.
-    pub(crate) fn remove_expiry(&mut self, key: &Bytes, expires_at_ms: u64) {
-        self.move_expiry(key, expires_at_ms, 0);
     }
 
     fn write_within_limit(

@@ -1,29 +1,28 @@
 //! The view through which one run of a command sees the cluster.
 
+mod expiry_times;
+mod lock_checks;
+mod scans;
+
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
-use std::ops::ControlFlow;
-use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{Age, Effect, RemoteRead, ScanAllowance, StoredLock, Table};
-use cirrus_proto::merge::{Direction, scan_merged};
+use cirrus_proto::internal::v1::{Age, Effect, StoredLock, Table};
+use cirrus_proto::merge::Direction;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::SlotRange;
 
-use super::footprint::{is_within, lock_name, only_user};
+use super::footprint::{lock_name, only_user};
 use super::remote_data::RemoteValue;
-use super::wide_scans::{self, NextRead};
 use super::{
-    Clocks, FOLLOWED_GAP_MAX_MS, Footprint, Needs, RemoteData, lock_name_of_user, locks, read_ahead,
+    Clocks, FOLLOWED_GAP_MAX_MS, Footprint, Needs, RemoteData, lock_name_of_user, read_ahead,
 };
-use crate::state::encoding::convert_expiry;
 use crate::state::isolated::{IsolatedView, Reach, RemoteUse};
 use crate::state::per_table::is_empty_range;
 use crate::tables::{DatabaseId, database_keys, stash_keys};
-use crate::{KeyRange, Scope, ShardHead, View, ViewError, Visit, effect};
+use crate::{Scope, ShardHead, View, ViewError, Visit};
 
 /// A run that has met locks on this many users notes no further ones.
 const BLOCKED_USERS_MAX: usize = 1024;
@@ -105,38 +104,6 @@ struct Notes {
     buckets: BTreeMap<u8, Vec<StoredLock>>,
     blocked: Blocked,
     needs: Needs,
-}
-
-/// The part of a scan that lies in other shards' slots.
-#[derive(Clone, Copy)]
-struct RemotePart<'u> {
-    slots: SlotRange,
-    /// The one user that the scan needs there, or [`ALL_USERS`].
-    user: &'u [u8],
-}
-
-impl<'u> RemotePart<'u> {
-    fn of_user(user: &'u [u8]) -> Self {
-        RemotePart {
-            slots: SlotRange::of_key(user),
-            user,
-        }
-    }
-
-    fn of_slots(first: u32, last: u32) -> Self {
-        RemotePart {
-            slots: SlotRange { first, last },
-            user: ALL_USERS,
-        }
-    }
-}
-
-/// The rest of a scan in some slots, which the transaction has not read yet.
-struct Gap<'u> {
-    part: RemotePart<'u>,
-    range: KeyRange,
-    /// Set if the part is for all users.
-    allowance: Option<ScanAllowance>,
 }
 
 impl<'v> Isolation<'v> {
@@ -280,41 +247,6 @@ impl<'v> Isolation<'v> {
             .collect()
     }
 
-    /// Returns the time of the shard that has a key, if its values do not expire by this shard's.
-    fn separate_clock_ms(&self, table: Table, key: &[u8]) -> Option<u64> {
-        let remote = self.remote?;
-        if self.clocks == Clocks::Shared || table != Table::Data {
-            return None;
-        }
-
-        let user = routing_key(key);
-        if !self.is_remote_user(user) {
-            return None;
-        }
-        remote.locked_at_ms(user)
-    }
-
-    /// Converts the expiry of another shard's value to this shard's clock, so that the command need
-    /// only know that one. Returns `None` if there is nothing to convert.
-    fn on_home_clock(&self, table: Table, key: &[u8], stored: &[u8]) -> Option<Bytes> {
-        let owners_ms = self.separate_clock_ms(table, key)?;
-        convert_expiry(stored, owners_ms, self.now_ms)
-    }
-
-    /// The inverse of [`Self::on_home_clock`], for a write.
-    fn on_owners_clock(&self, write: &Effect) -> Option<Effect> {
-        let owners_ms = self.separate_clock_ms(write.table(), &write.key)?;
-        let converted = convert_expiry(effect::value_after(write)?, self.now_ms, owners_ms)?;
-        Some(effect::put(write.table(), write.key.clone(), converted))
-    }
-
-    /// Returns the transaction's data if its shards' clocks may be too far apart to read the time.
-    fn remote_with_separate_clocks(&self) -> Option<&'v RemoteData> {
-        let remote = self.remote?;
-        let must_check = self.clocks == Clocks::Separate && !remote.ignores_clock_gaps;
-        must_check.then_some(remote)
-    }
-
     /// Notes a write to a locked user of another shard, which may not follow this shard's time.
     fn note_remote_write(&self, user: &[u8]) {
         let Some(remote) = self.remote_with_separate_clocks() else {
@@ -328,25 +260,6 @@ impl<'v> Isolation<'v> {
         if lead_ms > FOLLOWED_GAP_MAX_MS {
             self.lead_ms.set(self.lead_ms.get().max(lead_ms));
             self.check_clock_gap();
-        }
-    }
-
-    /// Discards a run that has read the time across a gap: see [`clocks`](super::clocks).
-    fn check_clock_gap(&self) {
-        let Some(remote) = self.remote_with_separate_clocks() else {
-            return;
-        };
-        // After a miss, the run may do what no complete one would.
-        if !self.has_read_time.get() || self.is_discarded.get() {
-            return;
-        }
-
-        // This shard has already followed the locks' clocks as far as it can.
-        let lag_ms = remote.latest_lock_ms().saturating_sub(self.now_ms);
-        let gap_ms = lag_ms.max(self.lead_ms.get());
-        if gap_ms > 0 {
-            self.is_discarded.set(true);
-            self.notes.borrow_mut().needs.clock_gap = Some(Duration::from_millis(gap_ms));
         }
     }
 
@@ -406,326 +319,6 @@ impl<'v> Isolation<'v> {
         self.miss_user(user);
         self.notes.borrow_mut().needs.add_key(table, key);
     }
-
-    /// Discards the run, and asks for the rest of a scan.
-    fn miss_range(&self, direction: Direction, table: Table, gap: Gap<'_>) {
-        let RemotePart { slots, user } = gap.part;
-        self.is_discarded.set(true);
-        if user != ALL_USERS {
-            self.miss_user(user);
-        }
-
-        let read = RemoteRead {
-            table: table.into(),
-            key: gap.range.start,
-            end: Some(gap.range.end),
-            reverse: direction.is_reverse(),
-            slots: Some(slots),
-            user: Bytes::copy_from_slice(user),
-            allowance: gap.allowance,
-        };
-        self.notes.borrow_mut().needs.add_range(read);
-    }
-
-    /// Discards the run if a lock in this bucket is in the way, and notes the locks that are.
-    fn check_bucket(
-        &self,
-        bucket: u8,
-        user: &[u8],
-        is_in_the_way: impl Fn(&StoredLock) -> bool,
-    ) -> Result<(), ViewError> {
-        if !locks::has_bucket(self.lock_buckets, bucket) {
-            return Ok(());
-        }
-
-        let notes = &mut *self.notes.borrow_mut();
-        let locks = match notes.buckets.entry(bucket) {
-            Entry::Occupied(loaded) => loaded.into_mut(),
-            Entry::Vacant(absent) => {
-                let mut loaded = locks::load(self.local, bucket)
-                    .map_err(|failure| ViewError(failure.message))?;
-                if let Some(remote) = self.remote {
-                    loaded.retain(|lock| lock.transaction_id != remote.transaction_id());
-                }
-                absent.insert(loaded)
-            }
-        };
-        if !locks.iter().any(&is_in_the_way) {
-            return Ok(());
-        }
-
-        self.is_discarded.set(true);
-        let obstacles = locks.iter().filter(|lock| is_in_the_way(lock));
-        notes.blocked.add_holders(obstacles);
-        notes.blocked.add_user(user);
-        Ok(())
-    }
-
-    /// Discards the run if another transaction has locked this user.
-    #[inline]
-    fn check_user(&self, user: &[u8]) -> Result<(), ViewError> {
-        self.note_local_user(user);
-        if let Some(remote) = self.remote {
-            self.note_home_user(remote, user);
-        }
-        if self.lock_buckets == 0 {
-            return Ok(());
-        }
-        self.check_bucket(locks::bucket_of(user), user, |lock| {
-            lock.users.iter().any(|locked| locked == user)
-        })
-    }
-
-    /// Discards the run if any user is locked.
-    fn check_all_users(&self) -> Result<(), ViewError> {
-        self.note_neighbour_slots(self.shard_slots);
-        for bucket in 0..locks::RANGE_BUCKET {
-            self.check_bucket(bucket, ALL_USERS, |_| true)?;
-        }
-        Ok(())
-    }
-
-    /// Discards the run if a lock keeps it from writing an entry of this shard.
-    fn check_local_write(&self, table: Table, key: &[u8], user: &[u8]) -> Result<(), ViewError> {
-        self.check_user(user)?;
-        self.check_bucket(locks::RANGE_BUCKET, user, |lock| {
-            table == Table::Data && locks_range_with(lock, key)
-        })
-    }
-
-    /// Discards the run if it lacks something that it needs to write an entry of another shard.
-    fn check_remote_write(&self, table: Table, key: &[u8], user: &[u8]) {
-        if !self.has_locked(user) {
-            // A key is fetched together with the lock, since the next run may read it. Other
-            // entries are not: a database that has not been fetched looks empty, so this run writes
-            // pages that the next one may never read.
-            if table == Table::Data {
-                self.miss_key(table, key, user);
-            } else {
-                self.miss_user(user);
-            }
-            return;
-        }
-
-        // The user's quota needs the size of the value that is replaced.
-        let needs_old_value = table == Table::Data && self.stored_bytes(user) > 0;
-        if needs_old_value && !self.remote_value(table, key, user).is_known() {
-            self.miss_key(table, key, user);
-        }
-        self.note_progress();
-        self.note_remote_write(user);
-    }
-
-    /// Checks this shard's locks for a scan, and returns what it needs of other shards. `only_user`
-    /// is the user of all keys in the scan's range, if there is one.
-    fn begin_scan<'u>(
-        &self,
-        reach: Reach<'u>,
-        only_user: Option<&'u [u8]>,
-    ) -> Result<Vec<RemotePart<'u>>, ViewError> {
-        let sees_whole_shard = matches!(reach, Reach::Shard | Reach::Cluster);
-        if sees_whole_shard {
-            match only_user {
-                Some(user) => self.check_user(user)?,
-                None => self.check_all_users()?,
-            }
-        }
-
-        let mut parts = Vec::new();
-        if matches!(reach, Reach::Cluster) && only_user.is_none() {
-            parts = self.all_other_slots();
-        }
-        // A run with a fixed time must lock its range in this shard like that in any other.
-        if sees_whole_shard && only_user.is_none() && self.fixed_time_ms().is_some() {
-            let own_slots = self.shard_slots;
-            parts.push(RemotePart::of_slots(own_slots.first, own_slots.last));
-        }
-
-        let named_users = match reach {
-            Reach::Users(users) => users,
-            Reach::Shard => &[],
-            Reach::Cluster => only_user.as_slice(),
-        };
-        for &user in named_users {
-            if only_user.is_some_and(|only_user| only_user != user) {
-                continue;
-            }
-            if self.is_remote_user(user) {
-                parts.push(RemotePart::of_user(user));
-            } else {
-                self.check_user(user)?;
-            }
-        }
-
-        Ok(parts)
-    }
-
-    /// Returns the slots below this shard's and those above them, for all users.
-    fn all_other_slots(&self) -> Vec<RemotePart<'static>> {
-        let own_slots = self.shard_slots;
-        let mut parts = Vec::new();
-        if own_slots.first > 0 {
-            parts.push(RemotePart::of_slots(0, own_slots.first - 1));
-        }
-        if own_slots.last < SlotRange::ALL.last {
-            parts.push(RemotePart::of_slots(
-                own_slots.last + 1,
-                SlotRange::ALL.last,
-            ));
-        }
-        parts
-    }
-
-    /// Scans this shard's keys, merged with the data fetched for `parts` of other shards, up to the
-    /// first key that is not fetched yet. If the visitor wants more, discards the run and requests
-    /// the rest. For tables other than `TABLE_DATA`, only the fetched data is visited.
-    fn scan_known(
-        &self,
-        direction: Direction,
-        table: Table,
-        parts: &[RemotePart<'_>],
-        start: &[u8],
-        end: Option<&[u8]>,
-        visit: Visit<'_>,
-    ) -> Result<(), ViewError> {
-        let nothing = RemoteData::default();
-        let remote = match self.remote {
-            Some(remote) if !parts.is_empty() => remote,
-            _ => &nothing,
-        };
-
-        // Pairs are visited in order, so the scan cannot go beyond the first gap of any part.
-        let gaps = find_gaps(remote, direction, table, parts, start, end);
-        let mut known_start = start;
-        let mut known_end = end;
-        for gap in &gaps {
-            match (direction, gap.range.end()) {
-                (Direction::Ascending, _) => {
-                    let gap_start = &gap.range.start[..];
-                    known_end = Some(known_end.map_or(gap_start, |end| end.min(gap_start)));
-                }
-                (Direction::Descending, Some(gap_end)) => known_start = known_start.max(gap_end),
-                // Not even the last key is known.
-                (Direction::Descending, None) => known_end = Some(start),
-            }
-        }
-
-        let mut has_stopped = false;
-        if !is_empty_range(known_start, known_end) {
-            let scan_local = |visit: Visit<'_>| match table {
-                Table::Data => self.scan_local_keys(direction, known_start, known_end, visit),
-                _ => Ok(()),
-            };
-            let remote_values = direction.arrange(remote.values(table, known_start, known_end));
-            scan_merged(direction, scan_local, remote_values, &mut |key, stored| {
-                if !parts.is_empty() {
-                    self.note_progress();
-                }
-                let converted = self.on_home_clock(table, key, stored);
-                let flow = visit(key, converted.as_deref().unwrap_or(stored));
-                has_stopped = flow == ControlFlow::Break(());
-                flow
-            })?;
-        }
-
-        // A visitor that has seen enough before the first gap has missed nothing.
-        if !has_stopped {
-            for gap in gaps {
-                self.miss_range(direction, table, gap);
-            }
-        }
-        if !parts.is_empty() {
-            self.note_progress();
-        }
-        Ok(())
-    }
-
-    /// Visits this shard's keys. One that a split has given away comes with an empty value.
-    fn scan_local_keys(
-        &self,
-        direction: Direction,
-        start: &[u8],
-        end: Option<&[u8]>,
-        visit: Visit<'_>,
-    ) -> Result<(), ViewError> {
-        self.local
-            .scan_in(direction, Table::Data, start, end, &mut |key, stored| {
-                let is_leftover = self.may_have_leftovers && !self.shard_slots.has_key(key);
-                visit(key, if is_leftover { &[] } else { stored })
-            })
-    }
-
-    fn scan_stash(
-        &self,
-        direction: Direction,
-        start: &[u8],
-        end: Option<&[u8]>,
-        visit: Visit<'_>,
-    ) -> Result<(), ViewError> {
-        if self.is_remote_user(stash_keys::USER) {
-            let part = RemotePart::of_user(stash_keys::USER);
-            return self.scan_known(direction, Table::Objects, &[part], start, end, visit);
-        }
-
-        self.check_user(stash_keys::USER)?;
-        self.local
-            .scan_in(direction, Table::Objects, start, end, visit)
-    }
-}
-
-/// Whether one of a lock's ranges has this key.
-fn locks_range_with(lock: &StoredLock, key: &[u8]) -> bool {
-    lock.ranges
-        .iter()
-        .any(|range| is_within(key, &range.start, &range.end))
-}
-
-/// Returns what must be read next of these parts of a scan of `start <= key < end`. Nothing is
-/// unknown before the nearest of these gaps.
-fn find_gaps<'u>(
-    remote: &RemoteData,
-    direction: Direction,
-    table: Table,
-    parts: &[RemotePart<'u>],
-    start: &[u8],
-    end: Option<&[u8]>,
-) -> Vec<Gap<'u>> {
-    if parts.is_empty() {
-        return Vec::new();
-    }
-
-    let from = direction.first_boundary(start, end);
-    let whole = KeyRange::between(start, end);
-    let rest = |boundary: &Bytes| whole.clone().rest(direction, boundary.clone());
-
-    let mut gaps = Vec::new();
-    let mut of_all_users = Vec::new();
-    for &part in parts {
-        for unread in remote.unread(direction, table, from, part.slots, part.user) {
-            let range = rest(&unread.boundary);
-            if range.is_empty() {
-                continue;
-            }
-            if part.user == ALL_USERS {
-                of_all_users.push(unread);
-            } else {
-                gaps.push(Gap {
-                    part,
-                    range,
-                    allowance: None,
-                });
-            }
-        }
-    }
-
-    for NextRead { unread, allowance } in wide_scans::next_reads(direction, from, of_all_users) {
-        gaps.push(Gap {
-            part: RemotePart::of_slots(unread.slots.first, unread.slots.last),
-            range: rest(&unread.boundary),
-            allowance: Some(allowance),
-        });
-    }
-    gaps
 }
 
 impl View for Isolation<'_> {

@@ -1,0 +1,165 @@
+//! Runs one command, on a view that isolates it from transactions across shards if necessary.
+
+use std::time::Duration;
+
+use cirrus_kv::transactions::{Blocked, Footprint, Interruption, Isolation, locks};
+use cirrus_kv::{ShardHead, Transaction, View, describe};
+use cirrus_platform::threads;
+use cirrus_proto::internal::v1 as pb;
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::v1::SlotRange;
+
+use super::{Batch, Change, CommandScheduling, YIELDS_MAX};
+use crate::shard::evaluator::{Attempt, Deferral, Evaluator, Stopped};
+use crate::shard::mailbox::Envelope;
+
+/// Evaluates one command in its own transaction, and returns its effects without applying them.
+/// Defers the command if it meets a locked user, or needs data of other shards.
+pub(super) fn run_command(
+    evaluator: &mut dyn Evaluator,
+    envelope: &mut Envelope,
+    view: &dyn View,
+    mut head: ShardHead,
+    scheduling: &CommandScheduling<'_>,
+    batch: &mut Batch,
+) -> Result<Change, Stopped> {
+    let _evaluating = envelope.span.enter();
+    // Traces leave out this module's own target, whose other events have the messages of panics.
+    tracing::debug!(target: "cirrus_replication::shard::evaluation", "evaluate");
+
+    let command = &envelope.command;
+    if let Some(Kind::Lock(lock)) = &command.kind {
+        check_users_are_free(lock, view, &head)?;
+    }
+
+    let shard_slots = if needs_isolation(command, &head) {
+        Some(evaluator.shard_slots(&head)?)
+    } else {
+        None
+    };
+    envelope.shard_slots = shard_slots;
+
+    let mut isolation = shard_slots
+        .map(|shard_slots| Isolation::new(view, &head, shard_slots, describe(command).scope()));
+    if let Some(run) = &envelope.run {
+        let clocks = scheduling.clock.clocks_of_run(&head, &run.remote);
+        isolation = isolation.map(|isolation| isolation.with_remote(&run.remote, clocks));
+        head.revision = head.revision.max(run.remote.revision());
+    }
+
+    let mut transaction = match &isolation {
+        Some(isolation) => Transaction::isolated(isolation, head, &batch.limits),
+        None => Transaction::new(view, head, &batch.limits),
+    };
+    transaction.set_scheduling(scheduling);
+    transaction.set_open_sessions(&batch.sessions);
+    envelope.runs.begin(command, &mut transaction);
+
+    let prefetched_bytes = match &mut envelope.prefetches {
+        Some(prefetches) => prefetches.take_uncharged_bytes(),
+        None => 0,
+    };
+    let attempt = Attempt {
+        thread: scheduling.thread,
+        is_prepared: envelope.preparation.is_some(),
+        may_yield: envelope.yields < YIELDS_MAX,
+        prefetched_bytes,
+    };
+    // Any run of a transaction across shards may be the one that commits.
+    if let Some(activity) = envelope.activity() {
+        activity.begin_commit()?;
+    }
+    if let Some(preparation) = envelope.preparation.take() {
+        preparation.deliver();
+    }
+
+    // Only the runs of a transaction across shards report their processor time.
+    let cpu_before = envelope.run.as_ref().map(|_| threads::cpu_time());
+    let outcome = evaluator.evaluate(command, &mut transaction, attempt);
+
+    // A command that has met a lock or missed another shard's data runs again later, whatever its
+    // outcome. But one that an operator has killed must not run again.
+    let was_killed = outcome.as_ref().is_err_and(Stopped::is_killed);
+    if !was_killed
+        && let Some(shard_slots) = shard_slots
+        && let Some(isolation) = &isolation
+        && let Some(interruption) = isolation.take_interruption()
+    {
+        let cpu = match cpu_before {
+            Some(before) => threads::cpu_time().saturating_sub(before),
+            None => Duration::ZERO,
+        };
+        return Err(stopped_by(interruption, shard_slots, cpu));
+    }
+
+    // This comes before the outcome is checked, since a failure may rest on an expiry as well.
+    batch.expiry_ms = batch.expiry_ms.max(transaction.expiry().latest_ms());
+
+    let evaluated = outcome?;
+    // A script may have caught the error that was to end its run.
+    if transaction.is_discarded() {
+        return Err(Deferral::Noted.into());
+    }
+    if let Some(isolation) = &isolation
+        && isolation.would_be_cut_by_split()
+    {
+        batch.cut_by_split += 1;
+    }
+
+    let remembered = transaction.take_remembered();
+    let (mut effects, head) = transaction.finish();
+    let remote_effects = match &isolation {
+        Some(isolation) if envelope.run.is_some() => isolation.take_remote_effects(&mut effects),
+        _ => Vec::new(),
+    };
+    Ok(Change {
+        evaluated,
+        effects,
+        remote_effects,
+        remembered,
+        head,
+    })
+}
+
+/// Defers a `Lock` while other transactions hold locks that conflict with it.
+fn check_users_are_free(lock: &pb::Lock, view: &dyn View, head: &ShardHead) -> Result<(), Stopped> {
+    let footprint = Footprint::of_lock(lock);
+    let holders = locks::against_lock(view, head.lock_buckets, lock.transaction_id, &footprint)?;
+    if holders.is_empty() {
+        return Ok(());
+    }
+
+    let mut blocked = Blocked {
+        footprint,
+        ..Blocked::default()
+    };
+    blocked.add_holders(&holders);
+    Err(Deferral::UserLocks(blocked).into())
+}
+
+/// Decides how to continue with a command that was interrupted: it waits for locks, or is passed
+/// to the coordinator to get other shards' data. `cpu` is the processor time of the discarded
+/// evaluation.
+fn stopped_by(interruption: Interruption, shard_slots: SlotRange, cpu: Duration) -> Stopped {
+    match interruption {
+        Interruption::Blocked(blocked) => Deferral::UserLocks(blocked).into(),
+        Interruption::Incomplete(mut needs) => {
+            needs.cpu = cpu;
+            let home_slot = shard_slots.first;
+            Deferral::OtherShards { needs, home_slot }.into()
+        }
+    }
+}
+
+/// Whether a command may meet a lock, or need another shard.
+#[inline]
+fn needs_isolation(command: &pb::Command, head: &ShardHead) -> bool {
+    match command.kind {
+        // These use a single key, so only a lock can be in their way.
+        // `lock_buckets` is 0 if the shard has no locks.
+        Some(Kind::Put(_) | Kind::Delete(_) | Kind::Increment(_) | Kind::Expire(_)) => {
+            head.lock_buckets != 0
+        }
+        _ => describe(command).properties().isolated,
+    }
+}
