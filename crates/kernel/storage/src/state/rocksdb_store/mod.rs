@@ -6,6 +6,7 @@
 mod compaction;
 mod options;
 mod reads;
+mod write_stops;
 
 use std::fs;
 use std::path::Path;
@@ -274,6 +275,8 @@ impl Store for RocksDbStore {
     fn write(&self, buffer: &Buffer) -> Result<u64, StorageError> {
         let writes = write_batch(&self.db, buffer)?;
         let bytes = writes.size_in_bytes() as u64;
+        self.wait_while_writes_are_stopped()?;
+
         let mut options = WriteOptions::default();
         options.disable_wal(true);
         self.db
@@ -283,6 +286,8 @@ impl Store for RocksDbStore {
     }
 
     fn write_note(&self, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
+        self.wait_while_writes_are_stopped()?;
+
         let mut options = WriteOptions::default();
         options.disable_wal(true);
         self.db
