@@ -158,7 +158,8 @@ build_release() {
     # This overrides a ROCKSDB_LIB_DIR from the developer's shell, which may name a library for development.
     use_own_rocksdb
     scripts/setup/build-console || return
-    build_program cirrus --release -p cirrus
+    # The two libraries are named so that they compile while RocksDB does.
+    build_program cirrus --release -p cirrus -p cirrus-cli -p cirrus-server
     # shellcheck disable=SC2034  # Read by the scripts that source this.
     release_binary=$CARGO_TARGET_DIR/release/cirrus
 }

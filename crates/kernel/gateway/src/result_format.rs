@@ -5,9 +5,6 @@
 //!
 //! A result is never sent in both formats, since a large one would then exceed the 4 MiB that
 //! gRPC's libraries accept by default.
-//!
-//! The default format fills `result`, which plain gRPC clients read. It does not repeat the result
-//! in `value`, since one of 2 MiB would then exceed the 4 MiB that gRPC's libraries accept.
 
 use cirrus_proto::json::to_json;
 use cirrus_proto::v1::lua_value::Kind;

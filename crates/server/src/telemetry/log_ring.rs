@@ -120,7 +120,7 @@ impl<S: Subscriber> Layer<S> for RingLayer {
         }
 
         // Libraries log headers and entries. Only the fact that one has complained is kept.
-        if !target.starts_with("cirrus_") {
+        if !target.starts_with("cirrus") {
             if level <= Level::WARN {
                 record(level, target, REDACTED);
             }
