@@ -56,7 +56,7 @@ pub(crate) fn text_or_json(format: Format, text: &str, object: &Value) -> io::Re
     }
 }
 
-/// Like [`text_or_json`], as the end of a command that has succeeded.
+/// Like `text_or_json`, as the end of a command that has succeeded.
 pub fn conclude(format: Format, text: &str, object: &Value) -> Outcome {
     text_or_json(format, text, object)?;
     Ok(ExitCode::SUCCESS)

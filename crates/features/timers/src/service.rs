@@ -32,7 +32,7 @@ pub struct Timers {
 }
 
 impl Timers {
-    /// Creates the service. [`TimerRunner`](crate::TimerRunner) runs what is due.
+    /// Creates the service. Nothing runs until [`Self::start`].
     pub fn new(cluster: &Arc<ClusterView>, router: &Arc<Router>) -> Arc<Self> {
         Arc::new(Timers {
             cluster: cluster.clone(),

@@ -62,7 +62,7 @@ impl Audience {
         failure
     }
 
-    /// Like [`Self::redact`], for a failure inside a response.
+    /// Like `Self::redact`, for a failure inside a response.
     pub fn redact_embedded(self, embedded: &mut v1::Failure) {
         if self != Audience::Trusted {
             let failure = Failure::from(std::mem::take(embedded));

@@ -41,7 +41,7 @@ impl Converter {
             .await
     }
 
-    /// Like [`Self::text`], for what would be a message of this size.
+    /// Like `Self::text`, for what would be a message of this size.
     pub async fn text_of_size(
         &self,
         bytes: usize,
