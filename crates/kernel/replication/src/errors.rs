@@ -35,6 +35,15 @@ pub(crate) fn not_leader(shard_id: u32) -> Failure {
     )
 }
 
+/// Refuses a request to a replica that has stopped. The node may well stay, so only the router and
+/// the gateway say SHUTTING_DOWN.
+pub(crate) fn replica_stopped() -> Failure {
+    Failure::new(
+        Reason::NotLeader,
+        "the shard has stopped on this node; retry on another node",
+    )
+}
+
 pub(crate) fn outcome_unknown(shard_id: u32) -> Failure {
     let text = format!(
         "the leader of shard {shard_id} changed, and the request may or may not have been \

@@ -594,7 +594,7 @@ async fn stall_catalog(node: Arc<ClusterNode>, stall: Arc<Notify>) {
     stall.notified().await;
     if let Some(catalog) = node.replication().shard(CATALOG_SHARD) {
         tracing::info!("the catalog's replica stands still");
-        catalog.stop_to_restart().await;
+        catalog.stop().await;
     }
 }
 

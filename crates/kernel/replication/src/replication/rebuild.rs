@@ -191,7 +191,7 @@ impl Replication {
         if !stays_follower || !shard.state().is_damaged() {
             return Err(Status::unavailable("the replica has changed meanwhile"));
         }
-        shard.stop_to_restart().await;
+        shard.stop().await;
         let replaced = replace_state(&shard, last, received).await;
 
         let state = shard.state().clone();

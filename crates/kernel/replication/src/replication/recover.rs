@@ -62,7 +62,7 @@ impl Replication {
         membership_from_pb(members.clone()).map_err(|error| refused(&error.to_string()))?;
         let leap = leap_over_lost_versions(&shard)?;
 
-        shard.stop_to_restart().await;
+        shard.stop().await;
         let last = shard.survivor().last_log_id.unwrap_or_default();
         append_in_new_term(shard.log(), last, leap, members).await?;
         tracing::warn!(

@@ -51,13 +51,13 @@ use bytes::Bytes;
 use cirrus_kv::{Overlay, ShardHead, revisions};
 use cirrus_proto::cipher::Cipher;
 use cirrus_proto::internal::v1 as pb;
-use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
+use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_storage::ShardState;
 use openraft::errors::ClientWriteError;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use crate::errors::{not_leader, outcome_unknown};
+use crate::errors::{not_leader, outcome_unknown, replica_stopped};
 use crate::health::clock::ShardClock;
 use crate::raft::group::Group;
 use crate::raft::splits::Splits;
@@ -219,12 +219,8 @@ impl Executor {
                 // This only wakes the executor.
                 Message::Due => {}
                 Message::Stop => {
-                    let failure = Failure::new(
-                        Reason::ShuttingDown,
-                        "the shard has stopped on this node; retry on another node",
-                    );
-                    scheduler.reject_all(&failure);
-                    self.close_inbox(&failure);
+                    scheduler.reject_all(&replica_stopped());
+                    self.close_inbox();
                     return ControlFlow::Break(());
                 }
             }
@@ -351,18 +347,18 @@ impl Executor {
         );
 
         if let Some(mut scheduler) = scheduler {
-            scheduler.reject_all(&not_leader(self.shard_id));
+            scheduler.reject_all(&replica_stopped());
         }
-        self.close_inbox(&not_leader(self.shard_id));
+        self.close_inbox();
     }
 
     /// Answers the commands that have not reached the scheduler. If they were only dropped, their
     /// outcome would count as unknown.
-    fn close_inbox(&mut self, failure: &Failure) {
+    fn close_inbox(&mut self) {
         self.inbox.close();
         while let Some(message) = self.inbox.poll() {
             if let Message::Command(envelope) = message {
-                envelope.answer(Err(failure.clone()));
+                envelope.answer(Err(replica_stopped()));
             }
         }
     }

@@ -29,8 +29,6 @@ pub(super) struct Lifecycle {
     mailbox: Mailbox,
     executor: Mutex<Option<JoinHandle<()>>>,
     stopping: AtomicBool,
-    /// Whether the group is being stopped only to be started again.
-    restarting: AtomicBool,
 }
 
 impl Lifecycle {
@@ -46,7 +44,6 @@ impl Lifecycle {
             mailbox,
             executor: Mutex::new(Some(executor)),
             stopping: Default::default(),
-            restarting: Default::default(),
         }
     }
 
@@ -81,16 +78,6 @@ impl Lifecycle {
 
     pub(super) fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Acquire)
-    }
-
-    /// Whether the group will be started again after its executor has ended.
-    pub(super) fn will_be_back(&self) -> bool {
-        self.restarting.load(Ordering::Acquire) || !self.is_stopping()
-    }
-
-    /// Notes that the group will be started again after the next stop.
-    pub(super) fn expect_restart(&self) {
-        self.restarting.store(true, Ordering::Release);
     }
 
     pub(super) async fn stop(&self) {

@@ -16,6 +16,7 @@ use cirrus_proto::{Failure, Principal, Reason};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
+use crate::errors::replica_stopped;
 use crate::shard::evaluator::Preparation;
 use crate::shard::prefetches::Prefetches;
 use crate::shard::runs::Runs;
@@ -341,12 +342,8 @@ impl Mailbox {
     #[inline]
     fn send(&self, mut envelope: Box<Envelope>, permit: Permit) -> Result<(), Failure> {
         envelope.permit = Some(permit);
-        self.sender.send(Message::Command(envelope)).map_err(|_| {
-            Failure::new(
-                Reason::ShuttingDown,
-                "the shard has stopped on this node; retry on another node",
-            )
-        })
+        let sent = self.sender.send(Message::Command(envelope));
+        sent.map_err(|_closed| replica_stopped())
     }
 
     /// Tells the scheduler of an event, unless the executor has stopped.

@@ -56,6 +56,12 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::Instant;
 
+pub use self::history::LogTail;
+pub use self::leader_view::LeaderView;
+pub use self::quiescence::{ArrivalMark, Quiesced, Quiescence, TransactionPermit};
+pub use self::report::ShardReport;
+pub use self::submitted::Submitted;
+pub use self::writes::LockOutcome;
 use crate::health::clock::ShardClock;
 use crate::raft::applied_index::AppliedIndex;
 use crate::raft::completions::Completions;
@@ -90,13 +96,6 @@ use crate::snapshot::followers::Followers;
 use crate::state_view::StateView;
 use crate::timing::Timing;
 use crate::transport::links::Links;
-
-pub use self::history::LogTail;
-pub use self::leader_view::LeaderView;
-pub use self::quiescence::{ArrivalMark, Quiesced, Quiescence, TransactionPermit};
-pub use self::report::ShardReport;
-pub use self::submitted::Submitted;
-pub use self::writes::LockOutcome;
 
 /// A replica of one shard.
 pub struct Shard {
@@ -627,12 +626,7 @@ impl Shard {
 
     /// Stops the group, or what is left of a failed one. The simulator uses this to let one replica
     /// fall behind the others on its node.
-    pub async fn stop_to_restart(&self) {
-        self.lifecycle.expect_restart();
-        self.stop().await;
-    }
-
-    pub(crate) async fn stop(&self) {
+    pub async fn stop(&self) {
         self.lifecycle.stop().await;
         self.followers.end_streams();
         // A restarted group may split the same state while reads that began on this one are still

@@ -34,6 +34,7 @@ use cirrus_proto::{Failure, Reason};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
+use crate::errors::replica_stopped;
 use crate::node::Node;
 use crate::raft::types::StoredMembership;
 
@@ -112,13 +113,7 @@ impl ReadIndex {
         }
         self.arrived.notify_one();
 
-        match receiver.await {
-            Ok(answer) => answer,
-            Err(_closed) => Err(Failure::new(
-                Reason::ShuttingDown,
-                "the node is stopping; retry on another node",
-            )),
-        }
+        receiver.await.map_err(|_closed| replica_stopped())?
     }
 
     /// Waits until a read has arrived since the last wait.

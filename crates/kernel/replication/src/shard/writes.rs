@@ -162,11 +162,9 @@ impl Shard {
     }
 
     /// Replaces the executor's NOT_LEADER, which names no leader, with an error that redirects the
-    /// caller to the current one. The same is needed if the command has met a damaged block, or if
-    /// only the group restarts, and the node stays.
+    /// caller to the current one. The same is needed if the command has met a damaged block.
     fn name_leader(&self, failure: Failure) -> Failure {
-        let restarts = failure.reason == Reason::ShuttingDown && self.lifecycle.will_be_back();
-        if failure.reason == Reason::NotLeader || restarts {
+        if failure.reason == Reason::NotLeader {
             self.elsewhere()
         } else {
             self.retryable_if_damaged(failure)
@@ -175,7 +173,6 @@ impl Shard {
 
     /// Puts a command into the mailbox, with the errors of [`Shard::submit`].
     fn enqueue(&self, envelope: Box<Envelope>) -> Result<(), Failure> {
-        // If a leader has stopped, its mailbox gives the more exact error.
         if !self.leader.borrow().is_here {
             return Err(self.elsewhere());
         }

@@ -70,16 +70,21 @@ async fn a_command_that_waits_while_its_group_restarts_is_not_told_that_the_node
         until("it is evaluated", || node.evaluations.begun() == nth).await;
     }
 
+    // A pipeline awaits the outcome itself, without `Shard::execute`.
+    let pipelined = shard.submit(increment("counter"), soon(), None).unwrap();
     let waiting = async {
         let result = shard.execute(increment("counter"), soon()).await;
         drop(stall);
         result
     };
-    let (result, ()) = futures::join!(waiting, shard.stop_to_restart());
+    let (single, ()) = futures::join!(waiting, shard.stop());
+    let late = shard.execute(increment("counter"), soon()).await;
 
-    let reason = result.err().map(|failure| failure.reason);
-    let is_redirected = matches!(reason, Some(Reason::NoLeader | Reason::NotLeader));
-    assert!(is_redirected, "{reason:?}");
+    for result in [single, pipelined.outcome().await, late] {
+        let reason = result.err().map(|failure| failure.reason);
+        let is_redirected = matches!(reason, Some(Reason::NoLeader | Reason::NotLeader));
+        assert!(is_redirected, "{reason:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -15,6 +15,7 @@ use tokio::sync::oneshot;
 use super::locking::holds_user_locks;
 use super::waiters::{TaskState, Wait};
 use super::{Arrival, Event, Place, Prepared, Scheduler};
+use crate::errors::replica_stopped;
 use crate::shard::evaluator::{Deferral, Preparation};
 use crate::shard::mailbox::{Envelope, Executed, PlaceGuard};
 use crate::shard::transactions::{Handover, RunOutcome};
@@ -290,11 +291,7 @@ impl Scheduler {
 
         let handover = Handover::new(self.shard_id, home_slot, needs, envelope, guard);
         if let Err(SendError(handover)) = self.handovers.send(handover) {
-            let failure = Failure::new(
-                Reason::ShuttingDown,
-                "the node is stopping; retry on another node",
-            );
-            handover.answer(Err(failure));
+            handover.answer(Err(replica_stopped()));
         }
     }
 
