@@ -105,7 +105,7 @@ pub(super) async fn supervise(replication: Arc<Replication>, shard: Arc<Shard>) 
     );
 
     let state = shard.state().clone();
-    shard.stop_to_restart().await;
+    shard.stop().await;
     drop(shard);
     restart_or_give_up(&replication, shard_id, &state, &failure).await;
     close_if_replaced(state).await;
@@ -119,20 +119,33 @@ pub(super) async fn restart_or_give_up(
     state: &Arc<ShardState>,
     failure: &str,
 ) {
+    let has_restarted = keep_restarting(replication, shard_id, state, failure).await;
+
+    let restarts = &replication.restarts;
+    restarts.waiting_for_space.lock().remove(&shard_id);
+    if !has_restarted {
+        restarts.give_up(shard_id, format!("shard {shard_id} failed: {failure}"));
+    }
+}
+
+/// Returns whether an attempt has succeeded. Those that meet a full disk are not counted.
+async fn keep_restarting(
+    replication: &Arc<Replication>,
+    shard_id: u32,
+    state: &Arc<ShardState>,
+    failure: &str,
+) -> bool {
     let mut is_disk_full = StorageError::is_full_disk_in(failure);
-    let waiting_for_space = &replication.restarts.waiting_for_space;
     // A log that has failed never works again.
     while replication.context.log.failure().is_none() {
-        if !is_disk_full && !replication.restarts.may_restart(shard_id) {
-            break;
-        }
         if is_disk_full {
             replication.restarts.note_full_disk(shard_id);
+        } else if !replication.restarts.may_restart(shard_id) {
+            break;
         }
 
         let Err(failure) = restart_after_lease(replication, shard_id, state).await else {
-            waiting_for_space.lock().remove(&shard_id);
-            return;
+            return true;
         };
         is_disk_full = StorageError::is_full_disk_in(&failure.message);
         if !is_disk_full {
@@ -144,11 +157,7 @@ pub(super) async fn restart_or_give_up(
             );
         }
     }
-
-    waiting_for_space.lock().remove(&shard_id);
-    replication
-        .restarts
-        .give_up(shard_id, format!("shard {shard_id} failed: {failure}"));
+    false
 }
 
 /// Tries once to restart a stopped group.
