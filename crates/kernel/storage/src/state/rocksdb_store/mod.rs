@@ -19,7 +19,7 @@ use cirrus_proto::merge::Direction;
 use prost::Message as _;
 use rocksdb::{
     BlockBasedOptions, BottommostLevelCompaction, ColumnFamily, ColumnFamilyDescriptor, DB,
-    ErrorKind, FlushOptions, Options, ReadOptions, ReadTier, WriteBatch, WriteOptions,
+    ErrorKind, FlushOptions, Options, ReadOptions, ReadTier, WriteBatch,
 };
 
 use self::compaction::{SMALLEST_STEP_BYTES, STEP_FILES};
@@ -273,26 +273,16 @@ impl Store for RocksDbStore {
     }
 
     fn write(&self, buffer: &Buffer) -> Result<u64, StorageError> {
-        let writes = write_batch(&self.db, buffer)?;
-        let bytes = writes.size_in_bytes() as u64;
-        self.wait_while_writes_are_stopped()?;
-
-        let mut options = WriteOptions::default();
-        options.disable_wal(true);
-        self.db
-            .write_opt(writes, &options)
-            .map_err(StorageError::blocks("write the state back"))?;
-        Ok(bytes)
+        self.write_when_accepted(|| write_batch(&self.db, buffer))
     }
 
     fn write_note(&self, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
-        self.wait_while_writes_are_stopped()?;
-
-        let mut options = WriteOptions::default();
-        options.disable_wal(true);
-        self.db
-            .put_cf_opt(column_family(&self.db, APPLIED)?, key, value, &options)
-            .map_err(StorageError::blocks("write to the state"))
+        self.write_when_accepted(|| {
+            let mut batch = WriteBatch::default();
+            batch.put_cf(column_family(&self.db, APPLIED)?, key, value);
+            Ok(batch)
+        })?;
+        Ok(())
     }
 
     fn flush(&self) -> Result<(), StorageError> {
