@@ -61,32 +61,31 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+pub use brief_scan::ScanBudget;
+pub(crate) use buffer_budget::BufferBudget;
+use buffer_budget::BufferShare;
+pub use checkpoint::{Checkpoint, CheckpointFile};
 use cirrus_platform::Disk;
 use cirrus_proto::internal::v1::{Effect, LogId, ScrubProgress, StoredMembership, Table, effect};
-use parking_lot::{Mutex, RwLock};
-use tokio::time::Instant;
-
-pub use brief_scan::ScanBudget;
-pub use checkpoint::{Checkpoint, CheckpointFile};
+use damage::Damage;
 pub use damage::SimulatedDamage;
 pub use garbage::WriteLoad;
+use generation::{Directory, Generations, NextGeneration};
 pub use hash::StateHash;
 pub use leftovers::{DropProgress, Leftovers};
+use parking_lot::{Mutex, RwLock};
+pub(crate) use prefetch::DiskPool;
 pub use prefetch::{DiskWaitTimer, Miss, PREFETCH_BYTES_TARGET, PrefetchBudget};
 pub use read::{PinnedState, StateSnapshot, Visit};
+use recent::Recent;
 pub use scrub::Scrub;
+use store::Store;
 pub use store::{Coverage, InMemory};
+use tables::{APPLIED_LOG_ID, table_name};
+use tokio::time::Instant;
 
 use crate::durable_files::{sync_files_in, sync_parent};
 use crate::{SharedResources, StorageError};
-pub(crate) use buffer_budget::BufferBudget;
-use buffer_budget::BufferShare;
-use damage::Damage;
-use generation::{Directory, Generations, NextGeneration};
-pub(crate) use prefetch::DiskPool;
-use recent::Recent;
-use store::Store;
-use tables::{APPLIED_LOG_ID, table_name};
 
 /// A state's position in the log.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -462,15 +461,7 @@ impl ShardState {
         let generation = self.move_into_next_generation(checkpoint_directory)?;
         observe("moved");
 
-        let installed = match Live::open(generation.path().to_owned(), &self.resources) {
-            Ok(installed) => Arc::new(installed),
-            Err(error) => {
-                self.generations.discard(&generation);
-                return Err(error);
-            }
-        };
-        observe("opened");
-        self.generations.publish(&generation)?;
+        let installed = Arc::new(self.open_and_publish(&generation)?);
         observe("published");
 
         let replaced = std::mem::replace(&mut *self.live.write(), installed);
@@ -480,6 +471,17 @@ impl ShardState {
         observe("removed");
         metrics::counter!("cirrus_state_installs_total").increment(1);
         Ok(())
+    }
+
+    /// Opens a complete generation, and makes it the one that a restart finds. If that fails, it is
+    /// discarded, since its links would keep the state's files from ever being freed.
+    fn open_and_publish(&self, generation: &NextGeneration) -> Result<Live, StorageError> {
+        let published =
+            Live::open(generation.path().to_owned(), &self.resources).and_then(|opened| {
+                self.generations.publish(generation)?;
+                Ok(opened)
+            });
+        published.inspect_err(|_| self.generations.discard_unless_live(generation))
     }
 
     /// Makes a directory the next generation, which is not the live one yet.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::generation::NextGeneration;
-use super::{Checkpoint, Live, ShardState};
+use super::{Checkpoint, ShardState};
 use crate::StorageError;
 use crate::durable_files::sync_files_in;
 
@@ -83,14 +83,7 @@ impl ShardState {
             self.successor.lock().is_none(),
             "only the newest state is replaced"
         );
-        let opened = Live::open(generation.path().to_owned(), &self.resources)
-            .inspect_err(|_| self.generations.discard(generation))?;
-        if let Err(error) = self.generations.publish(generation) {
-            // Its links would keep every file of the state from ever being freed.
-            drop(opened);
-            self.generations.discard_unless_live(generation);
-            return Err(error);
-        }
+        let opened = self.open_and_publish(generation)?;
 
         let replaced = self.live();
         replaced.store.stop_background_work();

@@ -75,7 +75,7 @@ fn a_crash_between_any_two_steps_of_an_install_leaves_the_old_state_or_the_new()
         fs::write(crashed.join("LIVE.tmp"), "state-0000").unwrap();
         let state = ShardState::open(&crashed, &resources).unwrap();
         let (index, value) = match step.as_str() {
-            "verified" | "moved" | "opened" => (7, "old"),
+            "verified" | "moved" => (7, "old"),
             _ => (50, "new"),
         };
         assert_eq!(
@@ -103,8 +103,5 @@ fn a_crash_between_any_two_steps_of_an_install_leaves_the_old_state_or_the_new()
         );
         seen.push(step);
     }
-    assert_eq!(
-        seen,
-        ["verified", "moved", "opened", "published", "removed"]
-    );
+    assert_eq!(seen, ["verified", "moved", "published", "removed"]);
 }
