@@ -20,6 +20,9 @@ pub struct IdentityFile {
     disk: Arc<dyn Disk>,
     data_dir: PathBuf,
     lock: Mutex<()>,
+    /// Whether the node's start raises the directory's feature level, after which the release that
+    /// has written the directory refuses it.
+    pub start_migrates: bool,
 }
 
 /// The right to change the file. While one task joins or creates a cluster, no other can, so the
@@ -41,11 +44,13 @@ impl IdentityFile {
         data_dir: PathBuf,
     ) -> Result<(Arc<IdentityFile>, Option<NodeIdentity>), Failure> {
         create_directory(&*disk, &data_dir).map_err(Failure::internal)?;
-        let identity = load(&*disk, &data_dir)?.map(migrate_identity);
+        let mut identity = load(&*disk, &data_dir)?;
+        let start_migrates = identity.as_mut().is_some_and(migrate_identity);
         let file = IdentityFile {
             disk,
             data_dir,
             lock: Mutex::new(()),
+            start_migrates,
         };
         Ok((Arc::new(file), identity))
     }

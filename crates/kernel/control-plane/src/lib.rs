@@ -62,7 +62,6 @@ pub use health::{Condition, Fault, HealthSource};
 pub use identity::{IdentityFile, directory_owner};
 pub use membership::registrar::{Registrar, check_may_start_alone};
 pub use membership::{CertifiedCluster, Membership, MembershipConfig};
-pub use migration::start_migrates;
 pub use placement::Placement;
 pub use placement::layout_editor::LayoutEditor;
 pub use planning::check_zone;

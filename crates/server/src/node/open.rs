@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use cirrus_catalog::SchemaEngine;
-use cirrus_control_plane::{IdentityFile, start_migrates};
+use cirrus_control_plane::IdentityFile;
 use cirrus_encryption::Keys;
 use cirrus_evaluator::{EvaluatorSettings, Evaluators, NodeContext, RightsSettings};
 use cirrus_gateway::Records;
@@ -68,7 +68,7 @@ impl DataDirectory {
         }
         check_can_find_cluster(config, stored_identity.as_ref())?;
         // Otherwise the catalog decides later, which is never outdated.
-        if start_migrates(&*config.machine.disk, &config.data_dir)? {
+        if identity_file.start_migrates {
             config.check_may_start_alone()?;
         }
         config

@@ -14,12 +14,10 @@
 
 mod tag_index;
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_catalog as catalog;
-use cirrus_platform::Disk;
 use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::feature_level::MIN;
 use cirrus_proto::internal::v1::NodeIdentity;
@@ -28,34 +26,21 @@ use cirrus_replication::Replication;
 pub(crate) use tag_index::TagIndexBackfill;
 use tokio::time::Instant;
 
-use crate::identity;
 use crate::identity::recorded_level;
 use crate::placement::layout_editor::LayoutEditor;
 use crate::status::survey::Surveyor;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the identity with which a node goes on, whichever release has stored it.
-pub(crate) fn migrate_identity(mut identity: NodeIdentity) -> NodeIdentity {
-    if is_below_min(&identity) {
+/// Turns any release's identity into the one with which a node goes on. Returns whether that has
+/// raised the feature level: once it is stored, that release refuses the directory.
+pub(crate) fn migrate_identity(identity: &mut NodeIdentity) -> bool {
+    let is_member = !identity.cluster_id.is_empty();
+    let is_below_min = is_member && recorded_level(identity) < MIN;
+    if is_below_min {
         identity.feature_level = MIN;
     }
-    identity
-}
-
-/// Whether a node's start raises the feature level of this data directory, after which the release
-/// that has written the directory refuses it.
-///
-/// # Errors
-/// Those of [`crate::IdentityFile::open`].
-pub fn start_migrates(disk: &dyn Disk, data_dir: &Path) -> Result<bool, Failure> {
-    let identity = identity::load(disk, data_dir)?;
-    Ok(identity.as_ref().is_some_and(is_below_min))
-}
-
-fn is_below_min(identity: &NodeIdentity) -> bool {
-    let is_member = !identity.cluster_id.is_empty();
-    is_member && recorded_level(identity) < MIN
+    is_below_min
 }
 
 /// The task that raises the catalog's feature level to [`MIN`], and then ends.
@@ -123,10 +108,7 @@ mod tests {
 
     #[test]
     fn only_a_member_below_the_lowest_level_is_marked() {
-        assert_eq!(
-            migrate_identity(NodeIdentity::default()),
-            NodeIdentity::default()
-        );
+        assert!(!migrate_identity(&mut NodeIdentity::default()));
         for (recorded, founded_at, expected) in [
             (UNKNOWN, None, MIN),
             (UNKNOWN, Some(1), MIN),
@@ -134,7 +116,7 @@ mod tests {
             (MAX, Some(1), MAX),
             (UNKNOWN, Some(MAX), UNKNOWN),
         ] {
-            let identity = NodeIdentity {
+            let mut identity = NodeIdentity {
                 cluster_id: "c".to_owned(),
                 feature_level: recorded,
                 founding: founded_at.map(|feature_level| Founding {
@@ -143,7 +125,8 @@ mod tests {
                 }),
                 ..Default::default()
             };
-            assert_eq!(migrate_identity(identity).feature_level, expected);
+            assert_eq!(migrate_identity(&mut identity), recorded != expected);
+            assert_eq!(identity.feature_level, expected);
         }
     }
 }
